@@ -42,7 +42,7 @@ async fn settled(
             seen: &|_| now(),
         };
         let plan = (controller.reconcile)(&store.snapshot().into(), &name(key), &context).unwrap();
-        last = execution.plan(plan.actions).await.outcomes;
+        last = execution.plan(plan.actions, None).await.outcomes;
         last.tried = plan.tried;
     }
     let snapshot = store.snapshot();

@@ -22,6 +22,8 @@ pub mod flow_control;
 pub mod identity;
 #[cfg(test)]
 mod interference_tests;
+#[cfg(test)]
+mod memory_tests;
 mod names;
 pub mod network;
 pub mod node;

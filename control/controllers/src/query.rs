@@ -1,7 +1,9 @@
 //! Indexes and views that several controllers share.
 
+pub mod annotations;
 pub mod mentions;
 pub mod namespaces;
+pub mod outline;
 pub mod ownership;
 pub(crate) mod pod_summary;
 pub mod selectors;

@@ -246,6 +246,11 @@ impl<'a> Scan<'a> {
             .ok()
     }
 
+    /// Charges the memory of an object that stays decoded until the scan ends. False if it does not fit.
+    pub fn may_keep(&self, entry: &'a Entry) -> bool {
+        self.spend(entry, entry.decoded_size())
+    }
+
     /// A report that only says what was forbidden or incomplete.
     pub fn into_gaps(self) -> Report {
         self.report.into_inner()

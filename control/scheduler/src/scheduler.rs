@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
 use caravel_controllers::Action;
-use caravel_controllers::engine::action::name_of;
 use caravel_store::{Entry, Snapshot};
-use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use crate::cache::cluster::Cluster;
@@ -18,6 +16,7 @@ use crate::cache::pod_info::PodInfo;
 use crate::config::Config;
 use crate::decide::{ExtenderResult, best, search};
 use crate::devices::{self, Devices};
+use crate::engine::held_pod::HeldPod;
 use crate::engine::parked::Parked;
 use crate::engine::quarantine::Quarantine;
 use crate::engine::queue::{ATTEMPT_FAILURE, Queue};
@@ -151,16 +150,16 @@ impl Scheduler {
     }
 
     /// A step ended.
-    pub fn ended(&mut self, pod: &Arc<Pod>, outcome: Outcome, snapshot: &Snapshot, now: Instant) {
+    pub fn ended(&mut self, pod: &HeldPod, outcome: Outcome, snapshot: &Snapshot, now: Instant) {
         match outcome {
             Outcome::Claimed(claimed) => return self.claimed(pod, claimed, snapshot, now),
             Outcome::Ranked(_) | Outcome::Reviewed(..) => self.consulting = false,
             Outcome::Preempted => {
-                self.evicting.remove(pod::uid_of(pod));
+                self.evicting.remove(pod.uid());
             }
             _ => {}
         }
-        let name = name_of(&**pod);
+        let name = pod.name();
         if !self.is_waiting(&name, pod) {
             return;
         }
@@ -181,10 +180,10 @@ impl Scheduler {
     }
 
     /// False also when another pod has taken the name.
-    fn is_waiting(&self, name: &ObjectName, pod: &Pod) -> bool {
+    fn is_waiting(&self, name: &ObjectName, pod: &HeldPod) -> bool {
         self.waiting
             .get(name)
-            .is_some_and(|view| view.uid == pod::uid_of(pod))
+            .is_some_and(|view| view.uid == pod.uid())
     }
 
     /// Looks for a node. Runs again with the extenders' opinion, since other pods are placed while they answer.
@@ -195,12 +194,12 @@ impl Scheduler {
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let pod = snapshot.get::<Pod>(name).ok().flatten();
-        let pod = pod.filter(|pod| pod::needs_node(pod) && self.is_waiting(name, pod));
+        let pod = HeldPod::get(snapshot, name);
+        let pod = pod.filter(|(held, pod)| pod::needs_node(pod) && self.is_waiting(name, held));
         let profile = pod
             .as_ref()
-            .and_then(|pod| self.config.profile(pod).cloned());
-        let (Some(pod), Some(profile)) = (pod, profile) else {
+            .and_then(|(_, pod)| self.config.profile(pod).cloned());
+        let (Some((held, pod)), Some(profile)) = (pod, profile) else {
             // The watch has yet to report what happened to it.
             return self.retry(name, now);
         };
@@ -211,10 +210,10 @@ impl Scheduler {
             self.reservations.is_promised(volume)
         }) {
             Ok(volumes) => view.volumes = volumes,
-            Err(error) => return self.fail(&pod, &error.to_string(), now),
+            Err(error) => return self.fail(&held, &error.to_string(), now),
         }
         if profile.filters_by(devices::PLUGIN) && view.may_need_devices() {
-            if self.discard_leftovers(&pod, snapshot) {
+            if self.discard_leftovers(&held, snapshot) {
                 return;
             }
             view.devices = Devices::read(
@@ -237,20 +236,20 @@ impl Scheduler {
             self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
         if view.deadline.has_passed() {
-            return self.fail(&pod, TIMED_OUT, now);
+            return self.fail(&held, TIMED_OUT, now);
         }
         if let Some(error) = view.devices.error() {
-            return self.selector_failed(&pod, view, &error, now);
+            return self.selector_failed(&held, view, &error, now);
         }
         let found = match found {
             Ok(found) => found,
-            Err(refusal) => return self.refused(&pod, &profile, view, &refusal, snapshot, now),
+            Err(refusal) => return self.refused(&held, &profile, view, &refusal, snapshot, now),
         };
         if opinion.is_none() {
             self.start = self.start.wrapping_add(found.looked_at);
             if self.config.extenders_of(&pod).any(Extender::ranks) {
                 let nodes = found.nodes.iter().map(|node| node.name.clone()).collect();
-                return self.ask(&pod, Work::Rank(nodes));
+                return self.ask(&held, Work::Rank(nodes));
             }
         }
         let pick = &mut |equals| caravel_host::random::range(0..equals);
@@ -264,7 +263,7 @@ impl Scheduler {
             let until = now + view.args.volume_timeout;
             self.reservations.begin(
                 name.clone(),
-                pod.clone(),
+                held.clone(),
                 node.name.clone(),
                 promised,
                 until,
@@ -279,10 +278,10 @@ impl Scheduler {
         self.place(name, now, |cluster| cluster.assume(&view, &node));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
-        self.ask(&pod, work);
+        self.ask(&held, work);
     }
 
-    fn ask(&mut self, pod: &Arc<Pod>, work: Work) {
+    fn ask(&mut self, pod: &HeldPod, work: Work) {
         self.consulting |= matches!(work, Work::Rank(_) | Work::Review(..));
         self.due.push_back(Step {
             pod: pod.clone(),
@@ -297,25 +296,30 @@ impl Scheduler {
         self.queue.failed(name, now);
     }
 
-    fn fail(&mut self, pod: &Arc<Pod>, message: &str, now: Instant) {
-        self.retry(&name_of(&**pod), now);
+    fn fail(&mut self, pod: &HeldPod, message: &str, now: Instant) {
+        self.retry(&pod.name(), now);
         self.tell(pod, reporting::ERROR, message);
     }
 
-    fn tell(&mut self, pod: &Arc<Pod>, reason: &str, message: &str) {
+    fn tell(&mut self, pod: &HeldPod, reason: &str, message: &str) {
         let result = if reason == reporting::ERROR {
             "error"
         } else {
             "unschedulable"
         };
-        self.tracker.finish(&name_of(&**pod), result);
-        let nominated = self.cluster.nomination(&name_of(&**pod));
-        let told = reporting::unscheduled(pod, reason, message, nominated, time::now());
-        let event = Box::new(reporting::failed(pod, message));
-        self.ask(
-            pod,
-            Work::Tell(event, told.iter().map(Action::update_status).collect()),
-        );
+        self.tracker.finish(&pod.name(), result);
+        let nominated = self.cluster.nomination(&pod.name());
+        let decoded = pod.decode();
+        let told = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
+        let update = told.map(|told| {
+            if pod.is_small() {
+                Action::update_status(&told)
+            } else {
+                Action::update_stored_status(pod.entry.clone(), told.status)
+            }
+        });
+        let event = Box::new(reporting::failed(&decoded, message));
+        self.ask(pod, Work::Tell(event, Vec::from_iter(update)));
     }
 }
 

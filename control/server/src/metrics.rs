@@ -23,6 +23,7 @@ impl Collector for StoreMetrics {
     fn collect(&self) -> Vec<MetricFamily> {
         let (status, encryption) = (self.0.status(), self.0.encryption_status());
         let flag = |is: bool| f64::from(u8::from(is));
+        let caches = caravel_store::cache_usage();
         let mut families = vec![
             gauge(
                 "caravel_raft_term",
@@ -148,6 +149,21 @@ impl Collector for StoreMetrics {
                 "caravel_watch_ring_bytes",
                 "Bytes of past changes kept for watchers.",
                 status.ring_bytes as f64,
+            ),
+            gauge(
+                "caravel_store_decoded_bytes",
+                "Estimated bytes of the decoded objects that are cached or in use.",
+                caches.decoded as f64,
+            ),
+            gauge(
+                "caravel_store_serialized_bytes",
+                "Bytes of the objects that are cached in protobuf or completed JSON.",
+                caches.serialized as f64,
+            ),
+            gauge(
+                "caravel_store_superseded_bytes",
+                "Bytes of old revisions that only lists, responses and lagging watchers keep in memory.",
+                self.0.superseded() as f64,
             ),
             histogram(
                 "caravel_store_flush_duration_seconds",

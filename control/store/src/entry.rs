@@ -5,7 +5,7 @@
 
 use std::any::Any;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use bytes::Bytes;
 use caravel_api::{Encoded, Key, Kind, Meta, Revision};
@@ -14,6 +14,12 @@ use caravel_host::PerHost;
 use parking_lot::Mutex;
 
 pub(crate) mod cache;
+pub(crate) mod decoded_size;
+
+/// The decoded size from which an object is large.
+const LARGE: usize = 1 << 20;
+/// No JSON grows more when it is decoded.
+const MAX_EXPANSION: usize = 256;
 
 /// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.
 /// Each charge remembers its counter, since a simulation may drop it on another host.
@@ -81,6 +87,8 @@ pub struct Entry {
     pub(crate) fields: Mutex<Box<[CachedField]>>,
     counter: &'static AtomicU64,
     was_decoded: AtomicBool,
+    /// 0 until it is estimated.
+    decoded_size: AtomicU32,
     forms: Mutex<Vec<cache::Cached>>,
 }
 
@@ -136,6 +144,7 @@ impl Entry {
             summary: Default::default(),
             counter: &HELD,
             was_decoded: AtomicBool::new(false),
+            decoded_size: AtomicU32::new(0),
             forms: Mutex::default(),
         }
     }
@@ -160,8 +169,23 @@ impl Entry {
         self.slot.0 as usize..self.slot.1 as usize
     }
 
+    /// The estimated bytes of the decoded object.
+    pub fn decoded_size(&self) -> usize {
+        let mut size = self.decoded_size.load(Ordering::Relaxed);
+        if size == 0 {
+            size = u32::try_from(decoded_size::decoded_size(&self.json)).unwrap_or(u32::MAX);
+            self.decoded_size.store(size, Ordering::Relaxed);
+        }
+        size as usize
+    }
+
+    /// Whether copies of the decoded object may be kept only during a [turn](caravel_host::memory::large_object_turn).
+    pub fn is_large(&self) -> bool {
+        self.json.len() >= LARGE / MAX_EXPANSION && self.decoded_size() >= LARGE
+    }
+
     /// The object as its type, without `managedFields`: an update that omits them keeps the stored ones.
-    /// Decoded once while the cache has room.
+    /// Decoded once while the cache has room, or while anybody holds the result.
     pub fn decode<K: Kind>(self: &Arc<Self>) -> Result<Arc<K>, Undecodable> {
         if let Some(typed) = self.decoded()
             && let Ok(typed) = typed.downcast::<K>()

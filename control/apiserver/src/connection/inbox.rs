@@ -50,6 +50,10 @@ impl Default for Inbox {
 }
 
 impl Inbox {
+    pub(crate) fn bytes(&self) -> u64 {
+        self.pool.used() as u64
+    }
+
     pub(crate) fn open(
         &self,
         holder: Holder,

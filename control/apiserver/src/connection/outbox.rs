@@ -118,6 +118,10 @@ impl Outbox {
         })
     }
 
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
     /// # Errors
     /// 429 while so much is kept for others that nothing large should be begun.
     pub(crate) fn room(&self) -> Result<(), ApiError> {

@@ -200,6 +200,23 @@ pub(crate) fn check(
 pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
     let mut text = api.registry.text().map_err(ApiError::internal)?;
     text.extend(crate::aggregation::metrics::unavailable(&api.store.snapshot()).bytes());
+    let mut pools = String::new();
+    for (name, help, bytes) in [
+        (
+            "caravel_request_body_bytes",
+            "Memory of the requests that are arriving or waiting.",
+            api.inbox.bytes(),
+        ),
+        (
+            "caravel_unread_response_bytes",
+            "Memory of the responses that clients have yet to read.",
+            api.outbox.bytes(),
+        ),
+    ] {
+        caravel_exporter::text::family(&mut pools, name, "gauge", help);
+        pools += &format!("{name} {bytes}\n");
+    }
+    text.extend(pools.bytes());
     Ok(respond::plain(
         StatusCode::OK,
         caravel_exporter::TEXT,

@@ -3,16 +3,22 @@
 use crate::connection::body::{self, Body};
 use crate::endpoints::verbs::list::encoding_cost;
 use crate::request::context::RequestContext;
-use crate::request::decoding::{Account, MAX_PRICED, Reservation, SMALL};
+use crate::request::decoding::{Account, EXPANSION, MAX_PRICED, Reservation, SMALL};
 use crate::request::holder::Holder;
 use crate::request::info::Route;
 use crate::request::offload;
 use crate::request::retry_after::too_many_requests;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
+use caravel_host::memory::{Turn, large_object_turn};
+use caravel_store::Entry;
 use http::{Request, header};
 use serde::de::IgnoredAny;
+use std::sync::Arc;
 use std::time::Duration;
+
+/// Writes of objects that take this much once decoded wait for a turn, whoever sends them. Ordinary objects never do.
+const HUGE: usize = 4 << 20;
 
 /// Waits for a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
 pub(crate) async fn reserve(
@@ -21,7 +27,7 @@ pub(crate) async fn reserve(
     holder: &Holder,
     request: &mut Request<Body>,
     deadline: Duration,
-) -> Result<Option<Reservation>, ApiError> {
+) -> Result<Option<(Option<Reservation>, Option<Turn>)>, ApiError> {
     let info = &context.info;
     let Route::Kind(resource_type, subresource) = &info.place else {
         return Ok(None);
@@ -31,6 +37,7 @@ pub(crate) async fn reserve(
             (!info.name.is_empty()).then(|| resource_type.key(&info.namespace, &info.name))?;
         api.store.snapshot().entry(&key)
     };
+    let mut is_huge = false;
     let (account, bytes) = match info.verb.as_str() {
         // A list is encoded an object at a time.
         "list" => return Ok(None),
@@ -47,6 +54,16 @@ pub(crate) async fn reserve(
             let media_type = context.headers.get(header::CONTENT_TYPE);
             let media_type = media_type.and_then(|value| value.to_str().ok());
             let size = json_size(media_type.unwrap_or_default(), &sent);
+            // Only administrators write cluster-scoped objects, and these two kinds are mostly text.
+            if !info.namespace.is_empty() && !matches!(&*resource_type.kind, "ConfigMap" | "Secret")
+            {
+                let is_stored_huge = |entry: Arc<Entry>| {
+                    offload::run_now(entry.json.len(), || {
+                        entry.is_large() && entry.decoded_size() >= HUGE
+                    })
+                };
+                is_huge = may_be_huge(&sent, size) || stored().is_some_and(is_stored_huge);
+            }
             *request.body_mut() = body::full(sent);
             (
                 Account::Writes(holder.clone()),
@@ -61,11 +78,28 @@ pub(crate) async fn reserve(
     let waiting = api.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(1))?;
     let reservation = async {
-        let reservation = api.decoding.reserve(account, &info.namespace, bytes);
+        let reservation = async {
+            let own = api.decoding.reserve(account, &info.namespace, bytes).await;
+            if is_huge {
+                Some((
+                    own,
+                    Some(large_object_turn("requests", &info.namespace).await),
+                ))
+            } else {
+                Some((own, None))
+            }
+        };
         let reservation = tokio::time::timeout(deadline / 4, reservation).await;
         reservation.map_err(|_| too_many_requests(1))
     };
     super::pools::unless_revoked(Some(&waiting), reservation).await
+}
+
+/// `size` is the body's [`json_size`]. Only plain JSON shows what it decodes into.
+fn may_be_huge(body: &[u8], size: usize) -> bool {
+    let is_plain = size == body.len() && matches!(body.trim_ascii_start(), [b'{' | b'[', ..]);
+    size >= HUGE / EXPANSION
+        && (!is_plain || offload::run_now(size, || caravel_store::decoded_size(body)) >= HUGE)
 }
 
 /// How much JSON a body can stand for. YAML's aliases and a JSON Patch's `copy` can make a short one as large as any.
@@ -95,6 +129,30 @@ fn json_size(media_type: &str, body: &[u8]) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_bodies_that_may_decode_into_megabytes_need_a_turn() {
+        let volumes = |count| {
+            format!(
+                r#"{{"volumes":[{}]}}"#,
+                vec![r#"{"name":"v"}"#; count].join(",")
+            )
+        };
+        for (body, expected) in [
+            (volumes(100), false),
+            (volumes(2000), true),
+            (format!(r#"{{"a":"{}"}}"#, "{,".repeat(500_000)), false),
+            ("volumes:\n".to_owned() + &"- name: v\n".repeat(100), false),
+            ("volumes:\n".to_owned() + &"- name: v\n".repeat(2000), true),
+        ] {
+            assert_eq!(
+                may_be_huge(body.as_bytes(), body.len()),
+                expected,
+                "{}",
+                body.len()
+            );
+        }
+    }
 
     #[test]
     fn a_body_that_can_expand_costs_as_much_as_the_largest() {

@@ -11,9 +11,8 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The worst case: a pod's volume takes 15 bytes of JSON, and 4 KiB once it is decoded.
-const EXPANSION: usize = 256;
-/// An update holds up to five copies, and no object is decoded into more than 32 MiB.
-const MAX_PRICE: usize = 160 << 20;
+pub(crate) const EXPANSION: usize = 256;
+const MAX_PRICE: usize = memory::LARGEST_WRITE;
 /// The JSON that has that price.
 pub(crate) const MAX_PRICED: usize = MAX_PRICE / EXPANSION;
 /// Less JSON never waits.

@@ -2,6 +2,7 @@
 //!
 //! This is a hint in the leader's memory. Nothing is stored, and without it pods are ranked as upstream ranks them.
 
+use crate::query::outline::Outline;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -43,7 +44,7 @@ impl BusyPods {
     }
 
     /// Replaces what is known of the load of `pods`. `names` are those that have some.
-    pub(super) fn measured(&self, pods: &[std::sync::Arc<Pod>], names: &BTreeSet<String>) {
+    pub(super) fn measured(&self, pods: &[Outline<Pod>], names: &BTreeSet<String>) {
         let now = Instant::now();
         let mut loaded = self.loaded.lock();
         loaded.retain(|_, at| now < *at + LIFETIME);

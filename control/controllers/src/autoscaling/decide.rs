@@ -22,6 +22,7 @@ use super::replicas::{ReplicaCalculator, Tolerance};
 use super::selection::{AMBIGUOUS, Unselected};
 use super::sleep::{DRAIN, Sleep};
 use super::status::{Draft, is_scaled_to_zero};
+use crate::query::outline::Outline;
 use crate::workload::pods::is_active;
 
 /// The scale of an autoscaler's target.
@@ -41,7 +42,7 @@ pub struct Observed {
     pub hpa: Arc<HorizontalPodAutoscaler>,
     pub scale: Result<Scale, String>,
     /// The target's pods, and what was read of each metric; of no account where no metric is needed.
-    pub pods: Result<Vec<Arc<Pod>>, Unselected>,
+    pub pods: Result<Vec<Outline<Pod>>, Unselected>,
     pub readings: Vec<Result<Reading, String>>,
     /// The Services whose requests wake it, and whether one of them has requests.
     pub services: Vec<String>,

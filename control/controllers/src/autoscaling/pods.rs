@@ -3,7 +3,6 @@
 //! Follows `pkg/controller/podautoscaler/replica_calculator.go` (`groupPods`, `calculateRequests`).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt;
@@ -12,6 +11,7 @@ use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use super::Tuning;
+use crate::query::outline::Outline;
 use crate::workload::pods::{condition, is_active, phase};
 
 /// A pod's value of a metric, in thousandths.
@@ -40,7 +40,7 @@ pub struct Groups {
 
 /// Sorts pods; `cpu`: only of the processor's time it matters how old a pod is.
 pub fn grouped(
-    pods: &[Arc<Pod>],
+    pods: &[Outline<Pod>],
     samples: &Samples,
     cpu: bool,
     tuning: &Tuning,
@@ -109,13 +109,13 @@ fn later(at: Timestamp, by: Duration) -> Timestamp {
 
 /// What each pod requests of a resource, in thousandths: all of it, or one container of it.
 pub fn requests(
-    pods: &[Arc<Pod>],
+    pods: &[Outline<Pod>],
     container: Option<&str>,
     resource: &str,
 ) -> Result<BTreeMap<String, i64>, String> {
-    let of = |pod: &Arc<Pod>| {
+    let of = |pod: &Outline<Pod>| {
         let name = pod.metadata.name().to_owned();
-        let request = request(pod, &name, container, resource)?;
+        let request = request(&pod.whole(), &name, container, resource)?;
         Ok((name, request))
     };
     // Finished and terminating pods are not measured, so they need no requests.
@@ -171,8 +171,8 @@ mod tests {
     use crate::testing::now;
     use serde_json::{Value, json};
 
-    fn pod(value: Value) -> Arc<Pod> {
-        Arc::new(serde_json::from_value(value).unwrap())
+    fn pod(value: Value) -> Outline<Pod> {
+        serde_json::from_value::<Pod>(value).unwrap().into()
     }
 
     /// Upstream's `TestGroupPods`: seconds ago for the start and for the last change of Ready.

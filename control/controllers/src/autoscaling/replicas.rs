@@ -4,13 +4,13 @@
 //! scaled out; those that are not ready are taken to be idle. Follows `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::Tuning;
 use super::pods::{self, Sample, Samples};
+use crate::query::outline::Outline;
 use crate::workload::pods::{is_ready, phase};
 
 /// The part of the target below which differences between pods are noise.
@@ -33,7 +33,7 @@ impl Tolerance {
 
 /// The inputs of a replica calculation other than the metric values.
 pub struct ReplicaCalculator<'a> {
-    pub pods: &'a [Arc<Pod>],
+    pub pods: &'a [Outline<Pod>],
     /// Replicas that the target asks for now, and has.
     pub asked: i32,
     pub there: i32,

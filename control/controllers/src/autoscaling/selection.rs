@@ -4,6 +4,7 @@
 //! `validateAndParseSelector` of `pkg/controller/podautoscaler/horizontal.go`.
 
 use crate::cluster::Cluster;
+use crate::query::outline::Outline;
 use crate::query::selectors::SelectorTrie;
 use caravel_store::Index;
 use std::collections::{BTreeMap, BTreeSet};
@@ -87,7 +88,7 @@ pub fn pods(
     text: &str,
     selector: &Selector,
     selectors: &SelectorTrie,
-) -> Result<Vec<Arc<Pod>>, Unselected> {
+) -> Result<Vec<Outline<Pod>>, Unselected> {
     let entries: Vec<&Arc<Entry>> = cluster.select::<Pod>(&own.namespace, selector).collect();
     let same_target = cluster.lookup(&BY_TARGET, Some(&own.namespace), &target(hpa));
     let labels: BTreeSet<_> = entries.iter().map(|pod| &pod.meta.labels).collect();
@@ -114,7 +115,7 @@ pub fn pods(
     // A pod that cannot be read is one of which nothing is known; it would be in the way of all others.
     Ok(entries
         .into_iter()
-        .filter_map(|entry| entry.decode().ok())
+        .filter_map(|entry| Outline::of(entry).ok())
         .collect())
 }
 

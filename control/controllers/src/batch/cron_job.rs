@@ -4,7 +4,6 @@
 //! was missed, the last one that was due is made up for, unless `startingDeadlineSeconds` have passed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use caravel_api::cron::{self, Schedule};
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Uid, time};
@@ -18,7 +17,9 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Deletion, Note, Plan, Propagation, name_of, reference};
 use crate::engine::controller::{Controller, ReconcileContext, its_controller, itself, on};
 use crate::engine::events::EventRecord;
+use crate::query::annotations::DUE;
 use crate::query::namespaces::{self, is_active};
+use crate::query::outline::Outline;
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 use daylight_saving::Timetable;
@@ -38,8 +39,6 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IDENTITY: &str = "cronjob-controller";
-/// When a Job was due, on the Job.
-const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 /// More missed runs than these are told of.
 const MISSED_MANY: i64 = 100;
 /// A time that is further ahead than these seconds means that a clock was or is wrong. Upstream runs nothing until then.
@@ -48,7 +47,7 @@ const FUTURE: i64 = 86_400;
 /// A CronJob, its Jobs, and what is decided so far.
 struct Cron<'a> {
     object: &'a CronJob,
-    jobs: Vec<Arc<Job>>,
+    jobs: Vec<Outline<Job>>,
     status: CronJobStatus,
     now: Timestamp,
     plan: Plan,
@@ -90,7 +89,7 @@ fn reconcile(
 }
 
 /// Jobs that the CronJob controls, whoever made them.
-fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Arc<Job>> {
+fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Outline<Job>> {
     let uid = cron.metadata.uid();
     OwnerId::from(&cron.metadata)
         .entries::<Job>(cluster)
@@ -101,8 +100,7 @@ fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Arc<Job>> {
                 .is_some_and(|owner| owner.uid == uid)
         })
         .filter_map(|entry| {
-            entry
-                .decode::<Job>()
+            Outline::of(entry)
                 .ok()
                 .or_else(|| still_active(cron, entry))
         })
@@ -110,7 +108,7 @@ fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Arc<Job>> {
 }
 
 /// A stand-in for an undecodable Job in `status.active`: it counts as running, so that the concurrency policy holds.
-fn still_active(cron: &CronJob, entry: &Entry) -> Option<Arc<Job>> {
+fn still_active(cron: &CronJob, entry: &Entry) -> Option<Outline<Job>> {
     let mut active = cron.status.as_ref()?.active.iter().flatten();
     let listed = active.find(|listed| listed.uid.as_deref() == Some(entry.meta.uid.as_str()))?;
     let metadata = ObjectMeta {
@@ -119,7 +117,7 @@ fn still_active(cron: &CronJob, entry: &Entry) -> Option<Arc<Job>> {
         uid: listed.uid.clone(),
         ..ObjectMeta::default()
     };
-    Some(Arc::new(Job {
+    Some(Outline::from(Job {
         metadata,
         ..Job::default()
     }))
@@ -240,10 +238,10 @@ impl Cron<'_> {
             (conditions::FAILED, spec.failed_jobs_history_limit),
         ] {
             let Some(limit) = limit else { continue };
-            let ended = |job: &&Arc<Job>| {
+            let ended = |job: &&Outline<Job>| {
                 conditions::finished(job).is_some_and(|ended| ended.type_ == kind)
             };
-            let jobs: Vec<Arc<Job>> = self.jobs.iter().filter(ended).cloned().collect();
+            let jobs: Vec<Outline<Job>> = self.jobs.iter().filter(ended).cloned().collect();
             let surplus = jobs
                 .len()
                 .saturating_sub(usize::try_from(limit).unwrap_or(0));
@@ -350,8 +348,9 @@ impl Cron<'_> {
             }
             Some("Replace") => {
                 let listed = self.listed();
-                let running = |job: &&Arc<Job>| listed.contains(uid(job));
-                let running: Vec<Arc<Job>> = self.jobs.iter().filter(running).cloned().collect();
+                let running = |job: &&Outline<Job>| listed.contains(uid(job));
+                let running: Vec<Outline<Job>> =
+                    self.jobs.iter().filter(running).cloned().collect();
                 for job in running {
                     let delete = self.delete(&job);
                     self.plan.push(delete);

@@ -5,7 +5,6 @@
 //! its index), and is counted once the finalizer is removed.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_store::Undecodable;
@@ -17,6 +16,7 @@ use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 use crate::query::namespaces::{self, is_active};
+use crate::query::outline::Outline;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::{adoption, pods};
@@ -190,7 +190,7 @@ fn note(job: &Job) -> (Note, Note) {
 }
 
 /// Those that run or will.
-fn active(pods: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+fn active(pods: &[Outline<Pod>]) -> Vec<Outline<Pod>> {
     let active = pods.iter().filter(|pod| pods::is_active(pod));
     active.cloned().collect()
 }

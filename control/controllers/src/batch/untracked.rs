@@ -11,6 +11,7 @@ use super::job::{self, conditions, member};
 use crate::cluster::Cluster;
 use crate::engine::action::Plan;
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
+use crate::query::outline::Outline;
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption::controller_of;
 
@@ -60,9 +61,10 @@ fn reconcile(
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let Some(pod) = cluster.get::<Pod>(key)? else {
+    let Some(entry) = cluster.entry(&Pod::resource_type().key(&key.namespace, &key.name)) else {
         return Ok(Plan::nothing());
     };
+    let pod = Outline::<Pod>::of(&entry)?;
     if let Some(owner) = controller_of(&pod.metadata) {
         if owner.kind != Job::resource_type().kind
             || owner.api_version != Job::resource_type().api_version()

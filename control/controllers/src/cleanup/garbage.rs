@@ -384,7 +384,8 @@ fn edit(
     } else {
         Batching::Alone
     };
-    Some(Action::deferred(batching, move || {
+    let is_large = entry.is_large();
+    let build = move || {
         // The store holds only JSON objects.
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
         change(&mut object["metadata"]);
@@ -397,7 +398,8 @@ fn edit(
             name: ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()),
             object: object.into(),
         }
-    }))
+    };
+    Some(Action::deferred(batching, build).large_if(is_large))
 }
 
 fn without_owners(metadata: &mut Value, uids: &BTreeSet<String>) {

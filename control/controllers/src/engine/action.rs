@@ -132,6 +132,8 @@ pub(crate) enum Batching {
 #[derive(Clone)]
 pub struct Deferred {
     pub(crate) batching: Batching,
+    /// It is built only during a turn for large objects.
+    pub(crate) is_large: bool,
     pub(crate) build: Arc<dyn Fn() -> Action + Send + Sync>,
 }
 

@@ -123,6 +123,17 @@ pub struct Controller {
     pub reconcile: fn(&Cluster, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,
 }
 
+impl Controller {
+    /// Whether `key` names a [large](Entry::is_large) object of a kind that this controller reads.
+    pub(crate) fn has_large_object(&self, cluster: &Cluster, key: &ObjectName) -> bool {
+        let kinds = self.wakes.iter().filter_map(|wake| (wake.kind)());
+        let mut entries =
+            kinds.filter_map(|kind| cluster.entry(&kind.key(&key.namespace, &key.name)));
+        // Only administrators write cluster-scoped objects.
+        !key.namespace.is_empty() && entries.any(|entry| entry.is_large())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use k8s_openapi::api::apps::v1::ReplicaSet;

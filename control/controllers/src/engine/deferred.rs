@@ -7,12 +7,21 @@
 use std::sync::Arc;
 
 use caravel_api::Kind;
-use k8s_openapi::api::core::v1::Pod;
+use caravel_store::Entry;
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use crate::engine::action::{Action, Batching, Deferred};
 
 /// The most objects that one plan creates, adopts or releases. Upstream's `BurstReplicas`.
 pub const BURST: usize = 500;
+
+fn update_batching<K: Kind>() -> Batching {
+    if *K::resource_type() == *Pod::resource_type() {
+        Batching::PodUpdate
+    } else {
+        Batching::Alone
+    }
+}
 
 impl Action {
     /// A create. `build` should share its template with the plan's other creates, through an `Arc`.
@@ -25,16 +34,58 @@ impl Action {
         object: Arc<K>,
         change: impl Fn(&mut K) + Send + Sync + 'static,
     ) -> Self {
-        let batching = if *K::resource_type() == *Pod::resource_type() {
-            Batching::PodUpdate
-        } else {
-            Batching::Alone
-        };
-        Self::deferred(batching, move || {
+        Self::deferred(update_batching::<K>(), move || {
             let mut object = (*object).clone();
             change(&mut object);
             Action::update(&object)
         })
+    }
+
+    /// As [`Action::update_later`], but the plan does not keep the object decoded.
+    pub fn update_stored<K: Kind>(
+        entry: Arc<Entry>,
+        change: impl Fn(&mut K) + Send + Sync + 'static,
+    ) -> Self {
+        Self::write_stored(entry, update_batching::<K>(), change, Action::update)
+    }
+
+    /// An update of a pod's status, whose plan does not keep the pod decoded.
+    pub fn update_stored_status(pod: Arc<Entry>, status: Option<PodStatus>) -> Self {
+        let change = move |pod: &mut Pod| pod.status.clone_from(&status);
+        Self::write_stored(pod, Batching::Alone, change, Action::update_status)
+    }
+
+    fn write_stored<K: Kind>(
+        entry: Arc<Entry>,
+        batching: Batching,
+        change: impl Fn(&mut K) + Send + Sync + 'static,
+        write: fn(&K) -> Action,
+    ) -> Self {
+        let is_large = entry.is_large();
+        let build = move || {
+            let stored = entry.decode::<K>().expect("the plan has decoded it before");
+            let mut object = Arc::unwrap_or_clone(stored);
+            change(&mut object);
+            write(&object)
+        };
+        Self::deferred(batching, build).large_if(is_large)
+    }
+
+    /// Marks a deferred action whose object is [large](Entry::is_large).
+    #[must_use]
+    pub(crate) fn large_if(mut self, is_large: bool) -> Self {
+        if let Action::Deferred(deferred) = &mut self {
+            deferred.is_large = is_large;
+        }
+        self
+    }
+
+    pub(crate) fn is_large(&self) -> bool {
+        match self {
+            Action::Deferred(deferred) => deferred.is_large,
+            Action::Isolated(group) => group.iter().any(Action::is_large),
+            _ => false,
+        }
     }
 
     pub(crate) fn deferred(
@@ -42,7 +93,11 @@ impl Action {
         build: impl Fn() -> Action + Send + Sync + 'static,
     ) -> Self {
         let build = Arc::new(build);
-        Action::Deferred(Deferred { batching, build })
+        Action::Deferred(Deferred {
+            batching,
+            is_large: false,
+            build,
+        })
     }
 
     /// The action with its object in it.

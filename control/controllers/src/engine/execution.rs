@@ -10,7 +10,7 @@ use caravel_api::{ApiError, Revision};
 use caravel_store::Epoch;
 use futures::future::join_all;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::engine::action::{Action, Batching, Note};
 use crate::engine::events::EventRecord;
@@ -20,8 +20,10 @@ use crate::engine::outcomes::{Attempt, Outcomes, Verb};
 /// Deletes, and updates of pods, that go together.
 const TOGETHER: usize = 32;
 const CREATES: usize = 128;
-/// A batch is closed once its objects reach this size as JSON. In memory they take some tens of times as much.
-const BATCH_BYTES: usize = 256 * 1024;
+/// The most actions in a batch during a turn for large objects.
+const LARGE_TOGETHER: usize = 4;
+/// A batch is closed once its objects take this much memory.
+const BATCH_BYTES: usize = 2 << 20;
 /// Longer than a webhook may take, so that its failure policy applies and its error is reported.
 const DEADLINE: Duration = Duration::from_secs(65);
 
@@ -35,6 +37,18 @@ pub struct Done {
     pub unknown: bool,
     /// An object to update was deleted meanwhile, and the plan ended there. This is no refusal.
     pub vanished: bool,
+    /// The plan's turn ended before it did. This is no refusal either.
+    pub is_interrupted: bool,
+    turn_ends: Option<Instant>,
+}
+
+impl Done {
+    /// A plan ends early only after a write, and only before actions of which it can have hundreds.
+    fn must_yield(&self, next: &Action) -> bool {
+        self.revision > Revision(0)
+            && matches!(next, Action::Deferred(_) | Action::Delete { .. })
+            && self.turn_ends.is_some_and(|end| Instant::now() >= end)
+    }
 }
 
 pub struct Execution<'a> {
@@ -45,13 +59,17 @@ pub struct Execution<'a> {
 }
 
 impl Execution<'_> {
-    pub async fn plan(&self, actions: Vec<Action>) -> Done {
-        let mut done = Done::default();
+    /// `turn_ends` is for a plan that others wait for.
+    pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Done {
+        let mut done = Done {
+            turn_ends,
+            ..Done::default()
+        };
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let continues = if let Action::Isolated(group) = action {
                 self.sequence(group, &mut done).await;
-                !done.unknown
+                !done.unknown && !done.is_interrupted
             } else {
                 let mut actions = vec![action];
                 while let Some(next) = rest.next_if(|next| !matches!(next, Action::Isolated(_))) {
@@ -90,10 +108,19 @@ impl Execution<'_> {
         let mut rest = actions.into_iter();
         let mut all_done = true;
         loop {
-            let batch = batch(&mut rest, size);
-            if batch.is_empty() {
+            let Some(next) = rest.as_slice().first() else {
                 return all_done;
+            };
+            if done.must_yield(next) {
+                done.is_interrupted = true;
+                return false;
             }
+            let batch = if done.turn_ends.is_some() {
+                // A deletion decodes its object too.
+                caravel_host::blocking(|| batch(&mut rest, size.min(LARGE_TOGETHER)))
+            } else {
+                batch(&mut rest, size)
+            };
             for result in join_all(batch.into_iter().map(|action| self.one(action))).await {
                 match result {
                     Ok(Some(applied)) => done.revision = done.revision.max(applied.revision),
@@ -283,7 +310,7 @@ mod tests {
                 identity: "test",
                 events: &events,
             }
-            .plan(actions)
+            .plan(actions, None)
             .await;
             assert_eq!(executor.log.lock().len(), made, "{refused}");
             assert_eq!(done.outcomes.refused.is_empty(), refused == "nothing");
@@ -318,7 +345,7 @@ mod tests {
             identity: "test",
             events: &mpsc::channel(64).0,
         };
-        carry_out.plan(actions.collect()).await;
+        carry_out.plan(actions.collect(), None).await;
         assert_eq!(built.load(Ordering::Relaxed), 1 + 2 + 4);
     }
 
@@ -343,16 +370,33 @@ mod tests {
                 identity: "test",
                 events: &mpsc::channel(64).0,
             };
-            let done = execution.plan(vec![first.clone(), create("m")]).await;
+            let done = execution.plan(vec![first.clone(), create("m")], None).await;
             assert_eq!(done.vanished, ends, "{first}");
             assert_eq!(executor.log.lock().len() == 1, ends, "{first}");
             assert!(done.outcomes.refused.is_empty(), "{first}");
         }
     }
 
+    #[tokio::test]
+    async fn a_plan_ends_with_its_turn_but_not_before_a_write() {
+        let (store, executor) = cluster(&[] as &[&str]).await;
+        let actions = (0..500).map(|at| Action::create_later(move || create(&format!("m{at}"))));
+        let execution = Execution {
+            executor: &*executor,
+            epoch: store.leadership().borrow().unwrap(),
+            identity: "test",
+            events: &mpsc::channel(64).0,
+        };
+        let done = execution
+            .plan(actions.collect(), Some(Instant::now()))
+            .await;
+        assert!(done.is_interrupted && done.outcomes.refused.is_empty());
+        assert_eq!(executor.log.lock().len(), 1);
+    }
+
     #[test]
     fn large_objects_make_small_batches() {
-        for (bytes, expected) in [(10, 128), (100_000, 3), (1_000_000, 1)] {
+        for (bytes, expected) in [(10, 128), (1_000_000, 3), (3_000_000, 1)] {
             let name = "x".repeat(bytes);
             let one = Action::create_later(move || create(&name));
             assert_eq!(batch(&mut std::iter::repeat(one), 128).len(), expected);

@@ -56,12 +56,13 @@ impl Payload {
         }
     }
 
-    /// The length of its JSON.
+    /// Its estimated memory.
     pub(crate) fn size(&self) -> usize {
-        match self {
-            Payload::Typed(object) => object.to_vec().len(),
-            Payload::Json(object) => serde_json::to_vec(object).map_or(0, |json| json.len()),
-        }
+        let json = match self {
+            Payload::Typed(object) => object.to_vec(),
+            Payload::Json(object) => serde_json::to_vec(object).unwrap_or_default(),
+        };
+        caravel_store::decoded_size(&json)
     }
 }
 

@@ -1,6 +1,7 @@
 //! One controller's loop. A batch reconciles keys one after another on a blocking thread, and only a plan with writes gets a task.
 //!
 //! A key stays busy until its own writes are visible. A batch that overruns its time takes no further key, and another starts beside it.
+//! A reconcile and its plan hold several copies of their object, so those of a large one first wait for a turn (ADR 96).
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -10,6 +11,7 @@ use std::time::Duration;
 
 use caravel_api::{ObjectName, Revision, clock};
 use caravel_exporter::QueueMetric;
+use caravel_host::memory::{Turn, large_object_turn};
 use caravel_supervisor::{Busy, busy};
 use futures::FutureExt as _;
 use jiff::Timestamp;
@@ -33,6 +35,8 @@ const SHOWN_WITHIN: Duration = Duration::from_secs(10);
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 const BATCH_KEYS: usize = 256;
 const BATCH_TIME: Duration = Duration::from_millis(10);
+/// After this, a plan with large objects gives its turn to the next, and its key is reconciled again.
+const TURN: Duration = Duration::from_secs(1);
 /// How often the ages of running reconciles are published.
 const REFRESH: Duration = Duration::from_secs(1);
 
@@ -74,6 +78,7 @@ struct Planned {
     /// The revision that it was decided on.
     revision: Revision,
     job_sync: Option<[&'static str; 2]>,
+    turn: Option<Turn>,
 }
 
 #[derive(Default)]
@@ -82,6 +87,8 @@ struct State {
     last: BTreeMap<ObjectName, Last>,
     /// Plans that wait for a task. Their keys are busy, which bounds them.
     planned: Vec<Planned>,
+    /// Keys of large objects that wait for a task. They are busy too.
+    large: Vec<Taken>,
 }
 
 pub(super) struct Reconciler {
@@ -119,6 +126,9 @@ impl Reconciler {
                 let mut state = self.state.lock();
                 for planned in state.planned.drain(..) {
                     writes.spawn(self.clone().execute(planned));
+                }
+                for taken in state.large.drain(..) {
+                    writes.spawn(self.clone().reconcile_in_turn(taken));
                 }
                 state.queue.wake(now);
                 state.queue.tell(&self.metric);
@@ -185,15 +195,28 @@ impl Reconciler {
             Instant::now() < until
                 && (namespace == own || !self.leader.slow.lock().contains_key(namespace))
         };
-        self.reconcile(first);
+        self.reconcile(first, None);
         for next in std::iter::from_fn(|| self.take(may_join)).take(BATCH_KEYS - 1) {
-            self.reconcile(next);
+            self.reconcile(next, None);
         }
     }
 
-    fn reconcile(&self, taken: Taken) {
+    async fn reconcile_in_turn(self: Arc<Self>, taken: Taken) {
+        let leader = self.leader.clone();
+        let namespace = taken.key.namespace.clone();
+        let turn = large_object_turn("controllers", &namespace).await;
+        let _round = busy();
+        let reconcile = move || self.reconcile(taken, Some(turn));
+        let ended = leader.offload.run(&namespace, reconcile).await;
+        assert!(ended.is_ok(), "a reconcile panicked outside its controller");
+    }
+
+    fn reconcile(&self, taken: Taken, turn: Option<Turn>) {
         let Taken { key, last, began } = &taken;
         let cluster = Cluster::from(self.leader.store.snapshot());
+        if turn.is_none() && self.controller.has_large_object(&cluster, key) {
+            return self.state.lock().large.push(taken);
+        }
         let Some(plan) = self
             .leader
             .decide(self.controller, &cluster, key, &last.outcomes(*began))
@@ -209,6 +232,7 @@ impl Reconciler {
             job_sync: job_sync.flatten(),
             taken,
             plan,
+            turn,
         };
         if planned.plan.actions.is_empty() {
             self.finish(planned, Done::default());
@@ -219,7 +243,12 @@ impl Reconciler {
 
     /// A panic fails only the plan's key, which is retried with back-off.
     async fn execute(self: Arc<Self>, mut planned: Planned) {
-        let writing = self.write(std::mem::take(&mut planned.plan.actions));
+        let actions = std::mem::take(&mut planned.plan.actions);
+        let mut turn = planned.turn.take();
+        if turn.is_none() && actions.iter().any(Action::is_large) {
+            turn = Some(large_object_turn("controllers", &planned.taken.key.namespace).await);
+        }
+        let writing = self.write(actions, turn);
         if let Ok(done) = AssertUnwindSafe(writing).catch_unwind().await {
             return self.finish(planned, done);
         }
@@ -231,7 +260,7 @@ impl Reconciler {
         self.release(planned.taken, false, None);
     }
 
-    async fn write(&self, actions: Vec<Action>) -> Done {
+    async fn write(&self, actions: Vec<Action>, turn: Option<Turn>) -> Done {
         let leader = &self.leader;
         let execution = Execution {
             executor: &*leader.executor,
@@ -239,7 +268,9 @@ impl Reconciler {
             identity: self.controller.identity,
             events: &leader.events,
         };
-        let done = execution.plan(actions).await;
+        let turn_ends = turn.as_ref().map(|_| Instant::now() + TURN);
+        let done = execution.plan(actions, turn_ends).await;
+        drop(turn);
         if done.unknown {
             // What may have happened must be seen before the next decision.
             leader.store.await_undecided_writes().await;
@@ -258,6 +289,7 @@ impl Reconciler {
             again,
             revision,
             job_sync,
+            ..
         } = planned;
         let refused = &done.outcomes.refused;
         let success = refused.is_empty();
@@ -279,7 +311,11 @@ impl Reconciler {
             tried: plan.tried,
             ..done.outcomes
         };
-        let replan = done.vanished.then(|| Instant::now() + REPLAN_AFTER);
+        let replan = if done.is_interrupted {
+            Some(Instant::now())
+        } else {
+            done.vanished.then(|| Instant::now() + REPLAN_AFTER)
+        };
         self.release(taken, success, again.into_iter().chain(replan).min());
     }
 

@@ -13,18 +13,19 @@ use caravel_api::storage::claims_of;
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_pod::fencing::{Coverage, Revocation, TAINT};
 use caravel_pod::status::{disrupted, is_terminal, phase};
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Undecodable};
 use jiff::Timestamp;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod, Taint};
 
-use crate::cluster::{Cluster, decoded};
+use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
 use crate::engine::events::EventRecord;
 use crate::node::fields::LEASES;
 use crate::node::{pod_gc, pods_on, revocation};
 use crate::query::mentions;
+use crate::query::outline::outlines;
 
 const IDENTITY: &str = "fencing-controller";
 
@@ -96,9 +97,11 @@ fn reconcile(
     let Some(revocation) = Revocation::of(&lease) else {
         return Ok(plan);
     };
-    for pod in decoded::<Pod, _>(pods_on(cluster, &key.name)) {
-        if revocation.pods.contains(pod.metadata.uid()) {
-            plan.isolate(free(&pod, &key.name, context.now));
+    for entry in pods_on(cluster, &key.name) {
+        if revocation.pods.contains(entry.meta.uid.as_str())
+            && let Some(pod) = outlines::<Pod, _>([entry]).next()
+        {
+            plan.isolate(free(entry, &pod, &key.name, context.now));
         }
     }
     if plan.actions.is_empty() && !is_silent {
@@ -116,13 +119,17 @@ fn reconcile(
 fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
     let earlier = Revocation::of(lease).unwrap_or_default();
     let pods = &coverage.pods | &earlier.pods;
-    let on_node = pods_on(cluster, lease.metadata.name()).map(|pod| pod.decode::<Pod>());
-    let on_node = on_node.collect::<Result<Vec<_>, _>>()?.into_iter();
-    let (stopped, mut others): (Vec<_>, Vec<_>) =
-        on_node.partition(|pod| pods.contains(pod.metadata.uid()));
-    others.retain(|pod| !is_terminal(pod));
+    let (mut stopped, mut others) = (earlier.volumes, BTreeSet::new());
+    for entry in pods_on(cluster, lease.metadata.name()) {
+        let pod = entry.decode::<Pod>()?;
+        if pods.contains(pod.metadata.uid()) {
+            stopped.extend(volumes(cluster, &pod)?);
+        } else if !is_terminal(&pod) {
+            others.extend(volumes(cluster, &pod)?);
+        }
+    }
     let revocation = Revocation {
-        volumes: &(&volumes(cluster, &stopped)? | &earlier.volumes) - &volumes(cluster, &others)?,
+        volumes: &stopped - &others,
         pods,
         seconds: coverage.seconds,
     };
@@ -137,15 +144,13 @@ fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease
     Ok(lease)
 }
 
-/// The names of the pods' PersistentVolumes.
-fn volumes(cluster: &Cluster, pods: &[Arc<Pod>]) -> Result<BTreeSet<String>, Undecodable> {
+/// The names of the pod's PersistentVolumes.
+fn volumes(cluster: &Cluster, pod: &Pod) -> Result<BTreeSet<String>, Undecodable> {
     let mut names = BTreeSet::new();
-    for pod in pods {
-        for claim in claims_of(pod) {
-            let claim = cluster
-                .get::<PersistentVolumeClaim>(&ObjectName::new(pod.metadata.namespace(), claim))?;
-            names.extend(claim.and_then(|claim| claim.spec.as_ref()?.volume_name.clone()));
-        }
+    for claim in claims_of(pod) {
+        let claim = cluster
+            .get::<PersistentVolumeClaim>(&ObjectName::new(pod.metadata.namespace(), claim))?;
+        names.extend(claim.and_then(|claim| claim.spec.as_ref()?.volume_name.clone()));
     }
     Ok(names)
 }
@@ -172,7 +177,7 @@ fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
 }
 
 /// Nothing for a pod that has succeeded, or that only a finalizer keeps.
-fn free(pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
+fn free(entry: &Arc<Entry>, pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
     let is_free = match pod.metadata.deletion_grace_period_seconds {
         None => phase(pod) == "Succeeded",
         Some(grace) => grace == 0 && is_terminal(pod),
@@ -184,6 +189,7 @@ fn free(pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
         format!("The lease of node {node} expired, so the pod has stopped and is deleted");
     let mut plan = Plan::nothing();
     pod_gc::fail_and_delete(
+        entry,
         &disrupted(pod, "DeletionByFencing", &message, now),
         &mut plan,
     );

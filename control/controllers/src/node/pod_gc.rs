@@ -2,8 +2,10 @@
 //!
 //! Follows `pkg/controller/podgc`: 40 s of quarantine, in which a node may come back.
 
+use std::sync::Arc;
+
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
-use caravel_store::Undecodable;
+use caravel_store::{Entry, Undecodable};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
 use crate::cluster::Cluster;
@@ -59,9 +61,10 @@ fn reconcile(
     key: &ObjectName,
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    let Some(pod) = cluster.get::<Pod>(key)? else {
+    let Some(entry) = cluster.entry(&Pod::resource_type().key(&key.namespace, &key.name)) else {
         return Ok(Plan::nothing());
     };
+    let pod = entry.decode::<Pod>()?;
     let node = pod
         .spec
         .as_ref()
@@ -69,7 +72,9 @@ fn reconcile(
         .filter(|node| !node.is_empty());
     let mut plan = Plan::nothing();
     match node {
-        None if pod.metadata.deletion_timestamp.is_some() => fail_and_delete(&pod, &mut plan),
+        None if pod.metadata.deletion_timestamp.is_some() => {
+            fail_and_delete(&entry, &pod, &mut plan)
+        }
         Some(node)
             if cluster
                 .entry(&Node::resource_type().key("", node))
@@ -88,7 +93,7 @@ fn reconcile(
             }
             let message = "PodGC: node no longer exists";
             let pod = disrupted(&pod, "DeletionByPodGC", message, context.now);
-            fail_and_delete(&pod, &mut plan);
+            fail_and_delete(&entry, &pod, &mut plan);
         }
         Some(node)
             if pod.metadata.deletion_timestamp.is_some()
@@ -96,7 +101,7 @@ fn reconcile(
                     .get(&ObjectName::cluster(node))?
                     .is_some_and(|node| is_out_of_service(&node)) =>
         {
-            fail_and_delete(&pod, &mut plan);
+            fail_and_delete(&entry, &pod, &mut plan);
         }
         _ => {}
     }
@@ -104,11 +109,11 @@ fn reconcile(
 }
 
 /// No node will set the pod's final phase, and a Job keeps its finalizer on the pod until it has one.
-pub(super) fn fail_and_delete(pod: &Pod, plan: &mut Plan) {
+pub(super) fn fail_and_delete(entry: &Arc<Entry>, pod: &Pod, plan: &mut Plan) {
     if !pods::is_terminal(pod) {
-        let mut failed = pod.clone();
-        failed.status.get_or_insert_default().phase = Some("Failed".to_owned());
-        plan.push(Action::update_status(&failed));
+        let mut status = pod.status.clone().unwrap_or_default();
+        status.phase = Some("Failed".to_owned());
+        plan.push(Action::update_stored_status(entry.clone(), Some(status)));
     }
     plan.push(force(pod));
 }

@@ -50,10 +50,12 @@ fn is_ready(pod: &Arc<Entry>) -> bool {
 
 fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
     let ready = super::pods_on(cluster, node).filter(|pod| is_ready(pod));
-    for pod in decoded::<Pod, _>(ready) {
-        let mut pod = (*pod).clone();
-        for condition in pod
-            .status
+    for entry in ready {
+        let Some(pod) = decoded::<Pod, _>([entry]).next() else {
+            continue;
+        };
+        let mut status = pod.status.clone();
+        for condition in status
             .iter_mut()
             .flat_map(|status| status.conditions.iter_mut().flatten())
             .filter(|condition| condition.type_ == "Ready")
@@ -63,11 +65,12 @@ fn mark(cluster: &Cluster, node: &str, now: Timestamp, plan: &mut Plan) {
         }
         // The event comes second, so that an update that conflicts and is repeated is reported once.
         let event = EventRecord::warning(
-            reference(&pod),
+            reference(&*pod),
             IDENTITY,
             "NodeNotReady",
             "Node is not ready",
         );
-        plan.isolate([Action::update_status(&pod), Action::Emit(event)]);
+        let update = Action::update_stored_status(entry.clone(), status);
+        plan.isolate([update, Action::Emit(event)]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Controllers use these functions in place of `Cluster::owned_by` and `Cluster::by_uid`, which know only the UID.
 
-use crate::cluster::{Cluster, decoded};
+use crate::cluster::Cluster;
 use std::sync::Arc;
 
 use caravel_api::{Kind, Meta, ObjectMetaExt};
@@ -55,11 +55,6 @@ impl<'a> OwnerId<'a> {
         let kind = K::resource_type().prefix(None);
         self.dependents(cluster)
             .filter(move |entry| kind.contains(&entry.key))
-    }
-
-    /// Its decodable dependents of one kind.
-    pub fn owned<K: Kind>(self, cluster: &'a Cluster) -> Vec<Arc<K>> {
-        decoded(self.entries::<K>(cluster)).collect()
     }
 }
 

@@ -16,7 +16,8 @@ use caravel_api::{Kind, ObjectMetaExt, ObjectName, time};
 use caravel_pod::shared_fs;
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{
-    AttachedVolume, CSIPersistentVolumeSource, Node, PersistentVolume, PersistentVolumeClaim, Pod,
+    AttachedVolume, CSIPersistentVolumeSource, Node, ObjectReference, PersistentVolume,
+    PersistentVolumeClaim, Pod,
 };
 use k8s_openapi::api::storage::v1::{CSIDriver, VolumeAttachment};
 
@@ -70,7 +71,7 @@ fn source(volume: &PersistentVolume) -> Option<&CSIPersistentVolumeSource> {
 struct DesiredAttachment {
     volume: Arc<PersistentVolume>,
     source: CSIPersistentVolumeSource,
-    pods: Vec<Arc<Pod>>,
+    pods: Vec<ObjectReference>,
 }
 
 fn reconcile(
@@ -191,7 +192,7 @@ fn reconcile(
             .iter()
             .filter_map(|pod| Some((pod, outcome.clone()?)))
         {
-            let pod = reference(&**pod);
+            let pod = pod.clone();
             events.push(Action::Emit(match outcome {
                 Ok(text) => EventRecord::normal(pod, IDENTITY, "SuccessfulAttachVolume", text),
                 Err(text) => EventRecord::warning(pod, IDENTITY, "FailedAttachVolume", text),
@@ -240,7 +241,7 @@ fn add_wanted(
                 source,
                 pods,
             };
-            wanted.entry(id).or_insert(new).pods.push(pod.clone());
+            wanted.entry(id).or_insert(new).pods.push(reference(&*pod));
         }
     }
     Ok(())

@@ -9,16 +9,17 @@ use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector};
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 
-use crate::cluster::{Cluster, decoded};
+use crate::cluster::Cluster;
 use crate::engine::action::Action;
 use crate::engine::controller::{Changed, its_controller};
 use crate::engine::deferred::BURST;
+use crate::query::outline::{Outline, Outlined, outlines};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::{Selects, selecting};
 
 /// What an owner has, and what must first be done about the rest.
 pub struct Claimed<K> {
-    pub mine: Vec<Arc<K>>,
+    pub mine: Vec<Outline<K>>,
     /// Adoptions and releases. The plan is these alone when there are any; the next reconcile sees their result.
     pub actions: Vec<Action>,
 }
@@ -54,12 +55,12 @@ pub fn controller_or_adopters<O: Selects>(changed: &Changed<'_>) -> Vec<ObjectNa
 }
 
 /// The objects of kind `K` that `owner` controls or might adopt, in key order.
-pub fn candidates<K: Kind, O: Kind>(
+pub fn candidates<K: Outlined, O: Kind>(
     cluster: &Cluster,
     owner: &O,
     selector: &Selector,
-) -> Vec<Arc<K>> {
-    decoded(candidate_entries::<K>(
+) -> Vec<Outline<K>> {
+    outlines(candidate_entries::<K>(
         cluster,
         owner.metadata().into(),
         selector,
@@ -86,8 +87,8 @@ pub fn candidate_entries<'a, K: Kind>(
 }
 
 /// `adoptable` says which of the ownerless ones may be taken.
-pub fn claim<K: Kind, O: Kind>(
-    candidates: impl IntoIterator<Item = Arc<K>>,
+pub fn claim<K: Outlined, O: Kind>(
+    candidates: impl IntoIterator<Item = Outline<K>>,
     owner: &O,
     selector: &Selector,
     adoptable: fn(&K) -> bool,
@@ -96,8 +97,8 @@ pub fn claim<K: Kind, O: Kind>(
 }
 
 /// As [`claim`], for an owner whose objects carry a finalizer: they get it and lose it with the owner.
-pub fn claim_held<K: Kind, O: Kind>(
-    candidates: impl IntoIterator<Item = Arc<K>>,
+pub fn claim_held<K: Outlined, O: Kind>(
+    candidates: impl IntoIterator<Item = Outline<K>>,
     owner: &O,
     selector: &Selector,
     adoptable: fn(&K) -> bool,
@@ -121,17 +122,15 @@ pub fn claim_held<K: Kind, O: Kind>(
             Some(_) if matches => claimed.mine.push(object),
             Some(_) if owner_lives => {
                 let uid = uid.to_owned();
-                claimed
-                    .actions
-                    .push(Action::update_later(object, move |released| {
-                        let metadata = released.metadata_mut();
-                        if let Some(owners) = &mut metadata.owner_references {
-                            owners.retain(|owner| owner.uid != uid);
-                        }
-                        if let Some(held) = &mut metadata.finalizers {
-                            held.retain(|held| Some(held.as_str()) != finalizer);
-                        }
-                    }));
+                claimed.actions.push(object.update(move |released| {
+                    let metadata = released.metadata_mut();
+                    if let Some(owners) = &mut metadata.owner_references {
+                        owners.retain(|owner| owner.uid != uid);
+                    }
+                    if let Some(held) = &mut metadata.finalizers {
+                        held.retain(|held| Some(held.as_str()) != finalizer);
+                    }
+                }));
             }
             None if matches
                 && owner_lives
@@ -139,20 +138,18 @@ pub fn claim_held<K: Kind, O: Kind>(
                 && adoptable(&object) =>
             {
                 let reference = reference.clone();
-                claimed
-                    .actions
-                    .push(Action::update_later(object, move |adopted| {
-                        let metadata = adopted.metadata_mut();
-                        let owners = metadata.owner_references.get_or_insert_default();
-                        owners.retain(|owner| owner.uid != reference.uid);
-                        owners.push(reference.clone());
-                        if let Some(finalizer) = finalizer {
-                            let held = metadata.finalizers.get_or_insert_default();
-                            if !held.iter().any(|held| held == finalizer) {
-                                held.push(finalizer.to_owned());
-                            }
+                claimed.actions.push(object.update(move |adopted| {
+                    let metadata = adopted.metadata_mut();
+                    let owners = metadata.owner_references.get_or_insert_default();
+                    owners.retain(|owner| owner.uid != reference.uid);
+                    owners.push(reference.clone());
+                    if let Some(finalizer) = finalizer {
+                        let held = metadata.finalizers.get_or_insert_default();
+                        if !held.iter().any(|held| held == finalizer) {
+                            held.push(finalizer.to_owned());
                         }
-                    }));
+                    }
+                }));
             }
             _ => {}
         }

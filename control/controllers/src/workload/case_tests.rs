@@ -127,7 +127,7 @@ async fn settle(
         let plan = (controller.reconcile)(&snapshot.clone().into(), &name("a/w"), &context);
         let plan = plan.unwrap();
         let actions = plan.actions.into_iter().map(|one| renamed(one, &mut pods));
-        let mut outcomes = execution.plan(actions.collect()).await.outcomes;
+        let mut outcomes = execution.plan(actions.collect(), None).await.outcomes;
         outcomes.tried = plan.tried;
         if store.snapshot().revision() != snapshot.revision()
             || outcomes.refused.len() != last.refused.len()

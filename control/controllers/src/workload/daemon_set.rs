@@ -16,6 +16,7 @@ use crate::engine::action::{Action, Note, Plan, name_of, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
 use crate::query::namespaces::{self, is_active};
+use crate::query::outline::outlines;
 use crate::query::selectors::Selects;
 use crate::workload::adoption;
 use crate::workload::adoption::controller_or_adopters;
@@ -117,7 +118,7 @@ fn reconcile(
     }
     let selector = set.selector();
     let (mine, others) = Member::all(cluster, (&set.metadata).into(), &selector);
-    let candidates = others.into_iter().filter_map(Member::decode);
+    let candidates = outlines::<Pod, _>(others.into_iter().map(|pod| pod.entry));
     let claimed = adoption::claim(candidates, &*set, &selector, |_| true);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));

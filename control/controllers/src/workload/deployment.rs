@@ -19,6 +19,7 @@ use crate::engine::outcomes::Verb;
 use crate::node::fields::UNREACHABLE;
 use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};
+use crate::query::outline::Outline;
 use crate::query::ownership::OwnerId;
 use crate::query::pod_summary::PodSummary;
 use crate::query::selectors::Selects;
@@ -72,8 +73,27 @@ fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
 
 /// One of the Deployment's sets, as the plan would have it.
 pub struct Set {
+    /// Of an old set, only the outline.
     pub object: ReplicaSet,
+    stored: Outline<ReplicaSet>,
     changed: bool,
+}
+
+impl Set {
+    /// Writes the fields that a Deployment changes.
+    fn update(&self) -> Action {
+        let annotations = self.object.metadata.annotations.clone().unwrap_or_default();
+        let replicas = self.object.spec.replicas;
+        let min_ready_seconds = self.object.spec.min_ready_seconds;
+        self.stored.update(move |set| {
+            set.metadata
+                .annotations
+                .get_or_insert_default()
+                .extend(annotations.clone());
+            set.spec.replicas = replicas;
+            set.spec.min_ready_seconds = min_ready_seconds;
+        })
+    }
 }
 
 /// A Deployment, its sets and what is decided so far.
@@ -88,23 +108,21 @@ pub struct Rollout<'a> {
 }
 
 impl<'a> Rollout<'a> {
-    fn new(deployment: &'a Deployment, sets: &[Arc<ReplicaSet>]) -> Self {
-        let sets: Vec<Set> = sets
-            .iter()
-            .map(|set| Set {
-                object: (**set).clone(),
-                changed: false,
-            })
-            .collect();
+    fn new(deployment: &'a Deployment, sets: &[Outline<ReplicaSet>]) -> Self {
         // Should several have it, the oldest is the one that stays.
         let same =
-            (0..sets.len()).filter(|at| history::has_template(&sets[*at].object, deployment));
-        let new = same.min_by_key(|at| {
-            (
-                history::created(&sets[*at].object),
-                sets[*at].object.metadata.name.clone(),
-            )
-        });
+            (0..sets.len()).filter(|at| history::has_template(&sets[*at].whole(), deployment));
+        let new = same.min_by_key(|at| (history::created(&sets[*at]), &sets[*at].metadata.name));
+        let set = |(at, stored): (usize, &Outline<ReplicaSet>)| Set {
+            object: if new == Some(at) {
+                Arc::unwrap_or_clone(stored.whole())
+            } else {
+                ReplicaSet::clone(stored)
+            },
+            stored: stored.clone(),
+            changed: false,
+        };
+        let sets = sets.iter().enumerate().map(set).collect();
         Rollout {
             deployment,
             sets,
@@ -180,7 +198,7 @@ impl<'a> Rollout<'a> {
     fn into_plan(mut self, plan: &mut Plan) -> Self {
         for set in &mut self.sets {
             if std::mem::take(&mut set.changed) {
-                plan.push(Action::update(&set.object));
+                plan.push(set.update());
             }
         }
         plan.actions.extend(self.events.drain(..).map(Action::Emit));
@@ -204,7 +222,7 @@ impl<'a> Rollout<'a> {
         }
         let mut first = Plan::nothing();
         if std::mem::take(&mut set.changed) {
-            first.push(Action::update(&set.object));
+            first.push(set.update());
         }
         let revision = history::revision(&set.object).to_string();
         if history::annotation(&self.deployment.metadata, history::REVISION) != Some(&revision) {

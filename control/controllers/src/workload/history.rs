@@ -11,12 +11,10 @@ use k8s_openapi::api::core::v1::PodTemplateSpec;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 
 use crate::names;
+pub use crate::query::annotations::{DESIRED, MAX, REVISION};
 use crate::workload::adoption;
 
-pub const REVISION: &str = "deployment.kubernetes.io/revision";
 pub const HISTORY: &str = "deployment.kubernetes.io/revision-history";
-pub const DESIRED: &str = "deployment.kubernetes.io/desired-replicas";
-pub const MAX: &str = "deployment.kubernetes.io/max-replicas";
 pub const HASH: &str = "pod-template-hash";
 /// Annotations that a set does not take over from its Deployment.
 const NOT_COPIED: [&str; 7] = [

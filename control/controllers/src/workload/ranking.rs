@@ -6,26 +6,25 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::autoscaling::{Activity, BusyPods};
+use crate::query::annotations::DELETION_COST;
+use crate::query::outline::Outline;
 use crate::workload::pods;
 
-const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
-
 /// Sorts pods so that those to be deleted first come first. `related` are the pods of all sets of the same owner.
-pub fn sort(pods: &mut [Arc<Pod>], related: &[Arc<Pod>], now: Timestamp) {
+pub fn sort(pods: &mut [Outline<Pod>], related: &[Outline<Pod>], now: Timestamp) {
     sort_idle_first(pods, related, &BusyPods::default(), now);
 }
 
 /// As [`sort`], for a workload that may have an autoscaler.
 pub fn sort_idle_first(
-    pods: &mut [Arc<Pod>],
-    related: &[Arc<Pod>],
+    pods: &mut [Outline<Pod>],
+    related: &[Outline<Pod>],
     busy: &BusyPods,
     now: Timestamp,
 ) {
@@ -119,7 +118,7 @@ mod tests {
         ready_at: i64,
         cost: i32,
         restarts: i32,
-    ) -> Arc<Pod> {
+    ) -> Outline<Pod> {
         let time = |second| caravel_api::time::rfc3339(Timestamp::from_second(second).unwrap());
         let mut object = json!({"metadata": {"name": name, "uid": name, "creationTimestamp": time(1000)}, "spec": {"containers": []},
             "status": {"phase": phase, "containerStatuses": [{"name": "c", "image": "", "imageID": "", "ready": true, "restartCount": restarts}]}});
@@ -133,7 +132,7 @@ mod tests {
         if cost != 0 {
             object["metadata"]["annotations"] = json!({DELETION_COST: cost.to_string()});
         }
-        Arc::new(serde_json::from_value(object).unwrap())
+        serde_json::from_value::<Pod>(object).unwrap().into()
     }
 
     #[test]

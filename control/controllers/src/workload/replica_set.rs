@@ -3,20 +3,19 @@
 //! Follows `pkg/controller/replicaset/replica_set.go`: adoption and release, at most 500 pods at a time, slow start,
 //! deletion by rank, the condition ReplicaFailure.
 
-use std::sync::Arc;
-
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Selector, time};
 use caravel_store::Undecodable;
 use k8s_openapi::api::apps::v1::{ReplicaSet, ReplicaSetCondition, ReplicaSetStatus};
 use k8s_openapi::api::core::v1::{Node, Pod};
 
-use crate::cluster::{Cluster, decoded};
+use crate::cluster::Cluster;
 use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::deferred::BURST;
 use crate::engine::outcomes::Verb;
 use crate::node::unreachable::{affected_pods, is_unreachable};
 use crate::query::namespaces::{self, is_active};
+use crate::query::outline::{Outline, outlines};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
@@ -84,7 +83,7 @@ pub fn keep<O: Kind>(
         .into_iter()
         .filter(Member::is_active)
         .map(|pod| pod.entry);
-    let claimed = adoption::claim(decoded(others), owner, &selector, pods::is_active);
+    let claimed = adoption::claim(outlines(others), owner, &selector, pods::is_active);
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
@@ -137,7 +136,7 @@ fn scale<O: Kind>(
         plan.actions.extend(std::iter::repeat_n(create, count));
     }
     if active.len() > wanted {
-        let mut ranked: Vec<Arc<Pod>> = decoded(active.iter().map(|pod| pod.entry)).collect();
+        let mut ranked: Vec<Outline<Pod>> = outlines(active.iter().map(|pod| pod.entry)).collect();
         let related = related(cluster, set, &ranked);
         let busy = &context.settings.busy_pods;
         ranking::sort_idle_first(&mut ranked, &related, busy, context.now);
@@ -195,7 +194,7 @@ fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut P
 }
 
 /// The pods of all sets that the same Deployment owns.
-fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Arc<Pod>]) -> Vec<Arc<Pod>> {
+fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Outline<Pod>]) -> Vec<Outline<Pod>> {
     let Some(owner) = adoption::controller_of(&set.metadata) else {
         return own.to_vec();
     };
@@ -205,7 +204,7 @@ fn related(cluster: &Cluster, set: &ReplicaSet, own: &[Arc<Pod>]) -> Vec<Arc<Pod
     };
     let mut related = Vec::new();
     for entry in deployment.entries::<ReplicaSet>(cluster) {
-        related.extend(OwnerId::of(&entry.meta).owned::<Pod>(cluster));
+        related.extend(outlines(OwnerId::of(&entry.meta).entries::<Pod>(cluster)));
     }
     related
 }

@@ -3,8 +3,6 @@
 //! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds a patch that restores the template,
 //! as `kubectl rollout undo` sends it. Templates are compared; a hash is only ever a name.
 
-use std::sync::Arc;
-
 use caravel_api::{Kind, ObjectMetaExt, Selector};
 use k8s_openapi::api::apps::v1::ControllerRevision;
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -15,6 +13,7 @@ use serde_json::{Value, json};
 use crate::cluster::Cluster;
 use crate::engine::action::Action;
 use crate::names;
+use crate::query::outline::Outline;
 use crate::workload::{adoption, history};
 
 /// The label by which a pod tells its revision.
@@ -23,9 +22,9 @@ pub const HASH: &str = "controller-revision-hash";
 /// A workload's revisions.
 pub struct Revisions {
     /// The one that holds the present template.
-    pub current: Arc<ControllerRevision>,
+    pub current: Outline<ControllerRevision>,
     /// All others, oldest first.
-    pub old: Vec<Arc<ControllerRevision>>,
+    pub old: Vec<Outline<ControllerRevision>>,
 }
 
 /// What must be done before the rest can be decided.
@@ -63,9 +62,13 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
     // Should several hold it, the newest is the one.
     let patch = patch(wanted.template);
-    let current = all.iter().rposition(|revision| revision.data.0 == patch);
+    let current = all
+        .iter()
+        .rposition(|revision| revision.whole().data.0 == patch);
     // Another version may have encoded the same template differently.
-    let is_equivalent = |revision: &Arc<_>| template(revision).as_ref() == Some(wanted.template);
+    let is_equivalent = |revision: &Outline<ControllerRevision>| {
+        template(&revision.whole()).as_ref() == Some(wanted.template)
+    };
     let current = current.or_else(|| all.iter().rposition(is_equivalent));
     let current = current.map(|at| all.remove(at));
     let next = all
@@ -82,9 +85,8 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
         };
     };
     if number(&current) < next {
-        let mut renumbered = (*current).clone();
-        renumbered.revision = Some(next);
-        return SetChange::First(vec![Action::update(&renumbered)]);
+        let renumber = current.update(move |current| current.revision = Some(next));
+        return SetChange::First(vec![renumber]);
     }
     SetChange::Ready(Revisions { current, old: all })
 }
@@ -136,7 +138,7 @@ fn name(owner: &str, hash: &str, max: usize) -> String {
 
 /// Deletes the oldest revisions beyond `limit`, but none that `is_live`: that a pod still has.
 pub fn expire(
-    old: &[Arc<ControllerRevision>],
+    old: &[Outline<ControllerRevision>],
     limit: Option<i32>,
     is_live: impl Fn(&ControllerRevision) -> bool,
 ) -> Vec<Action> {

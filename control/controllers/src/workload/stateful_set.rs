@@ -21,6 +21,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::query::namespaces::{self, is_active};
+use crate::query::outline::Outline;
 use crate::query::selectors::Selects;
 use crate::workload::adoption::controller_or_adopters;
 use crate::workload::revision::{self, RevisionSpec, Revisions, SetChange};
@@ -81,10 +82,10 @@ struct Stateful<'a> {
     shared: Arc<StatefulSet>,
     spec: &'a StatefulSetSpec,
     /// What pods below the partition are made from.
-    current: Arc<ControllerRevision>,
+    current: Outline<ControllerRevision>,
     /// What the template says now.
-    update: Arc<ControllerRevision>,
-    pods: BTreeMap<i64, Arc<Pod>>,
+    update: Outline<ControllerRevision>,
+    pods: BTreeMap<i64, Outline<Pod>>,
     /// The highest ordinal in range whose pod has the current revision and is not terminating.
     highest_current: Option<i64>,
     now: Timestamp,
@@ -186,7 +187,7 @@ fn reconcile(
             return Ok(Plan::of(vec![status::write(&set, status)]));
         }
     };
-    let is_current = |revision: &&Arc<ControllerRevision>| {
+    let is_current = |revision: &&Outline<ControllerRevision>| {
         revision.metadata.name.is_some() && revision.metadata.name == before.current_revision
     };
     let mut stateful = Stateful {
@@ -228,14 +229,14 @@ fn reconcile(
     Ok(plan)
 }
 
-fn placeholder(name: Option<String>) -> Arc<ControllerRevision> {
+fn placeholder(name: Option<String>) -> Outline<ControllerRevision> {
     let mut revision = ControllerRevision::default();
     revision.metadata.name = name;
-    Arc::new(revision)
+    revision.into()
 }
 
 /// Forgets the oldest revisions that neither the set nor a pod has, beyond what the set wants to remember.
-fn history(stateful: &Stateful<'_>, old: &[Arc<ControllerRevision>]) -> Vec<Action> {
+fn history(stateful: &Stateful<'_>, old: &[Outline<ControllerRevision>]) -> Vec<Action> {
     let is_live = |revision: &ControllerRevision| {
         revision.metadata.name == stateful.current.metadata.name
             || stateful.pods.values().any(|pod| is_of(pod, revision))

@@ -7,6 +7,8 @@ use async_trait::async_trait;
 use caravel_api::{ApiError, Kind, NodeName, Revision, time};
 use caravel_controllers::engine::action::name_of;
 use caravel_controllers::{Action, Applied, Deletion, EventRecord, Executor};
+use caravel_host::fair::FairSemaphore;
+use caravel_host::memory::large_object_turn;
 use caravel_store::{Epoch, Store};
 use k8s_openapi::api::core::v1::Pod;
 use tokio::sync::mpsc;
@@ -14,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cache::pod::{SCHEDULER, needs_node, scheduler_of, uid_of};
 use crate::config::Config;
+use crate::engine::held_pod::HeldPod;
 use crate::engine::step::{Outcome, Step, Work};
 use crate::metrics::Metrics;
 use crate::{engine::reporting, extender};
@@ -44,14 +47,28 @@ pub struct StepExecutor {
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub turns: Arc<claims::Turns>,
+    /// For the steps of pods that are neither small nor large. Namespaces take turns.
+    pub medium: Arc<FairSemaphore<String>>,
 }
 
 impl StepExecutor {
-    pub async fn carry_out(self, Step { pod, work }: Step) -> (Arc<Pod>, Outcome) {
+    pub async fn carry_out(self, Step { pod, work }: Step) -> Outcome {
+        let victims = match &work {
+            Work::Preempt { victims, .. } => victims.as_slice(),
+            _ => &[],
+        };
+        let namespace = &pod.entry.meta.namespace;
+        let (_turn, _permit);
+        if victims.iter().chain([&pod]).any(|pod| pod.entry.is_large()) {
+            _turn = large_object_turn("scheduler", namespace).await;
+        } else if !pod.is_small() {
+            _permit = self.medium.acquire(namespace).await;
+        }
+        let pod = pod.decode();
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("step", &name_of(&*pod));
         let extenders = &self.config.extenders;
-        let outcome = match work {
+        match work {
             Work::Bind(node) => {
                 let began = Instant::now();
                 let result = self.bind(&pod, &node).await;
@@ -114,8 +131,7 @@ impl StepExecutor {
                 extender::review(extenders, &pod, proposal, &self.store.snapshot()).await,
                 message,
             ),
-        };
-        (pod, outcome)
+        }
     }
 
     async fn bind(&self, pod: &Pod, node: &str) -> Result<(), ApiError> {
@@ -172,7 +188,7 @@ impl StepExecutor {
         pod: &Pod,
         node: &str,
         message: &str,
-        victims: &[Arc<Pod>],
+        victims: &[HeldPod],
     ) -> Result<(), ApiError> {
         let nominated = reporting::unscheduled(
             pod,
@@ -186,7 +202,7 @@ impl StepExecutor {
         }
         for victim in victims {
             // Its status may have changed since the decision.
-            let stored = self.store.snapshot().by_uid(uid_of(victim));
+            let stored = self.store.snapshot().by_uid(victim.uid());
             let Some(victim) = stored.and_then(|entry| entry.decode::<Pod>().ok()) else {
                 continue;
             };
@@ -224,7 +240,10 @@ impl StepExecutor {
         self.apply(action).await.map(|applied| applied.revision)
     }
 
-    async fn apply(&self, action: Action) -> Result<Applied, ApiError> {
+    async fn apply(&self, mut action: Action) -> Result<Applied, ApiError> {
+        if let Action::Deferred(deferred) = &action {
+            action = caravel_host::blocking(|| deferred.build());
+        }
         match timeout(
             WRITE_DEADLINE,
             self.executor.apply(self.epoch, SCHEDULER, action),

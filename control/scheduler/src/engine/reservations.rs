@@ -4,14 +4,14 @@
 //! Upstream: the Reserve and PreBind phases of `plugins/volumebinding`.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use caravel_api::ObjectName;
-use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
+use crate::engine::held_pod::HeldPod;
+
 pub struct Reservation {
-    pub pod: Arc<Pod>,
+    pub pod: HeldPod,
     pub node: String,
     /// Volumes that were promised to its claims.
     pub volumes: Vec<String>,
@@ -27,7 +27,7 @@ impl Reservations {
     pub fn begin(
         &mut self,
         name: ObjectName,
-        pod: Arc<Pod>,
+        pod: HeldPod,
         node: String,
         volumes: Vec<String>,
         until: Instant,

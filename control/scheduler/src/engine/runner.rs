@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::{Kind, ObjectName};
-use caravel_controllers::engine::action::name_of;
 use caravel_controllers::engine::pacer::Pacer;
 use caravel_controllers::{Executor, engine::recorder};
+use caravel_host::fair::FairSemaphore;
 use caravel_store::{Epoch, Event, EventKind, Gone, Store, Watch, WatchError, WatchItem};
 use caravel_supervisor::{TaskEnded, Tasks};
 use futures::FutureExt as _;
@@ -23,12 +23,15 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::config::Config;
 use crate::engine::executor::{AsScheduler, StepExecutor};
+use crate::engine::held_pod::HeldPod;
 use crate::engine::reporting;
 use crate::engine::step::Outcome;
 use crate::engine::window::Window;
 use crate::metrics::Metrics;
 use crate::scheduler::Scheduler;
 
+/// Steps in flight for pods that are neither small nor large.
+const MEDIUM_STEPS: usize = 16;
 /// Pods looked at before changes are looked at again.
 const IN_A_ROW: usize = 128;
 const IN_A_ROW_AT_MOST: Duration = Duration::from_millis(10);
@@ -60,6 +63,7 @@ impl Runner {
             metrics: self.metrics,
             epoch,
             turns: Arc::default(),
+            medium: Arc::new(FairSemaphore::new(MEDIUM_STEPS)),
         };
         tasks.spawn("scheduling", schedule(context));
         tasks.first_end().await
@@ -67,7 +71,7 @@ impl Runner {
 }
 
 /// A pod, and the outcome or the panic of its step.
-type StepResult = (Arc<Pod>, std::thread::Result<Outcome>);
+type StepResult = (HeldPod, std::thread::Result<Outcome>);
 
 #[derive(Clone, Copy)]
 enum Source {
@@ -316,7 +320,7 @@ fn schedule_some(
         if let Some(step) = scheduler.next_step() {
             let pod = step.pod.clone();
             let write = AssertUnwindSafe(context.clone().carry_out(step)).catch_unwind();
-            let write = writes.spawn(write.map(|result| (pod, result.map(|(_, outcome)| outcome))));
+            let write = writes.spawn(write.map(|result| (pod, result)));
             window.start(write.id(), began);
             steps += 1;
         } else if began > until {
@@ -338,7 +342,7 @@ fn ended(
 ) {
     window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
     match wrote {
-        Ok((_, (pod, outcome))) => scheduler.on_pod(name_of(&*pod), |scheduler| {
+        Ok((_, (pod, outcome))) => scheduler.on_pod(pod.name(), |scheduler| {
             // Only a rebuild frees all that a step without an outcome holds.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
             scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now());

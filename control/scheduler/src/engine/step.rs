@@ -1,18 +1,17 @@
 //! The steps that the scheduler passes to its executor, and their outcomes.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use caravel_api::{ApiError, Revision};
 use caravel_controllers::{Action, EventRecord};
-use k8s_openapi::api::core::v1::Pod;
 
 use crate::decide::ExtenderResult;
 use crate::devices::grant::Grants;
+use crate::engine::held_pod::HeldPod;
 use crate::extender::Proposal;
 
 pub struct Step {
-    pub pod: Arc<Pod>,
+    pub pod: HeldPod,
     pub work: Work,
 }
 
@@ -31,7 +30,7 @@ pub enum Work {
     Preempt {
         node: String,
         message: String,
-        victims: Vec<Arc<Pod>>,
+        victims: Vec<HeldPod>,
     },
     /// Has the extenders filter and score these nodes.
     Rank(Vec<String>),

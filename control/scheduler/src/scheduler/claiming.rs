@@ -17,10 +17,11 @@ use k8s_openapi::api::resource::v1::{ResourceClaim, ResourceSlice};
 use tokio::time::Instant;
 
 use super::Scheduler;
-use crate::cache::pod::{PodView, uid_of};
+use crate::cache::pod::PodView;
 use crate::decide::Refusal;
 use crate::devices::grant::{Grants, withdraw};
 use crate::devices::{PLUGIN, binding};
+use crate::engine::held_pod::HeldPod;
 use crate::engine::reporting;
 use crate::engine::step::{Claimed, Work};
 use crate::explain::explain;
@@ -42,7 +43,7 @@ pub struct Claiming {
 }
 
 struct Unready {
-    pod: Arc<Pod>,
+    pod: HeldPod,
     node: String,
     claims: BTreeSet<String>,
     timeout: Duration,
@@ -188,7 +189,7 @@ impl Scheduler {
 
     pub(super) fn claimed(
         &mut self,
-        pod: &Arc<Pod>,
+        pod: &HeldPod,
         claimed: Claimed,
         snapshot: &Snapshot,
         now: Instant,
@@ -198,7 +199,7 @@ impl Scheduler {
             revision,
             result,
         } = claimed;
-        let (name, node) = (name_of(&**pod), grants.node.clone());
+        let (name, node) = (pod.name(), grants.node.clone());
         self.claiming.writing -= 1;
         self.end_pending(&grants, now);
         self.claiming
@@ -214,7 +215,10 @@ impl Scheduler {
             Ok(claims) => claims,
             Err(why) => return self.fail(pod, &pre_bind(&why), now),
         };
-        let timeout = self.config.profile(pod).map(|it| it.args.binding_timeout);
+        let timeout = self
+            .config
+            .profile(&pod.decode())
+            .map(|it| it.args.binding_timeout);
         let unready = Unready {
             pod: pod.clone(),
             node: node.clone(),
@@ -227,7 +231,7 @@ impl Scheduler {
         if self.claiming.unready.contains_key(&name) {
             self.ask(
                 pod,
-                Work::Note(Box::new(reporting::awaits_devices(pod, &node))),
+                Work::Note(Box::new(reporting::awaits_devices(&pod.decode(), &node))),
             );
         }
     }
@@ -242,7 +246,7 @@ impl Scheduler {
             let stored = stored
                 .ok()
                 .flatten()
-                .filter(|it| claims::is_reserved_for(it, uid_of(&unready.pod)));
+                .filter(|it| claims::is_reserved_for(it, unready.pod.uid()));
             let stored =
                 stored.ok_or_else(|| format!("claim {claim} is no longer reserved for the pod"))?;
             binding::awaited(&stored, unready.timeout, time::now())
@@ -268,15 +272,15 @@ impl Scheduler {
     }
 
     /// Deletes the claim for extended resources that an earlier attempt has left. True if there is one.
-    pub(super) fn discard_leftovers(&mut self, pod: &Arc<Pod>, snapshot: &Snapshot) -> bool {
+    pub(super) fn discard_leftovers(&mut self, pod: &HeldPod, snapshot: &Snapshot) -> bool {
         let all = ResourceClaim::resource_type().prefix(None);
-        let owned = snapshot.owned_by(uid_of(pod));
+        let owned = snapshot.owned_by(pod.uid());
         let owned = owned
-            .filter(|it| all.contains(&it.key) && it.meta.namespace == name_of(&**pod).namespace);
+            .filter(|it| all.contains(&it.key) && it.meta.namespace == pod.entry.meta.namespace);
         let mut actions = Vec::new();
         for claim in owned.filter_map(|it| it.decode::<ResourceClaim>().ok()) {
-            if made_for(&claim) == Some(uid_of(pod)) {
-                actions.extend(withdraw(&claim, uid_of(pod)));
+            if made_for(&claim) == Some(pod.uid()) {
+                actions.extend(withdraw(&claim, pod.uid()));
                 let exists = claim.metadata.deletion_timestamp.is_none();
                 actions.extend(exists.then(|| Action::delete(&*claim)));
             }
@@ -289,7 +293,7 @@ impl Scheduler {
     }
 
     /// PostFilter: gives up the allocations that keep the pod off nodes. True if there is one.
-    pub(super) fn deallocate(&mut self, pod: &Arc<Pod>, view: &PodView, refusal: &Refusal) -> bool {
+    pub(super) fn deallocate(&mut self, pod: &HeldPod, view: &PodView, refusal: &Refusal) -> bool {
         let claims = view.devices.demand.iter().flat_map(|it| it.unavailable());
         let actions: Vec<_> = claims.filter_map(|it| withdraw(&it, &view.uid)).collect();
         let found = !actions.is_empty();
@@ -307,7 +311,7 @@ impl Scheduler {
     /// A selector fails the same way until a claim, a class or a slice changes.
     pub(super) fn selector_failed(
         &mut self,
-        pod: &Arc<Pod>,
+        pod: &HeldPod,
         view: PodView,
         error: &str,
         now: Instant,

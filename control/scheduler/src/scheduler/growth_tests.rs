@@ -5,7 +5,7 @@ use std::time::Duration;
 use caravel_api::Kind;
 use caravel_controllers::fake::FakeExecutor;
 use caravel_store::{Store, visits};
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::Value;
 
 use super::*;

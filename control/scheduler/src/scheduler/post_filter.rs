@@ -2,17 +2,16 @@
 
 use std::sync::Arc;
 
-use caravel_controllers::engine::action::name_of;
 use caravel_store::Snapshot;
-use k8s_openapi::api::core::v1::Pod;
 use tokio::time::Instant;
 
 use super::{Scheduler, TIMED_OUT};
 use crate::cache::budgets::Budgets;
-use crate::cache::pod::{self, PodView};
+use crate::cache::pod::PodView;
 use crate::cache::pod_info::PodInfo;
 use crate::config::profile::Profile;
 use crate::decide::{EXTENDER, Refusal};
+use crate::engine::held_pod::HeldPod;
 use crate::engine::reporting::UNSCHEDULABLE;
 use crate::engine::step::Work;
 use crate::explain::explain;
@@ -22,7 +21,7 @@ use crate::preemption::{Victims, candidates, cheapest};
 impl Scheduler {
     pub(super) fn refused(
         &mut self,
-        pod: &Arc<Pod>,
+        pod: &HeldPod,
         profile: &Profile,
         view: PodView,
         refusal: &Refusal,
@@ -58,7 +57,7 @@ impl Scheduler {
         }
         let reviewed = self
             .config
-            .extenders_of(pod)
+            .extenders_of(&pod.decode())
             .any(|extender| !extender.preempt_verb.is_empty());
         match found {
             Ok(found) if reviewed => {
@@ -89,13 +88,17 @@ impl Scheduler {
     /// Goes on with what the extenders left. A node is dropped if a victim is not on it, or not of lower priority.
     pub(super) fn reviewed(
         &mut self,
-        pod: &Arc<Pod>,
+        pod: &HeldPod,
         proposal: Proposal,
         message: String,
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let priority = pod.spec.as_ref().map_or(0, caravel_pod::spec::priority);
+        let priority = pod
+            .decode()
+            .spec
+            .as_ref()
+            .map_or(0, caravel_pod::spec::priority);
         let found = proposal
             .into_iter()
             .filter_map(|(node, (uids, violations))| {
@@ -116,13 +119,13 @@ impl Scheduler {
     /// The pod stays out of the queue until the deletions are written, so that it cannot choose victims twice.
     fn preempt(
         &mut self,
-        pod: &Arc<Pod>,
+        pod: &HeldPod,
         found: Vec<Victims>,
         message: String,
         snapshot: &Snapshot,
         now: Instant,
     ) {
-        let name = name_of(&**pod);
+        let name = pod.name();
         self.drop_nomination(&name, now);
         let (Some(view), Some(Victims { node, mut pods, .. })) =
             (self.waiting.get(&name).cloned(), cheapest(found))
@@ -154,10 +157,8 @@ impl Scheduler {
                     .any(|other| other.uid == victim.uid)
         });
         let stored = |victim: &Arc<PodInfo>| {
-            snapshot
-                .get::<Pod>(&victim.name)
-                .ok()?
-                .filter(|pod| pod::uid_of(pod) == victim.uid)
+            let (held, _) = HeldPod::get(snapshot, &victim.name)?;
+            (held.uid() == victim.uid).then_some(held)
         };
         let victims = pods.iter().filter_map(stored).collect();
         self.evicting.insert(view.info.uid, pods);

@@ -34,14 +34,14 @@ impl Scheduler {
             return;
         };
         let settled = match self.cluster.node(&reservation.node) {
-            Some(node) => volumes::settled(&reservation.pod, node.location(), snapshot),
+            Some(node) => volumes::settled(&reservation.pod.decode(), node.location(), snapshot),
             None => Some(Err(format!("node {:?} not found", reservation.node))),
         };
         match settled {
             None => {}
             Some(Ok(())) => {
                 if let Some(Reservation { pod, node, .. }) = self.reservations.end(name) {
-                    let work = self.bind(&pod, node);
+                    let work = self.bind(&pod.decode(), node);
                     self.ask(&pod, work);
                 }
             }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use caravel_api::Kind;
 use caravel_controllers::fake::FakeExecutor;
 use caravel_store::Store;
-use k8s_openapi::api::core::v1::Node;
+use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
 
 use super::*;
@@ -76,7 +76,7 @@ impl Rig {
     fn steps(&mut self) -> String {
         self.now += Duration::from_secs(10);
         self.scheduler.flush(self.now);
-        let name = |pod: &Arc<Pod>| name_of(&**pod).name;
+        let name = |pod: &HeldPod| pod.name().name;
         let steps = std::iter::from_fn(|| self.scheduler.next(&self.store.snapshot(), self.now));
         let lines = steps.map(|Step { pod, work }| match work {
             Work::Bind(node) => format!("{} on {node}", name(&pod)),
@@ -91,12 +91,9 @@ impl Rig {
         lines.collect::<Vec<_>>().join(", ")
     }
 
-    fn pod(&self, name: &str) -> Arc<Pod> {
-        self.store
-            .snapshot()
-            .get(&ObjectName::new("ns", name))
-            .unwrap()
-            .unwrap()
+    fn pod(&self, name: &str) -> HeldPod {
+        let found = HeldPod::get(&self.store.snapshot(), &ObjectName::new("ns", name));
+        found.unwrap().0
     }
 
     fn end(&mut self, name: &str, outcome: Outcome) {
@@ -371,8 +368,12 @@ async fn advice_for_each_node() {
         pod x 1500m nodeName: b
         pod p 1 nodeSelector: {host: a}";
     rig.play(script).await;
-    let report =
-        crate::pending::explain(&rig.pod("p"), &Config::default(), &rig.store.snapshot()).unwrap();
+    let report = crate::pending::explain(
+        &rig.pod("p").decode(),
+        &Config::default(),
+        &rig.store.snapshot(),
+    )
+    .unwrap();
     let advice: Vec<_> = report
         .nodes
         .iter()

@@ -1,6 +1,5 @@
 //! Performs the steps of one operation. Each step may be repeated, and ends by recording the next phase.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::storage::SIZE_ENFORCED;
@@ -9,6 +8,7 @@ use caravel_apiserver::DeleteOptions;
 use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
 use caravel_backup::operation::{Operation, Phase, Request};
 use caravel_backup::{LAST_BACKUP, LAST_PAUSE, mib};
+use caravel_controllers::query::outline::Outline;
 use caravel_controllers::storage::binding::annotate;
 use caravel_controllers::storage::local_path::{self, ON_NODE};
 use caravel_controllers::workload::pods::disrupted;
@@ -168,7 +168,7 @@ fn fits_in_record(backups: &[Backup]) -> bool {
             .all(|backup| backup.id.len() + backup.volume.len() <= 64)
 }
 
-async fn delete_pods(record: &Record, pods: &[Arc<Pod>]) -> Result<(), StepError> {
+async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepError> {
     for pod in pods {
         let meta = &pod.metadata;
         if meta.deletion_timestamp.is_some() {
@@ -176,7 +176,7 @@ async fn delete_pods(record: &Record, pods: &[Arc<Pod>]) -> Result<(), StepError
         }
         let message = "its volume is being moved or restored";
         let status = caravel_codec::to_value(&disrupted(
-            pod,
+            &pod.whole(),
             "DeletionByVolumeOperation",
             message,
             time::now(),
@@ -372,7 +372,7 @@ mod tests {
             pod.metadata.namespace = Some("default".to_owned());
             pod.metadata.name = Some("p".to_owned());
             pod.metadata.deletion_timestamp = is_terminating.then(|| time::time(time::now()));
-            let pods = [Arc::new(pod)];
+            let pods = [Outline::from(pod)];
             let result = delete_pods(&record, &pods).boxed_local().await;
             assert_eq!(result.is_ok(), is_terminating, "{result:?}");
         }

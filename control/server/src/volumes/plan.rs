@@ -5,7 +5,8 @@ use std::sync::Arc;
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation, volume_class};
 use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_backup::operation::{Operation, Phase, Request};
-use caravel_controllers::cluster::{Cluster, decoded};
+use caravel_controllers::cluster::Cluster;
+use caravel_controllers::query::outline::{Outline, outlines};
 use caravel_controllers::storage::indexes::{claim_name, pods_of};
 use caravel_controllers::storage::local_path::{self, Fit, Ledger, ON_NODE};
 use caravel_controllers::workload::pods::is_terminal;
@@ -20,7 +21,7 @@ pub(super) struct Observed {
     /// Why the operation cannot go on.
     pub refusal: Option<&'static str>,
     /// The claim's pods that have a node and have not finished.
-    pub pods: Vec<Arc<Pod>>,
+    pub pods: Vec<Outline<Pod>>,
 }
 
 #[derive(Debug, PartialEq)]
@@ -85,7 +86,7 @@ pub(super) fn observe(
     let claim = claim_of(cluster, volume).and(claim_name(volume));
     let pods = claim
         .iter()
-        .flat_map(|claim| decoded::<Pod, _>(pods_of(cluster, claim)));
+        .flat_map(|claim| outlines::<Pod, _>(pods_of(cluster, claim)));
     Observed {
         node: node.to_owned(),
         is_node_ready: is_ready(cluster, node),
@@ -205,7 +206,7 @@ mod tests {
                 pods: Vec::from_iter(
                     facts
                         .contains("terminating")
-                        .then(|| Arc::new(serde_json::from_value(pod.clone()).unwrap())),
+                        .then(|| serde_json::from_value::<Pod>(pod.clone()).unwrap().into()),
                 ),
             };
             let step = next(

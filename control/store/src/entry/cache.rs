@@ -1,6 +1,7 @@
 //! Caches the forms that are derived from an entry's JSON, within budgets for the whole process (ADR 86).
 //!
 //! A form lives in its entry, so a hit takes no shared lock. The caches only list who holds one. They shrink when they are not used.
+//! An evicted form that is still in use stays shared and counted, so an entry is never decoded twice at a time.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -8,10 +9,13 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
+use caravel_api::Kind;
+use caravel_codec::splice;
 use caravel_host::{PerHost, memory};
 use parking_lot::Mutex;
 
-use super::{Entry, Held};
+use super::decoded_size::decoded_size;
+use super::{Entry, Held, Undecodable, meta_size};
 
 /// Typed objects, in estimated bytes. The cache grows from the least only by objects that are needed again after their eviction.
 const MIN_DECODED: usize = 8 << 20;
@@ -24,13 +28,11 @@ const SWEEP_DECODED: u64 = 10;
 const SWEEP_ENCODED: u64 = 60;
 /// The bookkeeping of one form.
 const OVERHEAD: usize = 256;
+/// Fewer evicted forms wait for the next sweep to be checked.
+const MIN_CLEANED: usize = 1024;
 
-/// A typed object takes about this many times its JSON (a pod nine to ten times, by a heap profile).
-const DECODED_FACTOR: usize = 10;
-/// A struct in a list holds all its fields inline, however short its JSON is: 4 KiB for a volume, and less for most.
-const DECODED_ITEM: usize = 2 << 10;
-/// The API refuses objects whose lists take more.
-const MAX_DECODED_ITEMS: usize = 32 << 20;
+/// The metadata of an outline, without its labels, owners and finalizers.
+const OUTLINE_METADATA: usize = 2 << 10;
 
 static DECODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
 static ENCODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
@@ -49,6 +51,7 @@ pub enum Serialization {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Form {
     Decoded,
+    Outline,
     Encoded(Serialization),
 }
 
@@ -56,7 +59,13 @@ enum Form {
 pub(super) struct Cached {
     form: Form,
     is_used: bool,
-    value: Arc<dyn Any + Send + Sync>,
+    value: Value,
+}
+
+enum Value {
+    Owned(Decoded),
+    /// Evicted, and kept alive only by its users.
+    Evicted(Weak<dyn Any + Send + Sync>),
 }
 
 impl Entry {
@@ -67,9 +76,28 @@ impl Entry {
 
     /// Caches the typed object.
     pub fn set_decoded(self: &Arc<Self>, object: Decoded) {
-        let cost = decoded_size(&self.json);
+        self.set_typed(Form::Decoded, object, self.decoded_size());
+    }
+
+    /// The typed object as `reduce` copies it, with its status and little else. Each kind has one such function.
+    pub fn outline<K: Kind>(self: &Arc<Self>, reduce: fn(&K) -> K) -> Result<Arc<K>, Undecodable> {
+        if let Some(cached) = self.cached(Form::Outline)
+            && let Ok(outline) = cached.downcast::<K>()
+        {
+            return Ok(outline);
+        }
+        let outline = Arc::new(reduce(&*self.decode::<K>()?));
+        let status = splice::find(&self.json, &["status"]).map_or(0, decoded_size);
+        let cost = size_of::<K>() + OUTLINE_METADATA + meta_size(&self.meta) + status;
+        self.set_typed(Form::Outline, outline.clone(), cost);
+        Ok(outline)
+    }
+
+    fn set_typed(self: &Arc<Self>, form: Form, object: Decoded, size: usize) {
         let max = MAX_DECODED.min(memory::DECODED_OBJECTS.bytes());
-        let evicted = DECODED.lock().add_decoded(self, object, cost, max);
+        let evicted = DECODED
+            .lock()
+            .add_decoded(self, form, object, size + OVERHEAD, max);
         drop(evicted);
     }
 
@@ -89,15 +117,26 @@ impl Entry {
         let mut forms = self.forms.lock();
         let cached = forms.iter_mut().find(|cached| cached.form == form)?;
         cached.is_used = true;
-        Some(cached.value.clone())
+        match &cached.value {
+            Value::Owned(value) => Some(value.clone()),
+            Value::Evicted(value) => value.upgrade(),
+        }
     }
 }
 
-/// Estimates the memory of the typed form of compact JSON.
-fn decoded_size(json: &[u8]) -> usize {
-    let items = memchr::memmem::find_iter(json, b"},{").count();
-    let of_lists = (items * DECODED_ITEM).min(MAX_DECODED_ITEMS);
-    of_lists.max(json.len() * DECODED_FACTOR) + OVERHEAD
+/// The bytes of derived forms on this server.
+#[derive(Clone, Copy, Debug)]
+pub struct CacheUsage {
+    /// Typed objects and outlines, in the cache or still in use after their eviction.
+    pub decoded: usize,
+    pub serialized: usize,
+}
+
+pub fn cache_usage() -> CacheUsage {
+    CacheUsage {
+        decoded: DECODED.lock().alive(),
+        serialized: serialized_bytes(),
+    }
 }
 
 pub(crate) fn serialized_bytes() -> usize {
@@ -114,6 +153,9 @@ pub(crate) fn sweep(seconds: u64) {
             });
         }
     }
+    if !DECODED.lock().in_use.is_empty() {
+        caravel_host::blocking(|| DECODED.lock().forget_released());
+    }
 }
 
 /// The entries that hold a form, oldest first. Evicted forms are returned, so that they are freed outside the lock.
@@ -123,20 +165,39 @@ struct Cache {
     bytes: usize,
     /// The room for typed objects beyond [`MIN_DECODED`].
     grown: usize,
+    /// Forms that were in use when they were evicted.
+    in_use: Vec<InUse>,
+    /// The length of `in_use` at which it is cleaned without waiting for the next second.
+    clean_at: usize,
+}
+
+struct InUse {
+    holder: Weak<Entry>,
+    value: Weak<dyn Any + Send + Sync>,
+    cost: usize,
 }
 
 impl Cache {
     fn add_decoded(
         &mut self,
         entry: &Arc<Entry>,
+        form: Form,
         object: Decoded,
         cost: usize,
         max: usize,
     ) -> Vec<Cached> {
-        if self.add(entry, Form::Decoded, object, cost) && entry.was_decoded.swap(true, Relaxed) {
+        let is_new = self.add(entry, form, object, cost);
+        // An outline spares decoding the whole object again, so it is worth its space from the start.
+        if is_new && cost <= max && (form == Form::Outline || entry.was_decoded.swap(true, Relaxed))
+        {
             self.grown = max.min(self.grown + cost);
         }
         let limit = max.min(MIN_DECODED + self.grown);
+        if is_new && cost > limit {
+            // It goes first, or it would evict all others and then itself.
+            self.queue.rotate_right(1);
+            return self.evict(limit, false);
+        }
         let mut evicted = self.evict(limit, true);
         evicted.append(&mut self.evict(limit, false));
         evicted
@@ -166,19 +227,44 @@ impl Cache {
         cost: usize,
     ) -> bool {
         let mut forms = entry.forms.lock();
-        if let Some(known) = forms.iter_mut().find(|known| known.form == form) {
-            known.value = value;
-            return false;
-        }
-        forms.reserve_exact(1);
-        forms.push(Cached {
+        let cached = Cached {
             form,
             is_used: true,
-            value,
-        });
+            value: Value::Owned(value),
+        };
+        if let Some(known) = forms.iter_mut().find(|known| known.form == form) {
+            if let Value::Owned(_) = std::mem::replace(known, cached).value {
+                return false;
+            }
+        } else {
+            forms.reserve_exact(1);
+            forms.push(cached);
+        }
         self.queue.push_back((Arc::downgrade(entry), form, cost));
         self.bytes += cost;
         true
+    }
+
+    /// The bytes of the cached forms, and of evicted ones that are still in use.
+    fn alive(&self) -> usize {
+        let in_use = self
+            .in_use
+            .iter()
+            .filter(|form| form.value.strong_count() > 0);
+        self.bytes + in_use.map(|form| form.cost).sum::<usize>()
+    }
+
+    /// A weak reference keeps the object's own struct allocated, which has a few KiB.
+    fn forget_released(&mut self) {
+        let is_released = |form: &mut InUse| form.value.strong_count() == 0;
+        let released = self.in_use.extract_if(.., is_released);
+        for entry in released.filter_map(|form| form.holder.upgrade()) {
+            let mut forms = entry.forms.lock();
+            forms.retain(|cached| !matches!(&cached.value, Value::Evicted(value) if value.strong_count() == 0));
+            forms.shrink_to_fit();
+        }
+        self.clean_at = MIN_CLEANED.max(2 * self.in_use.len());
+        self.in_use.shrink_to(self.clean_at);
     }
 
     fn sweep(&mut self) -> Vec<Cached> {
@@ -203,11 +289,32 @@ impl Cache {
                         self.queue.push_back((holder, form, cost));
                         continue;
                     }
-                    evicted.push(forms.swap_remove(place));
-                    forms.shrink_to_fit();
+                    if let Value::Owned(value) = &forms[place].value
+                        && !matches!(form, Form::Encoded(_))
+                        && Arc::strong_count(value) > 1
+                    {
+                        let value = Arc::downgrade(value);
+                        let shared = Cached {
+                            form,
+                            is_used: false,
+                            value: Value::Evicted(value.clone()),
+                        };
+                        evicted.push(std::mem::replace(&mut forms[place], shared));
+                        self.in_use.push(InUse {
+                            holder,
+                            value,
+                            cost,
+                        });
+                    } else {
+                        evicted.push(forms.swap_remove(place));
+                        forms.shrink_to_fit();
+                    }
                 }
             }
             self.bytes -= cost;
+        }
+        if self.in_use.len() > self.clean_at {
+            self.forget_released();
         }
         evicted
     }
@@ -216,7 +323,6 @@ impl Cache {
 #[cfg(test)]
 mod tests {
     use caravel_api::{Encoded, Key, Revision};
-    use k8s_openapi::api::core::v1::{Container, Volume};
 
     use super::*;
 
@@ -232,18 +338,48 @@ mod tests {
     fn scan(cache: &mut Cache, entries: &[Arc<Entry>]) -> usize {
         let mut misses = 0;
         for entry in entries.iter().filter(|entry| entry.decoded().is_none()) {
-            cache.add_decoded(entry, Arc::new(()), MIB, MAX_DECODED);
+            cache.add_decoded(entry, Form::Decoded, Arc::new(()), MIB, MAX_DECODED);
             misses += 1;
         }
         misses
     }
 
     #[test]
-    fn short_list_items_are_charged_by_their_decoded_size() {
-        let json = format!("[{}]", [r#"{"name":"v"}"#; 5000].join(","));
-        for item in [size_of::<Volume>(), size_of::<Container>()] {
-            assert!(decoded_size(json.as_bytes()) > 5000 * item / 3, "{item}");
+    fn an_evicted_object_is_shared_and_counted_while_it_is_in_use() {
+        let cache = &mut Cache::default();
+        let entries = entries(20);
+        let held: [Decoded; 2] = [Arc::new(()), Arc::new(())];
+        cache.add_decoded(
+            &entries[0],
+            Form::Decoded,
+            held[0].clone(),
+            MIB,
+            MAX_DECODED,
+        );
+        scan(cache, &entries[2..]);
+        // One that is larger than the cache evicts nothing.
+        cache.add_decoded(
+            &entries[1],
+            Form::Decoded,
+            held[1].clone(),
+            30 * MIB,
+            MAX_DECODED,
+        );
+        cache.forget_released();
+        assert_eq!(
+            (cache.bytes, cache.alive()),
+            (MIN_DECODED, MIN_DECODED + 31 * MIB)
+        );
+        for (entry, object) in entries.iter().zip(held) {
+            assert!(Arc::ptr_eq(&entry.decoded().unwrap(), &object));
         }
+        assert_eq!(cache.alive(), MIN_DECODED);
+        cache.forget_released();
+        assert!(
+            entries[..2]
+                .iter()
+                .all(|entry| entry.forms.lock().is_empty())
+        );
     }
 
     #[test]

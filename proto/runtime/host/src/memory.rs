@@ -3,13 +3,28 @@
 //! The rest is for Raft, the controllers and the allocator. Until the memory is set, each pool has its own maximum.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, PoisonError};
 
+use crate::fair::{FairPermit, FairSemaphore};
 use crate::per_host::PerHost;
 
 /// With less, the pools would not hold a few of the largest objects.
 const MIN_TOTAL: usize = 512 << 20;
 
 static TOTAL: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
+
+/// An update holds up to five copies of its object, and no object is decoded into more than 32 MiB.
+pub const LARGEST_WRITE: usize = 160 << 20;
+const MAX_TURNS: usize = 64;
+
+/// The number of turns, and their semaphore.
+static TURNS: PerHost<Mutex<(usize, Arc<FairSemaphore<TurnHolder>>)>> =
+    PerHost::new(|| Mutex::new((0, Arc::new(FairSemaphore::new(0)))));
+
+/// A part of the server, and the namespace that it works for.
+type TurnHolder = (&'static str, String);
+/// The right to hold copies of a large decoded object, until it is dropped.
+pub type Turn = FairPermit<TurnHolder>;
 
 /// A percentage of the memory that this process may use.
 #[derive(Clone, Copy, Debug)]
@@ -33,6 +48,19 @@ pub const STORED_OBJECTS: Budget = Budget(25);
 /// Sets the bytes that this process may use. Pools follow from their next use on.
 pub fn set_total(bytes: usize) {
     TOTAL.store(bytes.max(MIN_TOTAL), Relaxed);
+}
+
+/// Waits for a turn with an object that is large once it is decoded (ADR 96). The caller must hold no other turn.
+pub async fn large_object_turn(part: &'static str, namespace: &str) -> Turn {
+    let count = (DECODING.bytes() / LARGEST_WRITE).clamp(1, MAX_TURNS);
+    let semaphore = {
+        let mut turns = TURNS.lock().unwrap_or_else(PoisonError::into_inner);
+        if turns.0 != count {
+            *turns = (count, Arc::new(FairSemaphore::new(count)));
+        }
+        turns.1.clone()
+    };
+    semaphore.acquire(&(part, namespace.to_owned())).await
 }
 
 impl Budget {

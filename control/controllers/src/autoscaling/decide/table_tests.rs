@@ -8,6 +8,7 @@ use serde_json::{Value, from_value, json};
 use super::*;
 use crate::autoscaling::pods::Sample;
 use crate::autoscaling::selection;
+use crate::query::outline::Outline;
 use crate::testing::now;
 
 const AT: Moment = Duration::from_secs(10_000);
@@ -23,7 +24,7 @@ fn number(text: &str) -> i32 {
     text.parse().expect(text)
 }
 
-fn pod(index: usize, state: char, request: &str) -> Arc<Pod> {
+fn pod(index: usize, state: char, request: &str) -> Outline<Pod> {
     let started = time::rfc3339(time::after(
         now(),
         if "Yy".contains(state) { 0 } else { -600 },
@@ -44,7 +45,7 @@ fn pod(index: usize, state: char, request: &str) -> Arc<Pod> {
         "spec": {"containers": [{"name": "c", "resources": {"requests": requests}}]},
         "status": {"phase": phase, "startTime": started, "conditions": [{"type": "Ready", "status": ready, "lastTransitionTime": started}]},
     });
-    Arc::new(from_value(pod).unwrap())
+    from_value::<Pod>(pod).unwrap().into()
 }
 
 /// `variant` selects ContainerResource instead of Resource, and External instead of Object.

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 
 use super::*;
 use crate::autoscaling::pods::{Sample, Samples};
+use crate::query::outline::Outline;
 use crate::testing::now;
 
 const AT: Moment = Duration::from_secs(10_000);
@@ -26,7 +27,7 @@ fn hpa(spec: Value) -> Arc<HorizontalPodAutoscaler> {
     )
 }
 
-fn pods(count: i32) -> Vec<Arc<Pod>> {
+fn pods(count: i32) -> Vec<Outline<Pod>> {
     let ready =
         json!({"type": "Ready", "status": "True", "lastTransitionTime": "2025-12-31T00:00:00Z"});
     let pod = |index| {
@@ -37,7 +38,7 @@ fn pods(count: i32) -> Vec<Arc<Pod>> {
         })
     };
     (0..count)
-        .map(|index| Arc::new(serde_json::from_value(pod(index)).unwrap()))
+        .map(|index| serde_json::from_value::<Pod>(pod(index)).unwrap().into())
         .collect()
 }
 

@@ -25,7 +25,7 @@ fn extra_or_missing_pods_never_scale_against_the_metric() {
 fn a_finished_pod_needs_no_requests() {
     let (tuning, mut pods) = (tuning(), pods("R", &["1"]));
     let finished = serde_json::json!({"metadata": {"name": "migrate"}, "spec": {"containers": [{"name": "c"}]}, "status": {"phase": "Succeeded"}});
-    pods.push(Arc::new(serde_json::from_value(finished).unwrap()));
+    pods.push(serde_json::from_value::<Pod>(finished).unwrap().into());
     let proposal =
         counting(&pods, 1, (0.1, 0.1), &tuning).by_utilization(samples(&[3000]), "cpu", None, 50);
     assert_eq!(proposal.unwrap().replicas, 3);

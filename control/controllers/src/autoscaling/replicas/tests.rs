@@ -1,6 +1,5 @@
 //! Upstream's own cases (`replica_calculator_test.go`), and what must hold for any measurements.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
@@ -9,10 +8,11 @@ use rand::{Rng, SeedableRng};
 use serde_json::json;
 
 use super::*;
+use crate::query::outline::Outline;
 use crate::testing::now;
 
 /// A pod in one letter: Ready, Unready since its start, Hot (ready, but only just started), Pending, Failed, Deleted.
-fn pod(index: usize, kind: char, request: &str) -> Arc<Pod> {
+fn pod(index: usize, kind: char, request: &str) -> Outline<Pod> {
     let ago = |seconds: i64| caravel_api::time::rfc3339(caravel_api::time::after(now(), -seconds));
     let start = if kind == 'H' { 0 } else { 180 };
     let ready = json!({"type": "Ready", "status": if "RH".contains(kind) { "True" } else { "False" }, "lastTransitionTime": ago(start)});
@@ -25,10 +25,10 @@ fn pod(index: usize, kind: char, request: &str) -> Arc<Pod> {
     if kind == 'D' {
         pod["metadata"]["deletionTimestamp"] = ago(1).into();
     }
-    Arc::new(serde_json::from_value(pod).unwrap())
+    serde_json::from_value::<Pod>(pod).unwrap().into()
 }
 
-pub(super) fn pods(kinds: &str, requests: &[&str]) -> Vec<Arc<Pod>> {
+pub(super) fn pods(kinds: &str, requests: &[&str]) -> Vec<Outline<Pod>> {
     let request = |index: usize| requests.get(index).or(requests.last()).unwrap();
     kinds
         .chars()
@@ -59,7 +59,7 @@ pub(super) fn tuning() -> Tuning {
 }
 
 pub(super) fn counting<'a>(
-    pods: &'a [Arc<Pod>],
+    pods: &'a [Outline<Pod>],
     asked: i32,
     tolerance: (f64, f64),
     tuning: &'a Tuning,
@@ -514,7 +514,7 @@ fn averages_and_values_as_upstream_reckons_them() {
 fn what_cannot_be_reckoned_says_why() {
     let tuning = tuning();
     let (none, some) = (pods("", &["1"]), pods("RR", &["1"]));
-    let of = |pods: &[Arc<Pod>], samples: Samples, container: Option<&str>| {
+    let of = |pods: &[Outline<Pod>], samples: Samples, container: Option<&str>| {
         counting(pods, 2, USUAL, &tuning)
             .by_utilization(samples, "cpu", container, 50)
             .unwrap_err()

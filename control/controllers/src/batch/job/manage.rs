@@ -15,12 +15,13 @@ use super::work::Work;
 use super::{active, backoff, member, note};
 use crate::engine::action::{Action, Plan};
 use crate::engine::deferred::BURST;
+use crate::query::outline::Outline;
 use crate::workload::{pods, ranking};
 
 /// The pods that one reconcile of a Job deletes and creates.
 #[derive(Default)]
 pub struct PodChanges {
-    stopped: Vec<Arc<Pod>>,
+    stopped: Vec<Outline<Pod>>,
     /// The names of `stopped`.
     names: BTreeSet<Option<String>>,
     /// The stopped ones are no failures: they are let go before they are deleted.
@@ -35,7 +36,7 @@ impl PodChanges {
         Self::stopping(active(&work.pods), has_succeeded)
     }
 
-    fn stopping(stopped: Vec<Arc<Pod>>, uncounted: bool) -> Self {
+    fn stopping(stopped: Vec<Outline<Pod>>, uncounted: bool) -> Self {
         PodChanges {
             names: stopped
                 .iter()
@@ -51,7 +52,7 @@ impl PodChanges {
         self.stopped.is_empty() && self.started.is_empty()
     }
 
-    pub fn stops(&self, pod: &Arc<Pod>) -> bool {
+    pub fn stops(&self, pod: &Outline<Pod>) -> bool {
         self.names.contains(&pod.metadata.name)
     }
 
@@ -80,7 +81,7 @@ impl PodChanges {
         let (created, deleted) = note(work.job);
         let (held, free): (Vec<_>, Vec<_>) =
             (self.stopped.into_iter()).partition(|pod| self.uncounted && member::is_held(pod));
-        let delete = |pod: &Arc<Pod>| Action::delete(&**pod).noted(deleted.clone());
+        let delete = |pod: &Outline<Pod>| Action::delete(&**pod).noted(deleted.clone());
         let dismissals = held.iter().map(member::dismiss);
         let stops = [
             free.iter().map(delete).collect(),
@@ -159,12 +160,12 @@ fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
 
 /// At least so many pods to stop, the least useful first. A pod that cannot count any more, because the Job has dismissed it or
 /// another one has its index, is always among them.
-fn surplus(work: &Work<'_>, active: &[Arc<Pod>], at_least: usize) -> Vec<Arc<Pod>> {
+fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
     let mut ranked = active.to_vec();
     // Unlike a ReplicaSet, a Job does not spread its pods at the cost of work that is done.
     ranking::sort(&mut ranked, &[], work.now);
     let mut taken = BTreeSet::new();
-    let mut counts = |pod: &Arc<Pod>| {
+    let mut counts = |pod: &Outline<Pod>| {
         let index = work.index(pod);
         !member::is_dismissed(pod)
             && (!work.is_indexed() || index.is_some_and(|index| taken.insert(index)))

@@ -1,7 +1,5 @@
 //! One pod of a Job: what it carries for its Job, when it ended, and how a new one is made.
 
-use std::sync::Arc;
-
 use caravel_api::time;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSelector, Pod};
@@ -9,16 +7,12 @@ use k8s_openapi::api::core::v1::{Container, EnvVar, EnvVarSource, ObjectFieldSel
 use super::failure_policy::{self, Verdict};
 use super::work::Work;
 use crate::engine::action::Action;
+use crate::query::annotations::{DISMISSED, FAILURES, IGNORED_FAILURES, INDEX};
+use crate::query::outline::Outline;
 use crate::workload::{pods, template};
 
 /// Keeps a pod until its end is counted.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
-/// Annotation and label.
-const INDEX: &str = "batch.kubernetes.io/job-completion-index";
-const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
-const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-/// On a pod that its Job stopped because it was not needed.
-const DISMISSED: &str = "caravel.io/job-dismissed";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
 /// What is left of a name for the server to add to.
 const BASE_MAX: usize = 58;
@@ -29,13 +23,13 @@ pub fn is_held(pod: &Pod) -> bool {
 }
 
 /// Lets the pod go, as far as its Job is concerned.
-pub fn release(pod: &Arc<Pod>) -> Action {
-    Action::update_later(pod.clone(), remove_finalizer)
+pub fn release(pod: &Outline<Pod>) -> Action {
+    pod.update(remove_finalizer)
 }
 
 /// Lets a pod go that is about to be stopped, and is no failure.
-pub fn dismiss(pod: &Arc<Pod>) -> Action {
-    Action::update_later(pod.clone(), |pod| {
+pub fn dismiss(pod: &Outline<Pod>) -> Action {
+    pod.update(|pod| {
         let annotations = pod.metadata.annotations.get_or_insert_default();
         annotations.insert(DISMISSED.to_owned(), "true".to_owned());
         remove_finalizer(pod);
@@ -119,7 +113,7 @@ pub struct Indexed {
 
 impl Indexed {
     /// `replaced` is the pod whose failures the new one takes over.
-    pub fn new(work: &Work<'_>, index: i32, replaced: Option<&Arc<Pod>>) -> Self {
+    pub fn new(work: &Work<'_>, index: i32, replaced: Option<&Outline<Pod>>) -> Self {
         let failures = work.limit_per_index().map(|_| inherited(work, replaced));
         Indexed { index, failures }
     }
@@ -148,7 +142,7 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
 }
 
 /// Failures of the index so far: counted, and ignored.
-fn inherited(work: &Work<'_>, replaced: Option<&Arc<Pod>>) -> (i32, i32) {
+fn inherited(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
     let Some(replaced) = replaced else {
         return (0, 0);
     };

@@ -1,7 +1,6 @@
 //! How the Job stands: what its status has counted and what its pods add to that.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use k8s_openapi::api::core::v1::Pod;
 
@@ -9,6 +8,7 @@ use super::failure_policy::{self, Verdict};
 use super::indexes::Indexes;
 use super::member;
 use super::work::{Work, uncounted};
+use crate::query::outline::Outline;
 use crate::workload::pods;
 
 #[derive(Default)]
@@ -20,7 +20,7 @@ pub struct Tally {
     /// Indexes that have failed for good, where each has a limit of its own.
     pub lost: Option<Indexes>,
     /// The last failed pod of each index that waits for another one. It is kept until then: the new one takes over its failures.
-    pub replaceable: BTreeMap<i32, Arc<Pod>>,
+    pub replaceable: BTreeMap<i32, Outline<Pod>>,
 }
 
 impl Tally {
@@ -29,7 +29,7 @@ impl Tally {
         let succeeded = || fresh().filter(|pod| pods::phase(pod) == "Succeeded");
         let failed = || fresh().filter(|pod| work.has_failed(pod));
         let policy = work.spec.pod_failure_policy.as_ref();
-        let counts = |pod: &&Arc<Pod>| failure_policy::judge(policy, pod) != Verdict::Ignored;
+        let counts = |pod: &&Outline<Pod>| failure_policy::judge(policy, pod) != Verdict::Ignored;
         let waiting = uncounted(work.status);
         let length = |uids: &Option<Vec<String>>| uids.as_ref().map_or(0, Vec::len);
         let sum = |counted: Option<i32>, more: usize| {
@@ -83,10 +83,10 @@ impl Tally {
     }
 }
 
-fn replaceable(work: &Work<'_>, tally: &Tally) -> BTreeMap<i32, Arc<Pod>> {
+fn replaceable(work: &Work<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
     let active = work.pods.iter().filter(|pod| pods::is_active(pod));
     let replaced: Indexes = active.filter_map(|pod| work.index(pod)).collect();
-    let mut last: BTreeMap<i32, Arc<Pod>> = BTreeMap::new();
+    let mut last: BTreeMap<i32, Outline<Pod>> = BTreeMap::new();
     let held = work.pods.iter().filter(|pod| member::is_held(pod));
     for pod in held.filter(|pod| work.has_failed(pod)) {
         let Some(index) = work

@@ -4,7 +4,6 @@
 //! before another server takes over.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::batch::v1::{JobStatus, UncountedTerminatedPods};
@@ -17,6 +16,7 @@ use super::manage::PodChanges;
 use super::member;
 use super::tally::Tally;
 use super::work::{Work, uncounted};
+use crate::query::outline::Outline;
 use crate::workload::pods;
 
 /// Pods that a status names: some 20 KB.
@@ -69,7 +69,7 @@ pub fn track(
     tally: &Tally,
     end: Option<&End>,
     staffing: &PodChanges,
-) -> Vec<Arc<Pod>> {
+) -> Vec<Outline<Pod>> {
     let mut named = status.uncounted_terminated_pods.take().unwrap_or_default();
     let mut done: Vec<i32> = Vec::new();
     let mut released = Vec::new();

@@ -1,7 +1,7 @@
 //! A Job and its pods, as one look finds them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, LazyLock};
+use std::sync::LazyLock;
 
 use caravel_api::ObjectMetaExt;
 use jiff::Timestamp;
@@ -9,6 +9,7 @@ use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus, UncountedTerminatedPo
 use k8s_openapi::api::core::v1::Pod;
 
 use super::member;
+use crate::query::outline::Outline;
 use crate::workload::pods;
 
 /// `spec.managedBy` where it means this controller.
@@ -19,7 +20,7 @@ pub struct Work<'a> {
     pub spec: &'a JobSpec,
     pub status: &'a JobStatus,
     /// Every pod of the Job that is still there, by index.
-    pub pods: Vec<Arc<Pod>>,
+    pub pods: Vec<Outline<Pod>>,
     /// The Job or its namespace is being deleted: nothing is started any more, and no pod is held back.
     pub leaves: bool,
     pub now: Timestamp,
@@ -41,7 +42,7 @@ pub fn is_managed_elsewhere(job: &Job) -> bool {
 }
 
 impl<'a> Work<'a> {
-    pub fn new(job: &'a Job, mut pods: Vec<Arc<Pod>>, leaves: bool, now: Timestamp) -> Self {
+    pub fn new(job: &'a Job, mut pods: Vec<Outline<Pod>>, leaves: bool, now: Timestamp) -> Self {
         pods.sort_by_cached_key(|pod| (member::index(pod), pod.metadata.uid.clone()));
         let status = job.status.as_ref().unwrap_or(&NO_STATUS);
         let uncounted = uncounted(status);
@@ -109,7 +110,7 @@ impl<'a> Work<'a> {
         self.named.contains(uid)
     }
 
-    pub fn terminating(&self) -> impl Iterator<Item = &Arc<Pod>> {
+    pub fn terminating(&self) -> impl Iterator<Item = &Outline<Pod>> {
         self.pods
             .iter()
             .filter(|pod| pod.metadata.deletion_timestamp.is_some() && !pods::is_terminal(pod))

@@ -257,10 +257,14 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
             .collect();
         new.extend(wanted.clone().filter(|_| !conflicts));
         let same = new.len() == owners.len() && new.iter().all(|owner| owners.contains(owner));
-        if !same {
-            plan.push(Action::update_later(found, move |claim| {
-                claim.metadata.owner_references = (!new.is_empty()).then(|| new.clone());
-            }));
+        let key = PersistentVolumeClaim::resource_type().key(found.metadata.namespace(), &name);
+        if !same && let Some(entry) = stateful.cluster.entry(&key) {
+            plan.push(Action::update_stored(
+                entry,
+                move |claim: &mut PersistentVolumeClaim| {
+                    claim.metadata.owner_references = (!new.is_empty()).then(|| new.clone());
+                },
+            ));
         }
     }
     Ok(())
@@ -284,12 +288,15 @@ pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecod
     for entry in set.entries::<PersistentVolumeClaim>(stateful.cluster) {
         if is_from_template(&entry.meta.name) == Some(true) {
             let uid = set.uid.to_owned();
-            let claim = entry.decode::<PersistentVolumeClaim>()?;
-            plan.push(Action::update_later(claim, move |claim| {
-                let mut owners = claim.metadata.owner_references.take().unwrap_or_default();
-                owners.retain(|owner| owner.uid != uid);
-                claim.metadata.owner_references = (!owners.is_empty()).then_some(owners);
-            }));
+            entry.decode::<PersistentVolumeClaim>()?;
+            plan.push(Action::update_stored(
+                entry.clone(),
+                move |claim: &mut PersistentVolumeClaim| {
+                    let mut owners = claim.metadata.owner_references.take().unwrap_or_default();
+                    owners.retain(|owner| owner.uid != uid);
+                    claim.metadata.owner_references = (!owners.is_empty()).then_some(owners);
+                },
+            ));
         }
     }
     Ok(plan.actions.len() > before)

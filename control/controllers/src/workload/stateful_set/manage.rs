@@ -117,11 +117,13 @@ fn is_name_taken(stateful: &Stateful<'_>, ordinal: i64) -> bool {
 fn create(stateful: &Stateful<'_>, ordinal: i64) -> Action {
     let set = stateful.shared.clone();
     let revision = member::revision_for(stateful, ordinal).clone();
+    let is_large = revision.is_large();
     Action::create_later(move || {
-        let pod = member::pod(&set, &revision, ordinal);
+        let pod = member::pod(&set, &revision.whole(), ordinal);
         let note = note(&set, "Create", &pod, ("SuccessfulCreate", "FailedCreate"));
         Action::create(&pod).noted(note)
     })
+    .large_if(is_large)
 }
 
 pub fn delete(stateful: &Stateful<'_>, pod: &Pod) -> Action {

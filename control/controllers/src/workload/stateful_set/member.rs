@@ -3,7 +3,6 @@
 //! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::api::apps::v1::{ControllerRevision, StatefulSet};
@@ -12,6 +11,7 @@ use k8s_openapi::api::core::v1::{PersistentVolumeClaimVolumeSource, Pod, Volume}
 use super::{Stateful, claims};
 use crate::engine::action::Action;
 use crate::names;
+use crate::query::outline::Outline;
 use crate::workload::{revision, template};
 
 const NAME: &str = "statefulset.kubernetes.io/pod-name";
@@ -37,7 +37,10 @@ pub fn ordinal(set: &StatefulSet, pod: &str) -> Option<i64> {
 }
 
 /// The revision that a new pod of this number is made from.
-pub fn revision_for<'a>(stateful: &'a Stateful<'_>, ordinal: i64) -> &'a Arc<ControllerRevision> {
+pub fn revision_for<'a>(
+    stateful: &'a Stateful<'_>,
+    ordinal: i64,
+) -> &'a Outline<ControllerRevision> {
     let strategy = stateful.spec.update_strategy.as_ref();
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
     let keeps_current = match rolling {
@@ -95,13 +98,13 @@ fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
 }
 
 /// The update that gives a pod the labels of its identity, if it lacks one: adopted pods do.
-pub fn identify(pod: &Arc<Pod>, ordinal: i64) -> Option<Action> {
+pub fn identify(pod: &Outline<Pod>, ordinal: i64) -> Option<Action> {
     let wanted = identity(pod.metadata.name(), ordinal);
     let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);
     if wanted.iter().all(|(key, value)| label(key) == Some(value)) {
         return None;
     }
-    Some(Action::update_later(pod.clone(), move |pod| {
+    Some(pod.update(move |pod| {
         let labels = pod.metadata.labels.get_or_insert_default();
         labels.extend(wanted.clone());
     }))

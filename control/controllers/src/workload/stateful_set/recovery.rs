@@ -3,12 +3,11 @@
 //! Upstream waits for such a pod to become ready even after a rollback, until somebody deletes it. Here a pod is replaced only
 //! if that cannot spread a bad template: a pod that is briefly unready in the middle of a rollout is left alone.
 
-use std::sync::Arc;
-
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Stateful, is_going, is_of};
+use crate::query::outline::Outline;
 use crate::workload::pods;
 
 /// A Ready condition that was last changed this soon after the pod's start has been false since then.
@@ -42,8 +41,8 @@ pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
 /// that may recover is worth more than a template that is failing.
 pub fn replaceable<'a>(
     stateful: &Stateful<'_>,
-    mut unavailable: Vec<&'a Arc<Pod>>,
-) -> Vec<&'a Arc<Pod>> {
+    mut unavailable: Vec<&'a Outline<Pod>>,
+) -> Vec<&'a Outline<Pod>> {
     let mut members = stateful.pods.range(stateful.range());
     let is_failing = !is_rollback(stateful)
         && members.any(|(_, pod)| is_of(pod, &stateful.update) && !stateful.is_well(pod));

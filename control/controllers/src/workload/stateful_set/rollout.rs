@@ -2,14 +2,13 @@
 //!
 //! Follows `updateStatefulSetAfterInvariantEstablished` of `pkg/controller/statefulset/stateful_set_control.go`.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 
 use super::manage::delete;
 use super::{Stateful, is_of, member, recovery};
 use crate::engine::action::Plan;
+use crate::query::outline::Outline;
 use crate::workload::pods;
 use crate::workload::scaling::resolve;
 
@@ -33,7 +32,7 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) {
     let old = old.filter(|(_, pod)| !is_of(pod, &stateful.update) && pods::is_active(pod));
     // A pod that would come back with the same revision would be replaced without end.
     let old = old.filter(|(ordinal, pod)| !is_of(pod, member::revision_for(stateful, **ordinal)));
-    let (well, broken): (Vec<&Arc<Pod>>, Vec<&Arc<Pod>>) = old
+    let (well, broken): (Vec<&Outline<Pod>>, Vec<&Outline<Pod>>) = old
         .map(|(_, pod)| pod)
         .partition(|pod| stateful.is_well(pod));
     // Only a parallel set gets here with unavailable pods.

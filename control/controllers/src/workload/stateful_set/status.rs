@@ -2,18 +2,20 @@
 //!
 //! Follows `updateStatus` and `completeRollingUpdate` of `pkg/controller/statefulset`.
 
-use std::sync::Arc;
-
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
 use super::{Stateful, is_going, is_of};
 use crate::engine::action::{Action, Plan};
+use crate::query::outline::Outline;
 use crate::workload::pods;
 
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {
     let count = |holds: &dyn Fn(&Pod) -> bool| {
-        let held = stateful.pods.values().filter(|pod: &&Arc<Pod>| holds(pod));
+        let held = stateful
+            .pods
+            .values()
+            .filter(|pod: &&Outline<Pod>| holds(pod));
         i32::try_from(held.count()).unwrap_or(i32::MAX)
     };
     let is_ready = |pod: &Pod| pods::phase(pod) == "Running" && pods::is_ready(pod);

@@ -90,7 +90,8 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
         let owner: &Option<Value> = owners.entry(workload.clone()).or_insert_with(|| {
             scan.kind(&workload.resource)
                 .filter(|_| workload.kind != "Pod")?;
-            scan.parse(scan.get(&workload.resource, &workload.namespace, &workload.name)?)
+            let owner = scan.get(&workload.resource, &workload.namespace, &workload.name)?;
+            scan.may_keep(owner).then(|| scan.parse(owner))?
         });
         let stored = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
         let fenced = coverage.as_ref().filter(|_| is_covered(&pod));
@@ -139,6 +140,7 @@ fn affected<'a>(
     );
     let pods = entries
         .into_values()
+        .filter(|entry| scan.may_keep(entry))
         .filter_map(|entry| Some((entry, scan.decode::<Pod>(entry)?)));
     pods.filter(|(_, pod)| !is_terminal(pod)).collect()
 }

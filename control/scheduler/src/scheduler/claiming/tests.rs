@@ -15,7 +15,7 @@ struct Rig {
 
 impl Rig {
     /// The first pod has been given the device.
-    async fn new() -> (Rig, Arc<Pod>, Grants) {
+    async fn new() -> (Rig, HeldPod, Grants) {
         let mut rig = Rig {
             store: Store::memory().await.unwrap(),
             scheduler: Scheduler::default(),
@@ -64,7 +64,7 @@ impl Rig {
             .devices_changed(entry, false, &self.store.snapshot(), self.now);
     }
 
-    fn end(&mut self, pod: &Arc<Pod>, claimed: Claimed) {
+    fn end(&mut self, pod: &HeldPod, claimed: Claimed) {
         self.scheduler.ended(
             pod,
             Outcome::Claimed(claimed),
@@ -84,7 +84,7 @@ impl Rig {
                 Work::Bind(_) => "binds",
                 _ => "waits",
             };
-            format!("{} {verb}", name_of(&*pod).name)
+            format!("{} {verb}", pod.name().name)
         });
         lines.collect::<Vec<_>>().join(", ")
     }
@@ -163,7 +163,7 @@ async fn each_write_is_decided_on_the_stored_claim() {
     ] {
         let stored =
             serde_json::from_value(json!({"metadata": metadata, "status": status})).unwrap();
-        let got = grants.claims[0].next_write(&stored, &pod);
+        let got = grants.claims[0].next_write(&stored, &pod.decode());
         let got = got.map_or_else(
             |why| why,
             |it| it.map_or("done".to_owned(), |it| it.to_string()),

@@ -1,0 +1,168 @@
+//! Outlines: objects without the fields whose size their author chooses, for code that holds many objects at once (ADR 96).
+//!
+//! A decoded pod can take 250 times its JSON. Its outline takes about what the datastore quota counts for it.
+
+use std::ops::Deref;
+use std::sync::Arc;
+
+use caravel_api::Kind;
+use caravel_store::{Entry, Undecodable};
+use k8s_openapi::api::apps::v1::{ControllerRevision, ReplicaSet, ReplicaSetSpec};
+use k8s_openapi::api::batch::v1::Job;
+use k8s_openapi::api::core::v1::{Pod, PodSpec};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use crate::engine::action::Action;
+use crate::query::annotations::{
+    DELETION_COST, DESIRED, DISMISSED, DUE, FAILURES, IGNORED_FAILURES, INDEX, MAX, REVISION,
+};
+
+/// A kind that has outlines. A field that is read from an outline must be copied here.
+pub trait Outlined: Kind {
+    fn outline(&self) -> Self;
+}
+
+/// It dereferences to the reduced object, which must never be written: use [`Outline::update`].
+#[derive(Debug)]
+pub struct Outline<K> {
+    object: Arc<K>,
+    /// `None` for an object that is not stored, and is therefore not reduced.
+    entry: Option<Arc<Entry>>,
+}
+
+impl<K: Outlined> Outline<K> {
+    pub fn of(entry: &Arc<Entry>) -> Result<Self, Undecodable> {
+        Ok(Outline {
+            object: entry.outline(K::outline)?,
+            entry: Some(entry.clone()),
+        })
+    }
+
+    /// The object with all its fields. Hold only a few at a time.
+    pub fn whole(&self) -> Arc<K> {
+        // The entry has been decoded before.
+        let decoded = self.entry.as_ref().and_then(|entry| entry.decode().ok());
+        decoded.unwrap_or_else(|| self.object.clone())
+    }
+
+    /// See [`Entry::is_large`].
+    pub fn is_large(&self) -> bool {
+        self.entry.as_ref().is_some_and(|entry| entry.is_large())
+    }
+
+    /// A deferred update, with `change` applied to a copy of the whole object.
+    pub fn update(&self, change: impl Fn(&mut K) + Send + Sync + 'static) -> Action {
+        match &self.entry {
+            Some(entry) => Action::update_stored(entry.clone(), change),
+            None => Action::update_later(self.object.clone(), change),
+        }
+    }
+}
+
+/// Skips what cannot be decoded, as [`crate::cluster::decoded`] does.
+pub fn outlines<'a, K: Outlined, I: IntoIterator<Item = &'a Arc<Entry>>>(
+    entries: I,
+) -> impl Iterator<Item = Outline<K>> + use<'a, K, I> {
+    entries.into_iter().filter_map(|entry| {
+        let log = |error: &Undecodable| tracing::warn!(%error, "skipping an object");
+        Outline::of(entry).inspect_err(log).ok()
+    })
+}
+
+impl<K> From<K> for Outline<K> {
+    fn from(object: K) -> Self {
+        Outline {
+            object: Arc::new(object),
+            entry: None,
+        }
+    }
+}
+
+impl<K> Clone for Outline<K> {
+    fn clone(&self) -> Self {
+        Outline {
+            object: self.object.clone(),
+            entry: self.entry.clone(),
+        }
+    }
+}
+
+impl<K> Deref for Outline<K> {
+    type Target = K;
+
+    fn deref(&self) -> &K {
+        &self.object
+    }
+}
+
+/// The metadata with only these annotations.
+fn metadata(whole: &ObjectMeta, annotations: &[&str]) -> ObjectMeta {
+    let kept = annotations.iter().filter_map(|name| {
+        let (name, value) = whole.annotations.as_ref()?.get_key_value(*name)?;
+        Some((name.clone(), value.clone()))
+    });
+    ObjectMeta {
+        name: whole.name.clone(),
+        namespace: whole.namespace.clone(),
+        uid: whole.uid.clone(),
+        resource_version: whole.resource_version.clone(),
+        generation: whole.generation,
+        creation_timestamp: whole.creation_timestamp.clone(),
+        deletion_timestamp: whole.deletion_timestamp.clone(),
+        deletion_grace_period_seconds: whole.deletion_grace_period_seconds,
+        labels: whole.labels.clone(),
+        annotations: Some(kept.collect()),
+        owner_references: whole.owner_references.clone(),
+        finalizers: whole.finalizers.clone(),
+        ..ObjectMeta::default()
+    }
+}
+
+impl Outlined for Pod {
+    fn outline(&self) -> Self {
+        let annotations = [INDEX, FAILURES, IGNORED_FAILURES, DISMISSED, DELETION_COST];
+        Pod {
+            metadata: metadata(&self.metadata, &annotations),
+            spec: self.spec.as_ref().map(|spec| PodSpec {
+                node_name: spec.node_name.clone(),
+                ..PodSpec::default()
+            }),
+            status: self.status.clone(),
+        }
+    }
+}
+
+impl Outlined for ReplicaSet {
+    fn outline(&self) -> Self {
+        let annotations = [REVISION, DESIRED, MAX];
+        ReplicaSet {
+            metadata: metadata(&self.metadata, &annotations),
+            spec: ReplicaSetSpec {
+                replicas: self.spec.replicas,
+                min_ready_seconds: self.spec.min_ready_seconds,
+                ..ReplicaSetSpec::default()
+            },
+            status: self.status.clone(),
+        }
+    }
+}
+
+impl Outlined for Job {
+    fn outline(&self) -> Self {
+        Job {
+            metadata: metadata(&self.metadata, &[DUE]),
+            spec: None,
+            status: self.status.clone(),
+        }
+    }
+}
+
+impl Outlined for ControllerRevision {
+    fn outline(&self) -> Self {
+        ControllerRevision {
+            metadata: metadata(&self.metadata, &[]),
+            revision: self.revision,
+            ..ControllerRevision::default()
+        }
+    }
+}

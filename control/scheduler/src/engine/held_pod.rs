@@ -1,0 +1,45 @@
+//! A pod that a step or a reservation holds. Thousands of those can wait, so a large pod is decoded only while it is used (ADR 96).
+
+use std::sync::Arc;
+
+use caravel_api::{Kind, ObjectName};
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::Pod;
+
+#[derive(Clone)]
+pub struct HeldPod {
+    pub entry: Arc<Entry>,
+    /// `None` for a pod that is not small.
+    decoded: Option<Arc<Pod>>,
+}
+
+/// An ordinary pod takes a third of this.
+const MAX_KEPT: usize = 128 << 10;
+
+impl HeldPod {
+    /// The held pod and its decoded form. `None` if it does not exist or cannot be decoded.
+    pub fn get(snapshot: &Snapshot, name: &ObjectName) -> Option<(Self, Arc<Pod>)> {
+        let entry = snapshot.entry(&Pod::resource_type().key(&name.namespace, &name.name))?;
+        let pod = entry.decode::<Pod>().ok()?;
+        let decoded = (entry.decoded_size() <= MAX_KEPT).then(|| pod.clone());
+        Some((HeldPod { entry, decoded }, pod))
+    }
+
+    pub fn name(&self) -> ObjectName {
+        self.entry.key.object()
+    }
+
+    pub fn uid(&self) -> &str {
+        self.entry.meta.uid.as_str()
+    }
+
+    pub fn is_small(&self) -> bool {
+        self.decoded.is_some()
+    }
+
+    pub fn decode(&self) -> Arc<Pod> {
+        // The entry has been decoded before.
+        let again = || caravel_host::blocking(|| self.entry.decode().unwrap_or_default());
+        self.decoded.clone().unwrap_or_else(again)
+    }
+}

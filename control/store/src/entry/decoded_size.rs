@@ -1,0 +1,128 @@
+//! Estimates the memory that JSON takes once it is decoded, without knowing its type.
+//!
+//! A struct holds all its fields inline, however short its JSON is, so the 15 bytes of a pod's volume become 4 KiB.
+
+use caravel_codec::splice::without_managed_fields;
+
+/// An ordinary typed object takes about this many times its JSON (a pod nine to ten times, by a heap profile).
+const ORDINARY_FACTOR: usize = 10;
+/// Below this, the quick estimate is good enough.
+const SCAN_FROM: usize = 256 << 10;
+
+const VOLUME: usize = 4 << 10;
+const CONTAINER: usize = 2 << 10;
+/// Another object in a list.
+const ITEM: usize = 896;
+/// The first node of a map, or a struct that is not empty.
+const OBJECT: usize = 512;
+const LIST: usize = 128;
+/// A further member or item.
+const VALUE: usize = 64;
+
+/// The bytes of the typed form of `json`, or of its tree if it is a custom resource.
+pub fn decoded_size(json: &[u8]) -> usize {
+    let mut quick = json.len() * ORDINARY_FACTOR;
+    if quick < SCAN_FROM {
+        let items = memchr::memmem::find_iter(json, b"},").count();
+        let nested = memchr::memchr2_iter(b'{', b'[', json).count();
+        quick = quick.max(items * ITEM).max(nested * OBJECT / 2);
+    }
+    if quick < SCAN_FROM && !has_many_volumes(json) {
+        return quick;
+    }
+    scan(&without_managed_fields(json))
+}
+
+/// `volumes` is the last field of a pod's spec, so only the status is counted with it.
+fn has_many_volumes(json: &[u8]) -> bool {
+    memchr::memmem::find(json, br#""volumes""#)
+        .is_some_and(|start| memchr::memchr_iter(b'{', &json[start..]).count() * VOLUME > SCAN_FROM)
+}
+
+fn scan(json: &[u8]) -> usize {
+    // The size of an object in each list or object that is open.
+    let mut open = Vec::new();
+    let mut last_string: &[u8] = &[];
+    let mut size = json.len();
+    let mut at = 0;
+    while let Some(byte) = json.get(at) {
+        match byte {
+            b'"' => {
+                let end = string_end(json, at + 1);
+                last_string = &json[at + 1..end];
+                at = end;
+            }
+            b'[' => {
+                size += LIST;
+                open.push(match last_string {
+                    b"volumes" => VOLUME as u16,
+                    name if name.ends_with(b"ontainers") => CONTAINER as u16,
+                    _ => ITEM as u16,
+                });
+            }
+            b'{' => {
+                let own = open.last().map_or(0, |size| usize::from(*size));
+                let is_empty = json.get(at + 1) == Some(&b'}');
+                size += own.max(if is_empty { 0 } else { OBJECT });
+                open.push(0);
+            }
+            b']' | b'}' => _ = open.pop(),
+            b',' => size += VALUE,
+            _ => {}
+        }
+        at += 1;
+    }
+    size
+}
+
+/// The offset of the closing quote, or the length of `json` without one.
+fn string_end(json: &[u8], mut at: usize) -> usize {
+    while let Some(found) = json
+        .get(at..)
+        .and_then(|rest| memchr::memchr2(b'"', b'\\', rest))
+    {
+        if json[at + found] == b'"' {
+            return at + found;
+        }
+        at += found + 2;
+    }
+    json.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::{Container, EnvVar, Volume};
+    use serde_json::Value;
+
+    use super::*;
+
+    #[test]
+    fn the_estimate_follows_the_shape_of_the_json() {
+        let named = r#"{"name":"v"}"#;
+        let text = format!(r#""{}""#, r#"{\"a\":[1,2]},"#.repeat(50));
+        // A tree's map allocates a node for eleven members.
+        let map = 11 * (size_of::<String>() + size_of::<Value>());
+        for (field, item, size) in [
+            ("volumes", named, size_of::<Volume>()),
+            ("initContainers", named, size_of::<Container>()),
+            ("env", named, size_of::<EnvVar>()),
+            ("data", r#"{"a":{"a":{"a":{"a":1}}}}"#, 4 * map),
+            ("data", "1", size_of::<Value>()),
+            ("data", &text, text.len()),
+        ] {
+            for count in [100, 1000, 10_000] {
+                let json = format!(r#"{{"{field}":[{}]}}"#, vec![item; count].join(","));
+                let (estimate, actual) = (decoded_size(json.as_bytes()), count * size);
+                let is_close = (actual / 3..SCAN_FROM.max(actual * 3)).contains(&estimate);
+                assert!(is_close, "{count} of {item}: {estimate} for {actual}");
+            }
+        }
+    }
+
+    #[test]
+    fn text_that_is_not_json_has_an_estimate() {
+        for text in ["\"", "\"\\", "]}", "[{"] {
+            assert!(scan(text.as_bytes()) > 0);
+        }
+    }
+}
