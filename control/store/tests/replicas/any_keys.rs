@@ -9,6 +9,7 @@ use caravel_api::{Encoded, Key, KeyRange, Revision};
 use caravel_store::backup::{self, Survivor};
 use caravel_store::{
     Change, CommitError, Excess, Expect, Links, MAX_KEY, MAX_OBJECT, Store, StoreConfig, Txn,
+    WriteBehind,
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
@@ -135,8 +136,9 @@ async fn assert_opens(config: &StoreConfig, model: &Model, stage: &str) {
 fn config(dir: &Path, name: &str, node_id: u64) -> StoreConfig {
     let mut config = StoreConfig::single(dir.join(name), dir.join("keys"));
     config.node_id = node_id;
-    config.limits.reclaim.every = Duration::from_millis(50);
-    config.limits.reclaim.log_age = Duration::from_millis(50);
+    config.limits.behind = WriteBehind::eager();
+    config.limits.log_bytes = 1000;
+    config.limits.trim_every = Duration::from_millis(10);
     config
 }
 
