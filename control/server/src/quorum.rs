@@ -271,6 +271,7 @@ async fn open_store(
     store.timing = config.timing();
     if let Some(trial) = caravel_upgrade::trial::Trial::current() {
         store.supports = store.supports.min(caravel_store::Level(trial.level));
+        store.is_on_trial = true;
     }
     if let Some(place) = place {
         store.node_id = place.id;

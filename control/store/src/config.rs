@@ -41,6 +41,8 @@ pub struct StoreConfig {
     /// The highest level that this replica supports. Lower than the program's only in tests, where it plays an older
     /// release.
     pub supports: Level,
+    /// Whether this is an upgrade that may be rolled back, so that the disk must stay readable for the earlier release (ADR 57).
+    pub is_on_trial: bool,
     /// Where to write down each state, in tests.
     pub digests: Option<Digests>,
     /// The objects that are not loaded. Only this crate can set it.
@@ -69,6 +71,7 @@ impl StoreConfig {
             limits: Limits::default(),
             rings: RingLimits::default(),
             supports: Level::HIGHEST,
+            is_on_trial: false,
             digests: None,
             stubs: None,
         }

@@ -191,8 +191,9 @@ fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered,
         })?),
         false => Witness::ToMake(witness),
     };
-    let backend = SledBackend::open(&database, config.limits.cache_bytes)
+    let mut backend = SledBackend::open(&database, config.limits.cache_bytes)
         .map_err(|cause| from_disk(&database, cause))?;
+    backend.is_on_trial = config.is_on_trial;
     let unused = backend.unused_dir();
     let found = open_backend(config, Box::new(backend), keys, guard)?;
     // Left by an interrupted defragmentation or repair.

@@ -4,7 +4,7 @@
 //! written to journals beside it (`log`), which takes a third of the time. sled panics on some
 //! corruption when it opens; the panic is caught and reported as corruption. `reclaim` returns unused space.
 
-use std::collections::{BTreeMap, HashMap, btree_map};
+use std::collections::{BTreeMap, btree_map};
 use std::fs::File;
 use std::io;
 use std::mem::take;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use caravel_api::Key;
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use rustix::io::Errno;
-use sled::{Batch, IVec};
+use sled::Batch;
 
 use super::{Backend, StateOp};
 use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RUNWAY};
@@ -29,6 +29,7 @@ use pieces::{PIECE, damaged, first, pieces};
 use policy::Policy;
 use spawn::Disposal;
 pub(crate) use spawn::remove_unused;
+use state::State;
 use tree::Tree;
 
 #[cfg(test)]
@@ -43,6 +44,7 @@ mod pieces;
 mod policy;
 mod reclaim;
 mod spawn;
+mod state;
 mod tree;
 
 /// The row of a state tree's applied record. The other rows belong to `objects`.
@@ -59,6 +61,8 @@ const JOURNAL: usize = 128 << 20;
 pub(crate) struct SledBackend {
     dir: PathBuf,
     cache_bytes: u64,
+    /// See `StoreConfig::is_on_trial`.
+    pub is_on_trial: bool,
     log: Log,
     meta: Tree,
     states: BTreeMap<u64, State>,
@@ -71,30 +75,6 @@ pub(crate) struct SledBackend {
     disposal: Disposal,
     /// Dropped last: it has the directory's lock and descriptor.
     disk: Disk,
-}
-
-struct State {
-    tree: Tree,
-    /// Objects that have more than one piece, and how many.
-    pieces: HashMap<Key, u32>,
-    /// The first rows of objects whose long keys are still in their rows. An upgrade that is rolled back needs them there.
-    unmigrated: HashMap<Key, IVec>,
-}
-
-impl State {
-    fn new(tree: Tree) -> Self {
-        State {
-            tree,
-            pieces: HashMap::new(),
-            unmigrated: HashMap::new(),
-        }
-    }
-
-    fn migrate(&mut self, disk: &mut Disk, key: Key, old_row: &IVec) -> io::Result<()> {
-        let pieces = caught(|| objects::migrate(&mut self.tree, disk, old_row))?;
-        self.pieces.insert(key, pieces);
-        Ok(())
-    }
 }
 
 impl SledBackend {
@@ -117,6 +97,7 @@ impl SledBackend {
         let backend = SledBackend {
             dir: dir.to_owned(),
             cache_bytes,
+            is_on_trial: false,
             log,
             meta,
             states,
@@ -276,11 +257,7 @@ impl Backend for SledBackend {
         let mut bytes = 0;
         let mut batch = Batch::default();
         for (key, record) in ops {
-            if let Some(old_row) = state.unmigrated.remove(&key) {
-                state.migrate(&mut self.disk, key.clone(), &old_row)?;
-            }
-            let row = objects::first_row(&key);
-            let record = record.map(|record| objects::content(&key, record));
+            let (row, record) = state.lay_out(&mut self.disk, &key, record, self.is_on_trial)?;
             bytes += row.len() + record.as_ref().map_or(0, Vec::len);
             let old = state.pieces.remove(&key).unwrap_or(1);
             let new = match &record {

@@ -55,6 +55,11 @@ pub fn first_row(key: &str) -> Vec<u8> {
     row
 }
 
+/// The first row of a long key in release 0.5.0, if that release can read it back.
+pub fn old_row(key: &str) -> Option<Vec<u8>> {
+    (is_long(key) && !key.contains('\0')).then(|| [&[SHORT], key.as_bytes()].concat())
+}
+
 pub fn piece_row(first_row: &[u8], at: u32) -> Vec<u8> {
     [first_row, &[0], &at.to_be_bytes()].concat()
 }

@@ -162,6 +162,32 @@ fn long_names_that_0_5_wrote_keep_their_rows_until_they_are_written() {
 }
 
 #[test]
+fn during_an_upgrades_trial_long_names_are_written_as_0_5_reads_them() {
+    let name = |end: &str| "r".repeat(500) + end;
+    let [changed, removed, added] = ["", "a", "b"].map(|end| object(&name(end), 3));
+    let dir = tempfile::tempdir().unwrap();
+    write_rows(
+        dir.path(),
+        rows_of_0_5(&Objects::from([changed, removed.clone()])),
+    );
+    let mut backend = open(dir.path());
+    backend.is_on_trial = true;
+    load(&mut backend).unwrap();
+    let expected = Objects::from([object(&name(""), 2), added]);
+    let writes = expected
+        .clone()
+        .into_iter()
+        .map(|(key, record)| (key, Some(record)));
+    let ops = writes.chain([(removed.0, None)]).collect();
+    backend.state(0, ops, None).unwrap();
+    assert!(read_rows(&backend) == rows_of_0_5(&expected));
+
+    backend.is_on_trial = false;
+    let all = backend.some_state(0, None, usize::MAX).unwrap();
+    assert!(Objects::from_iter(all) == expected && longest_row(&backend) < 100);
+}
+
+#[test]
 fn an_interrupted_migration_is_completed() {
     for name in ["r".repeat(1000), "\0".repeat(300), "a\0".into()] {
         let (key, record) = object(&name, 3);
