@@ -44,6 +44,15 @@ stop() {
   wait "$server" || true
   server=''
 }
+# A stopped server has its last changes only in the log (docs/adr/097). These two bring the changes so far into sled.
+wait_for_checkpoint() { sleep 140; }
+force_checkpoint() { # by writing more than the backlog may hold, which would bloat a fixture
+  local number
+  for number in {1..18}; do
+    printf '{"metadata": {"name": "filler-%s"}, "data": {"a": "%01000000d"}}' "$number" 0 |
+      inside kubectl create --raw /api/v1/namespaces/default/configmaps --filename - > /dev/null
+  done
+}
 generation() { inside kubectl get --raw /readyz -v=8 2>&1 | grep -ioP 'caravel-cluster: \K\S+/[1-9]\d*'; } # prints ID/GENERATION
 # Every object of every kind that the program serves.
 everything() {

@@ -19,10 +19,12 @@ const NAMES: u64 = 2000;
 pub async fn run(dir: PathBuf, keys: PathBuf, reclaim: bool, eager: bool) -> anyhow::Result<()> {
     let mut config = StoreConfig::single(dir, keys);
     let limits = &mut config.limits;
+    // A life is too short for the default lag.
+    limits.behind.span = Duration::from_secs(5);
+    limits.behind.lag = Duration::ZERO;
     if reclaim || eager {
         limits.log_bytes = 16 << 10;
         limits.behind.span = Duration::from_millis(5);
-        limits.behind.lag = Duration::ZERO;
     }
     if reclaim {
         limits.reclaim = Reclaim {
