@@ -19,6 +19,31 @@ use std::time::Duration;
 
 /// Writes of objects that take this much once decoded wait for a turn, whoever sends them. Ordinary objects never do.
 const HUGE: usize = 4 << 20;
+/// A longer body in protobuf or YAML counts as huge without being converted.
+const MAX_CONVERTED: usize = 256 << 10;
+
+/// What a request holds from before its seat until its response.
+#[derive(Default)]
+pub(crate) struct Reserved {
+    _own: Option<Reservation>,
+    is_huge: bool,
+}
+
+impl Reserved {
+    /// Call it with the seat: a request that waits in its own queue must not keep the turn from everybody else.
+    pub(crate) async fn turn(
+        &self,
+        context: &RequestContext,
+        deadline: Duration,
+    ) -> Result<Option<Turn>, ApiError> {
+        if !self.is_huge {
+            return Ok(None);
+        }
+        let turn = large_object_turn("requests", &context.info.namespace);
+        let turn = tokio::time::timeout(deadline / 4, turn).await;
+        turn.map(Some).map_err(|_| too_many_requests(1))
+    }
+}
 
 /// Waits for a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
 pub(crate) async fn reserve(
@@ -27,10 +52,10 @@ pub(crate) async fn reserve(
     holder: &Holder,
     request: &mut Request<Body>,
     deadline: Duration,
-) -> Result<Option<(Option<Reservation>, Option<Turn>)>, ApiError> {
+) -> Result<Reserved, ApiError> {
     let info = &context.info;
     let Route::Kind(resource_type, subresource) = &info.place else {
-        return Ok(None);
+        return Ok(Reserved::default());
     };
     let stored = || {
         let key =
@@ -40,7 +65,7 @@ pub(crate) async fn reserve(
     let mut is_huge = false;
     let (account, bytes) = match info.verb.as_str() {
         // A list is encoded an object at a time.
-        "list" => return Ok(None),
+        "list" => return Ok(Reserved::default()),
         "deletecollection" => (Account::Writes(holder.clone()), MAX_PRICED),
         "get" => {
             let cost = stored().map_or(0, |entry| match subresource {
@@ -53,7 +78,8 @@ pub(crate) async fn reserve(
             let sent = body::read(std::mem::take(request.body_mut())).await?;
             let media_type = context.headers.get(header::CONTENT_TYPE);
             let media_type = media_type.and_then(|value| value.to_str().ok());
-            let size = json_size(media_type.unwrap_or_default(), &sent);
+            let media_type = media_type.unwrap_or_default();
+            let size = json_size(media_type, &sent);
             // Only administrators write cluster-scoped objects, and these two kinds are mostly text.
             if !info.namespace.is_empty() && !matches!(&*resource_type.kind, "ConfigMap" | "Secret")
             {
@@ -62,7 +88,8 @@ pub(crate) async fn reserve(
                         entry.is_large() && entry.decoded_size() >= HUGE
                     })
                 };
-                is_huge = may_be_huge(&sent, size) || stored().is_some_and(is_stored_huge);
+                is_huge =
+                    may_be_huge(media_type, &sent, size) || stored().is_some_and(is_stored_huge);
             }
             *request.body_mut() = body::full(sent);
             (
@@ -72,34 +99,39 @@ pub(crate) async fn reserve(
         }
     };
     if bytes < SMALL {
-        return Ok(None);
+        return Ok(Reserved::default());
     }
     // Bounds the number of requests that wait, including those without a body.
     let waiting = api.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(1))?;
     let reservation = async {
-        let reservation = async {
-            let own = api.decoding.reserve(account, &info.namespace, bytes).await;
-            if is_huge {
-                Some((
-                    own,
-                    Some(large_object_turn("requests", &info.namespace).await),
-                ))
-            } else {
-                Some((own, None))
-            }
-        };
-        let reservation = tokio::time::timeout(deadline / 4, reservation).await;
-        reservation.map_err(|_| too_many_requests(1))
+        let own = api.decoding.reserve(account, &info.namespace, bytes);
+        let own = tokio::time::timeout(deadline / 4, own).await;
+        let _own = own.map_err(|_| too_many_requests(1))?;
+        Ok(Reserved { _own, is_huge })
     };
     super::pools::unless_revoked(Some(&waiting), reservation).await
 }
 
-/// `size` is the body's [`json_size`]. Only plain JSON shows what it decodes into.
-fn may_be_huge(body: &[u8], size: usize) -> bool {
-    let is_plain = size == body.len() && matches!(body.trim_ascii_start(), [b'{' | b'[', ..]);
-    size >= HUGE / EXPANSION
-        && (!is_plain || offload::run_now(size, || caravel_store::decoded_size(body)) >= HUGE)
+/// `size` is the body's [`json_size`]. Only JSON shows what it decodes into.
+fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
+    let is_huge = |json: &[u8]| caravel_store::decoded_size(json) >= HUGE;
+    let estimate = || {
+        if media_type.to_ascii_lowercase().contains("protobuf") {
+            body.len() > MAX_CONVERTED
+                || caravel_protobuf::to_json(body, 4 * MAX_CONVERTED)
+                    .ok()
+                    .is_none_or(|json| is_huge(&json))
+        } else if size > body.len() {
+            true
+        } else if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) {
+            is_huge(body)
+        } else {
+            body.len() > MAX_CONVERTED
+                || caravel_yaml::to_json(body, &|_| false).is_ok_and(|json| is_huge(&json))
+        }
+    };
+    size >= HUGE / EXPANSION && offload::run_now(size, estimate)
 }
 
 /// How much JSON a body can stand for. YAML's aliases and a JSON Patch's `copy` can make a short one as large as any.
@@ -138,18 +170,29 @@ mod tests {
                 vec![r#"{"name":"v"}"#; count].join(",")
             )
         };
-        for (body, expected) in [
-            (volumes(100), false),
-            (volumes(2000), true),
-            (format!(r#"{{"a":"{}"}}"#, "{,".repeat(500_000)), false),
-            ("volumes:\n".to_owned() + &"- name: v\n".repeat(100), false),
-            ("volumes:\n".to_owned() + &"- name: v\n".repeat(2000), true),
-        ] {
+        let protobuf = |spec: String| {
+            let pod = format!(r#"{{"apiVersion":"v1","kind":"Pod","spec":{spec}}}"#);
+            caravel_protobuf::from_json(pod.as_bytes()).unwrap()
+        };
+        let long_text = format!(r#"{{"hostname":"{}"}}"#, "{,".repeat(50_000));
+        let yaml = |item: &str| "volumes:\n".to_owned() + &item.repeat(2000);
+        for (number, (media_type, body, expected)) in [
+            ("json", volumes(100).into_bytes(), false),
+            ("json", volumes(2000).into_bytes(), true),
+            ("json", long_text.clone().into_bytes(), false),
+            ("yaml", yaml("# a comment\n").into_bytes(), false),
+            ("yaml", yaml("- name: v\n").into_bytes(), true),
+            ("protobuf", protobuf(long_text), false),
+            ("protobuf", protobuf(volumes(2000)), true),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let size = json_size(media_type, &body);
             assert_eq!(
-                may_be_huge(body.as_bytes(), body.len()),
+                may_be_huge(media_type, &body, size),
                 expected,
-                "{}",
-                body.len()
+                "row {number}"
             );
         }
     }

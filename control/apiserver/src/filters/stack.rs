@@ -139,13 +139,16 @@ async fn run(
         .and_then(|read| read.map_err(ApiError::from))
         .inspect_err(terminated)?;
     let reservation = decoding::reserve(api, context, &holder, &mut request, deadline);
-    let _reservation = pools::unless_revoked(charge.as_ref(), reservation)
+    let reserved = pools::unless_revoked(charge.as_ref(), reservation)
         .await
         .inspect_err(terminated)?;
     let seat = api
         .flow
         .enter(schema, &context.user, &context.info, continues);
     let permit = pools::unless_revoked(charge.as_ref(), seat)
+        .await
+        .inspect_err(terminated)?;
+    let _turn = pools::unless_revoked(charge.as_ref(), reserved.turn(context, deadline))
         .await
         .inspect_err(terminated)?;
     let _counted = api.metrics.in_flight(!matches!(
