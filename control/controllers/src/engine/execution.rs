@@ -61,10 +61,37 @@ pub struct Execution<'a> {
 impl Execution<'_> {
     /// `turn_ends` is for a plan that others wait for.
     pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Done {
-        let mut done = Done {
+        let done = Done {
             turn_ends,
             ..Done::default()
         };
+        self.resume(done, actions).await
+    }
+
+    /// Executes a plan with large objects. Its leading groups of ordinary objects do not wait for the turn, so that one large pod
+    /// does not delay the failover of a node's other pods. `turn` yields the guard to hold, and the turn's end.
+    pub async fn plan_in_turn<T>(
+        &self,
+        mut actions: Vec<Action>,
+        turn: impl Future<Output = (T, Instant)>,
+    ) -> Done {
+        let isolated = actions
+            .iter()
+            .take_while(|it| matches!(it, Action::Isolated(_)))
+            .count();
+        let ordinary = actions
+            .extract_if(..isolated, |group| !group.is_large())
+            .collect();
+        let mut done = self.plan(ordinary, None).await;
+        if done.unknown {
+            return done;
+        }
+        let (_turn, end) = turn.await;
+        done.turn_ends = Some(end);
+        self.resume(done, actions).await
+    }
+
+    async fn resume(&self, mut done: Done, actions: Vec<Action>) -> Done {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
             let continues = if let Action::Isolated(group) = action {
@@ -392,6 +419,25 @@ mod tests {
             .await;
         assert!(done.is_interrupted && done.outcomes.refused.is_empty());
         assert_eq!(executor.log.lock().len(), 1);
+    }
+
+    #[tokio::test]
+    async fn ordinary_groups_do_not_wait_for_the_turn_of_a_large_one() {
+        let (store, executor) = cluster(&[] as &[&str]).await;
+        let large = Action::create_later(|| create("large")).large_if(true);
+        let groups = [large, create("ordinary")].map(|action| Action::Isolated(vec![action]));
+        let execution = Execution {
+            executor: &*executor,
+            epoch: store.leadership().borrow().unwrap(),
+            identity: "test",
+            events: &mpsc::channel(64).0,
+        };
+        let turn = async {
+            assert_eq!(*executor.log.lock(), ["create configmap a/ordinary"]);
+            ((), Instant::now() + DEADLINE)
+        };
+        execution.plan_in_turn(groups.into(), turn).await;
+        assert_eq!(executor.log.lock().len(), 2);
     }
 
     #[test]

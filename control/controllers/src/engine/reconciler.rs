@@ -244,11 +244,7 @@ impl Reconciler {
     /// A panic fails only the plan's key, which is retried with back-off.
     async fn execute(self: Arc<Self>, mut planned: Planned) {
         let actions = std::mem::take(&mut planned.plan.actions);
-        let mut turn = planned.turn.take();
-        if turn.is_none() && actions.iter().any(Action::is_large) {
-            turn = Some(large_object_turn("controllers", &planned.taken.key.namespace).await);
-        }
-        let writing = self.write(actions, turn);
+        let writing = self.write(actions, planned.turn.take(), &planned.taken.key.namespace);
         if let Ok(done) = AssertUnwindSafe(writing).catch_unwind().await {
             return self.finish(planned, done);
         }
@@ -260,7 +256,7 @@ impl Reconciler {
         self.release(planned.taken, false, None);
     }
 
-    async fn write(&self, actions: Vec<Action>, turn: Option<Turn>) -> Done {
+    async fn write(&self, actions: Vec<Action>, turn: Option<Turn>, namespace: &str) -> Done {
         let leader = &self.leader;
         let execution = Execution {
             executor: &*leader.executor,
@@ -268,8 +264,16 @@ impl Reconciler {
             identity: self.controller.identity,
             events: &leader.events,
         };
-        let turn_ends = turn.as_ref().map(|_| Instant::now() + TURN);
-        let done = execution.plan(actions, turn_ends).await;
+        let done = if turn.is_none() && actions.iter().any(Action::is_large) {
+            let turn = async {
+                let turn = large_object_turn("controllers", namespace).await;
+                (turn, Instant::now() + TURN)
+            };
+            execution.plan_in_turn(actions, turn).await
+        } else {
+            let turn_ends = turn.as_ref().map(|_| Instant::now() + TURN);
+            execution.plan(actions, turn_ends).await
+        };
         drop(turn);
         if done.unknown {
             // What may have happened must be seen before the next decision.
