@@ -153,7 +153,9 @@ impl Event {
     /// one is current or counts as the next event's replaced object.
     pub(crate) fn cost(&self) -> usize {
         let json = self.entry.json.len();
-        json + self.retained().max(json + meta_size(&self.entry.meta)) + 512
+        // The key, and the name in the parsed metadata.
+        let names = 2 * self.entry.key.len();
+        json + self.retained().max(json + meta_size(&self.entry.meta)) + names + 448
     }
 }
 

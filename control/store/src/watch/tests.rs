@@ -424,3 +424,10 @@ async fn a_burst_is_kept_only_for_a_kind_that_somebody_may_read() {
         assert_eq!(kept.is_ok(), is_kept, "{name}");
     }
 }
+
+#[test]
+fn a_long_name_counts_towards_the_history() {
+    let hub = Hub::new(RingLimits::default(), Revision(0));
+    publish(&hub, None, &pod(1, &"x".repeat(100_000), "n", "a"));
+    assert!(hub.bytes() > 200_000);
+}
