@@ -88,8 +88,7 @@ impl Remote {
             config::is_safe_path(name),
             "{name:?} is not the name of a snapshot in {folder}: see `caravel snapshot list --s3`"
         );
-        let file = NamedTempFile::with_suffix(format!("-{}", name.replace('/', "-")));
-        let file = file.context("create a temporary file; TMPDIR sets its directory")?;
+        let file = temporary_file(name)?;
         let done = self.client.get(&self.config.key(name), file.path()).await;
         done.with_context(|| self.doing("download", name))?;
         Ok(file)
@@ -109,5 +108,22 @@ impl Remote {
     fn doing(&self, verb: &str, name: &str) -> String {
         let endpoint = self.config.endpoint.origin().ascii_serialization();
         format!("cannot {verb} {} at {endpoint}", self.config.url(name))
+    }
+}
+
+/// Messages show the file's name, so it ends as `name` does, which is ASCII. A server's name can make that too long for a file.
+fn temporary_file(name: &str) -> Result<NamedTempFile> {
+    let end = &name[name.len().saturating_sub(200)..];
+    let file = NamedTempFile::with_suffix(format!("-{}", end.replace('/', "-")));
+    file.context("create a temporary file; TMPDIR sets its directory")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn the_snapshot_of_a_server_with_the_longest_name_has_a_file() {
+        let name = format!("scheduled-1-{}-2-3.snapshot", "s".repeat(253));
+        let file = super::temporary_file(&name).unwrap();
+        assert!(file.path().to_string_lossy().ends_with("s-2-3.snapshot"));
     }
 }
