@@ -45,7 +45,7 @@ const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
 const CONTACT: Duration = Duration::from_millis(500);
 
 const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
-/// A view that nobody reads for an hour of changes is dropped.
+/// A view that nobody reads for an hour of changes is dropped, or sooner under heavy writes.
 const VIEW_IDLE_ROUNDS: u32 = 360;
 
 /// Tasks that are stopped when this is dropped.
@@ -331,11 +331,11 @@ pub(crate) fn start_reclaim(
 
 /// Keeps indexes that are seldom read from holding old objects in memory.
 pub(crate) fn start_view_maintenance(owned: &Owned, served: &Arc<SharedState>) {
-    let served = Arc::downgrade(served);
+    let (hub, served) = (served.hub.clone(), Arc::downgrade(served));
     owned.spawn("views", async move {
         let mut maintained = None;
         loop {
-            tokio::time::sleep(MAINTAIN_VIEWS).await;
+            let _ = tokio::time::timeout(MAINTAIN_VIEWS, hub.much_replaced.notified()).await;
             let Some(state) = served.upgrade().map(|served| served.state.read().clone()) else {
                 return;
             };

@@ -12,7 +12,7 @@ use std::time::Duration;
 use caravel_api::{KeyRange, Revision};
 use caravel_host::{blocking_if_large, memory};
 use parking_lot::RwLock;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::event::Event;
@@ -36,6 +36,8 @@ use ring::{Ring, RingState};
 const DELAY_SHARDS: usize = 16;
 /// The total of all rings is enforced after this many bytes of events, since that visits every ring.
 const TRIM_EVERY: usize = 1 << 20;
+/// [`Hub::much_replaced`] is notified after this many bytes.
+const MUCH_REPLACED: usize = 16 << 20;
 /// The total on a server of any size. It also bounds the changes that a list at an old revision undoes.
 const MAX_TOTAL: usize = 1 << 30;
 /// Watchers may not have had the time to read younger events, so a kind can exceed its share of the total with them.
@@ -96,6 +98,10 @@ pub(crate) struct Hub {
     rings: RwLock<Rings>,
     /// Bytes of events since the last [`Hub::trim`].
     untrimmed: AtomicUsize,
+    /// Bytes of replaced objects since the last notification of `much_replaced`.
+    replaced: AtomicUsize,
+    /// Wakes the task that updates indexes, which keep replaced objects alive while they lag.
+    pub much_replaced: Notify,
     watchers: AtomicU64,
     wide_cursors: WideCursors,
     /// From when an event was applied here until a watcher took it.
@@ -125,6 +131,8 @@ impl Hub {
                 is_replaying: true,
             }),
             untrimmed: AtomicUsize::new(0),
+            replaced: AtomicUsize::new(0),
+            much_replaced: Notify::new(),
             watchers: AtomicU64::new(0),
             wide_cursors: WideCursors::default(),
             delays: Default::default(),
@@ -190,6 +198,7 @@ impl Hub {
             }
             let ring = self.ring(event.entry.key.kind_prefix());
             self.untrimmed.fetch_add(event.cost(), Ordering::Relaxed);
+            self.replaced.fetch_add(event.retained(), Ordering::Relaxed);
             ring.push(event, self.limits.bytes, round);
             if !touched.iter().any(|seen| Arc::ptr_eq(seen, &ring)) {
                 touched.push(ring);
@@ -199,6 +208,10 @@ impl Hub {
         self.published.send_replace(revision);
         for ring in touched {
             ring.wake();
+        }
+        if self.replaced.load(Ordering::Relaxed) >= MUCH_REPLACED {
+            self.replaced.store(0, Ordering::Relaxed);
+            self.much_replaced.notify_one();
         }
         if self.untrimmed.load(Ordering::Relaxed) >= TRIM_EVERY {
             self.trim(total_limit());

@@ -503,3 +503,29 @@ async fn applied_log_entries_leave_the_memory() {
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(store.entries(0).len(), 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn an_unread_index_is_updated_early_when_much_was_replaced() {
+    use k8s_openapi::api::core::v1::ConfigMap;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+    static UPDATES: AtomicUsize = AtomicUsize::new(0);
+    static INDEX: caravel_store::Index<ConfigMap> = caravel_store::Index::of_entry(|_| {
+        UPDATES.fetch_add(1, Relaxed);
+        Vec::new()
+    });
+    let store = Store::memory().await.unwrap();
+    let put = Txn::new().with(Change::Put {
+        key: Key::from("/registry/core/configmaps/default/a"),
+        expect: Expect::Any,
+        object: object("a", &"x".repeat(1 << 20)),
+    });
+    store.commit(put.clone()).await.unwrap();
+    assert_eq!(store.snapshot().lookup(&INDEX, None, "").count(), 0);
+    for (writes, is_updated) in [(15, false), (1, true)] {
+        for _ in 0..writes {
+            store.commit(put.clone()).await.unwrap();
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(UPDATES.load(Relaxed) > 1, is_updated);
+    }
+}
