@@ -14,10 +14,30 @@ use crate::ask::{ask, prepared};
 use crate::server::{authority, server};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
-const EVENTS: usize = 40;
+const ROUNDS: usize = 40;
 
 #[tokio::test(start_paused = true)]
 async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
+    let (created, watchers) = fan_out(3).await;
+    for writes in watchers {
+        assert_eq!(writes[0], created[0]);
+        assert!(writes.len() < ROUNDS / 3, "{}", writes.len());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn events_that_are_committed_one_at_a_time_wait_for_no_batch() {
+    let (created, watchers) = fan_out(1).await;
+    for writes in watchers {
+        for at in &created {
+            let delivered = writes.iter().find(|write| *write >= at).unwrap();
+            assert!(*delivered - *at <= Duration::from_millis(2));
+        }
+    }
+}
+
+/// `clients` create an object each millisecond. Returns the times of those rounds, and of the writes to each of 50 watchers.
+async fn fan_out(clients: usize) -> (Vec<Instant>, Vec<Vec<Instant>>) {
     let api = prepared(server(authority(), None).await).await;
     let mut watchers = JoinSet::new();
     for _ in 0..50 {
@@ -30,7 +50,7 @@ async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
         watchers.spawn(async move {
             let mut writes = Vec::new();
             let mut events = 0;
-            while events < EVENTS {
+            while events < ROUNDS * clients {
                 let data = body.frame().await.unwrap().unwrap().into_data().unwrap();
                 events += String::from_utf8_lossy(&data).lines().count();
                 writes.push(Instant::now());
@@ -39,14 +59,15 @@ async fn a_burst_is_coalesced_and_its_first_event_does_not_wait() {
         });
     }
     let mut created = Vec::new();
-    for number in 0..EVENTS {
-        let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": format!("m{number}")}});
-        assert_eq!(ask(&api, "POST", MAPS, &map.to_string()).await.0, 201);
+    for round in 0..ROUNDS {
+        let create = async |client| {
+            let name = format!("m{round}-{client}");
+            let map = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}});
+            assert_eq!(ask(&api, "POST", MAPS, &map.to_string()).await.0, 201);
+        };
+        futures::future::join_all((0..clients).map(create)).await;
         created.push(Instant::now());
         sleep(Duration::from_millis(1)).await;
     }
-    for writes in watchers.join_all().await {
-        assert_eq!(writes[0], created[0]);
-        assert!(writes.len() < EVENTS / 3, "{}", writes.len());
-    }
+    (created, watchers.join_all().await)
 }
