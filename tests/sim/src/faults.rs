@@ -6,6 +6,9 @@ use std::time::Duration;
 use rand::Rng as _;
 use rand::rngs::StdRng;
 
+/// The longest time from one fault to the next.
+const MAX_GAP: Duration = Duration::from_millis(2_900);
+
 /// One thing that goes wrong, to machines that are chosen when it happens.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Fault {
@@ -95,13 +98,14 @@ pub fn plan(random: &mut StdRng, seconds: u64) -> Vec<(Duration, Fault)> {
     // Each run has each of these once, in some order; what comes besides is up to chance.
     let mut must = vec![8, 9, 10, 11, 2, 3, 4, 12];
     while at < Duration::from_secs(seconds) {
-        let which = if !must.is_empty() && random.random_bool(0.4) {
+        let is_last_chance = at + MAX_GAP * must.len() as u32 >= Duration::from_secs(seconds);
+        let which = if !must.is_empty() && (random.random_bool(0.4) || is_last_chance) {
             must.remove(random.random_range(0..must.len()))
         } else {
             random.random_range(0..17)
         };
         plan.push((at, fault(random, which)));
-        at += Duration::from_millis(random.random_range(600..2_900));
+        at += Duration::from_millis(random.random_range(600..MAX_GAP.as_millis() as u64));
     }
     plan
 }
