@@ -139,6 +139,10 @@ impl Hub {
         }
     }
 
+    pub fn is_replaying(&self) -> bool {
+        self.rings.read().is_replaying
+    }
+
     pub fn end_replay(&self) {
         let mut rings = self.rings.write();
         rings.is_replaying = false;

@@ -332,6 +332,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 // Heartbeats share this thread.
                 bytes += blocking_if_large(bytes, || self.apply_some(&mut rest))?;
             }
+            // At a start, openraft applies the log in many small calls within one poll.
+            if self.served.hub.is_replaying() {
+                tokio::task::yield_now().await;
+            }
         }
         Ok(())
     }
