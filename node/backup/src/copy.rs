@@ -266,11 +266,8 @@ mod tests {
                     pods: Pods::default(),
                 },
                 volume: &Volume {
-                    name: String::new(),
-                    path: String::new(),
-                    node_path: None,
                     capacity: 1,
-                    copy: String::new(),
+                    ..Volume::default()
                 },
                 control: &Control::default(),
                 pausing: &Mutex::new(()),

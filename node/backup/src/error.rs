@@ -53,6 +53,13 @@ pub enum JobError {
     Mismatch,
 }
 
+impl JobError {
+    /// Whether restic gave up because another process has locked the repository. Versions before 0.17 have no exit code for that.
+    pub(crate) fn is_locked(&self) -> bool {
+        matches!(self, Self::Program { output, .. } if output.contains("repository is already locked"))
+    }
+}
+
 pub(crate) fn io<E: Into<std::io::Error>>(operation: &'static str) -> impl Fn(E) -> JobError {
     move |error| JobError::Io(operation, error.into())
 }

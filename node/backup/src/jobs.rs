@@ -88,6 +88,7 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
             repository,
             retention,
             max_pause,
+            ..
         } => backup::run(
             context,
             &Restic::new(context, repository)?,
@@ -102,6 +103,10 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
         Work::Restore { repository, backup } => {
             copy::restore(context, &Restic::new(context, repository)?, backup)
         }
+        Work::Verify { .. } => Err(JobError::Io(
+            "verify a backup",
+            std::io::ErrorKind::Unsupported.into(),
+        )),
         Work::Find => context.source().map(|_| Outcome::Checked { bytes: 0 }),
         Work::CheckSource => copy::check_source(context),
         Work::CheckTarget { bytes } => copy::check_target(context, *bytes),

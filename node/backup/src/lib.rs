@@ -4,6 +4,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod backup;
+mod capture;
 mod checksum;
 mod context;
 mod copy;
@@ -15,7 +16,7 @@ mod program;
 mod repository;
 mod restic;
 mod scan;
-mod snapshot;
+pub mod snapshot;
 
 pub use context::{Control, Node};
 pub use error::JobError;

@@ -4,7 +4,7 @@
 
 use std::fs::{DirBuilder, File};
 use std::io::{ErrorKind, Read as _};
-use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -15,6 +15,8 @@ use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
+use rustix::fs::CWD;
+use rustix::mount::{MoveMountFlags, move_mount};
 
 use crate::context::{Context, POLL};
 use crate::error::{JobError, io};
@@ -39,10 +41,14 @@ const MAX_ERROR: usize = 600;
 const STALL: Duration = Duration::from_secs(900);
 const STALL_BYTES: u64 = 64 << 10;
 
+#[derive(Clone, Copy)]
 pub(crate) enum Mount<'a> {
     None,
     ReadOnly(&'a Path),
     Writable(&'a Path),
+    /// A mount that `fsmount` has made, and that is attached nowhere yet.
+    #[allow(dead_code)]
+    Detached(BorrowedFd<'a>),
 }
 
 pub(crate) enum Event<'a> {
@@ -78,8 +84,12 @@ pub(crate) fn command(
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped());
+    let detached = match volume {
+        Mount::Detached(mount) => Some(mount.try_clone_to_owned().map_err(io("mount the volume"))?),
+        _ => None,
+    };
     let volume = match volume {
-        Mount::None => None,
+        Mount::None | Mount::Detached(_) => None,
         Mount::ReadOnly(path) => Some((path, MsFlags::MS_RDONLY)),
         Mount::Writable(path) => Some((path, MsFlags::empty())),
     };
@@ -89,11 +99,20 @@ pub(crate) fn command(
     let volume = volume.transpose().map_err(io("mount the volume"))?;
     let confine = move || {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+        let none = None::<&str>;
+        unshare(CloneFlags::CLONE_NEWNS)?;
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+        if let Some(detached) = &detached {
+            move_mount(
+                detached,
+                c"",
+                CWD,
+                DATA,
+                MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH,
+            )?;
+        }
         if let Some((path, flags)) = &volume {
-            let none = None::<&str>;
             let remount = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_NODEV | NOSYMFOLLOW;
-            unshare(CloneFlags::CLONE_NEWNS)?;
-            mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
             mount(Some(path.as_c_str()), DATA, none, MsFlags::MS_BIND, none)?;
             mount(none, DATA, none, remount | *flags, none)?;
         }

@@ -3,6 +3,7 @@
 use std::io::Write as _;
 use std::path::Path;
 use std::process::Command;
+use std::sync::OnceLock;
 
 use caravel_backup::job::{Repository, S3_VARIABLES};
 use caravel_backup::mib;
@@ -12,7 +13,7 @@ use tempfile::NamedTempFile;
 use crate::context::Context;
 use crate::error::{JobError, io};
 use crate::program::{self, DATA, Event, Mount};
-use crate::snapshot::{DRAFT, Snapshot};
+use crate::snapshot::Snapshot;
 use crate::{listing, repository};
 
 /// restic's exit code for a snapshot that lacks some files.
@@ -22,6 +23,7 @@ pub(crate) struct Restic<'a> {
     context: &'a Context<'a>,
     repository: &'a Repository,
     ca: Option<NamedTempFile>,
+    version: OnceLock<(u32, u32)>,
 }
 
 pub(crate) struct Draft {
@@ -52,6 +54,7 @@ impl<'a> Restic<'a> {
             context,
             repository,
             ca,
+            version: OnceLock::new(),
         })
     }
 
@@ -81,8 +84,22 @@ impl<'a> Restic<'a> {
         Ok(command)
     }
 
+    /// If the repository is locked, it removes the stale locks and tries once more.
     pub fn run(&self, args: &[&str]) -> Result<(), JobError> {
-        program::run(self.context, self.command(Mount::None, args)?, |_| Ok(()))
+        let run = |args| program::run(self.context, self.command(Mount::None, args)?, |_| Ok(()));
+        match run(args) {
+            Err(error) if error.is_locked() => run(&["unlock"]).and_then(|()| run(args)),
+            result => result,
+        }
+    }
+
+    /// The major and the minor version.
+    pub fn version(&self) -> Result<(u32, u32), JobError> {
+        if let Some(known) = self.version.get() {
+            return Ok(*known);
+        }
+        let found = self.query(&["version"], version)?;
+        Ok(*self.version.get_or_init(|| found))
     }
 
     /// The first line of output that `parse` accepts.
@@ -122,8 +139,9 @@ impl<'a> Restic<'a> {
     /// Reads the files whose size, times or inode differ from `parent`. `observe` gets the bytes that are done, and may stop it.
     pub fn backup(
         &self,
-        source: &Path,
+        source: Mount<'_>,
         parent: Option<&str>,
+        tags: &str,
         observe: impl Fn(u64) -> Result<(), JobError>,
     ) -> Result<Draft, JobError> {
         let parent = parent.map_or("--force".to_owned(), |id| format!("--parent={id}"));
@@ -131,7 +149,7 @@ impl<'a> Restic<'a> {
             "backup",
             "--json",
             "--tag",
-            DRAFT,
+            tags,
             "--host",
             &self.context.volume.name,
             &parent,
@@ -139,19 +157,15 @@ impl<'a> Restic<'a> {
         ];
         let mut id = None;
         let mut done = 0;
-        let result = program::run(
-            self.context,
-            self.command(Mount::ReadOnly(source), &args)?,
-            |event| {
-                if let Event::Line(line) = event
-                    && let Ok(message) = serde_json::from_slice::<BackupMessage>(line)
-                {
-                    done = message.bytes_done.unwrap_or(done);
-                    id = id.take().or(message.snapshot_id);
-                }
-                observe(done)
-            },
-        );
+        let result = program::run(self.context, self.command(source, &args)?, |event| {
+            if let Event::Line(line) = event
+                && let Ok(message) = serde_json::from_slice::<BackupMessage>(line)
+            {
+                done = message.bytes_done.unwrap_or(done);
+                id = id.take().or(message.snapshot_id);
+            }
+            observe(done)
+        });
         let completeness = match result {
             Err(JobError::Program { status, .. }) if status.code() == Some(INCOMPLETE) => result,
             result => Ok(result?),
@@ -166,7 +180,7 @@ impl<'a> Restic<'a> {
     pub fn restore(&self, id: &str, target: &Path, bytes: u64) -> Result<(), JobError> {
         let only = format!("--include=/{DATA}");
         let mut args = vec!["restore", "--no-lock", "--verify", "--target=.", &only, id];
-        if self.query(&["version"], version)? >= (0, 15) {
+        if self.version()? >= (0, 15) {
             args.push("--sparse");
         }
         program::run(

@@ -1,14 +1,15 @@
 //! The tags of restic's snapshots. A snapshot begins as a draft, and is a backup only once it is known to be of one instant. Pure.
 
 use caravel_backup::Retention;
-use caravel_backup::job::Backup;
+use caravel_backup::job::{Backup, Volume};
 use jiff::Timestamp;
 use serde::Deserialize;
 
 pub(crate) const DRAFT: &str = "draft";
 
+/// An entry of `restic snapshots --json`.
 #[derive(Deserialize)]
-pub(crate) struct Snapshot {
+pub struct Snapshot {
     pub short_id: String,
     pub time: Timestamp,
     /// The name of the PersistentVolume.
@@ -18,8 +19,19 @@ pub(crate) struct Snapshot {
     tags: Vec<String>,
 }
 
-pub(crate) fn tags(pause_ms: u128, bytes: u64, fingerprint: &str) -> String {
-    format!("consistent,pause-ms={pause_ms},bytes={bytes},fingerprint={fingerprint}")
+/// The tags that make a snapshot a backup, separated by commas.
+pub(crate) fn tags(volume: &Volume, pause_ms: u128, bytes: u64, fingerprint: &str) -> String {
+    let capacity = volume.capacity;
+    let mut tags = format!(
+        "consistent,pause-ms={pause_ms},bytes={bytes},fingerprint={fingerprint},capacity={capacity}"
+    );
+    if let Some(class) = &volume.class {
+        tags += &format!(",class={class}");
+    }
+    if !volume.access_modes.is_empty() {
+        tags += &format!(",access={}", volume.access_modes.join("+"));
+    }
+    tags
 }
 
 impl Snapshot {
@@ -33,12 +45,16 @@ impl Snapshot {
 
     pub fn backup(&self) -> Option<Backup> {
         self.tag("consistent")?;
+        let access_modes = self.tag("access=").unwrap_or_default();
         Some(Backup {
             id: self.short_id.clone(),
             volume: format!("{:.40}", self.hostname),
             time: self.time,
             bytes: self.tag("bytes=")?.parse().ok()?,
             pause_ms: self.tag("pause-ms=")?.parse().ok()?,
+            capacity: self.tag("capacity=").and_then(|bytes| bytes.parse().ok()),
+            class: self.tag("class=").map(str::to_owned),
+            access_modes: Vec::from_iter(access_modes.split_terminator('+').map(str::to_owned)),
         })
     }
 }
@@ -84,6 +100,7 @@ mod tests {
             ["00000006", "00000004", "00000003"]
         );
         assert_eq!(snapshots.iter().filter_map(Snapshot::backup).count(), 3);
-        assert_eq!(snapshots[2].tags.join(","), tags(812, 4096, "ab"));
+        let new_tags = tags(&Volume::default(), 812, 4096, "ab");
+        assert!(new_tags.starts_with(&snapshots[2].tags.join(",")));
     }
 }

@@ -116,9 +116,13 @@ async fn back_up(
         repository,
         retention: policy.retention,
         max_pause: policy.max_pause,
+        has_backups: false,
+        read_data: None,
     };
     let (result, pause, warning) = match jobs.run(node, work).await? {
-        Outcome::Saved { backup, warning } => (
+        Outcome::Saved {
+            backup, warning, ..
+        } => (
             format!("saved backup {} of {}", backup.id, mib(backup.bytes)),
             backup.pause_ms,
             warning,
@@ -392,6 +396,9 @@ mod tests {
                 time: time::now(),
                 bytes: 0,
                 pause_ms: 0,
+                capacity: None,
+                class: None,
+                access_modes: Vec::new(),
             };
             let backups = vec![backup; count];
             assert_eq!(fits_in_record(&backups), expected, "{count} {id} {volume}");

@@ -41,6 +41,8 @@ impl<'a> Jobs<'a> {
             node_path: annotation(&volume.metadata, NODE_PATH).map(str::to_owned),
             capacity: volume_bytes(volume),
             copy: format!("{:.246}_{:08x}", claim.unwrap_or_default(), record.id),
+            class: None,
+            access_modes: Vec::new(),
         };
         Self { record, volume }
     }
@@ -127,6 +129,7 @@ impl<'a> Jobs<'a> {
         while let Ok(Some(Ok(line))) = timeout(SILENCE, lines.next()).await {
             match serde_json::from_str(&line).or(Err(StepError::Protocol))? {
                 Report::Done(outcome) => return Ok(outcome),
+                Report::Damaged => {}
                 Report::Failed(why) => return Err(StepError::Job(node.to_owned(), why)),
                 Report::Progress(_) if started.elapsed() > DEADLINE => {
                     return Err(StepError::Refused("it took more than 24 hours"));

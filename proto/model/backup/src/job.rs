@@ -31,7 +31,7 @@ pub struct Job {
     pub work: Work,
 }
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Volume {
     /// The name of the PersistentVolume.
     pub name: String,
@@ -40,6 +40,10 @@ pub struct Volume {
     pub capacity: u64,
     /// The name of the directory that a restore or an import creates.
     pub copy: String,
+    #[serde(default)]
+    pub class: Option<String>,
+    #[serde(default)]
+    pub access_modes: Vec<String>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -48,6 +52,12 @@ pub enum Work {
         repository: Repository,
         retention: Retention,
         max_pause: Duration,
+        /// The volume records a backup in this repository, so an empty repository is reported.
+        #[serde(default)]
+        has_backups: bool,
+        /// The backup also reads this part of the repository's data, and repairs what a new backup can repair.
+        #[serde(default)]
+        read_data: Option<Subset>,
     },
     List {
         repository: Repository,
@@ -55,6 +65,13 @@ pub enum Work {
     Restore {
         repository: Repository,
         backup: String,
+    },
+    /// Restores a backup to a scratch directory, compares it with the volume if that is unchanged since, and deletes it.
+    Verify {
+        repository: Repository,
+        /// The default is the volume's newest backup.
+        #[serde(default)]
+        backup: Option<String>,
     },
     /// Checks that the volume's directory exists.
     Find,
@@ -73,6 +90,13 @@ pub enum Work {
     },
 }
 
+/// One of `of` equal parts of a repository's packs. `index` starts at 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Subset {
+    pub index: u32,
+    pub of: u32,
+}
+
 /// One claim's repository. It has no `Debug`, so that it is never logged.
 #[derive(Serialize, Deserialize)]
 pub struct Repository {
@@ -89,18 +113,35 @@ pub struct Repository {
 pub enum Report {
     Progress(String),
     Done(Outcome),
+    /// The failure that follows shows that existing backups cannot be restored. A leader of 0.5.0 cannot parse this report, so
+    /// it answers only a job with `has_backups`, `read_data` or [`Work::Verify`].
+    Damaged,
     Failed(String),
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Outcome {
-    /// `warning` says why old backups were not removed.
     Saved {
         backup: Backup,
+        /// A node of 0.5.0 says only why old backups were not removed. Later ones send whole sentences, also about the pause and
+        /// about damage to the repository.
         warning: Option<String>,
+        /// The packs that the backup needs exist. A node of 0.5.0 does not check that.
+        #[serde(default)]
+        checked: bool,
     },
     /// This earlier backup has the volume's present content.
     Unchanged(Backup),
+    /// As `Unchanged`, and the packs that the backup needs exist. It answers only a job with `has_backups` or `read_data`.
+    Current {
+        backup: Backup,
+        warning: Option<String>,
+    },
+    Verified {
+        backup: Backup,
+        /// The volume was unchanged since the backup, and the restored files are equal to it.
+        was_compared: bool,
+    },
     Listed(Vec<Backup>),
     Checked {
         bytes: u64,
@@ -122,6 +163,13 @@ pub struct Backup {
     pub time: Timestamp,
     pub bytes: u64,
     pub pause_ms: u64,
+    /// The volume's size in bytes. Backups of 0.5.0 record neither it, nor the class, nor the access modes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capacity: Option<u64>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub class: Option<String>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub access_modes: Vec<String>,
 }
 
 /// A complete directory that is flushed to its disk.
