@@ -42,6 +42,18 @@ fn main() -> ExitCode {
         Some(caravel_cni::builtin::COMMAND) if args.len() == 3 => {
             return commands::cni_plugin::run(Path::new(&args[2]));
         }
+        Some(caravel_node_backup::init::COMMAND) if args.len() > 2 => {
+            return match caravel_node_backup::init::main(&args[2], &args[3..]) {
+                Ok((code, output)) => {
+                    print!("{output}");
+                    code
+                }
+                Err(error) => {
+                    eprintln!("{error}");
+                    ExitCode::FAILURE
+                }
+            };
+        }
         Some(caravel_node_backup::pause::COMMAND) if args.len() == 4 => {
             let limit = args[3].to_string_lossy();
             return caravel_node_backup::pause::guard(Path::new(&args[2]), &limit)

@@ -1,59 +1,223 @@
-//! Backs up a volume unless it is unchanged, and removes its old backups.
+//! Makes sure that a volume has a current backup that can be restored, and removes its old backups.
+//!
+//! The order is: save, check, remove. Nothing is removed unless a check has shown that a backup which stays has all its data.
 
 use std::time::Duration;
 
 use caravel_backup::Retention;
-use caravel_backup::job::Outcome;
+use caravel_backup::job::{Backup, Outcome, Subset};
 
-use crate::capture;
+use crate::capture::{self, Survey};
 use crate::context::Context;
 use crate::error::JobError;
+use crate::repair::{Health, check_and_repair};
 use crate::restic::Restic;
 use crate::snapshot::{self, Snapshot};
+use crate::spawn::side_by_side;
+
+/// Removing a snapshot takes about as long as a small backup, so this many drafts may wait until a backup expires.
+const MAX_DRAFTS: usize = 3;
+
+/// The fields of [`caravel_backup::job::Work::Backup`].
+pub(crate) struct Settings {
+    pub retention: Retention,
+    pub max_pause: Duration,
+    pub has_backups: bool,
+    pub read_data: Option<Subset>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Files {
+    Changed,
+    All,
+}
+
+struct Run<'a> {
+    context: &'a Context<'a>,
+    restic: &'a Restic<'a>,
+    settings: Settings,
+    /// The newest comes first.
+    snapshots: Vec<Snapshot>,
+    /// The result of the check, unless the repository has changed since.
+    health: Option<Health>,
+    /// The ID of a snapshot that this run has saved, and that lacks data.
+    rejected: Option<String>,
+    has_saved: bool,
+    was_damaged: bool,
+    warnings: Vec<String>,
+}
 
 pub(crate) fn run(
     context: &Context<'_>,
     restic: &Restic<'_>,
-    retention: Retention,
-    max_pause: Duration,
+    settings: Settings,
 ) -> Result<Outcome, JobError> {
-    let volume = &context.volume.name;
-    let survey = capture::survey(context)?;
-    let snapshots = restic.open_or_create()?;
-    let mut own = snapshots
-        .iter()
-        .filter(|snapshot| snapshot.hostname == *volume);
-    let parent = own.find(|snapshot| snapshot.backup().is_some());
-    let matching = |snapshots: &[Snapshot], fingerprint: &str| {
-        snapshots
-            .iter()
-            .find(|snapshot| snapshot.fingerprint() == Some(fingerprint))?
-            .backup()
+    context.source()?;
+    let (survey, snapshots) = side_by_side(|| capture::survey(context), || restic.open_or_create());
+    let mut run = Run {
+        context,
+        restic,
+        settings,
+        snapshots: snapshots?,
+        health: None,
+        rejected: None,
+        has_saved: false,
+        was_damaged: false,
+        warnings: Vec::new(),
     };
-    if let Some(backup) = matching(&snapshots, survey.fingerprint()) {
-        return Ok(Outcome::Unchanged(backup));
+    if run.settings.has_backups && run.newest().is_none() {
+        run.warn("the repository was empty: this volume's earlier backups are lost");
     }
-
-    // It removes only stale locks, such as those of a restic that was killed on this node.
-    restic.run(&["unlock"])?;
-    let saved = capture::save(context, restic, survey, parent, max_pause);
-
-    // Failed attempts leave drafts, so they clean up too.
-    let snapshots = restic.snapshots()?;
-    let warning = saved.as_ref().ok().and_then(|saved| saved.warning.clone());
-    let backup =
-        saved.and_then(|saved| matching(&snapshots, &saved.fingerprint).ok_or(JobError::Output));
-    let mut expired = snapshot::expired(&snapshots, volume, retention);
-    // After a clock was set back, the new backup is not the newest.
-    expired.retain(|id| !backup.as_ref().is_ok_and(|backup| backup.id == *id));
-    let mut removed = Ok(());
-    if !expired.is_empty() {
-        context.control.report("removing old backups");
-        removed = restic.run(&[&["forget", "--prune"], &expired[..]].concat());
-    }
-    Ok(Outcome::Saved {
-        backup: backup?,
-        warning: removed.err().map(|error| error.to_string()).or(warning),
-        checked: false,
+    let backup = run.back_up(survey?)?;
+    let warning = (!run.warnings.is_empty()).then(|| run.warnings.join("; "));
+    Ok(if run.has_saved {
+        Outcome::Saved {
+            backup,
+            warning,
+            checked: true,
+        }
+    } else {
+        Outcome::Current { backup, warning }
     })
+}
+
+impl Run<'_> {
+    fn back_up(&mut self, survey: Survey) -> Result<Backup, JobError> {
+        let is_full = |result: &Result<_, JobError>| result.as_ref().is_err_and(JobError::is_full);
+        let mut result = self.save_and_check(survey, Files::Changed);
+        if is_full(&result) {
+            if !self.remove_old(&result).unwrap_or(false) {
+                return result;
+            }
+            result = self.save_and_check(capture::survey(self.context)?, Files::Changed);
+        }
+        // restic also fails if the parent snapshot lacks data.
+        let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));
+        if may_lack_data && !is_full(&result) && self.health.is_some() && self.was_damaged {
+            result = self.save_and_check(capture::survey(self.context)?, Files::All);
+        }
+        if self.health.is_some_and(|health| !health.is_whole) {
+            self.warn("the repository has lost data, so some earlier backups cannot be restored");
+        } else if self.was_damaged {
+            self.warn("the repository was damaged, and has been repaired");
+        }
+        if let Err(error) = self.remove_old(&result) {
+            self.warn(format!("old backups were not removed: {error}"));
+        }
+        result
+    }
+
+    /// Returns a backup of the surveyed state that has all its data.
+    fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
+        let restic = self.restic;
+        self.health = None;
+        let current = snapshot::holding(&self.snapshots, survey.fingerprint(), &[]);
+        if let (Some(backup), Files::Changed) = (current, files) {
+            let read_data = self.settings.read_data.take();
+            self.record(check_and_repair(restic, read_data)?);
+            return self.require_data(backup);
+        }
+        let saved = match self.save(survey, files) {
+            Err(error) if error.is_locked() => {
+                restic.unlock()?;
+                self.save(capture::survey(self.context)?, files)
+            }
+            saved => saved,
+        };
+        if let Err(error @ JobError::Stalled(_)) = saved {
+            return Err(error);
+        }
+        // A failed attempt is checked too, because it may have failed for damage or for lack of space.
+        let read_data = self.settings.read_data.take_if(|_| saved.is_ok());
+        let checked = side_by_side(
+            || check_and_repair(restic, read_data),
+            || restic.snapshots(),
+        );
+        let earlier = match checked {
+            (Ok(health), Ok(snapshots)) => {
+                self.record(health);
+                std::mem::replace(&mut self.snapshots, snapshots)
+            }
+            (Err(error), _) if error.is_damage() => return Err(error),
+            (Err(error), _) | (_, Err(error)) => return saved.and(Err(error)),
+        };
+        let backup = snapshot::holding(&self.snapshots, &saved?, &earlier);
+        let backup = backup.ok_or(JobError::NotListed)?;
+        let id = backup.id.clone();
+        self.require_data(backup).inspect_err(|error| {
+            if matches!(error, JobError::Incomplete) {
+                self.rejected = Some(id);
+            }
+        })
+    }
+
+    /// Returns the fingerprint of the state that was saved.
+    fn save(&mut self, survey: Survey, files: Files) -> Result<String, JobError> {
+        let parent = self.newest().filter(|_| files == Files::Changed);
+        let max_pause = self.settings.max_pause;
+        let captured = capture::save(self.context, self.restic, survey, parent, max_pause)?;
+        self.has_saved = true;
+        if let Some(warning) = captured.warning {
+            self.warn(warning);
+        }
+        Ok(captured.fingerprint)
+    }
+
+    fn record(&mut self, health: Health) {
+        self.was_damaged |= health.was_repaired || !health.is_whole;
+        self.health = Some(health);
+    }
+
+    fn require_data(&self, backup: Backup) -> Result<Backup, JobError> {
+        let is_whole = self.health.is_some_and(|health| health.is_whole);
+        if is_whole || self.restic.has_all_blobs(&backup.id)? {
+            return Ok(backup);
+        }
+        Err(JobError::Incomplete)
+    }
+
+    /// Applies the retention, also after a failure. Returns whether it removed a snapshot.
+    fn remove_old(&mut self, result: &Result<Backup, JobError>) -> Result<bool, JobError> {
+        let Some(health) = self.health else {
+            return Ok(false);
+        };
+        let rejected = self.rejected.take();
+        self.snapshots
+            .retain(|snapshot| Some(&snapshot.short_id) != rejected.as_ref());
+        let restorable = match (result, self.newest().and_then(Snapshot::backup)) {
+            (Ok(backup), _) => Some(backup.clone()),
+            (Err(_), Some(newest)) => Some(self.require_data(newest)?),
+            (Err(_), None) => None,
+        };
+        let volume = &self.context.volume.name;
+        let mut expired = snapshot::expired(&self.snapshots, volume, self.settings.retention);
+        // After a clock was set back, the new backup is not the newest.
+        expired.retain(|snapshot| snapshot.backup() != restorable || restorable.is_none());
+        let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
+        let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_whole;
+        if can_wait && result.is_ok() && rejected.is_none() {
+            return Ok(false);
+        }
+        let ids = expired.iter().map(|snapshot| snapshot.short_id.as_str());
+        let ids = Vec::from_iter(ids.chain(rejected.as_deref()));
+        self.context.control.report("removing old backups");
+        if result.as_ref().is_err_and(JobError::is_full) {
+            self.restic.forget_without_space(&ids)?;
+        } else if !ids.is_empty() {
+            self.restic.forget(&ids)?;
+        }
+        Ok(!ids.is_empty())
+    }
+
+    /// The volume's newest backup.
+    fn newest(&self) -> Option<&Snapshot> {
+        snapshot::newest(&self.snapshots, &self.context.volume.name)
+    }
+
+    fn warn(&mut self, warning: impl Into<String>) {
+        let warning = warning.into();
+        if !self.warnings.contains(&warning) {
+            self.warnings.push(warning);
+        }
+    }
 }

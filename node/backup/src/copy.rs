@@ -18,10 +18,10 @@ use caravel_volumes::{KernelMounter, QUOTA_ATTRIBUTE};
 use crate::checksum::checksum;
 use crate::context::{Context, POLL};
 use crate::error::{JobError, io};
-use crate::program::{self, DATA, Event, Mount};
-use crate::restic::Restic;
+use crate::program::{self, DATA, Event, Mount, VOLUME_PATIENCE};
+use crate::restic::{Cache, Restic};
 use crate::scan::scan;
-use crate::snapshot::Snapshot;
+use crate::snapshot::{self, Snapshot};
 
 /// How long the containers of a force-deleted pod may take to stop.
 const RELEASE: Duration = Duration::from_secs(120);
@@ -31,18 +31,12 @@ pub(crate) fn restore(
     restic: &Restic<'_>,
     id: &str,
 ) -> Result<Outcome, JobError> {
-    let backup = restic
-        .snapshots()?
-        .iter()
-        .filter_map(Snapshot::backup)
-        .find(|backup| backup.id == id);
-    let bytes = backup
-        .ok_or_else(|| JobError::NoBackup(id.to_owned()))?
-        .bytes;
+    let backup = snapshot::find(&restic.open()?, id).and_then(Snapshot::backup);
+    let backup = backup.ok_or_else(|| JobError::NoBackup(id.to_owned()))?;
     create(
         context,
-        bytes,
-        |target| restic.restore(id, target, bytes),
+        backup.bytes,
+        |target| restic.restore(&backup, target, Cache::Shared),
         |_| Ok(()),
     )
 }
@@ -83,7 +77,7 @@ pub(crate) fn export(context: &Context<'_>, archive: OwnedFd) -> Result<Outcome,
         .args(["--create", "--format=posix", "--sparse", "."])
         .stdout(archive);
     let mut bytes = 0;
-    program::run(context, command, |event| {
+    program::run(context, command, VOLUME_PATIENCE, |event| {
         if let Event::Written(written) = event {
             bytes = written;
         }
@@ -108,7 +102,7 @@ pub(crate) fn import(
                 "--delay-directory-restore",
             ])
             .stdin(archive);
-        program::run(context, command, |event| {
+        program::run(context, command, VOLUME_PATIENCE, |event| {
             if let Event::Written(done) = event {
                 context.control.report(format!(
                     "copying: {} of {}",
@@ -151,7 +145,8 @@ fn tar(context: &Context<'_>, volume: Mount<'_>) -> Result<Command, JobError> {
 fn check_tar(context: &Context<'_>) -> Result<(), JobError> {
     let mut command = tar(context, Mount::None)?;
     command.arg("--version");
-    program::run(context, command, |_| Ok(())).or(Err(JobError::NotInstalled("GNU tar".to_owned())))
+    program::run(context, command, VOLUME_PATIENCE, |_| Ok(()))
+        .or(Err(JobError::NotInstalled("GNU tar".to_owned())))
 }
 
 fn disk_usage(context: &Context<'_>) -> Result<u64, JobError> {
@@ -183,30 +178,37 @@ fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
         .ok_or(JobError::NoSpace { needed, free })
 }
 
-fn create(
-    context: &Context<'_>,
-    bytes: u64,
-    fill: impl FnOnce(&Path) -> Result<(), JobError>,
-    verify: impl Fn(&Path) -> Result<(), JobError>,
-) -> Result<Outcome, JobError> {
-    let volume = context.volume;
-    let disk = disk(context)?;
-    let root = disk.join(DIRECTORY);
-    let path = root.join(&volume.copy);
-    let partial = format!("{}.partial", volume.name);
-    let discard = || {
-        let _ = local_path::purge(&root, &partial);
-        local_path::retire(&root, &partial).map(|_| drop(local_path::purge(&root, &partial)))
-    };
-    let build = || {
-        discard().map_err(io("remove an interrupted copy"))?;
-        check_space(context, bytes)?;
+/// The directory `VOLUME.partial`, which becomes a copy by being renamed. Dropping this deletes it otherwise.
+pub(crate) struct Partial<'a> {
+    context: &'a Context<'a>,
+    root: PathBuf,
+    name: String,
+}
+
+impl<'a> Partial<'a> {
+    pub fn new(context: &'a Context<'a>) -> Result<Self, JobError> {
+        Ok(Self {
+            context,
+            root: disk(context)?.join(DIRECTORY),
+            name: format!("{}.partial", context.volume.name),
+        })
+    }
+
+    /// Creates the directory, and returns its path once its content is flushed.
+    pub fn fill(
+        &self,
+        bytes: u64,
+        fill: impl FnOnce(&Path) -> Result<(), JobError>,
+    ) -> Result<PathBuf, JobError> {
+        let volume = self.context.volume;
+        self.discard().map_err(io("remove an interrupted copy"))?;
+        check_space(self.context, bytes)?;
         if volume.node_path.is_some() {
-            local_path::mark(&root).map_err(io("prepare the nodePath"))?;
+            local_path::mark(&self.root).map_err(io("prepare the nodePath"))?;
         }
         // Data that has outgrown a volume without a quota would not fit into one.
         let limit = (bytes <= volume.capacity).then_some(volume.capacity);
-        let target = local_path::make(&root, &partial, limit, &KernelMounter)
+        let target = local_path::make(&self.root, &self.name, limit, &KernelMounter)
             .map_err(io("create the copy"))?
             .path;
         let directory = File::open(&target).map_err(io("open the copy"))?;
@@ -220,17 +222,44 @@ fn create(
             None => drop(xattr::remove(&target, QUOTA_ATTRIBUTE)),
         }
         filled?;
-        context.control.report("flushing the copy");
+        self.context.control.report("flushing the copy");
         rustix::fs::syncfs(directory).map_err(io("flush the copy"))?;
-        verify(&target)?;
-        files::rename(&target, &path).map_err(io("rename the copy"))
-    };
+        Ok(target)
+    }
+
+    fn discard(&self) -> std::io::Result<()> {
+        let purge = || drop(local_path::purge(&self.root, &self.name));
+        purge();
+        local_path::retire(&self.root, &self.name)?;
+        purge();
+        Ok(())
+    }
+}
+
+impl Drop for Partial<'_> {
+    fn drop(&mut self) {
+        let _ = self.discard();
+    }
+}
+
+fn create(
+    context: &Context<'_>,
+    bytes: u64,
+    fill: impl FnOnce(&Path) -> Result<(), JobError>,
+    verify: impl Fn(&Path) -> Result<(), JobError>,
+) -> Result<Outcome, JobError> {
+    let volume = context.volume;
+    let root = disk(context)?.join(DIRECTORY);
+    let path = root.join(&volume.copy);
     if path.parent() != Some(&root) {
         return Err(JobError::NotAVolume(volume.copy.clone()));
     } else if path.exists() {
         verify(&path)?;
     } else {
-        build().inspect_err(|_| drop(discard()))?;
+        let partial = Partial::new(context)?;
+        let target = partial.fill(bytes, fill)?;
+        verify(&target)?;
+        files::rename(&target, &path).map_err(io("rename the copy"))?;
     }
     files::flush_directory(&root).map_err(io("flush the copy"))?;
     let directory = local_path::resize(&root, &volume.copy, volume.capacity, &KernelMounter)

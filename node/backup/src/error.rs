@@ -23,6 +23,12 @@ pub enum JobError {
     },
     #[error("{0} made no progress, and was stopped")]
     Stalled(String),
+    #[error("{0} was killed, probably because it needs more than half of the node's memory")]
+    Killed(String),
+    #[error("earlier runs of {0} cannot be killed, because a file system does not respond")]
+    Blocked(String),
+    #[error("the directory {} does not respond: is its server running?", .0.display())]
+    NoResponse(PathBuf),
     #[error("restic's output is not that of version 0.14 or later")]
     Output,
     #[error("the directory {} does not exist: is its disk mounted?", .0.display())]
@@ -31,6 +37,18 @@ pub enum JobError {
         "the repository has keys or backups, but its config file was not found: restore that file, or move the repository away to start a new one"
     )]
     NoConfig,
+    #[error("the repository is damaged: {0}")]
+    Damaged(String),
+    #[error("the repository lacks data of the backup, although every file was saved again")]
+    Incomplete,
+    #[error("the store accepted the backup, but does not list it")]
+    NotListed,
+    #[error(
+        "the files that were restored from backup {0} differ from those of the unchanged volume"
+    )]
+    Differs(String),
+    #[error("the repository has no backup of this volume")]
+    NoBackups,
     #[error("{0:?} is not a directory of the local-path provisioner")]
     NotAVolume(String),
     #[error("this claim has no backup {0:?}")]
@@ -57,6 +75,31 @@ impl JobError {
     /// Whether restic gave up because another process has locked the repository. Versions before 0.17 have no exit code for that.
     pub(crate) fn is_locked(&self) -> bool {
         matches!(self, Self::Program { output, .. } if output.contains("repository is already locked"))
+    }
+
+    /// Whether a disk or a quota was full. S3 has no standard error for that, so these are also the words of Ceph, MinIO and B2.
+    pub(crate) fn is_full(&self) -> bool {
+        let Self::Program { output, .. } = self else {
+            return false;
+        };
+        let output = output.to_ascii_lowercase();
+        [
+            "no space left",
+            "quota",
+            "insufficient storage",
+            "minimum free",
+            "cap exceeded",
+        ]
+        .iter()
+        .any(|sign| output.contains(sign))
+    }
+
+    /// Whether the failure shows that existing backups cannot be restored.
+    pub fn is_damage(&self) -> bool {
+        matches!(
+            self,
+            Self::NoConfig | Self::Damaged(_) | Self::Incomplete | Self::Differs(_)
+        )
     }
 }
 

@@ -5,13 +5,14 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use caravel_backup::job::{Job, MAX_LISTED, Outcome, Work};
+use caravel_runtime::cgroup::Hierarchy;
 use parking_lot::Mutex;
 
 use crate::context::{Context, Control, Node, POLL};
 use crate::error::JobError;
 use crate::restic::Restic;
 use crate::snapshot::Snapshot;
-use crate::{backup, copy, pause};
+use crate::{backup, copy, pause, process, restic, verify};
 
 /// Further jobs wait.
 const MAX_JOBS: usize = 4;
@@ -53,10 +54,16 @@ impl Jobs {
         control.check().and(result)
     }
 
-    /// Resumes the pods whose daemon was killed together with their guard.
+    /// Resumes the pods whose daemon was killed together with their guard, and removes what its programs have left.
     pub fn recover(&self, node: &Node) {
-        let _turn = self.pausing.lock();
+        let turn = self.pausing.lock();
         pause::thaw(&node.run_dir.join(pause::RECORD));
+        drop(turn);
+        let running = self.running.lock();
+        if running.is_empty() {
+            let _ = std::fs::remove_dir_all(restic::scratch_directories(node));
+            let _ = Hierarchy::detect().remove(&process::cgroups(node));
+        }
     }
 
     fn admit(&self, job: &Job, control: &Arc<Control>) -> Result<Slot<'_>, JobError> {
@@ -88,25 +95,30 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
             repository,
             retention,
             max_pause,
-            ..
-        } => backup::run(
-            context,
-            &Restic::new(context, repository)?,
-            *retention,
-            *max_pause,
-        ),
+            has_backups,
+            read_data,
+        } => {
+            let settings = backup::Settings {
+                retention: *retention,
+                max_pause: *max_pause,
+                has_backups: *has_backups,
+                read_data: *read_data,
+            };
+            backup::run(context, &Restic::new(context, repository)?, settings)
+        }
         Work::List { repository } => {
-            let snapshots = Restic::new(context, repository)?.snapshots()?;
+            let snapshots = Restic::new(context, repository)?.open()?;
             let backups = snapshots.iter().filter_map(Snapshot::backup);
             Ok(Outcome::Listed(backups.take(MAX_LISTED).collect()))
         }
         Work::Restore { repository, backup } => {
             copy::restore(context, &Restic::new(context, repository)?, backup)
         }
-        Work::Verify { .. } => Err(JobError::Io(
-            "verify a backup",
-            std::io::ErrorKind::Unsupported.into(),
-        )),
+        Work::Verify { repository, backup } => verify::run(
+            context,
+            &Restic::new(context, repository)?,
+            backup.as_deref(),
+        ),
         Work::Find => context.source().map(|_| Outcome::Checked { bytes: 0 }),
         Work::CheckSource => copy::check_source(context),
         Work::CheckTarget { bytes } => copy::check_target(context, *bytes),

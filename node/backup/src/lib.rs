@@ -6,17 +6,25 @@
 mod backup;
 mod capture;
 mod checksum;
+mod complaint;
 mod context;
 mod copy;
+mod damage;
+mod directory;
 mod error;
+pub mod init;
 mod jobs;
 mod listing;
 pub mod pause;
+mod process;
 mod program;
+mod repair;
 mod repository;
 mod restic;
 mod scan;
 pub mod snapshot;
+mod spawn;
+mod verify;
 
 pub use context::{Control, Node};
 pub use error::JobError;

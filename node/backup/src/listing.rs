@@ -1,13 +1,13 @@
 //! Finds out whether a repository has keys or snapshots. restic cannot list them without the repository's config.
 
-use std::io::ErrorKind;
-use std::path::Path;
 use std::time::Duration;
 
 use caravel_backup::job::{Repository, S3_VARIABLES};
 use caravel_http::{Roots, Tls};
 use reqwest::Url;
 use rusty_s3::Method;
+
+use crate::context::{Control, POLL};
 
 const FOLDERS: [&str; 2] = ["keys", "snapshots"];
 /// restic names these files by their SHA-256, and ignores others.
@@ -27,13 +27,10 @@ pub(crate) enum Listing {
     Foreign,
 }
 
-pub(crate) fn list(repository: &Repository) -> Listing {
+/// `names` lists a folder of the repository.
+pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> Listing {
     for folder in FOLDERS {
-        let names = match repository.base.strip_prefix("s3:") {
-            Some(base) => in_bucket(repository, base, folder),
-            None => in_directory(repository, folder).ok_or(Listing::Unknown),
-        };
-        match names {
+        match names(folder) {
             Ok(names) if names.iter().all(|name| name.len() != NAME_LENGTH) => {}
             Ok(_) => return Listing::Occupied,
             Err(failure) => return failure,
@@ -42,24 +39,16 @@ pub(crate) fn list(repository: &Repository) -> Listing {
     Listing::Empty
 }
 
-fn in_directory(repository: &Repository, folder: &str) -> Option<Vec<String>> {
-    let base = Path::new(&repository.base);
-    match std::fs::read_dir(base.join(&repository.claim).join(folder)) {
-        Ok(entries) => entries
-            .map(|entry| Some(entry.ok()?.file_name().to_string_lossy().into_owned()))
-            .collect(),
-        Err(error) if error.kind() == ErrorKind::NotFound => Some(Vec::new()),
-        Err(_) => None,
-    }
+/// `base` is the repository's base without `s3:`.
+pub(crate) fn in_bucket(repository: &Repository, base: &str, control: &Control) -> Listing {
+    classify(|folder| {
+        let url = signed_url(repository, base, folder);
+        let body = url.and_then(|url| request_listing(repository, url, control));
+        object_names(&body.ok_or(Listing::Unknown)?)
+    })
 }
 
-fn in_bucket(repository: &Repository, base: &str, folder: &str) -> Result<Vec<String>, Listing> {
-    let body = request_listing(repository, base, folder);
-    object_names(&body.ok_or(Listing::Unknown)?)
-}
-
-fn request_listing(repository: &Repository, base: &str, folder: &str) -> Option<String> {
-    let url = signed_url(repository, base, folder)?;
+fn request_listing(repository: &Repository, url: Url, control: &Control) -> Option<String> {
     let mut tls = Tls::default();
     if let Some(pem) = &repository.ca {
         tls.roots = Roots::Only(pem.clone().into_bytes());
@@ -68,7 +57,15 @@ fn request_listing(repository: &Repository, base: &str, folder: &str) -> Option<
         .enable_all()
         .build()
         .ok()?;
-    let xml = runtime.block_on(get(url, &tls));
+    let xml = runtime.block_on(async {
+        let mut response = std::pin::pin!(get(url, &tls));
+        loop {
+            control.check().ok()?;
+            if let Ok(xml) = tokio::time::timeout(POLL, &mut response).await {
+                return xml;
+            }
+        }
+    });
     // Dropping it would wait for a name resolution that hangs.
     runtime.shutdown_background();
     xml
@@ -152,35 +149,16 @@ mod tests {
 
     use super::*;
 
-    fn repository(base: String) -> Repository {
+    fn repository() -> Repository {
         let credentials = S3_VARIABLES.into_iter().take(2);
         Repository {
-            base,
+            base: String::new(),
             claim: "shop/data".into(),
             password: String::new(),
             variables: credentials
                 .map(|name| (name.to_owned(), "x".to_owned()))
                 .collect(),
             ca: None,
-        }
-    }
-
-    #[test]
-    fn a_directory_with_a_key_or_a_snapshot_is_occupied() {
-        let id = "0".repeat(NAME_LENGTH);
-        for (file, expected) in [
-            (format!("other/keys/{id}"), Listing::Empty),
-            (format!("data/keys/{id}-tmp-1"), Listing::Empty),
-            (format!("data/keys/{id}"), Listing::Occupied),
-            (format!("data/snapshots/{id}"), Listing::Occupied),
-            ("data/keys".to_owned(), Listing::Unknown),
-        ] {
-            let base = tempfile::tempdir().unwrap();
-            let path = base.path().join("shop").join(&file);
-            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
-            std::fs::write(path, "").unwrap();
-            let repository = repository(base.path().display().to_string());
-            assert_eq!(list(&repository), expected, "{file}");
         }
     }
 
@@ -207,7 +185,7 @@ mod tests {
             (vec!["<html>404</html>".to_owned()], Listing::Foreign),
         ] {
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-            let base = format!("s3:http://{}/bucket//a", listener.local_addr().unwrap());
+            let base = format!("http://{}/bucket//a", listener.local_addr().unwrap());
             let store = std::thread::spawn(move || {
                 for (body, folder) in responses.iter().zip(FOLDERS) {
                     let (mut stream, _) = listener.accept().unwrap();
@@ -222,7 +200,10 @@ mod tests {
                     stream.write_all(response.as_bytes()).unwrap();
                 }
             });
-            assert_eq!(list(&repository(base)), expected);
+            assert_eq!(
+                in_bucket(&repository(), &base, &Control::default()),
+                expected
+            );
             store.join().unwrap();
         }
     }

@@ -1,25 +1,29 @@
 //! Runs restic or tar on a tenant's files. The program dies with its job and with the daemon.
 //!
 //! It sees the volume as `./data`, in a mount namespace of its own, where the kernel follows no symlink and opens no device.
+//! It also has its own host name, so that restic never judges the locks of the node's other programs by their PIDs ([`crate::init`]).
 
 use std::fs::{DirBuilder, File};
-use std::io::{ErrorKind, Read as _};
+use std::io::Read as _;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
-use std::os::unix::process::CommandExt as _;
-use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use nix::mount::{MsFlags, mount};
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::Signal;
-use rustix::fs::CWD;
+use rustix::fs::{CWD, Mode, OFlags, open};
 use rustix::mount::{MoveMountFlags, move_mount};
+use sha2::{Digest as _, Sha256};
 
-use crate::context::{Context, POLL};
+use crate::complaint::Complaint;
+use crate::context::{Context, Node, POLL};
 use crate::error::{JobError, io};
+use crate::process::{self, Process};
 
 /// The volume's directory in the program's working directory, and so in a snapshot.
 pub(crate) const DATA: &str = "data";
@@ -36,9 +40,8 @@ const INHERITED: [&str; 9] = [
     "SSL_CERT_DIR",
 ];
 const MAX_LINE: usize = 16 << 20;
-const MAX_ERROR: usize = 600;
-/// A program that reads less than [`STALL_BYTES`] in this time hangs, as on a file that was replaced by a FIFO.
-const STALL: Duration = Duration::from_secs(900);
+/// The patience with a program that walks a volume. It can hang, as on a file that was replaced by a FIFO.
+pub(crate) const VOLUME_PATIENCE: Duration = Duration::from_secs(900);
 const STALL_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy)]
@@ -54,8 +57,23 @@ pub(crate) enum Mount<'a> {
 pub(crate) enum Event<'a> {
     /// A line of standard output.
     Line(&'a [u8]),
+    /// A line of standard error.
+    Error(&'a [u8]),
     /// The bytes that the program has written so far, about 20 times a second.
     Written(u64),
+}
+
+/// The programs' working directory, which also has restic's cache.
+pub(crate) fn home(node: &Node) -> PathBuf {
+    node.data_dir.join("backup")
+}
+
+/// A volume has one job at a time on a node, so a lock with this host name is stale once its command has exited.
+fn host_name(volume: &str) -> Result<String, JobError> {
+    let node = nix::unistd::gethostname().map_err(io("read the host name"))?;
+    let node = node.to_string_lossy();
+    let hash = hex::encode(&Sha256::digest(format!("{node}/{volume}"))[..4]);
+    Ok(format!("{node:.40}-backup-{hash}"))
 }
 
 #[allow(unsafe_code)]
@@ -64,14 +82,16 @@ pub(crate) fn command(
     program: &str,
     volume: Mount<'_>,
 ) -> Result<Command, JobError> {
-    let home = context.node.data_dir.join("backup");
+    let home = home(context.node);
     let created = DirBuilder::new()
         .recursive(true)
         .mode(0o700)
         .create(home.join(DATA));
     created.map_err(io("create the working directory"))?;
-    let mut command = Command::new(program);
+    let mut command = Command::new("/proc/self/exe");
     command
+        .arg0("caravel")
+        .args([process::COMMAND, program])
         .env_clear()
         .envs(
             INHERITED
@@ -97,10 +117,15 @@ pub(crate) fn command(
         std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).map(|path| (path, flags))
     });
     let volume = volume.transpose().map_err(io("mount the volume"))?;
+    let host_name = host_name(&context.volume.name)?;
     let confine = move || {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
+        // It would inherit the daemon's protection, though a tenant's files decide how much memory it needs.
+        let _ = open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())
+            .and_then(|file| rustix::io::write(file, b"1000"));
         let none = None::<&str>;
-        unshare(CloneFlags::CLONE_NEWNS)?;
+        unshare(CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;
+        nix::unistd::sethostname(&host_name)?;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
         if let Some(detached) = &detached {
             move_mount(
@@ -123,69 +148,81 @@ pub(crate) fn command(
     Ok(command)
 }
 
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
-/// Waits for the program to succeed. An error of `observe` kills it.
+/// Waits for the program to succeed. It is killed after an error of `observe`, or if it reads almost nothing for `patience`.
 pub(crate) fn run(
     context: &Context<'_>,
     mut command: Command,
+    patience: Duration,
     mut observe: impl FnMut(Event<'_>) -> Result<(), JobError>,
 ) -> Result<(), JobError> {
-    let program = command.get_program().to_string_lossy().into_owned();
-    let mut child = match command.spawn() {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(JobError::NotInstalled(program));
-        }
-        child => Running(child.map_err(io("start a program"))?),
-    };
-    let pid = child.0.id();
-    // It would inherit the daemon's protection, though a tenant's files decide how much memory it needs.
-    let _ = std::fs::write(format!("/proc/{pid}/oom_score_adj"), "1000");
+    context.control.check()?;
+    let program = command.get_args().nth(1).unwrap_or_default();
+    let program = program.to_string_lossy().into_owned();
+    let mut process = Process::start(context, &program, &mut command)?;
     let mut pipes = [
-        child.0.stdout.take().map(OwnedFd::from),
-        child.0.stderr.take().map(OwnedFd::from),
+        process.child().stdout.take().map(OwnedFd::from),
+        process.child().stderr.take().map(OwnedFd::from),
     ]
     .map(|pipe| pipe.map(File::from));
     let mut buffers = [Vec::new(), Vec::new()];
+    let mut complaint = Complaint::default();
     let mut progress = (Instant::now(), 0);
+    let mut written = 0;
     while pipes.iter().any(Option::is_some) {
         context.control.check()?;
         read(&mut pipes, &mut buffers).map_err(io("read a program's output"))?;
         let [output, errors] = &mut buffers;
-        errors.truncate(MAX_ERROR);
-        while let Some(end) = output.iter().position(|byte| *byte == b'\n') {
-            observe(Event::Line(output.drain(..=end).as_slice()))?;
-        }
-        if output.len() > MAX_LINE {
-            return Err(JobError::Output);
-        }
-        let counters = counters(pid);
-        observe(Event::Written(counters.map_or(0, |(_, written)| written)))?;
+        take_lines(output, |line| observe(Event::Line(line)))?;
+        take_lines(errors, |line| {
+            complaint.push(line);
+            observe(Event::Error(line))
+        })?;
+        let counters = process.counters();
+        written = counters.unwrap_or_default().1.max(written);
+        observe(Event::Written(written))?;
+        let idle = progress.0.elapsed();
         match counters {
             Some((read, _)) if read > progress.1 + STALL_BYTES => progress = (Instant::now(), read),
-            Some(_) if progress.0.elapsed() > STALL => return Err(JobError::Stalled(program)),
+            Some(_) if idle > patience => return Err(JobError::Stalled(program)),
+            // Without counters, a slow program looks like one that hangs.
+            None if idle > patience * 100 => return Err(JobError::Stalled(program)),
             _ => {}
         }
     }
-    let status = child.0.wait().map_err(io("wait for a program"))?;
-    if status.success() {
-        return Ok(());
+    // The first process keeps the pipes open until it exits.
+    let status = process.child().wait().map_err(io("wait for a program"))?;
+    complaint.push(&buffers[1]);
+    let signal = status
+        .signal()
+        .or(status.code().map(|code| code - process::SIGNALLED));
+    match status.code() {
+        Some(0) => Ok(()),
+        Some(process::NOT_FOUND) => Err(JobError::NotInstalled(program)),
+        _ if signal == Some(Signal::SIGKILL as i32) => Err(JobError::Killed(program)),
+        _ => Err(JobError::Program {
+            program,
+            status,
+            output: complaint.to_string(),
+        }),
     }
-    let output = String::from_utf8_lossy(&buffers[1])
-        .trim()
-        .replace('\n', "; ");
-    Err(JobError::Program {
-        program,
-        status,
-        output,
-    })
+}
+
+/// Removes the complete lines from `buffer`.
+fn take_lines(
+    buffer: &mut Vec<u8>,
+    each: impl FnMut(&[u8]) -> Result<(), JobError>,
+) -> Result<(), JobError> {
+    let end = buffer.iter().rposition(|byte| *byte == b'\n');
+    let lines = buffer.drain(..end.map_or(0, |end| end + 1));
+    lines
+        .as_slice()
+        .split_inclusive(|byte| *byte == b'\n')
+        .try_for_each(each)?;
+    drop(lines);
+    if buffer.len() > MAX_LINE {
+        return Err(JobError::Output);
+    }
+    Ok(())
 }
 
 /// Waits briefly for output, and appends it to the buffers. A closed pipe becomes `None`.
@@ -213,14 +250,4 @@ fn read(pipes: &mut [Option<File>; 2], buffers: &mut [Vec<u8>; 2]) -> std::io::R
         }
     }
     Ok(())
-}
-
-/// The bytes that a process has read and written, if the kernel counts them.
-fn counters(pid: u32) -> Option<(u64, u64)> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
-    let counter = |name: &str| {
-        text.lines()
-            .find_map(|line| line.strip_prefix(name)?.parse().ok())
-    };
-    Some((counter("rchar: ")?, counter("wchar: ")?))
 }

@@ -1,29 +1,45 @@
 //! The commands of restic 0.14 and later, on one claim's repository.
 
+use std::fs::DirBuilder;
 use std::io::Write as _;
-use std::path::Path;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
+use std::time::Duration;
 
-use caravel_backup::job::{Repository, S3_VARIABLES};
+use caravel_backup::job::{Backup, Repository, S3_VARIABLES, Subset};
 use caravel_backup::mib;
 use serde::Deserialize;
-use tempfile::NamedTempFile;
+use tempfile::{NamedTempFile, TempDir};
 
-use crate::context::Context;
+use crate::context::{Context, Node};
+use crate::damage::{self, Damage};
+use crate::directory::{self, Reserve};
 use crate::error::{JobError, io};
-use crate::program::{self, DATA, Event, Mount};
+use crate::program::{self, DATA, Event, Mount, VOLUME_PATIENCE};
 use crate::snapshot::Snapshot;
-use crate::{listing, repository};
+use crate::{listing, process, repository};
 
 /// restic's exit code for a snapshot that lacks some files.
 const INCOMPLETE: i32 = 3;
+/// The patience with a command that only queries the repository. restic 0.14 has no timeout, and 0.17 retries for 15 minutes.
+const QUERY_PATIENCE: Duration = Duration::from_secs(120);
+const PATIENCE: Duration = Duration::from_secs(300);
 
 pub(crate) struct Restic<'a> {
     context: &'a Context<'a>,
     repository: &'a Repository,
     ca: Option<NamedTempFile>,
+    /// It has the temporary files, which a killed restic does not remove.
+    scratch: TempDir,
     version: OnceLock<(u32, u32)>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cache {
+    Shared,
+    Empty,
 }
 
 pub(crate) struct Draft {
@@ -38,13 +54,19 @@ struct BackupMessage {
     snapshot_id: Option<String>,
 }
 
+pub(crate) fn scratch_directories(node: &Node) -> PathBuf {
+    program::home(node).join("scratch")
+}
+
 impl<'a> Restic<'a> {
     pub fn new(context: &'a Context<'a>, repository: &'a Repository) -> Result<Self, JobError> {
-        let base = Path::new(&repository.base);
-        // restic would create it on the node's own disk.
-        if !(repository.base.starts_with("s3:") || base.is_absolute() && base.is_dir()) {
-            return Err(JobError::NoDirectory(base.to_owned()));
-        }
+        let parent = scratch_directories(context.node);
+        let created = DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&parent);
+        let scratch = created.and_then(|()| TempDir::new_in(parent));
+        let scratch = scratch.map_err(io("create the working directory"))?;
         let ca = repository.ca.as_ref().map(|pem| {
             let mut file = NamedTempFile::new_in(&context.node.run_dir)?;
             file.write_all(pem.as_bytes()).map(|()| file)
@@ -54,6 +76,7 @@ impl<'a> Restic<'a> {
             context,
             repository,
             ca,
+            scratch,
             version: OnceLock::new(),
         })
     }
@@ -76,8 +99,17 @@ impl<'a> Restic<'a> {
             .env("RESTIC_REPOSITORY", format!("{base}/{claim}"))
             .env("RESTIC_PASSWORD", password)
             .env("RESTIC_PROGRESS_FPS", "1")
+            .env("TMPDIR", self.scratch.path())
             .arg("--cleanup-cache")
             .args(args);
+        if let Some(limit) = process::memory_limit() {
+            // Go then collects its garbage before the kernel kills it.
+            command.env("GOMEMLIMIT", (limit / 4 * 3).to_string());
+        }
+        if matches!(volume, Mount::None) {
+            // `repair packs` leaves copies of the packs there.
+            command.current_dir(self.scratch.path());
+        }
         if let Some(ca) = &self.ca {
             command.arg("--cacert").arg(ca.path());
         }
@@ -86,10 +118,34 @@ impl<'a> Restic<'a> {
 
     /// If the repository is locked, it removes the stale locks and tries once more.
     pub fn run(&self, args: &[&str]) -> Result<(), JobError> {
-        let run = |args| program::run(self.context, self.command(Mount::None, args)?, |_| Ok(()));
-        match run(args) {
-            Err(error) if error.is_locked() => run(&["unlock"]).and_then(|()| run(args)),
+        let run = || {
+            let command = self.command(Mount::None, args)?;
+            program::run(self.context, command, PATIENCE, |event| {
+                self.report_progress(&event);
+                Ok(())
+            })
+        };
+        match run() {
+            Err(error) if error.is_locked() => self.unlock().and_then(|()| run()),
             result => result,
+        }
+    }
+
+    /// Removes the locks that this volume's earlier jobs on this node have left, and any that are older than 30 minutes.
+    pub fn unlock(&self) -> Result<(), JobError> {
+        let mut command = self.command(Mount::None, &["unlock"])?;
+        command.env(process::LOW_PID, "1");
+        program::run(self.context, command, QUERY_PATIENCE, |_| Ok(()))
+    }
+
+    /// Appends a line such as `[0:12] 40.00%  2 / 5 packs` to the job's activity.
+    fn report_progress(&self, event: &Event<'_>) {
+        if let Event::Line(line @ [b'[', ..]) = event {
+            let control = self.context.control;
+            let earlier = control.progress();
+            let activity = earlier.split(": ").next().unwrap_or_default();
+            let line = String::from_utf8_lossy(line.trim_ascii());
+            control.report(format!("{activity}: {line:.80}"));
         }
     }
 
@@ -105,7 +161,8 @@ impl<'a> Restic<'a> {
     /// The first line of output that `parse` accepts.
     fn query<T>(&self, args: &[&str], parse: impl Fn(&[u8]) -> Option<T>) -> Result<T, JobError> {
         let mut result = None;
-        program::run(self.context, self.command(Mount::None, args)?, |event| {
+        let command = self.command(Mount::None, args)?;
+        program::run(self.context, command, QUERY_PATIENCE, |event| {
             if let (Event::Line(line), None) = (event, &result) {
                 result = parse(line);
             }
@@ -116,7 +173,6 @@ impl<'a> Restic<'a> {
 
     /// The newest comes first.
     pub fn snapshots(&self) -> Result<Vec<Snapshot>, JobError> {
-        self.context.control.report("reading the repository");
         let snapshots: Option<Vec<Snapshot>> = self
             .query(&["snapshots", "--json", "--no-lock"], |line| {
                 serde_json::from_slice(line).ok()
@@ -126,14 +182,85 @@ impl<'a> Restic<'a> {
         Ok(snapshots)
     }
 
-    /// As [`Self::snapshots`], but creates a repository that does not exist.
+    /// As [`Self::snapshots`], for the first command of a job.
+    pub fn open(&self) -> Result<Vec<Snapshot>, JobError> {
+        self.context.control.report("reading the repository");
+        self.visit_directory(Reserve::Leave)?;
+        self.snapshots()
+    }
+
+    /// As [`Self::open`], but creates a repository that does not exist.
     pub fn open_or_create(&self) -> Result<Vec<Snapshot>, JobError> {
         self.context.control.report("reading the repository");
-        repository::open_or_create(
-            listing::list(self.repository),
-            || self.snapshots(),
-            || self.run(&["init"]),
-        )
+        let listing = match self.repository.base.strip_prefix("s3:") {
+            Some(base) => listing::in_bucket(self.repository, base, self.context.control),
+            None => directory::visit(self.context, self.repository, Reserve::Fill)?,
+        };
+        repository::open_or_create(listing, || self.snapshots(), || self.run(&["init"]))
+    }
+
+    fn visit_directory(&self, reserve: Reserve) -> Result<(), JobError> {
+        if !self.repository.base.starts_with("s3:") {
+            directory::visit(self.context, self.repository, reserve)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that the packs in the index exist, and that the index has the blobs of all snapshots. It takes no lock.
+    pub fn check(&self, read_data: Option<Subset>) -> Result<Damage, JobError> {
+        self.context.control.report("checking the repository");
+        // Without `--with-cache`, restic also downloads the index and the directories.
+        let depth = read_data.map_or("--with-cache".to_owned(), |Subset { index, of }| {
+            format!("--read-data-subset={index}/{of}")
+        });
+        let command = self.command(Mount::None, &["check", "--no-lock", &depth])?;
+        let mut damage = Damage::default();
+        let result = program::run(self.context, command, PATIENCE, |event| {
+            self.report_progress(&event);
+            if let Event::Line(line) | Event::Error(line) = event {
+                damage.read(&String::from_utf8_lossy(line));
+            }
+            // restic 0.14 would go on to retry each lost pack for a minute.
+            if damage.has_lost_packs {
+                return Err(JobError::Incomplete);
+            }
+            Ok(())
+        });
+        match result {
+            Err(JobError::Program { .. } | JobError::Incomplete) if damage.is_found() => Ok(damage),
+            result => result.map(|()| Damage::default()),
+        }
+    }
+
+    /// Whether the index has every blob of a snapshot.
+    pub fn has_all_blobs(&self, id: &str) -> Result<bool, JobError> {
+        match self.run(&["stats", "--no-lock", "--mode=raw-data", id]) {
+            Err(JobError::Program { output, .. }) if damage::lacks_blob(&output) => Ok(false),
+            result => result.map(|()| true),
+        }
+    }
+
+    /// Removes snapshots, and the data that no other snapshot needs.
+    pub fn forget(&self, ids: &[&str]) -> Result<(), JobError> {
+        match self.run(&[&["forget", "--prune"], ids].concat()) {
+            Err(error) if error.is_full() => self.forget_without_space(ids),
+            result => result,
+        }
+    }
+
+    /// As [`Self::forget`], on a full store. It also removes the data that interrupted commands have left.
+    pub fn forget_without_space(&self, ids: &[&str]) -> Result<(), JobError> {
+        self.visit_directory(Reserve::Release)?;
+        let forgotten = match ids {
+            [] => Ok(()),
+            _ => self.run(&[&["forget"], ids].concat()),
+        };
+        let pruned = forgotten.and_then(|()| match self.run(&["prune"]) {
+            // This deletes only the packs that are wholly unused, and so copies nothing.
+            Err(error) if error.is_full() => self.run(&["prune", "--max-repack-size=0"]),
+            result => result,
+        });
+        pruned.and(self.visit_directory(Reserve::Fill))
     }
 
     /// Reads the files whose size, times or inode differ from `parent`. `observe` gets the bytes that are done, and may stop it.
@@ -157,7 +284,8 @@ impl<'a> Restic<'a> {
         ];
         let mut id = None;
         let mut done = 0;
-        let result = program::run(self.context, self.command(source, &args)?, |event| {
+        let command = self.command(source, &args)?;
+        let result = program::run(self.context, command, VOLUME_PATIENCE, |event| {
             if let Event::Line(line) = event
                 && let Ok(message) = serde_json::from_slice::<BackupMessage>(line)
             {
@@ -177,15 +305,28 @@ impl<'a> Restic<'a> {
     }
 
     /// Restores and verifies. It takes no lock, so that one of a dead node cannot delay it.
-    pub fn restore(&self, id: &str, target: &Path, bytes: u64) -> Result<(), JobError> {
+    pub fn restore(&self, backup: &Backup, target: &Path, cache: Cache) -> Result<(), JobError> {
+        let bytes = backup.bytes;
+        let empty_cache = format!("--cache-dir={}/cache", self.scratch.path().display());
         let only = format!("--include=/{DATA}");
-        let mut args = vec!["restore", "--no-lock", "--verify", "--target=.", &only, id];
+        let mut args = vec![
+            "restore",
+            "--no-lock",
+            "--verify",
+            "--target=.",
+            &only,
+            &backup.id,
+        ];
+        if cache == Cache::Empty {
+            args.push(&empty_cache);
+        }
         if self.version()? >= (0, 15) {
             args.push("--sparse");
         }
         program::run(
             self.context,
             self.command(Mount::Writable(target), &args)?,
+            VOLUME_PATIENCE,
             |event| {
                 if let Event::Written(done) = event {
                     self.context.control.report(format!(

@@ -10,6 +10,8 @@ pub(crate) const DRAFT: &str = "draft";
 /// An entry of `restic snapshots --json`.
 #[derive(Deserialize)]
 pub struct Snapshot {
+    #[serde(default)]
+    id: String,
     pub short_id: String,
     pub time: Timestamp,
     /// The name of the PersistentVolume.
@@ -59,7 +61,37 @@ impl Snapshot {
     }
 }
 
-/// The IDs of the snapshots to remove. `snapshots` begins with the newest.
+/// The backup with this ID, which may be short or full.
+pub(crate) fn find<'a>(snapshots: &'a [Snapshot], id: &str) -> Option<&'a Snapshot> {
+    backups(snapshots).find(|snapshot| {
+        snapshot.short_id == id || id.starts_with(&snapshot.short_id) && snapshot.id.starts_with(id)
+    })
+}
+
+/// The volume's newest backup. `snapshots` begins with the newest.
+pub(crate) fn newest<'a>(snapshots: &'a [Snapshot], volume: &str) -> Option<&'a Snapshot> {
+    backups(snapshots).find(|snapshot| snapshot.hostname == volume)
+}
+
+/// The newest backup of the state with this fingerprint, apart from those in `except`.
+pub(crate) fn holding(
+    snapshots: &[Snapshot],
+    fingerprint: &str,
+    except: &[Snapshot],
+) -> Option<Backup> {
+    backups(snapshots)
+        .filter(|snapshot| snapshot.fingerprint() == Some(fingerprint))
+        .find(|snapshot| find(except, &snapshot.short_id).is_none())?
+        .backup()
+}
+
+fn backups(snapshots: &[Snapshot]) -> impl Iterator<Item = &Snapshot> {
+    snapshots
+        .iter()
+        .filter(|snapshot| snapshot.backup().is_some())
+}
+
+/// The snapshots to remove. `snapshots` begins with the newest.
 ///
 /// Backups of an earlier claim of the same name stay, or an empty replacement would push them out. A draft stays while it is the newest
 /// snapshot, so that its data is not uploaded again.
@@ -67,7 +99,7 @@ pub(crate) fn expired<'a>(
     snapshots: &'a [Snapshot],
     volume: &str,
     retention: Retention,
-) -> Vec<&'a str> {
+) -> Vec<&'a Snapshot> {
     let own = snapshots
         .iter()
         .filter(|snapshot| snapshot.hostname == volume);
@@ -80,10 +112,7 @@ pub(crate) fn expired<'a>(
     let old = backups
         .zip(kept)
         .filter_map(|(snapshot, keep)| (!keep).then_some(snapshot));
-    drafts
-        .chain(old)
-        .map(|snapshot| snapshot.short_id.as_str())
-        .collect()
+    drafts.chain(old).collect()
 }
 
 #[cfg(test)]
@@ -95,12 +124,40 @@ mod tests {
         let stored = include_str!("../../../tests/upgrade/volume-backups/snapshots.json");
         let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();
         let retention = Retention { last: 1, daily: 0 };
+        let expired = expired(&snapshots, "pvc-1", retention);
         assert_eq!(
-            expired(&snapshots, "pvc-1", retention),
+            Vec::from_iter(expired.iter().map(|snapshot| &snapshot.short_id)),
             ["00000006", "00000004", "00000003"]
         );
         assert_eq!(snapshots.iter().filter_map(Snapshot::backup).count(), 3);
         let new_tags = tags(&Volume::default(), 812, 4096, "ab");
         assert!(new_tags.starts_with(&snapshots[2].tags.join(",")));
+    }
+
+    #[test]
+    fn a_backup_records_its_claim_and_is_found_by_either_id() {
+        let stored =
+            include_str!("../../../tests/upgrade/volume-backups/snapshots-with-claim.json");
+        let snapshots: Vec<Snapshot> = serde_json::from_str(stored).unwrap();
+        let backup = snapshots[0].backup().unwrap();
+        let volume = Volume {
+            capacity: backup.capacity.unwrap(),
+            class: backup.class,
+            access_modes: backup.access_modes,
+            ..Volume::default()
+        };
+        assert_eq!(volume.access_modes, ["ReadWriteOnce", "ReadOnlyMany"]);
+        assert_eq!(snapshots[0].tags.join(","), tags(&volume, 812, 4096, "ab"));
+        let full = snapshots[0].id.as_str();
+        for (id, is_found) in [
+            (full, true),
+            (&full[..8], true),
+            (&full[..12], true),
+            (&full[..7], false),
+            ("", false),
+            ("cb5110a0ff", false),
+        ] {
+            assert_eq!(find(&snapshots, id).is_some(), is_found, "{id}");
+        }
     }
 }

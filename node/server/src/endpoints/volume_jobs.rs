@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use caravel_backup::job::{Job, MAX_LINE, Report, Work};
+use caravel_backup::job::{Job, MAX_LINE, Outcome, Report, Work};
 use caravel_node_backup::{Control, JobError, Node};
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
@@ -111,12 +111,15 @@ async fn start(
                 let _ = timeout(REQUEST_TIMEOUT, feeder).await;
                 return None;
             };
-            let (report, result) = match timeout(REPORT_INTERVAL, &mut result).await {
-                Ok(report) => (report.ok()?, None),
-                Err(_) => (Report::Progress(control.0.progress()), Some(result)),
+            let (reports, result) = match timeout(REPORT_INTERVAL, &mut result).await {
+                Ok(reports) => (reports.ok()?, None),
+                Err(_) => (vec![Report::Progress(control.0.progress())], Some(result)),
             };
-            let line = serde_json::to_string(&report).ok()? + "\n";
-            Some((Ok(line.into()), (control, result, feeder)))
+            let mut lines = String::new();
+            for report in reports {
+                lines += &(serde_json::to_string(&report).ok()? + "\n");
+            }
+            Some((Ok(lines.into()), (control, result, feeder)))
         },
     );
     Ok(reports.boxed())
@@ -127,32 +130,66 @@ fn spawn(
     state: &Arc<State>,
     job: Job,
     archive: OwnedFd,
-) -> io::Result<(CancelOnDrop, oneshot::Receiver<Report>)> {
+) -> io::Result<(CancelOnDrop, oneshot::Receiver<Vec<Report>>)> {
     let control = Arc::<Control>::default();
     let guard = CancelOnDrop(control.clone());
     let (sender, result) = oneshot::channel();
     let state = state.clone();
     caravel_host::spawn_thread("volume-job", move || {
-        let report = match state
+        let result = state
             .volume_jobs
-            .run(&node(&state), &job, archive, &control)
-        {
-            Ok(outcome) => Report::Done(outcome),
+            .run(&node(&state), &job, archive, &control);
+        match &result {
+            Ok(_) => {}
             Err(JobError::Cancelled) => return,
             Err(error) => {
                 tracing::warn!(volume = job.volume.name, %error, "a backup, restore or move failed");
-                Report::Failed(error.to_string())
             }
-        };
-        let _ = sender.send(report);
+        }
+        let _ = sender.send(last_reports(result, job.work.expects_checks()));
     })?;
     Ok((guard, result))
+}
+
+/// A leader of 0.5.0 does not expect checks, and gets only the reports that it can parse.
+fn last_reports(result: Result<Outcome, JobError>, expects_checks: bool) -> Vec<Report> {
+    match result {
+        Ok(Outcome::Current { backup, .. }) if !expects_checks => {
+            vec![Report::Done(Outcome::Unchanged(backup))]
+        }
+        Ok(outcome) => vec![Report::Done(outcome)],
+        Err(error) if expects_checks && error.is_damage() => {
+            vec![Report::Damaged, Report::Failed(error.to_string())]
+        }
+        Err(error) => vec![Report::Failed(error.to_string())],
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::server::tests::Fixture;
+
+    #[test]
+    fn only_a_leader_that_expects_checks_gets_their_reports() {
+        let current = || {
+            let backup = r#"{"id": "", "volume": "", "time": "2027-01-01T00:00:00Z", "bytes": 0, "pauseMs": 0}"#;
+            Ok(Outcome::Current {
+                backup: serde_json::from_str(backup).unwrap(),
+                warning: None,
+            })
+        };
+        for (result, expects_checks, expected) in [
+            (current(), true, "[Done(Current"),
+            (current(), false, "[Done(Unchanged"),
+            (Err(JobError::Incomplete), true, "[Damaged, Failed"),
+            (Err(JobError::Incomplete), false, "[Failed"),
+            (Err(JobError::InUse), true, "[Failed"),
+        ] {
+            let reports = format!("{:?}", last_reports(result, expects_checks));
+            assert!(reports.starts_with(expected), "{reports}");
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_job_gets_the_configured_disk_reserve() {

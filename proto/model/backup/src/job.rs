@@ -90,6 +90,20 @@ pub enum Work {
     },
 }
 
+impl Work {
+    /// Whether the leader that sent this can parse [`Report::Damaged`] and [`Outcome::Current`].
+    pub fn expects_checks(&self) -> bool {
+        match self {
+            Self::Backup {
+                has_backups,
+                read_data,
+                ..
+            } => *has_backups || read_data.is_some(),
+            work => matches!(work, Self::Verify { .. }),
+        }
+    }
+}
+
 /// One of `of` equal parts of a repository's packs. `index` starts at 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Subset {

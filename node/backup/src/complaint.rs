@@ -1,0 +1,81 @@
+//! Shortens a program's standard error to a message. Pure.
+//!
+//! restic's reason may come first, before a stack trace, or last, after errors about single files and after many retries.
+
+use std::collections::VecDeque;
+use std::fmt;
+
+/// The limit for the first lines, for the last lines, and for one line, in bytes.
+const LIMIT: usize = 400;
+
+#[derive(Default)]
+pub(crate) struct Complaint {
+    first: Vec<String>,
+    last: VecDeque<String>,
+    latest_retry: Option<String>,
+}
+
+impl Complaint {
+    pub fn push(&mut self, line: &[u8]) {
+        // With `--json`, restic 0.18 wraps its errors.
+        let wrapped: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
+        let message = wrapped["message"]
+            .as_str()
+            .map(|text| text.replace('\n', "; "));
+        let line = message.as_deref().map_or(line, str::as_bytes).trim_ascii();
+        let line = String::from_utf8_lossy(&line[..line.len().min(LIMIT)]).into_owned();
+        if line.contains("returned error, retrying after") {
+            self.latest_retry = Some(line);
+        } else if line.is_empty() {
+        } else if self.last.is_empty() && length(&self.first) + line.len() <= LIMIT {
+            self.first.push(line);
+        } else {
+            self.last.push_back(line);
+            while self.last.len() > 1 && length(&self.last) > LIMIT {
+                self.last.pop_front();
+            }
+        }
+    }
+}
+
+fn length<'a>(lines: impl IntoIterator<Item = &'a String>) -> usize {
+    lines.into_iter().map(String::len).sum()
+}
+
+impl fmt::Display for Complaint {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let lines = self.first.iter().chain(&self.last);
+        let lines = lines.chain(self.latest_retry.as_ref().filter(|_| self.first.is_empty()));
+        formatter.write_str(&Vec::from_iter(lines.map(String::as_str)).join("; "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reason_survives_any_amount_of_other_output() {
+        let retry = "Load(<data/1>, 0, 0) returned error, retrying after 1s: slow down\n";
+        let noise = "github.com/restic/restic/internal/backend.Save\n";
+        for (output, expected) in [
+            (retry.repeat(99) + "reason\n", "reason"),
+            (noise.repeat(99) + "reason\n", "reason"),
+            ("reason\n".to_owned() + &noise.repeat(99), "reason"),
+            ("x".repeat(9999) + "\n\nreason\n", "reason"),
+            (retry.repeat(99), "slow down"),
+            (
+                r#"{"message_type":"exit_error","message":"a\nreason"}"#.to_owned(),
+                "a; reason",
+            ),
+        ] {
+            let mut complaint = Complaint::default();
+            for line in output.lines() {
+                complaint.push(line.as_bytes());
+            }
+            let message = complaint.to_string();
+            assert!(message.contains(expected), "{message}");
+            assert!(message.len() < 3 * LIMIT, "{message}");
+        }
+    }
+}

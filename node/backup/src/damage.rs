@@ -1,0 +1,204 @@
+//! Reads the damage to a repository from the output of `restic check`, and chooses its repair. Pure.
+//!
+//! A snapshot refers to *blobs*. The store holds them in *packs*, and the *index* says which pack has which blob. A backup uploads
+//! only the blobs that the index lacks. So once a lost pack is removed from the index, a backup that reads every file uploads its
+//! blobs again, and that also repairs the earlier backups with those files.
+//!
+//! The check has one exit code for damage and for a failed request. Only the lines that are recognized here count as damage.
+
+use std::collections::BTreeSet;
+
+/// One repair names at most this many packs, because restic copies them to the node's disk.
+const MAX_PACKS: usize = 64;
+/// `repair packs` is experimental before this version, and earlier ones can only delete a pack with its intact blobs.
+const SALVAGES: (u32, u32) = (0, 17);
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Damage {
+    /// The index lists a pack that is missing or has another size.
+    pub has_lost_packs: bool,
+    has_corrupt_index: bool,
+    /// The packs that were read in full, and whose hash is not their name.
+    corrupt_packs: BTreeSet<String>,
+    /// A snapshot is corrupt, or needs a blob that the index lacks.
+    pub has_incomplete_snapshots: bool,
+    /// An interrupted backup leaves such packs, and so does the loss of an index file.
+    has_unindexed_packs: bool,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Repair<'a> {
+    /// The index lists only intact packs.
+    None,
+    /// The arguments of restic.
+    Run(Vec<&'a str>),
+    /// This restic cannot repair these corrupt packs.
+    Impossible(Vec<&'a str>),
+}
+
+impl Damage {
+    /// Patterns are anchored where that is possible, because other lines have the names of a tenant's files.
+    pub fn read(&mut self, line: &str) {
+        let pack = line.strip_prefix("pack ").unwrap_or_default();
+        let error = line.strip_prefix("error: ").unwrap_or_default();
+        let corrupt_pack = line
+            .strip_prefix("Pack ID does not match, want ")
+            .or(pack.contains("unexpected pack id").then_some(pack));
+        if let Some(rest) = corrupt_pack {
+            let id = rest.chars().take_while(char::is_ascii_hexdigit);
+            if self.corrupt_packs.len() < MAX_PACKS {
+                self.corrupt_packs.insert(id.collect());
+            }
+        } else if let Some((_, problem)) = pack.split_once(": ") {
+            self.has_lost_packs |= problem.starts_with("does not exist")
+                || problem.starts_with("unexpected file size");
+        } else if error.contains("invalid data returned") {
+            self.has_corrupt_index |= error.contains("<index/");
+            self.has_incomplete_snapshots |= error.contains("<snapshot/");
+        } else if line.starts_with("  ") {
+            self.has_incomplete_snapshots |= lacks_blob(line);
+        } else {
+            self.has_unindexed_packs |= line.contains("additional files were found in the repo");
+        }
+    }
+
+    /// Whether it explains why the check failed.
+    pub fn is_found(&self) -> bool {
+        self.has_lost_packs
+            || self.has_corrupt_index
+            || self.has_incomplete_snapshots
+            || !self.corrupt_packs.is_empty()
+    }
+
+    /// `was_repaired` says that a repair has run before this check.
+    pub fn repair(&self, version: (u32, u32), was_repaired: bool) -> Repair<'_> {
+        let corrupt_packs = Vec::from_iter(self.corrupt_packs.iter().map(String::as_str));
+        let may_lack_index = self.has_incomplete_snapshots && self.has_unindexed_packs;
+        if self.has_corrupt_index {
+            // The cache may have an intact copy, which would hide the damage.
+            Repair::Run(vec!["rebuild-index", "--no-cache"])
+        } else if self.has_lost_packs || may_lack_index && !was_repaired {
+            // restic drops an index file that it cannot download. With the cache, it seldom needs to download one.
+            Repair::Run(vec!["rebuild-index"])
+        } else if corrupt_packs.is_empty() {
+            Repair::None
+        } else if version >= SALVAGES {
+            Repair::Run([vec!["repair", "packs"], corrupt_packs].concat())
+        } else {
+            Repair::Impossible(corrupt_packs)
+        }
+    }
+}
+
+/// Whether restic says that the index lacks a blob.
+pub(crate) fn lacks_blob(message: &str) -> bool {
+    let is_about_blob = |part: &str| {
+        let mut words = part.split_whitespace().rev();
+        // The ID is followed by these words.
+        words.next().is_some() && words.any(|word| matches!(word, "blob" | "id"))
+    };
+    message
+        .split_once(" not found")
+        .is_some_and(|(before, _)| is_about_blob(before))
+        || message.trim_end().ends_with("not found in index")
+}
+
+/// Whether the message of a failed restore shows that the backup is damaged, and not merely that the store failed.
+pub(crate) fn shows_damage(message: &str) -> bool {
+    let is_lost = ["no such file or directory", "key does not exist"]
+        .iter()
+        .any(|cause| message.contains(cause));
+    let is_corrupt = [
+        "ciphertext verification failed",
+        "invalid data returned",
+        "Unexpected content in",
+        "Unknown blob",
+        "file is too short",
+    ];
+    is_lost || lacks_blob(message) || is_corrupt.iter().any(|sign| message.contains(sign))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: (u32, u32) = (0, 14);
+    const NEW: (u32, u32) = (0, 18);
+
+    fn damage(output: &str) -> Damage {
+        let mut damage = Damage::default();
+        output.lines().for_each(|line| damage.read(line));
+        damage
+    }
+
+    #[test]
+    fn each_kind_of_damage_has_its_repair() {
+        let run = |args: &'static str| Repair::Run(args.split(' ').collect());
+        let lacking = "  tree 12: file \"a\" blob 34 not found in index";
+        let unindexed =
+            "2 additional files were found in the repo, which likely contain duplicate data.";
+        let lost_index = format!("{unindexed}\n{lacking}");
+        for (version, output, expected) in [
+            (OLD, "pack ab: does not exist", run("rebuild-index")),
+            (
+                NEW,
+                "pack ab: unexpected file size: got 1, expected 2",
+                run("rebuild-index"),
+            ),
+            (OLD, &lost_index, run("rebuild-index")),
+            (OLD, lacking, Repair::None),
+            (NEW, "  id 12 not found in repository", Repair::None),
+            (
+                NEW,
+                "error: failed to load snapshot 1: LoadRaw(<snapshot/1>): invalid data returned",
+                Repair::None,
+            ),
+            (
+                OLD,
+                "error: error loading index 1: load <index/1>: invalid data returned",
+                run("rebuild-index --no-cache"),
+            ),
+            (
+                NEW,
+                "pack ab contains 2 errors: [blob 1: failed unexpected pack id cd]",
+                run("repair packs ab"),
+            ),
+            (
+                OLD,
+                "Pack ID does not match, want ab, got cd",
+                Repair::Impossible(vec!["ab"]),
+            ),
+        ] {
+            let damage = damage(output);
+            assert!(damage.is_found(), "{output}");
+            assert_eq!(damage.repair(version, false), expected, "{output}");
+        }
+        assert_eq!(damage(&lost_index).repair(OLD, true), Repair::None);
+        assert_eq!(damage(unindexed).repair(OLD, false), Repair::None);
+    }
+
+    #[test]
+    fn a_failed_request_is_not_damage() {
+        for output in [
+            "pack ab contains 1 errors: [partial download error: unexpected EOF]",
+            "pack ab failed to download: StreamPack: Access Denied.",
+            "download error: 503 Service Unavailable",
+            "error: error loading index 1: Access Denied.",
+            "error for tree 12:\n  ReadFull(<data/1>): connection reset by peer",
+            "List(data) returned error, retrying after 1s: lookup s3.example: host not found",
+            "pack ab: not referenced in any index",
+        ] {
+            assert_eq!(damage(output), Damage::default(), "{output}");
+            assert!(!shows_damage(output), "{output}");
+        }
+    }
+
+    #[test]
+    fn a_files_name_starts_no_repair() {
+        let names = "pack ab: does not exist, unexpected pack id, <index/1>: invalid data returned";
+        let damage = damage(&format!(
+            "  tree 12: file \"{names}\" blob 34 not found in index"
+        ));
+        assert_eq!(damage.repair(NEW, false), Repair::None);
+    }
+}

@@ -1,0 +1,155 @@
+//! Reads and writes a repository that is a directory. A child process does that, because the directory may be on a share that hangs.
+//!
+//! restic must write a lock and an index before it can delete anything. So the repository has a file `reserve`, which restic ignores,
+//! and which is deleted to make room for them when the disk is full.
+
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _};
+use std::path::Path;
+use std::time::Duration;
+
+use caravel_backup::job::Repository;
+
+use crate::context::Context;
+use crate::error::JobError;
+use crate::listing::{self, Listing};
+use crate::program::{self, Event, Mount};
+
+/// The name under which [`crate::init`] runs [`main`].
+pub(crate) const PROGRAM: &str = "directory";
+const PATIENCE: Duration = Duration::from_secs(30);
+const RESERVE: &str = "reserve";
+/// The reserve has the size of the index and this many bytes, up to [`MAX_RESERVE`].
+const SPARE: u64 = 256 << 10;
+const MAX_RESERVE: u64 = 256 << 20;
+/// The answers of the child process.
+const LISTINGS: [(&str, Listing); 3] = [
+    ("empty\n", Listing::Empty),
+    ("occupied\n", Listing::Occupied),
+    ("unknown\n", Listing::Unknown),
+];
+
+/// What happens to the reserve.
+#[derive(Clone, Copy)]
+pub(crate) enum Reserve {
+    Leave,
+    Fill,
+    Release,
+}
+
+/// Lists the repository, and fails unless its base exists: restic would create that on the node's own disk.
+pub(crate) fn visit(
+    context: &Context<'_>,
+    repository: &Repository,
+    reserve: Reserve,
+) -> Result<Listing, JobError> {
+    let action = match reserve {
+        Reserve::Leave => "leave",
+        Reserve::Fill => "fill",
+        Reserve::Release => "release",
+    };
+    let mut command = program::command(context, PROGRAM, Mount::None)?;
+    command.args([action, &repository.base, &repository.claim]);
+    let mut listing = None;
+    let result = program::run(context, command, PATIENCE, |event| {
+        if let Event::Line(line) = event {
+            listing = LISTINGS
+                .into_iter()
+                .find(|(answer, _)| answer.as_bytes() == line);
+        }
+        Ok(())
+    });
+    let base = || repository.base.clone().into();
+    match result {
+        Ok(()) => Ok(listing.ok_or_else(|| JobError::NoDirectory(base()))?.1),
+        Err(JobError::Stalled(_) | JobError::Blocked(_)) => Err(JobError::NoResponse(base())),
+        Err(error) => Err(error),
+    }
+}
+
+/// The child process of [`visit`]. Returns its line of output, or none if the base does not exist.
+pub(crate) fn main(args: &[OsString]) -> &'static str {
+    let [action, base, claim] = args else {
+        return "";
+    };
+    let base = Path::new(base);
+    if !base.is_absolute() || !base.is_dir() {
+        return "";
+    }
+    let repository = base.join(claim);
+    let listing = list(&repository);
+    if action == "release" {
+        let _ = fs::remove_file(repository.join(RESERVE));
+    } else if action == "fill" && listing == Listing::Occupied {
+        // A full disk keeps the part that fits.
+        let _ = fill_reserve(&repository);
+    }
+    let answer = LISTINGS.iter().find(|(_, known)| *known == listing);
+    answer.map_or("", |(line, _)| line)
+}
+
+fn list(repository: &Path) -> Listing {
+    listing::classify(|folder| match fs::read_dir(repository.join(folder)) {
+        Ok(entries) => entries
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect::<io::Result<_>>()
+            .or(Err(Listing::Unknown)),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        Err(_) => Err(Listing::Unknown),
+    })
+}
+
+fn fill_reserve(repository: &Path) -> io::Result<()> {
+    let mut wanted = SPARE;
+    for entry in fs::read_dir(repository.join("index"))? {
+        wanted += entry?.metadata()?.len();
+    }
+    let mut options = File::options();
+    options.append(true).create(true);
+    // The share may be writable by others, and this process is root.
+    std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options, nix::libc::O_NOFOLLOW);
+    let mut reserve = options.open(repository.join(RESERVE))?;
+    let missing = wanted
+        .min(MAX_RESERVE)
+        .saturating_sub(reserve.metadata()?.len());
+    // A file system that compresses would need no space for zeros.
+    io::copy(&mut File::open("/dev/urandom")?.take(missing), &mut reserve).map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_with_a_key_or_a_snapshot_is_occupied() {
+        let id = "0".repeat(64);
+        for (file, expected) in [
+            (format!("other/keys/{id}"), Listing::Empty),
+            (format!("data/keys/{id}-tmp-1"), Listing::Empty),
+            (format!("data/{RESERVE}"), Listing::Empty),
+            (format!("data/keys/{id}"), Listing::Occupied),
+            (format!("data/snapshots/{id}"), Listing::Occupied),
+            ("data/keys".to_owned(), Listing::Unknown),
+        ] {
+            let base = tempfile::tempdir().unwrap();
+            let path = base.path().join(&file);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, "").unwrap();
+            assert_eq!(list(&base.path().join("data")), expected, "{file}");
+        }
+    }
+
+    #[test]
+    fn the_reserve_grows_with_the_index() {
+        let repository = tempfile::tempdir().unwrap();
+        let repository = repository.path();
+        fs::create_dir(repository.join("index")).unwrap();
+        for index in [10, 10, 5000] {
+            fs::write(repository.join("index/a"), vec![0; index]).unwrap();
+            fill_reserve(repository).unwrap();
+            let reserve = fs::metadata(repository.join(RESERVE)).unwrap();
+            assert_eq!(reserve.len(), SPARE + index as u64);
+        }
+    }
+}

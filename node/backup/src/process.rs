@@ -1,0 +1,147 @@
+//! A running restic or tar, with its own PID namespace and its own cgroup. Dropping it kills the program.
+//!
+//! A process that waits for a hung file system may survive SIGKILL. Its job does not wait for it.
+
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+use caravel_runtime::Resources;
+use caravel_runtime::cgroup::Hierarchy;
+use nix::sched::{CloneFlags, setns, unshare};
+
+use crate::context::{Context, Node};
+use crate::error::{JobError, io};
+use crate::spawn;
+
+/// The program's hidden command that runs [`crate::init::main`].
+pub const COMMAND: &str = "backup-init";
+/// The environment variable that names the cgroup to join.
+pub(crate) const CGROUP: &str = "CARAVEL_CGROUP";
+/// The environment variable that is set for `restic unlock`.
+pub(crate) const LOW_PID: &str = "CARAVEL_LOW_PID";
+/// The exit codes are those of a shell.
+pub(crate) const NOT_FOUND: i32 = 127;
+pub(crate) const SIGNALLED: i32 = 128;
+/// A job waits this long for a killed program to exit.
+const EXIT: Duration = Duration::from_secs(2);
+/// The number of one program's processes that may hang for one volume.
+const MAX_BLOCKED: usize = 8;
+
+pub(crate) struct Process {
+    /// It is taken only in `drop`.
+    child: Option<Child>,
+    cgroup: String,
+}
+
+/// The parent of the programs' cgroups. It is among the node's services, whose cgroups an uninstallation removes.
+pub(crate) fn cgroups(node: &Node) -> String {
+    format!(
+        "{}/services/backup",
+        node.cgroup_parent.trim_end_matches('/')
+    )
+}
+
+/// The limit for each program and for all together, in bytes: half of the node's memory.
+pub(crate) fn memory_limit() -> Option<u64> {
+    Some(nix::sys::sysinfo::sysinfo().ok()?.ram_total() / 2)
+}
+
+impl Process {
+    pub fn start(
+        context: &Context<'_>,
+        program: &str,
+        command: &mut Command,
+    ) -> Result<Self, JobError> {
+        let parent = cgroups(context.node);
+        let prefix = format!("{program}-{:.200}-", context.volume.name.replace('/', "-"));
+        if running(&parent, &prefix) >= MAX_BLOCKED {
+            return Err(JobError::Blocked(program.to_owned()));
+        }
+        let suffix: u32 = caravel_host::random::value();
+        let mut process = Self {
+            child: None,
+            cgroup: format!("{parent}/{prefix}{suffix:08x}"),
+        };
+        if let Err(error) = create_cgroup(&parent, &process.cgroup) {
+            tracing::warn!(program, %error, "a backup's program runs without a memory limit");
+        }
+        command.env(CGROUP, &process.cgroup);
+
+        // A thread's new PID namespace is for its next child, which becomes the first process there.
+        let own = std::fs::File::open("/proc/thread-self/ns/pid");
+        let own = own.map_err(io("open the PID namespace"))?;
+        unshare(CloneFlags::CLONE_NEWPID).map_err(io("create a PID namespace"))?;
+        let spawned = command.spawn().map(|child| process.child = Some(child));
+        setns(own, CloneFlags::CLONE_NEWPID).map_err(io("leave a PID namespace"))?;
+        spawned.map_err(io("start a program"))?;
+        Ok(process)
+    }
+
+    pub fn child(&mut self) -> &mut Child {
+        self.child.as_mut().expect("a started process has a child")
+    }
+
+    /// The bytes that the program has read and written, if the kernel counts them.
+    pub fn counters(&self) -> Option<(u64, u64)> {
+        let pids = Hierarchy::detect().processes(&self.cgroup);
+        pids.into_iter()
+            .filter_map(counters)
+            .reduce(|sum, one| (sum.0 + one.0, sum.1 + one.1))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let cgroup = std::mem::take(&mut self.cgroup);
+        let remove_cgroup = move || drop(Hierarchy::detect().remove(&cgroup));
+        let Some(mut child) = self.child.take() else {
+            return remove_cgroup();
+        };
+        // The kernel then kills the rest of the namespace.
+        let _ = child.kill();
+        let killed = Instant::now();
+        while matches!(child.try_wait(), Ok(None)) {
+            if killed.elapsed() > EXIT {
+                return spawn::reaper(move || {
+                    let _ = child.wait();
+                    remove_cgroup();
+                });
+            }
+            std::thread::sleep(Duration::from_millis(2));
+        }
+        remove_cgroup();
+    }
+}
+
+fn create_cgroup(parent: &str, cgroup: &str) -> std::io::Result<()> {
+    let hierarchy = Hierarchy::detect();
+    let limits = Resources {
+        memory_limit: memory_limit().map(u64::cast_signed),
+        ..Resources::default()
+    };
+    hierarchy.create_leaf(cgroup)?;
+    hierarchy.limit(parent, &limits)?;
+    hierarchy.limit(cgroup, &limits)?;
+    hierarchy.confine_memory(cgroup, limits.memory_limit)
+}
+
+/// The number of cgroups in `parent` that have processes, and a name with this prefix.
+fn running(parent: &str, prefix: &str) -> usize {
+    let hierarchy = Hierarchy::detect();
+    let directory = hierarchy.directories(parent).pop().unwrap_or_default();
+    let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();
+    entries
+        .filter_map(|entry| entry.file_name().into_string().ok())
+        .filter(|name| name.starts_with(prefix))
+        .filter(|name| !hierarchy.processes(&format!("{parent}/{name}")).is_empty())
+        .count()
+}
+
+fn counters(pid: i32) -> Option<(u64, u64)> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    let counter = |name: &str| {
+        text.lines()
+            .find_map(|line| line.strip_prefix(name)?.parse().ok())
+    };
+    Some((counter("rchar: ")?, counter("wchar: ")?))
+}

@@ -1,0 +1,57 @@
+//! Checks a repository, and repairs its index until that lists only intact packs. [`crate::damage`] defines these terms.
+
+use caravel_backup::job::Subset;
+
+use crate::damage::Repair;
+use crate::error::JobError;
+use crate::restic::Restic;
+
+/// One repository can have a corrupt index, lost packs and corrupt packs, and a check finds them in this order.
+const MAX_REPAIRS: usize = 3;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Health {
+    /// Every snapshot has all its blobs.
+    pub is_whole: bool,
+    pub was_repaired: bool,
+}
+
+pub(crate) fn check_and_repair(
+    restic: &Restic<'_>,
+    read_data: Option<Subset>,
+) -> Result<Health, JobError> {
+    let mut repairs = 0;
+    loop {
+        let damage = restic.check(read_data)?;
+        let health = Health {
+            is_whole: !damage.has_incomplete_snapshots,
+            was_repaired: repairs > 0,
+        };
+        if !damage.is_found() {
+            return Ok(health);
+        }
+        let args = match damage.repair(restic.version()?, health.was_repaired) {
+            Repair::None => return Ok(health),
+            Repair::Run(args) if repairs < MAX_REPAIRS => args,
+            Repair::Run(_) => {
+                return Err(JobError::Damaged(
+                    "some damage remains after its repair".into(),
+                ));
+            }
+            Repair::Impossible(packs) => {
+                return Err(JobError::Damaged(format!(
+                    "install restic 0.17 or later, or move these corrupt files out of its folder `data`, and back up again: {:.400}",
+                    packs.join(" ")
+                )));
+            }
+        };
+        match restic.run(&args) {
+            Ok(()) => repairs += 1,
+            Err(error) if error.is_locked() || error.is_full() => {
+                return Err(JobError::Damaged(format!("its repair failed: {error}")));
+            }
+            // The check takes every pack for lost if it cannot list them, so a store that fails proves nothing.
+            Err(error) => return Err(error),
+        }
+    }
+}

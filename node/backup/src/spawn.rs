@@ -1,0 +1,21 @@
+//! The threads that a job starts.
+
+/// Runs `first` in this thread and `second` in another, and waits for both.
+pub(crate) fn side_by_side<A, B: Send>(
+    first: impl FnOnce() -> A,
+    second: impl FnOnce() -> B + Send,
+) -> (A, B) {
+    std::thread::scope(|scope| {
+        let thread = scope.spawn(second);
+        let first = first();
+        match thread.join() {
+            Ok(second) => (first, second),
+            Err(panic) => std::panic::resume_unwind(panic),
+        }
+    })
+}
+
+/// The thread exits when the file system that blocks a killed program responds again.
+pub(crate) fn reaper(wait: impl FnOnce() + Send + 'static) {
+    let _ = caravel_host::spawn_detached("volume-reaper", wait);
+}

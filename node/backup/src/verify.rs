@@ -1,0 +1,56 @@
+//! Proves that a backup can be restored, by restoring it to a scratch directory on the volume's disk.
+
+use caravel_backup::job::Outcome;
+
+use crate::checksum::checksum;
+use crate::context::Context;
+use crate::copy::Partial;
+use crate::error::JobError;
+use crate::restic::{Cache, Restic};
+use crate::{capture, damage, snapshot};
+
+pub(crate) fn run(
+    context: &Context<'_>,
+    restic: &Restic<'_>,
+    id: Option<&str>,
+) -> Result<Outcome, JobError> {
+    let snapshots = restic.open()?;
+    let snapshot = match id {
+        Some(id) => snapshot::find(&snapshots, id),
+        None => snapshot::newest(&snapshots, &context.volume.name),
+    };
+    let found = snapshot.and_then(|snapshot| Some((snapshot.backup()?, snapshot.fingerprint())));
+    let missing = || id.map_or(JobError::NoBackups, |id| JobError::NoBackup(id.to_owned()));
+    let (backup, fingerprint) = found.ok_or_else(missing)?;
+
+    let scratch = Partial::new(context)?;
+    let restored = scratch
+        .fill(backup.bytes, |target| {
+            // Another node would not have this node's cache.
+            restic.restore(&backup, target, Cache::Empty)
+        })
+        .map_err(|error| match &error {
+            JobError::Program { output, .. } if damage::shows_damage(output) => {
+                JobError::Damaged(format!("backup {} cannot be restored: {error}", backup.id))
+            }
+            _ => error,
+        })?;
+
+    let is_unchanged =
+        || capture::survey(context).is_ok_and(|survey| Some(survey.fingerprint()) == fingerprint);
+    let mut was_compared = false;
+    if is_unchanged() {
+        let control = context.control;
+        let copy = checksum(&restored, control, "reading the restored files")?;
+        // A pod that writes meanwhile can also make this fail.
+        let original = checksum(&context.source()?, control, "reading the volume");
+        was_compared = is_unchanged();
+        if was_compared && original? != copy {
+            return Err(JobError::Differs(backup.id));
+        }
+    }
+    Ok(Outcome::Verified {
+        backup,
+        was_compared,
+    })
+}
