@@ -58,6 +58,7 @@ pub(crate) fn walk(
             let stat = &statx(&top, c".", AtFlags::empty(), StatxFlags::BASIC_STATS)?;
             visit(&Entry {
                 parent: top.as_fd(),
+                parent_inode: 0,
                 name: c".",
                 stat,
             })

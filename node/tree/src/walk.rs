@@ -22,6 +22,7 @@ const REACH: usize = 8;
 /// A file, symlink or directory of the tree.
 pub struct Entry<'a> {
     pub parent: BorrowedFd<'a>,
+    pub parent_inode: u64,
     pub name: &'a CStr,
     /// Of the entry itself, not of a symlink's target.
     pub stat: &'a Statx,
@@ -56,7 +57,7 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
     let mut level = Level::of(c".".to_owned(), &current)?;
     let mut above: Vec<Level> = Vec::new();
     loop {
-        if let Some((name, child)) = next_directory(&current, &mut level.offset, &mut visit)? {
+        if let Some((name, child)) = next_directory(&current, &mut level, &mut visit)? {
             let mut parent = std::mem::replace(&mut level, Level::of(name, &child)?);
             parent.fd = Some(std::mem::replace(&mut current, child));
             above.push(parent);
@@ -74,6 +75,7 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
         {
             visit(&Entry {
                 parent: current.as_fd(),
+                parent_inode: level.identity.2,
                 name: &finished.name,
                 stat: &stat,
             })?;
@@ -81,14 +83,14 @@ pub fn walk(top: impl AsFd, mut visit: impl FnMut(&Entry<'_>) -> io::Result<()>)
     }
 }
 
-/// Visits the entries from `offset` on, up to the next directory to enter.
+/// Visits the entries from the level's offset on, up to the next directory to enter.
 fn next_directory(
     directory: &OwnedFd,
-    offset: &mut u64,
+    level: &mut Level,
     visit: &mut impl FnMut(&Entry<'_>) -> io::Result<()>,
 ) -> io::Result<Option<(CString, OwnedFd)>> {
     let parent = directory.as_fd();
-    seek(parent, SeekFrom::Start(*offset))?;
+    seek(parent, SeekFrom::Start(level.offset))?;
     let mut buffer = [MaybeUninit::uninit(); 4096];
     let mut listing = RawDir::new(parent, &mut buffer);
     while let Some(entry) = listing.next() {
@@ -97,7 +99,7 @@ fn next_directory(
             Err(Errno::NOENT) => break,
             entry => entry?,
         };
-        *offset = entry.next_entry_cookie();
+        level.offset = entry.next_entry_cookie();
         let name = entry.file_name();
         if name == c"." || name == c".." {
             continue;
@@ -114,7 +116,12 @@ fn next_directory(
                 Err(errno) => return Err(errno.into()),
             }
         }
-        visit(&Entry { parent, name, stat })?;
+        visit(&Entry {
+            parent,
+            parent_inode: level.identity.2,
+            name,
+            stat,
+        })?;
     }
     Ok(None)
 }
