@@ -1,34 +1,46 @@
-//! Saves a snapshot of one instant. The first pass runs beside the pods; if they wrote meanwhile, a second runs while they are paused.
+//! Saves a snapshot of one instant, with the shortest pause that the volume allows.
+//!
+//! 1. Unless little has changed since the last backup, a *live* pass saves the volume while the pods run. It counts if they wrote nothing.
+//! 2. A *staged* pass pauses them only to record a [`View`], and uploads that afterwards.
+//! 3. If there can be no view, a *paused* pass uploads the remaining changes while they stay paused.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use caravel_backup::mib;
+use rustix::fd::AsFd as _;
 
 use crate::context::Context;
 use crate::error::JobError;
+use crate::losses::Losses;
 use crate::pause::Pause;
 use crate::program::Mount;
-use crate::restic::Restic;
+use crate::restic::{Draft, Restic};
 use crate::scan::{Scan, mapped, scan, touch};
 use crate::snapshot::{self, DRAFT, Snapshot};
+use crate::view::{self, Connection, Index, Obstacle, Selection, Spool, State, View};
 
 /// A write that began this many seconds before a pass is assumed to be complete.
 const WRITE_SECONDS: i64 = 10;
 /// restic reads every hole, so their sum is limited to the volume's size and this.
 const SPARE_HOLES: u64 = 1 << 30;
+/// Up to this many changed files and bytes are copied in a fraction of a second, so they need no live pass.
+const FEW_FILES: usize = 2000;
+const FEW_BYTES: u64 = 128 << 20;
 
 /// The state of a volume while its pods run.
 pub(crate) struct Survey {
     source: PathBuf,
     /// A file that was changed since this time, in Unix seconds, may still be receiving that write.
     recent: i64,
-    before: Scan,
+    state: State,
+    losses: Losses,
 }
 
 impl Survey {
     pub fn fingerprint(&self) -> &str {
-        &self.before.fingerprint
+        &self.state.scan.fingerprint
     }
 }
 
@@ -45,11 +57,16 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
         .unwrap_or_default();
     let recent = now.as_secs().cast_signed() - WRITE_SECONDS;
     touch(&source, context.control, &mapped(&context.users()?), None)?;
-    let before = scan(&source, context.control)?;
+    let mut losses = Losses::default();
+    let state = view::read(&source, context.control, None, |entry| {
+        losses.add(entry);
+        Ok(None)
+    })?;
     Ok(Survey {
         source,
         recent,
-        before,
+        state,
+        losses,
     })
 }
 
@@ -61,75 +78,261 @@ pub(crate) fn save(
     parent: Option<&Snapshot>,
     max_pause: Duration,
 ) -> Result<Captured, JobError> {
-    let Survey {
-        source,
-        recent,
-        before,
-    } = survey;
-    if before.holes > context.volume.capacity.saturating_add(SPARE_HOLES) {
-        return Err(JobError::Sparse(before.holes));
+    let holes = survey.state.scan.holes;
+    if holes > context.volume.capacity.saturating_add(SPARE_HOLES) {
+        return Err(JobError::Sparse(holes));
     }
-    let draft = restic.backup(
-        Mount::ReadOnly(&source),
-        parent.map(|parent| parent.short_id.as_str()),
-        DRAFT,
-        |done| {
-            context.control.report(format!(
-                "saving: {} of {}",
-                mib(done.min(before.bytes)),
-                mib(before.bytes)
-            ));
-            Ok(())
-        },
-    )?;
-    let was_idle = before.changed < recent
-        && scan(&source, context.control)?.fingerprint == before.fingerprint;
-    let (id, scan, pause) = if was_idle {
-        draft.completeness?;
-        (draft.id, before, Duration::ZERO)
-    } else {
-        paused_pass(context, restic, &source, &draft.id, recent, max_pause)?
+    let passes = Passes {
+        context,
+        restic,
+        source: survey.source,
+        recent: survey.recent,
+        max_pause,
     };
-    context.control.report("recording the backup");
-    let tags = snapshot::tags(
-        context.volume,
-        pause.as_millis(),
-        scan.bytes,
-        &scan.fingerprint,
-    );
-    restic.run(&["tag", "--no-lock", "--set", &tags, &id])?;
+    let mut warnings = survey.losses.warnings(|| restic.version())?;
+    let pass = match passes.staged_at_once(&survey.state, parent) {
+        Ok(Some(pass)) => pass,
+        Ok(None) | Err(JobError::NoView(_)) => {
+            passes.live_first(survey.state, parent, &mut warnings)?
+        }
+        Err(error) => return Err(error),
+    };
+    passes.commit(&pass)?;
     Ok(Captured {
-        fingerprint: scan.fingerprint,
-        warning: None,
+        fingerprint: pass.scan.fingerprint,
+        warning: Some(warnings.join("; ")).filter(|text| !text.is_empty()),
     })
 }
 
-/// Returns the snapshot's ID, the state that it holds, and the length of the pause.
-fn paused_pass(
-    context: &Context<'_>,
-    restic: &Restic<'_>,
-    source: &Path,
-    parent: &str,
+/// A complete draft of one instant.
+struct Pass {
+    id: String,
+    scan: Scan,
+    pause: Duration,
+    view: Option<Arc<View>>,
+}
+
+struct Passes<'a> {
+    context: &'a Context<'a>,
+    restic: &'a Restic<'a>,
+    source: PathBuf,
     recent: i64,
     max_pause: Duration,
-) -> Result<(String, Scan, Duration), JobError> {
-    let control = context.control;
-    let pause = Pause::begin(context, max_pause)?;
-    control.report("saving the last changes while the pods are paused");
-    let mapped = mapped(&context.users()?);
-    touch(source, control, &mapped, Some(recent))?;
-    let before = scan(source, control)?;
-    let draft = restic.backup(Mount::ReadOnly(source), Some(parent), DRAFT, |_| {
-        pause.elapsed().map(drop)
-    })?;
-    let after = scan(source, control)?;
-    let paused = pause.elapsed()?;
-    drop(pause);
-    if after.fingerprint != before.fingerprint {
-        return Err(JobError::Changed);
+}
+
+impl Passes<'_> {
+    /// Returns `None` if a live pass is worth its time: because much has changed, or because an idle volume then needs no pause.
+    fn staged_at_once(
+        &self,
+        state: &State,
+        parent: Option<&Snapshot>,
+    ) -> Result<Option<Pass>, JobError> {
+        let (Ok(index), Some(parent)) = (&state.index, parent.and_then(Snapshot::backup)) else {
+            return Ok(None);
+        };
+        // A snapshot's time follows its instant by about its pause.
+        let earliest =
+            parent.time.as_second() - (parent.pause_ms / 1000).cast_signed() - WRITE_SECONDS;
+        let since = earliest.min(self.recent);
+        let (files, bytes) = index.changes_since(since);
+        if state.scan.changed < self.recent || files > FEW_FILES || bytes > FEW_BYTES {
+            return Ok(None);
+        }
+        self.staged(index, &parent.id, since, false).map(Some)
     }
-    draft.completeness?;
-    // These files may be written and unmapped before the next backup, without a trace.
-    touch(source, control, &mapped, None)?;
-    Ok((draft.id, before, paused))
+
+    fn live_first(
+        &self,
+        before: State,
+        parent: Option<&Snapshot>,
+        warnings: &mut Vec<String>,
+    ) -> Result<Pass, JobError> {
+        let State {
+            scan: before,
+            index,
+        } = before;
+        let parent = parent.map(|parent| parent.short_id.as_str());
+        let draft = self
+            .restic
+            .backup(Mount::ReadOnly(&self.source), parent, DRAFT, |done| {
+                self.report(done, before.bytes);
+                Ok(())
+            })?;
+        let after = self.read(index.ok().as_ref())?;
+        if before.changed < self.recent && after.scan.fingerprint == before.fingerprint {
+            return self.pass(draft, after, Duration::ZERO);
+        }
+        let (obstacle, index) = match after.index {
+            Err(obstacle) => (obstacle, None),
+            Ok(index) => match self.staged(&index, &draft.id, self.recent, true) {
+                Err(JobError::NoView(obstacle)) => (obstacle, Some(index)),
+                result => return result,
+            },
+        };
+        let pass = self.paused(index.as_ref(), &draft.id)?;
+        if !pass.pause.is_zero() {
+            warnings.push(format!(
+                "the volume's pods stayed paused during the upload, because {obstacle}"
+            ));
+        }
+        Ok(pass)
+    }
+
+    fn staged(
+        &self,
+        earlier: &Index,
+        parent: &str,
+        since: i64,
+        may_be_torn: bool,
+    ) -> Result<Pass, JobError> {
+        let Self {
+            context, source, ..
+        } = self;
+        let connection = Connection::open()?;
+        let mut spool = Spool::new(
+            source.parent().unwrap_or(source),
+            &*context.node.disk_reserve,
+        )?;
+        let pause = Pause::begin(context, self.max_pause)?;
+        context
+            .control
+            .report("copying the last changes while the pods are paused");
+        let mapped = &mapped(&context.users()?);
+        let selection = Selection {
+            since,
+            may_be_torn,
+            mapped,
+        };
+        let budget = self.max_pause * 3 / 4;
+        let staged = view::stage(
+            source,
+            context.control,
+            earlier,
+            &selection,
+            &mut spool,
+            budget,
+        );
+        let paused = pause.elapsed()?;
+        drop(pause);
+        let (scan, index) = staged?;
+        // These files may be written and unmapped before the next backup, without a trace.
+        touch(source, context.control, mapped, None)?;
+        let view = Arc::new(View::new(source, index, Some(spool))?);
+        Ok(Pass {
+            id: self.upload(connection, &view, parent, DRAFT, scan.bytes)?,
+            scan,
+            pause: paused,
+            view: Some(view),
+        })
+    }
+
+    fn paused(&self, earlier: Option<&Index>, parent: &str) -> Result<Pass, JobError> {
+        let Self {
+            context, source, ..
+        } = self;
+        let control = context.control;
+        let pause = Pause::begin(context, self.max_pause)?;
+        control.report("saving the last changes while the pods are paused");
+        let mapped = mapped(&context.users()?);
+        touch(source, control, &mapped, Some(self.recent))?;
+        let before = match earlier {
+            Some(_) => self.read(earlier)?,
+            None => State {
+                scan: scan(source, control)?,
+                index: Err(Obstacle::Size),
+            },
+        };
+        let observe = |_| pause.elapsed().map(drop);
+        let draft = self
+            .restic
+            .backup(Mount::ReadOnly(source), Some(parent), DRAFT, observe)?;
+        let after = scan(source, control)?;
+        let paused = pause.elapsed()?;
+        drop(pause);
+        if after.fingerprint != before.scan.fingerprint {
+            return Err(JobError::Changed);
+        }
+        touch(source, control, &mapped, None)?;
+        self.pass(draft, before, paused)
+    }
+
+    /// Gives the draft its tags. Since version 0.17, restic changes tags only under an exclusive lock, which any reader prevents. The same
+    /// state is then saved once more with its tags. That reads no contents, since the draft is its parent.
+    fn commit(&self, pass: &Pass) -> Result<(), JobError> {
+        self.context.control.report("recording the backup");
+        let Scan {
+            bytes, fingerprint, ..
+        } = &pass.scan;
+        let tags = snapshot::tags(
+            self.context.volume,
+            pass.pause.as_millis(),
+            *bytes,
+            fingerprint,
+        );
+        let tag = || {
+            self.restic
+                .run(&["tag", "--no-lock", "--set", &tags, &pass.id])
+        };
+        let Some(view) = &pass.view else {
+            return tag();
+        };
+        // Versions 0.17.0 and 0.17.1 exit with 0 when they get no lock.
+        if self.restic.version()? != (0, 17) {
+            match tag() {
+                Err(error) if error.is_locked() => {}
+                result => return result,
+            }
+        }
+        match Connection::open() {
+            Ok(connection) => self
+                .upload(connection, view, &pass.id, &tags, *bytes)
+                .map(drop),
+            Err(_) => tag(),
+        }
+    }
+
+    /// Returns the snapshot's ID.
+    fn upload(
+        &self,
+        connection: Connection,
+        view: &Arc<View>,
+        parent: &str,
+        tags: &str,
+        bytes: u64,
+    ) -> Result<String, JobError> {
+        let mount = connection.serve(view)?;
+        let draft =
+            self.restic
+                .backup(Mount::Detached(mount.as_fd()), Some(parent), tags, |done| {
+                    self.report(done, bytes);
+                    Ok(view.check()?)
+                });
+        view.check()?;
+        let draft = draft?;
+        draft.completeness.map(|()| draft.id)
+    }
+
+    fn read(&self, earlier: Option<&Index>) -> Result<State, JobError> {
+        view::read(&self.source, self.context.control, earlier, |_| Ok(None))
+    }
+
+    /// `state` must be the one that `draft` holds.
+    fn pass(&self, draft: Draft, state: State, pause: Duration) -> Result<Pass, JobError> {
+        draft.completeness?;
+        let view = state
+            .index
+            .ok()
+            .map(|index| View::new(&self.source, index, None));
+        Ok(Pass {
+            id: draft.id,
+            scan: state.scan,
+            pause,
+            view: view.transpose()?.map(Arc::new),
+        })
+    }
+
+    fn report(&self, done: u64, bytes: u64) {
+        let progress = format!("saving: {} of {}", mib(done.min(bytes)), mib(bytes));
+        self.context.control.report(progress);
+    }
 }

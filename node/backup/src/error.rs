@@ -61,6 +61,8 @@ pub enum JobError {
         "the volume changed while its pods were paused: a pod started, or another process writes to it"
     )]
     Changed,
+    #[error(transparent)]
+    NoView(#[from] crate::view::Obstacle),
     #[error("the holes in sparse files add up to {}, which is more than the volume's size", mib(*.0))]
     Sparse(u64),
     #[error("a pod still uses the volume")]

@@ -15,6 +15,7 @@ mod error;
 pub mod init;
 mod jobs;
 mod listing;
+mod losses;
 pub mod pause;
 mod process;
 mod program;
@@ -25,6 +26,7 @@ mod scan;
 pub mod snapshot;
 mod spawn;
 mod verify;
+mod view;
 
 pub use context::{Control, Node};
 pub use error::JobError;

@@ -50,7 +50,6 @@ pub(crate) enum Mount<'a> {
     ReadOnly(&'a Path),
     Writable(&'a Path),
     /// A mount that `fsmount` has made, and that is attached nowhere yet.
-    #[allow(dead_code)]
     Detached(BorrowedFd<'a>),
 }
 

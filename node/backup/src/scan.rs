@@ -66,10 +66,16 @@ pub(crate) fn walk(
         .map_err(io("read the volume"))
 }
 
-pub(crate) fn scan(top: &Path, control: &Control) -> Result<Scan, JobError> {
-    let mut scan = Scan::default();
-    let mut hash = Sha256::new();
-    walk(top, control, |entry| {
+/// Sums up a [`Scan`] from the entries of a [`walk`].
+#[derive(Default)]
+pub(crate) struct Scanner {
+    scan: Scan,
+    hash: Sha256,
+}
+
+impl Scanner {
+    pub fn add(&mut self, entry: &Entry<'_>) {
+        let Self { scan, hash } = self;
         let stat = entry.stat;
         let time = stat.stx_ctime;
         hash.update(entry.name.to_bytes_with_nul());
@@ -88,10 +94,23 @@ pub(crate) fn scan(top: &Path, control: &Control) -> Result<Scan, JobError> {
             scan.bytes = scan.bytes.saturating_add(stat.stx_size / links);
             scan.holes = scan.holes.saturating_add(holes / links);
         }
+    }
+
+    pub fn finish(self) -> Scan {
+        Scan {
+            fingerprint: hex::encode(&self.hash.finalize()[..16]),
+            ..self.scan
+        }
+    }
+}
+
+pub(crate) fn scan(top: &Path, control: &Control) -> Result<Scan, JobError> {
+    let mut scanner = Scanner::default();
+    walk(top, control, |entry| {
+        scanner.add(entry);
         Ok(())
     })?;
-    scan.fingerprint = hex::encode(&hash.finalize()[..16]);
-    Ok(scan)
+    Ok(scanner.finish())
 }
 
 /// Makes restic read again the files that are `mapped` or were changed `since`, in Unix seconds. Their modification times stay.
@@ -104,24 +123,28 @@ pub(crate) fn touch(
     if mapped.is_empty() && since.is_none() {
         return Ok(());
     }
-    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
-    let times = Timestamps {
-        last_access: time(UTIME_NOW),
-        last_modification: time(UTIME_OMIT),
-    };
     walk(top, control, |entry| {
         let is_recent = since.is_some_and(|since| entry.stat.stx_ctime.tv_sec >= since);
         if entry.file_type() == FileType::RegularFile
             && (is_recent || mapped.contains(&entry.stat.stx_ino))
         {
-            match utimensat(entry.parent, entry.name, &times, AtFlags::SYMLINK_NOFOLLOW) {
-                // It was deleted, or is immutable or append-only.
-                Err(rustix::io::Errno::NOENT | rustix::io::Errno::PERM) => {}
-                result => result?,
-            }
+            touch_entry(entry)?;
         }
         Ok(())
     })
+}
+
+pub(crate) fn touch_entry(entry: &Entry<'_>) -> rustix::io::Result<()> {
+    let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
+    let times = Timestamps {
+        last_access: time(UTIME_NOW),
+        last_modification: time(UTIME_OMIT),
+    };
+    match utimensat(entry.parent, entry.name, &times, AtFlags::SYMLINK_NOFOLLOW) {
+        // It was deleted, or is immutable or append-only.
+        Err(rustix::io::Errno::NOENT | rustix::io::Errno::PERM) => Ok(()),
+        result => result,
+    }
 }
 
 /// The inode numbers of the pods' shared, writable mappings. Devices are not compared, since btrfs reports two for a file.

@@ -1,0 +1,163 @@
+//! Keeps a volume's state of one instant readable after its pods have resumed, on file systems without snapshots (ADR 92).
+//!
+//! restic reads only the files whose metadata differs from the parent snapshot. A *view* therefore needs the metadata of every file, in the
+//! [`Index`], and the contents of only the changed ones, in the [`Spool`]. Both are filled during the pause, and restic reads them through FUSE.
+//!
+//! For example, if a pod has changed `log` since the last backup, the pause lists all files and copies `log`. The pod may then delete
+//! `rows`: restic still sees its old metadata, and takes its contents from the parent. If restic does read a file that is not in the spool,
+//! it gets the volume's own. The view is *stale* if that file has changed since the pause, and the read fails.
+
+mod fuse;
+mod index;
+mod spool;
+mod stage;
+#[cfg(test)]
+mod tests;
+
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsFd, AsRawFd as _};
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use caravel_tree::Entry;
+use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx};
+
+use crate::context::Control;
+use crate::error::{JobError, io};
+use crate::scan::{Scan, Scanner, walk};
+
+pub(crate) use fuse::Connection;
+pub(crate) use index::Index;
+use index::{Indexer, Time};
+pub(crate) use spool::Spool;
+pub(crate) use stage::{Selection, stage};
+
+/// The reason why a volume has no view, so that its pods stay paused during the upload.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the list of its files exceeds {} MiB", index::MAX_BYTES >> 20)]
+    Size,
+    #[error("it contains a subvolume")]
+    Subvolume,
+    #[error("FUSE is not available on the node: {0}")]
+    Fuse(io::Error),
+    #[error("a copy of its changed files needs more than half of the disk's free space")]
+    Space,
+    #[error("a copy of its changed files takes longer than caravel.io/backup-max-pause allows")]
+    Time,
+    #[error("its changed files could not be copied: {0}")]
+    Copy(io::Error),
+    #[error("a file that was not copied changed during the upload")]
+    Stale,
+}
+
+/// The result of one walk through a volume.
+pub(crate) struct State {
+    pub scan: Scan,
+    pub index: Result<Index, Obstacle>,
+}
+
+/// Walks the volume. `earlier` saves reading the attributes of unchanged files. `visit` may change an entry, and then returns its new metadata.
+pub(crate) fn read(
+    top: &Path,
+    control: &Control,
+    earlier: Option<&Index>,
+    mut visit: impl FnMut(&Entry<'_>) -> Result<Option<Statx>, JobError>,
+) -> Result<State, JobError> {
+    let mut scanner = Scanner::default();
+    let mut indexer = Indexer::new(earlier);
+    let mut failure = None;
+    let walked = walk(top, control, |entry| {
+        let changed = visit(entry).map_err(|error| {
+            failure = Some(error);
+            io::Error::from(io::ErrorKind::Other)
+        })?;
+        let entry = Entry {
+            stat: changed.as_ref().unwrap_or(entry.stat),
+            ..*entry
+        };
+        scanner.add(&entry);
+        indexer.add(&entry)
+    });
+    failure.map_or(walked, Err)?;
+    Ok(State {
+        scan: scanner.finish(),
+        index: indexer.finish(),
+    })
+}
+
+pub(crate) struct View {
+    top: File,
+    index: Index,
+    /// The positions of the index's records, ordered by their directory and name.
+    by_name: Vec<u32>,
+    spool: Option<Spool>,
+    is_stale: AtomicBool,
+}
+
+impl View {
+    pub fn new(top: &Path, index: Index, spool: Option<Spool>) -> Result<Self, JobError> {
+        Ok(Self {
+            top: File::open(top).map_err(io("open the volume"))?,
+            by_name: index.order_by_name(),
+            index,
+            spool,
+            is_stale: AtomicBool::new(false),
+        })
+    }
+
+    /// Fails once the view is stale, or its spool takes space that the node needs.
+    pub fn check(&self) -> Result<(), Obstacle> {
+        if self.is_stale.load(Ordering::Relaxed) {
+            return Err(Obstacle::Stale);
+        }
+        self.spool.as_ref().map_or(Ok(()), Spool::check_reserve)
+    }
+
+    /// Returns up to `length` bytes of a regular file.
+    fn contents(&self, inode: u64, offset: u64, length: u32) -> io::Result<Vec<u8>> {
+        let record = self.index.record(inode).ok_or(io::ErrorKind::NotFound)?;
+        let length = record.size.saturating_sub(offset).min(length.into());
+        let mut buffer = vec![0; length as usize];
+        let copy = self.spool.as_ref().and_then(|spool| spool.find(inode));
+        let result = match copy {
+            Some((spool, start)) => spool.read_exact_at(&mut buffer, start + offset),
+            None => {
+                let path = self.index.path(record);
+                open_unchanged(&self.top, path.as_slice(), inode, record.changed).and_then(|file| {
+                    file.read_exact_at(&mut buffer, offset)?;
+                    check_unchanged(&file, inode, record.changed)
+                })
+            }
+        };
+        self.is_stale.fetch_or(result.is_err(), Ordering::Relaxed);
+        result.map(|()| buffer)
+    }
+}
+
+/// Opens a regular file only if it is the expected one, since a pod may have put a device or a symbolic link in its place.
+fn open_unchanged(
+    directory: impl AsFd,
+    path: impl rustix::path::Arg,
+    inode: u64,
+    changed: Time,
+) -> io::Result<File> {
+    let confined = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS | ResolveFlags::NO_XDEV;
+    let flags = OFlags::PATH | OFlags::CLOEXEC;
+    let handle = openat2(directory, path, flags, Mode::empty(), confined)?;
+    check_unchanged(&handle, inode, changed)?;
+    // A lease of a paused pod must not block the call.
+    let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
+    let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
+    Ok(rustix::fs::open(path, flags, Mode::empty())?.into())
+}
+
+fn check_unchanged(file: impl AsFd, inode: u64, changed: Time) -> io::Result<()> {
+    let stat = statx(file, c"", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS)?;
+    if (stat.stx_ino, index::time(stat.stx_ctime)) != (inode, changed) {
+        return Err(io::Error::other("a file has changed"));
+    }
+    Ok(())
+}

@@ -1,0 +1,302 @@
+//! Serves a view as a read-only file system, whose mount is attached only in restic's mount namespace.
+//!
+//! Its threads end when that namespace and the mount's descriptor are gone.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStrExt as _;
+use std::sync::{Arc, Weak};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use fuser::{
+    Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, InitFlags,
+    KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, ReplyAttr, ReplyData,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyPoll, ReplyXattr, Request, Session,
+    SessionACL,
+};
+use rustix::fs::FileType as Type;
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_string, fsmount,
+    fsopen,
+};
+
+use super::index::{Record, Time};
+use super::{Obstacle, View};
+
+/// A view never changes, so the kernel may cache its metadata for as long as a job can take.
+const TTL: Duration = Duration::from_secs(86_400);
+
+/// A mount that is not served yet.
+pub(crate) struct Connection {
+    device: File,
+    mount: OwnedFd,
+}
+
+impl Connection {
+    pub fn open() -> Result<Self, Obstacle> {
+        let open = || {
+            let device = File::options().read(true).write(true).open("/dev/fuse")?;
+            let context = fsopen("fuse", FsOpenFlags::FSOPEN_CLOEXEC)?;
+            let descriptor = device.as_raw_fd().to_string();
+            for (key, value) in [
+                ("fd", descriptor.as_str()),
+                ("rootmode", "40000"),
+                ("user_id", "0"),
+                ("group_id", "0"),
+            ] {
+                fsconfig_set_string(&context, key, value)?;
+            }
+            fsconfig_create(&context)?;
+            let attributes = MountAttrFlags::MOUNT_ATTR_RDONLY
+                | MountAttrFlags::MOUNT_ATTR_NODEV
+                | MountAttrFlags::MOUNT_ATTR_NOSUID;
+            let mount = fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?;
+            Ok(Self { device, mount })
+        };
+        open().map_err(Obstacle::Fuse)
+    }
+
+    /// Returns the mount. Once the view is dropped, every request fails, so a program that cannot be killed does not keep the spool.
+    pub fn serve(self, view: &Arc<View>) -> Result<OwnedFd, Obstacle> {
+        let server = Server {
+            view: Arc::downgrade(view),
+            has_attributes: (view.index.details.values()).any(|file| !file.attributes.is_empty()),
+        };
+        let config = fuser::Config::default();
+        let session = Session::from_fd(server, self.device.into(), SessionACL::Owner, config);
+        let session = session.map_err(Obstacle::Fuse)?;
+        caravel_host::spawn_detached("backup-view", move || drop(session.run()))
+            .map_err(Obstacle::Fuse)?;
+        Ok(self.mount)
+    }
+}
+
+struct Server {
+    view: Weak<View>,
+    has_attributes: bool,
+}
+
+impl Server {
+    /// Calls `answer` with the view and the volume's inode number.
+    fn with<T>(
+        &self,
+        node: INodeNo,
+        answer: impl FnOnce(&View, u64) -> Result<T, Errno>,
+    ) -> Result<T, Errno> {
+        let view = self.view.upgrade().ok_or(Errno::EIO)?;
+        answer(&view, swap_root(&view, node.0))
+    }
+}
+
+/// restic compares inode numbers with the parent snapshot, so they are the volume's. Only FUSE's root must have the number 1.
+fn swap_root(view: &View, number: u64) -> u64 {
+    match number {
+        1 => view.index.root,
+        _ if number == view.index.root => 1,
+        _ => number,
+    }
+}
+
+fn attributes(view: &View, record: &Record) -> FileAttr {
+    let (major, minor) = record.device;
+    let modified = system_time(record.modified);
+    FileAttr {
+        ino: INodeNo(swap_root(view, record.inode)),
+        size: record.size,
+        blocks: record.size.div_ceil(512),
+        atime: modified,
+        mtime: modified,
+        ctime: system_time(record.changed),
+        crtime: UNIX_EPOCH,
+        kind: match record.file_type() {
+            Type::Directory => FileType::Directory,
+            Type::Symlink => FileType::Symlink,
+            Type::Fifo => FileType::NamedPipe,
+            Type::CharacterDevice => FileType::CharDevice,
+            Type::BlockDevice => FileType::BlockDevice,
+            Type::Socket => FileType::Socket,
+            Type::RegularFile | Type::Unknown => FileType::RegularFile,
+        },
+        perm: record.mode & 0o7777,
+        nlink: record.links,
+        uid: record.owner.0,
+        gid: record.owner.1,
+        // The kernel's encoding of 32 bits.
+        rdev: (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12),
+        blksize: 4096,
+        flags: 0,
+    }
+}
+
+fn system_time((seconds, nanoseconds): Time) -> SystemTime {
+    let whole = Duration::from_secs(seconds.unsigned_abs());
+    let time = if seconds < 0 {
+        UNIX_EPOCH.checked_sub(whole)
+    } else {
+        UNIX_EPOCH.checked_add(whole)
+    };
+    time.and_then(|time| time.checked_add(Duration::from_nanos(nanoseconds.into())))
+        .unwrap_or(UNIX_EPOCH)
+}
+
+/// A caller asks for a value's size first, with the size 0.
+fn reply_sized(value: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
+    match value {
+        Ok(value) if size == 0 => reply.size(value.len() as u32),
+        Ok(value) if value.len() > size as usize => reply.error(Errno::ERANGE),
+        Ok(value) => reply.data(&value),
+        Err(errno) => reply.error(errno),
+    }
+}
+
+impl fuser::Filesystem for Server {
+    fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // A listing then carries the files' metadata, which saves a request for each.
+        let added = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS);
+        added.map_err(|_| io::ErrorKind::Unsupported.into())
+    }
+
+    fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
+        let found = self.with(parent, |view, parent| {
+            let key = (parent, name.as_bytes());
+            let found =
+                (view.by_name).binary_search_by_key(&key, |position| view.index.key(*position));
+            let position = view.by_name[found.map_err(|_| Errno::ENOENT)?];
+            Ok(attributes(view, &view.index.records[position as usize]))
+        });
+        match found {
+            Ok(found) => reply.entry(&TTL, &found, Generation(0)),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn getattr(&self, _: &Request, node: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
+        let found = self.with(node, |view, inode| {
+            Ok(attributes(
+                view,
+                view.index.record(inode).ok_or(Errno::EIO)?,
+            ))
+        });
+        match found {
+            Ok(found) => reply.attr(&TTL, &found),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn readlink(&self, _: &Request, node: INodeNo, reply: ReplyData) {
+        let target = self.with(node, |view, inode| {
+            Ok(view
+                .index
+                .details
+                .get(&inode)
+                .ok_or(Errno::EIO)?
+                .target
+                .clone())
+        });
+        match target {
+            Ok(target) => reply.data(&target),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+        // The contents are in the page cache once already.
+        reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
+    }
+
+    fn read(
+        &self,
+        _: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        size: u32,
+        _: OpenFlags,
+        _: Option<LockOwner>,
+        reply: ReplyData,
+    ) {
+        let contents = self.with(node, |view, inode| {
+            view.contents(inode, offset, size).map_err(|_| Errno::EIO)
+        });
+        match contents {
+            Ok(contents) => reply.data(&contents),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    // The kernel asks these two once, and fuser's own answers would log a warning.
+    fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn poll(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: FileHandle,
+        _: PollNotifier,
+        _: PollEvents,
+        _: PollFlags,
+        reply: ReplyPoll,
+    ) {
+        reply.error(Errno::ENOSYS);
+    }
+
+    fn readdirplus(
+        &self,
+        _: &Request,
+        node: INodeNo,
+        _: FileHandle,
+        offset: u64,
+        mut reply: ReplyDirectoryPlus,
+    ) {
+        let listed = self.with(node, |view, inode| {
+            let first =
+                (view.by_name).partition_point(|position| view.index.key(*position).0 < inode);
+            let rest = view.by_name[first..].iter().skip(offset as usize);
+            let records = rest.map(|position| &view.index.records[*position as usize]);
+            for (record, next) in records
+                .take_while(|record| record.parent == inode)
+                .zip(offset + 1..)
+            {
+                let name = OsStr::from_bytes(view.index.name(record));
+                let found = attributes(view, record);
+                if reply.add(found.ino, next, name, &TTL, &found, Generation(0)) {
+                    break;
+                }
+            }
+            Ok(())
+        });
+        match listed {
+            Ok(()) => reply.ok(),
+            Err(errno) => reply.error(errno),
+        }
+    }
+
+    fn getxattr(&self, _: &Request, node: INodeNo, name: &OsStr, size: u32, reply: ReplyXattr) {
+        let value = self.with(node, |view, inode| {
+            let details = view.index.details.get(&inode).into_iter();
+            let mut attributes = details.flat_map(|details| &details.attributes);
+            let found = attributes.find(|attribute| attribute.0 == name);
+            Ok(found.ok_or(Errno::ENODATA)?.1.clone())
+        });
+        reply_sized(value, size, reply);
+    }
+
+    fn listxattr(&self, _: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
+        if !self.has_attributes {
+            // The kernel then stops asking, which saves a request for each file.
+            return reply.error(Errno::ENOSYS);
+        }
+        let names = self.with(node, |view, inode| {
+            let details = view.index.details.get(&inode).into_iter();
+            let attributes = details.flat_map(|details| &details.attributes);
+            Ok(Vec::from_iter(attributes.flat_map(|(name, _)| {
+                name.as_bytes().iter().copied().chain([0])
+            })))
+        });
+        reply_sized(names, size, reply);
+    }
+}

@@ -1,0 +1,232 @@
+//! The metadata of all files of a volume, in memory.
+
+use std::collections::HashMap;
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::ops::Range;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
+use std::path::PathBuf;
+use std::time::UNIX_EPOCH;
+
+use caravel_tree::Entry;
+use rustix::fs::{FileType, StatxTimestamp, readlinkat};
+use rustix::io::Errno;
+
+use super::Obstacle;
+
+/// A tenant decides what a volume holds, so this limits the daemon's memory. It suffices for about 500,000 files.
+pub(super) const MAX_BYTES: usize = 64 << 20;
+/// Some file systems keep whole seconds, so a change this close to an earlier walk may have the same time as the one before it.
+const GRANULARITY_SECONDS: i64 = 2;
+/// The kernel would answer with the label of the view's own mount.
+const SELINUX_LABEL: &str = "security.selinux";
+
+/// Unix seconds and nanoseconds.
+pub(super) type Time = (i64, u32);
+
+pub(super) fn time(stamp: StatxTimestamp) -> Time {
+    (stamp.tv_sec, stamp.tv_nsec)
+}
+
+/// One name of a file. Hard links have a record each.
+pub(super) struct Record {
+    pub parent: u64,
+    pub inode: u64,
+    pub size: u64,
+    pub modified: Time,
+    pub changed: Time,
+    pub mode: u16,
+    pub links: u32,
+    pub owner: (u32, u32),
+    /// The major and the minor number of a device.
+    pub device: (u32, u32),
+    name: Range<u32>,
+}
+
+impl Record {
+    pub fn file_type(&self) -> FileType {
+        FileType::from_raw_mode(self.mode.into())
+    }
+}
+
+/// What few files have.
+#[derive(Clone, Default)]
+pub(super) struct Details {
+    pub target: Vec<u8>,
+    pub attributes: Vec<(OsString, Vec<u8>)>,
+}
+
+#[derive(Default)]
+pub(crate) struct Index {
+    /// When the walk began, in Unix seconds.
+    began: i64,
+    /// The top directory's inode number. Its record has the parent 0.
+    pub(super) root: u64,
+    /// They are ordered by inode number.
+    pub(super) records: Vec<Record>,
+    names: Vec<u8>,
+    pub(super) details: HashMap<u64, Details>,
+}
+
+impl Index {
+    /// The number and the size of the regular files that were changed at or after this time, in Unix seconds.
+    pub fn changes_since(&self, since: i64) -> (usize, u64) {
+        let files = self.records.chunk_by(|one, other| one.inode == other.inode);
+        files
+            .map(|links| &links[0])
+            .filter(|file| file.file_type() == FileType::RegularFile && file.changed.0 >= since)
+            .fold((0, 0), |(count, bytes), file| {
+                (count + 1, bytes.saturating_add(file.size))
+            })
+    }
+
+    pub(super) fn record(&self, inode: u64) -> Option<&Record> {
+        let found = self
+            .records
+            .binary_search_by_key(&inode, |record| record.inode);
+        found.ok().map(|position| &self.records[position])
+    }
+
+    pub(super) fn name(&self, record: &Record) -> &[u8] {
+        &self.names[record.name.start as usize..record.name.end as usize]
+    }
+
+    pub(super) fn path(&self, record: &Record) -> Vec<u8> {
+        let chain = std::iter::successors(Some(record), |record| self.record(record.parent));
+        // Directories that were moved during the walk may form a cycle, and no longer path can be opened.
+        let chain = chain.take(4096).map(|record| self.name(record));
+        let mut names = Vec::from_iter(chain);
+        names.reverse();
+        names.join(&b'/')
+    }
+
+    pub(super) fn key(&self, position: u32) -> (u64, &[u8]) {
+        let record = &self.records[position as usize];
+        (record.parent, self.name(record))
+    }
+
+    pub(super) fn order_by_name(&self) -> Vec<u32> {
+        let mut order = Vec::from_iter(0..self.records.len() as u32);
+        order.sort_unstable_by_key(|position| self.key(*position));
+        order
+    }
+}
+
+/// Builds an index from the entries of a walk, and gives up at the first obstacle.
+pub(super) struct Indexer<'a> {
+    index: Result<Index, Obstacle>,
+    earlier: Option<&'a Index>,
+    device: Option<(u32, u32)>,
+    bytes: usize,
+}
+
+impl<'a> Indexer<'a> {
+    pub fn new(earlier: Option<&'a Index>) -> Self {
+        let now = caravel_host::clock::kernel().duration_since(UNIX_EPOCH);
+        Self {
+            index: Ok(Index {
+                began: now.unwrap_or_default().as_secs().cast_signed(),
+                ..Index::default()
+            }),
+            earlier,
+            device: None,
+            bytes: 0,
+        }
+    }
+
+    pub fn add(&mut self, entry: &Entry<'_>) -> io::Result<()> {
+        let Ok(index) = &mut self.index else {
+            return Ok(());
+        };
+        let stat = entry.stat;
+        let (inode, changed) = (stat.stx_ino, time(stat.stx_ctime));
+        let known = self.earlier.filter(|earlier| {
+            let record = earlier.record(inode);
+            changed.0 < earlier.began - GRANULARITY_SECONDS
+                && record.is_some_and(|record| record.changed == changed)
+        });
+        let details = match known {
+            Some(earlier) => earlier.details.get(&inode).cloned(),
+            None => read_details(entry)?,
+        };
+        if let Some(details) = details {
+            let attributes = details.attributes.iter();
+            let sizes = attributes.map(|(name, value)| 64 + name.len() + value.len());
+            self.bytes += 128 + details.target.len() + sizes.sum::<usize>();
+            index.details.insert(inode, details);
+        }
+        let start = index.names.len() as u32;
+        index.names.extend(entry.name.to_bytes());
+        index.records.push(Record {
+            parent: entry.parent_inode,
+            inode,
+            size: stat.stx_size,
+            modified: time(stat.stx_mtime),
+            changed,
+            mode: stat.stx_mode,
+            links: stat.stx_nlink,
+            owner: (stat.stx_uid, stat.stx_gid),
+            device: (stat.stx_rdev_major, stat.stx_rdev_minor),
+            name: start..index.names.len() as u32,
+        });
+        // The top directory comes last.
+        index.root = inode;
+        self.bytes += size_of::<Record>() + entry.name.count_bytes();
+        let device = (stat.stx_dev_major, stat.stx_dev_minor);
+        if *self.device.get_or_insert(device) != device {
+            // A subvolume of btrfs repeats the inode numbers.
+            self.index = Err(Obstacle::Subvolume);
+        } else if self.bytes > MAX_BYTES {
+            self.index = Err(Obstacle::Size);
+        }
+        Ok(())
+    }
+
+    pub fn finish(self) -> Result<Index, Obstacle> {
+        let mut index = self.index?;
+        index.records.sort_unstable_by_key(|record| record.inode);
+        Ok(index)
+    }
+}
+
+fn read_details(entry: &Entry<'_>) -> io::Result<Option<Details>> {
+    let read = || {
+        let mut details = Details::default();
+        if entry.file_type() == FileType::Symlink {
+            details.target = readlinkat(entry.parent, entry.name, Vec::new())?.into_bytes();
+        }
+        let mut path = PathBuf::from(format!("/proc/self/fd/{}", entry.parent.as_raw_fd()));
+        path.push(OsStr::from_bytes(entry.name.to_bytes()));
+        let names = match xattr::list(&path) {
+            Err(error) if Errno::from_io_error(&error) == Some(Errno::NOTSUP) => {
+                return Ok(details);
+            }
+            names => names?,
+        };
+        let mut bytes = 0;
+        for name in names.filter(|name| name != SELINUX_LABEL) {
+            // XFS allows a file any number of values of 64 KiB.
+            if bytes <= MAX_BYTES
+                && let Some(value) = xattr::get(&path, &name)?
+            {
+                bytes += value.len();
+                details.attributes.push((name, value));
+            }
+        }
+        io::Result::Ok(details)
+    };
+    match read() {
+        // The entry was deleted or replaced, which also changes its directory.
+        Err(error)
+            if matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::NOENT | Errno::INVAL)
+            ) =>
+        {
+            Ok(None)
+        }
+        Ok(details) if details.target.is_empty() && details.attributes.is_empty() => Ok(None),
+        details => details.map(Some),
+    }
+}

@@ -1,0 +1,121 @@
+//! The copies of a volume's changed files, in one file without a name, which the kernel frees even if the daemon is killed.
+//!
+//! On XFS and btrfs, the kernel makes reflinks instead of copies. The budgets are measured, so they need not know which it does.
+
+use std::collections::HashMap;
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, SeekFrom};
+use std::os::unix::fs::MetadataExt as _;
+use std::path::Path;
+use std::time::Duration;
+
+use rustix::io::Errno;
+
+use super::Obstacle;
+use super::index::Time;
+
+/// A reflink must start at a block's boundary. The gaps are holes.
+const ALIGNMENT: u64 = 64 << 10;
+/// The budgets are checked after this many bytes.
+const CHUNK: u64 = 32 << 20;
+
+pub(crate) struct Spool {
+    file: File,
+    /// The offset of each copy, by its original's inode number.
+    starts: HashMap<u64, u64>,
+    end: u64,
+    /// The free bytes below which the node would evict pods.
+    reserve: u64,
+    /// The free bytes at which copying stops: halfway from those at the start to the reserve.
+    floor: u64,
+}
+
+impl Spool {
+    /// `directory` should be on the volume's file system. `reserve` returns its eviction threshold from its capacity.
+    pub fn new(directory: &Path, reserve: impl Fn(u64) -> u64) -> Result<Self, Obstacle> {
+        let file = tempfile::tempfile_in(directory).map_err(Obstacle::Copy)?;
+        let (capacity, free) = space(&file)?;
+        let reserve = reserve(capacity);
+        Ok(Self {
+            file,
+            starts: HashMap::new(),
+            end: 0,
+            reserve,
+            floor: reserve + free.saturating_sub(reserve) / 2,
+        })
+    }
+
+    pub(super) fn find(&self, inode: u64) -> Option<(&File, u64)> {
+        Some((&self.file, *self.starts.get(&inode)?))
+    }
+
+    /// Copies `size` bytes without their holes. `observe` gets the number of bytes of each step, and may stop it.
+    pub(super) fn add<E: From<Obstacle>>(
+        &mut self,
+        mut source: &File,
+        inode: u64,
+        size: u64,
+        mut observe: impl FnMut(u64) -> Result<(), E>,
+    ) -> Result<(), E> {
+        let start = self.end.next_multiple_of(ALIGNMENT);
+        let mut done = 0;
+        while done < size {
+            let mut step = || {
+                let from = match rustix::fs::seek(source, rustix::fs::SeekFrom::Data(done)) {
+                    Err(Errno::NXIO) => return Ok(size),
+                    from => from?.min(size),
+                };
+                let hole = rustix::fs::seek(source, rustix::fs::SeekFrom::Hole(from));
+                let to = hole?.min(size).min(from + CHUNK);
+                source.seek(SeekFrom::Start(from))?;
+                self.file.seek(SeekFrom::Start(start + from))?;
+                if io::copy(&mut source.take(to - from), &mut self.file)? < to - from {
+                    return Err(io::ErrorKind::UnexpectedEof.into());
+                }
+                io::Result::Ok(to)
+            };
+            let reached = step().map_err(Obstacle::Copy)?;
+            if space(&self.file)?.1 < self.floor {
+                return Err(Obstacle::Space.into());
+            }
+            observe(reached - done)?;
+            done = reached;
+        }
+        self.end = start + size;
+        self.file.set_len(self.end).map_err(Obstacle::Copy)?;
+        self.starts.insert(inode, start);
+        Ok(())
+    }
+
+    /// Reflinks take space later, when the pods overwrite their originals.
+    pub(super) fn check_reserve(&self) -> Result<(), Obstacle> {
+        if self.end > 0 && space(&self.file)?.1 < self.reserve {
+            return Err(Obstacle::Space);
+        }
+        Ok(())
+    }
+
+    /// Returns a time that no earlier change of a file exceeds, and that every later change does. It waits for the file system's clock to advance.
+    pub(super) fn divide_time(&self) -> Result<Time, Obstacle> {
+        let now = || {
+            self.file.set_modified(caravel_host::clock::kernel())?;
+            let metadata = self.file.metadata()?;
+            Ok((metadata.ctime(), metadata.ctime_nsec() as u32))
+        };
+        let first = now().map_err(Obstacle::Copy)?;
+        for _ in 0..3000 {
+            if now().map_err(Obstacle::Copy)? > first {
+                return Ok(first);
+            }
+            std::thread::sleep(Duration::from_millis(1));
+        }
+        Err(Obstacle::Copy(io::Error::other("the clock stands still")))
+    }
+}
+
+/// The capacity and the free bytes.
+fn space(file: &File) -> Result<(u64, u64), Obstacle> {
+    let space = rustix::fs::fstatvfs(file).map_err(|errno| Obstacle::Copy(errno.into()))?;
+    let bytes = |blocks: u64| blocks.saturating_mul(space.f_frsize);
+    Ok((bytes(space.f_blocks), bytes(space.f_bavail)))
+}

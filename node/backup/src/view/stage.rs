@@ -1,0 +1,104 @@
+//! The work of a pause: one walk that lists every file and copies the changed ones.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use caravel_tree::Entry;
+use rustix::fs::{AtFlags, FileType, Statx, StatxFlags, statx};
+
+use super::index::time;
+use super::{Index, Obstacle, Spool, check_unchanged, open_unchanged, read};
+use crate::context::Control;
+use crate::error::{JobError, io};
+use crate::scan::{Scan, touch_entry};
+
+/// The copy's rate is not extrapolated from less time than this.
+const SAMPLE: Duration = Duration::from_secs(1);
+
+/// The files to copy.
+pub(crate) struct Selection<'a> {
+    /// Those that were changed at or after this time, in Unix seconds.
+    pub since: i64,
+    /// Whether the parent snapshot may have read them during a write, so that restic must read them again.
+    pub may_be_torn: bool,
+    /// Those that pods have mapped for writing, by inode number.
+    pub mapped: &'a BTreeSet<u64>,
+}
+
+/// Records the volume as it is now, or fails if anything writes to it meanwhile. `budget` limits the time of the copies.
+pub(crate) fn stage(
+    top: &Path,
+    control: &Control,
+    earlier: &Index,
+    selection: &Selection<'_>,
+    spool: &mut Spool,
+    budget: Duration,
+) -> Result<(Scan, Index), JobError> {
+    let started = Instant::now();
+    let expected = earlier.changes_since(selection.since).1;
+    let mut copied = 0;
+    let mut observe = |bytes| {
+        copied += bytes;
+        control.check()?;
+        if exceeds(budget, started.elapsed(), copied, expected) {
+            return Err(Obstacle::Time.into());
+        }
+        Ok(())
+    };
+    let instant = spool.divide_time()?;
+    let state = read(top, control, Some(earlier), |entry| {
+        let (inode, changed) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
+        if spool.find(inode).is_some() {
+            return Ok(None);
+        }
+        // After a clock was set back, unchanged files have later times too.
+        if changed > instant && earlier.record(inode).map(|record| record.changed) != Some(changed)
+        {
+            return Err(JobError::Changed);
+        }
+        let is_mapped = selection.mapped.contains(&inode);
+        if entry.file_type() != FileType::RegularFile
+            || !(is_mapped || changed.0 >= selection.since)
+        {
+            return Ok(None);
+        }
+        copy(
+            entry,
+            is_mapped || selection.may_be_torn,
+            spool,
+            &mut observe,
+        )
+        .map(Some)
+    })?;
+    // The pods' next writes must not get the change time of a file that was touched here.
+    spool.divide_time()?;
+    Ok((state.scan, state.index?))
+}
+
+/// Returns the metadata that belongs to the copy.
+fn copy(
+    entry: &Entry<'_>,
+    must_be_read: bool,
+    spool: &mut Spool,
+    observe: impl FnMut(u64) -> Result<(), JobError>,
+) -> Result<Statx, JobError> {
+    let inode = entry.stat.stx_ino;
+    let file = open_unchanged(entry.parent, entry.name, inode, time(entry.stat.stx_ctime));
+    let file = file.map_err(Obstacle::Copy)?;
+    let mut stat = *entry.stat;
+    if must_be_read {
+        touch_entry(entry).map_err(io("mark a file as changed"))?;
+        let touched = statx(&file, c"", AtFlags::EMPTY_PATH, StatxFlags::BASIC_STATS);
+        stat = touched.map_err(io("read the volume"))?;
+    }
+    spool.add(&file, inode, stat.stx_size, observe)?;
+    check_unchanged(&file, inode, time(stat.stx_ctime)).map_err(|_| JobError::Changed)?;
+    Ok(stat)
+}
+
+/// Whether the copies have taken longer than `budget`, or will at their rate so far.
+pub(super) fn exceeds(budget: Duration, elapsed: Duration, copied: u64, expected: u64) -> bool {
+    let projected = elapsed.as_secs_f64() * expected as f64 / copied.max(1) as f64;
+    elapsed > budget || (elapsed >= SAMPLE.max(budget / 10) && projected > budget.as_secs_f64())
+}
