@@ -25,6 +25,12 @@ files() ( # DIRECTORY
   cd "$1" && stat -c '%u:%g %a' . && getfattr -Rhd -m - db &&
     find db -printf '%p %y %U:%G %m %n %l %Ts\n' -type f -exec sha256sum {} + | sort
 )
+is_of_one_instant() {
+  rm -rf "$work/restored"
+  restic restore latest --tag consistent --target "$work/restored"
+  is "$(files "$work/restored/data")" "$expected"
+  [[ $(($(< "$work/restored/data/mapped") - $(< "$work/restored/data/written"))) == [01] ]] || die 'the files are of different instants'
+}
 freezer() { find /sys/fs/cgroup \( -path "*/pod$uid/freezer.state" -o -path "*/pod$uid/cgroup.freeze" \) -not -path '*/unified/*' 2> /dev/null || true; }
 
 mkdir "$work/backups"
@@ -47,6 +53,8 @@ source=$(path) uid=$(kubectl get pod db-0 -o jsonpath='{.metadata.uid}')
 (
   cd "$source" && mkdir -m 2750 db && chown 999:998 . db && chmod 750 . && cd db || exit
   head -c 3M /dev/urandom > rows && chown 7:8 rows && chmod 4711 rows && setfattr -n user.colour -v blue rows && ln rows hard
+  echo x > shared && setfattr -n system.posix_acl_access -v 0sAgAAAAEABgD/////AgAEAAcAAAAEAAQA/////xAABAD/////IAAEAP////8= shared
+  setfattr -n security.capability -v 0sAQAAAgAgAAAAAAAAAAAAAAAAAAA= shared
   ln -s "$work" outside && mkfifo fifo && mknod device c 1 3 && truncate -s 20M sparse && echo x > $'--odd\nname'
 )
 expected=$(files "$source")
@@ -57,13 +65,30 @@ writer=$!
 while read -r procs; do echo $writer > "$procs"; done < <(find /sys/fs/cgroup -path "*/pod$uid/*/cgroup.procs" 2> /dev/null || true)
 eventually 30 test -s "$source/written"
 
+state=$(freezer) name=$(kubectl get pvc data -o jsonpath='{.spec.volumeName}')
+volume backup data > "$work/said" &
+command=$!
+until upload=$(pgrep -f "^restic .*--host $name ") && grep -qs '/backup/data .* fuse ' "/proc/$upload/mountinfo"; do
+  kill -0 $command && pause 20 || die 'no upload followed the pause'
+done
+kill -STOP "$upload"
+grep -qE 'THAWED|0' "$state" || die 'the pod is paused during the upload'
+mv "$source/db" "$source/renamed"
+kill -CONT "$upload"
+wait $command
+mv "$source/renamed" "$source/db"
+lacks 'stayed paused' cat "$work/said"
+is_of_one_instant
+ok "the pod runs during the upload, and plain restic restores the files of the pause"
+
+# Without FUSE, the pod stays paused during the upload.
+on node-1 'mount --bind /dev/null /dev/fuse'
 configure max-pause=20ms
 shows 'so the pods were resumed' volume backup data
-is "$(volume list data | wc -l)" 1
+is "$(volume list data | wc -l)" 2
 ok "a pass that exceeds the pause limit is not a backup"
 
 configure max-pause=5m
-state=$(freezer) name=$(kubectl get pvc data -o jsonpath='{.spec.volumeName}')
 "$CARAVEL" volume backup data > /dev/null &
 command=$!
 until [[ $(< "$state") =~ FROZEN|1 ]] && second_pass=$(pgrep -f "^restic .*--host $name "); do
@@ -76,14 +101,13 @@ lab kill node-1
 kill $command
 eventually 30 grep -qE 'THAWED|0' "$state"
 lab start node-1
-watch_shows 180 'pods were paused for' events_of data
+watch_shows 180 'stayed paused during the upload, because FUSE' events_of data
 gives 0 kubectl get pod db-0 -o jsonpath='{.status.containerStatuses[0].restartCount}'
 ok "probes spare a paused pod, it resumes when the daemon dies, and the backup finishes without its command"
 
-restic restore latest --tag consistent --target "$work/restored"
-is "$(files "$work/restored/data")" "$expected"
-[[ $(($(< "$work/restored/data/mapped") - $(< "$work/restored/data/written"))) == [01] ]] || die 'the files are of different instants'
-ok "plain restic restores equal files, all of one instant"
+is_of_one_instant
+on node-1 'umount /dev/fuse'
+ok "a backup without FUSE is of one instant too"
 
 kill $writer
 read -r _ _ backup _ < <(volume backup data)
