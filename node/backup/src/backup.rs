@@ -40,8 +40,8 @@ struct Run<'a> {
     snapshots: Vec<Snapshot>,
     /// The result of the check, unless the repository has changed since.
     health: Option<Health>,
-    /// The ID of a snapshot that this run has saved, and that lacks data.
-    rejected: Option<String>,
+    /// The IDs of the snapshots that this run has saved, and that lack data.
+    rejected: Vec<String>,
     has_saved: bool,
     was_damaged: bool,
     warnings: Vec<String>,
@@ -60,7 +60,7 @@ pub(crate) fn run(
         settings,
         snapshots: snapshots?,
         health: None,
-        rejected: None,
+        rejected: Vec::new(),
         has_saved: false,
         was_damaged: false,
         warnings: Vec::new(),
@@ -146,7 +146,7 @@ impl Run<'_> {
         let id = backup.id.clone();
         self.require_data(backup).inspect_err(|error| {
             if matches!(error, JobError::Incomplete) {
-                self.rejected = Some(id);
+                self.rejected.push(id);
             }
         })
     }
@@ -181,12 +181,18 @@ impl Run<'_> {
         let Some(health) = self.health else {
             return Ok(false);
         };
-        let rejected = self.rejected.take();
+        let rejected = std::mem::take(&mut self.rejected);
         self.snapshots
-            .retain(|snapshot| Some(&snapshot.short_id) != rejected.as_ref());
+            .retain(|snapshot| !rejected.contains(&snapshot.short_id));
         let restorable = match (result, self.newest().and_then(Snapshot::backup)) {
             (Ok(backup), _) => Some(backup.clone()),
-            (Err(_), Some(newest)) => Some(self.require_data(newest)?),
+            (Err(_), Some(newest)) => match self.require_data(newest) {
+                Err(JobError::Incomplete) if !rejected.is_empty() => {
+                    let ids = Vec::from_iter(rejected.iter().map(String::as_str));
+                    return self.restic.forget(&ids).map(|()| true);
+                }
+                newest => Some(newest?),
+            },
             (Err(_), None) => None,
         };
         let volume = &self.context.volume.name;
@@ -195,11 +201,11 @@ impl Run<'_> {
         expired.retain(|snapshot| snapshot.backup() != restorable || restorable.is_none());
         let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
         let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_whole;
-        if can_wait && result.is_ok() && rejected.is_none() {
+        if can_wait && result.is_ok() && rejected.is_empty() {
             return Ok(false);
         }
         let ids = expired.iter().map(|snapshot| snapshot.short_id.as_str());
-        let ids = Vec::from_iter(ids.chain(rejected.as_deref()));
+        let ids = Vec::from_iter(ids.chain(rejected.iter().map(String::as_str)));
         self.context.control.report("removing old backups");
         if result.as_ref().is_err_and(JobError::is_full) {
             self.restic.forget_without_space(&ids)?;

@@ -4,6 +4,7 @@
 //! 2. A *staged* pass pauses them only to record a [`View`], and uploads that afterwards.
 //! 3. If there can be no view, a *paused* pass uploads the remaining changes while they stay paused.
 
+use std::cell::Cell;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
@@ -78,16 +79,14 @@ pub(crate) fn save(
     parent: Option<&Snapshot>,
     max_pause: Duration,
 ) -> Result<Captured, JobError> {
-    let holes = survey.state.scan.holes;
-    if holes > context.volume.capacity.saturating_add(SPARE_HOLES) {
-        return Err(JobError::Sparse(holes));
-    }
+    check_holes(context, &survey.state.scan)?;
     let passes = Passes {
         context,
         restic,
         source: survey.source,
         recent: survey.recent,
         max_pause,
+        paused: Cell::default(),
     };
     let mut warnings = survey.losses.warnings(|| restic.version())?;
     let pass = match passes.staged_at_once(&survey.state, parent) {
@@ -104,11 +103,17 @@ pub(crate) fn save(
     })
 }
 
+fn check_holes(context: &Context<'_>, scan: &Scan) -> Result<(), JobError> {
+    if scan.holes > context.volume.capacity.saturating_add(SPARE_HOLES) {
+        return Err(JobError::Sparse(scan.holes));
+    }
+    Ok(())
+}
+
 /// A complete draft of one instant.
 struct Pass {
     id: String,
     scan: Scan,
-    pause: Duration,
     view: Option<Arc<View>>,
 }
 
@@ -118,6 +123,8 @@ struct Passes<'a> {
     source: PathBuf,
     recent: i64,
     max_pause: Duration,
+    /// The sum of the pauses so far, also of passes that failed.
+    paused: Cell<Duration>,
 }
 
 impl Passes<'_> {
@@ -160,7 +167,7 @@ impl Passes<'_> {
             })?;
         let after = self.read(index.ok().as_ref())?;
         if before.changed < self.recent && after.scan.fingerprint == before.fingerprint {
-            return self.pass(draft, after, Duration::ZERO);
+            return self.pass(draft, after);
         }
         let (obstacle, index) = match after.index {
             Err(obstacle) => (obstacle, None),
@@ -170,7 +177,7 @@ impl Passes<'_> {
             },
         };
         let pass = self.paused(index.as_ref(), &draft.id)?;
-        if !pass.pause.is_zero() {
+        if !self.paused.get().is_zero() {
             warnings.push(format!(
                 "the volume's pods stayed paused during the upload, because {obstacle}"
             ));
@@ -214,14 +221,15 @@ impl Passes<'_> {
         );
         let paused = pause.elapsed()?;
         drop(pause);
+        self.paused.set(self.paused.get() + paused);
         let (scan, index) = staged?;
+        check_holes(context, &scan)?;
         // These files may be written and unmapped before the next backup, without a trace.
         touch(source, context.control, mapped, None)?;
         let view = Arc::new(View::new(source, index, Some(spool))?);
         Ok(Pass {
             id: self.upload(connection, &view, parent, DRAFT, scan.bytes)?,
             scan,
-            pause: paused,
             view: Some(view),
         })
     }
@@ -253,7 +261,8 @@ impl Passes<'_> {
             return Err(JobError::Changed);
         }
         touch(source, control, &mapped, None)?;
-        self.pass(draft, before, paused)
+        self.paused.set(self.paused.get() + paused);
+        self.pass(draft, before)
     }
 
     /// Gives the draft its tags. Since version 0.17, restic changes tags only under an exclusive lock, which any reader prevents. The same
@@ -265,7 +274,7 @@ impl Passes<'_> {
         } = &pass.scan;
         let tags = snapshot::tags(
             self.context.volume,
-            pass.pause.as_millis(),
+            self.paused.get().as_millis(),
             *bytes,
             fingerprint,
         );
@@ -317,7 +326,7 @@ impl Passes<'_> {
     }
 
     /// `state` must be the one that `draft` holds.
-    fn pass(&self, draft: Draft, state: State, pause: Duration) -> Result<Pass, JobError> {
+    fn pass(&self, draft: Draft, state: State) -> Result<Pass, JobError> {
         draft.completeness?;
         let view = state
             .index
@@ -326,7 +335,6 @@ impl Passes<'_> {
         Ok(Pass {
             id: draft.id,
             scan: state.scan,
-            pause,
             view: view.transpose()?.map(Arc::new),
         })
     }

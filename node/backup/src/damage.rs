@@ -15,10 +15,10 @@ const SALVAGES: (u32, u32) = (0, 17);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Damage {
-    /// The index lists a pack that is missing or has another size.
+    /// The index lists a pack that is missing or empty.
     pub has_lost_packs: bool,
     has_corrupt_index: bool,
-    /// The packs that were read in full, and whose hash is not their name.
+    /// The packs that have another size, or whose hash is not their name. Some of their blobs may be intact.
     corrupt_packs: BTreeSet<String>,
     /// A snapshot is corrupt, or needs a blob that the index lacks.
     pub has_incomplete_snapshots: bool,
@@ -41,17 +41,21 @@ impl Damage {
     pub fn read(&mut self, line: &str) {
         let pack = line.strip_prefix("pack ").unwrap_or_default();
         let error = line.strip_prefix("error: ").unwrap_or_default();
+        let problem = pack.split_once(": ").unwrap_or_default().1;
+        let is_corrupt =
+            pack.contains("unexpected pack id") || problem.starts_with("unexpected file size");
         let corrupt_pack = line
             .strip_prefix("Pack ID does not match, want ")
-            .or(pack.contains("unexpected pack id").then_some(pack));
-        if let Some(rest) = corrupt_pack {
+            .or(is_corrupt.then_some(pack));
+        if problem.starts_with("does not exist")
+            || problem.starts_with("unexpected file size: got 0,")
+        {
+            self.has_lost_packs = true;
+        } else if let Some(rest) = corrupt_pack {
             let id = rest.chars().take_while(char::is_ascii_hexdigit);
             if self.corrupt_packs.len() < MAX_PACKS {
                 self.corrupt_packs.insert(id.collect());
             }
-        } else if let Some((_, problem)) = pack.split_once(": ") {
-            self.has_lost_packs |= problem.starts_with("does not exist")
-                || problem.starts_with("unexpected file size");
         } else if error.contains("invalid data returned") {
             self.has_corrupt_index |= error.contains("<index/");
             self.has_incomplete_snapshots |= error.contains("<snapshot/");
@@ -77,17 +81,24 @@ impl Damage {
         if self.has_corrupt_index {
             // The cache may have an intact copy, which would hide the damage.
             Repair::Run(vec!["rebuild-index", "--no-cache"])
+        } else if !corrupt_packs.is_empty() {
+            // These come first, because a new index would drop a truncated pack with its intact blobs.
+            if version < SALVAGES {
+                return Repair::Impossible(corrupt_packs);
+            }
+            Repair::Run([vec!["repair", "packs"], corrupt_packs].concat())
         } else if self.has_lost_packs || may_lack_index && !was_repaired {
             // restic drops an index file that it cannot download. With the cache, it seldom needs to download one.
             Repair::Run(vec!["rebuild-index"])
-        } else if corrupt_packs.is_empty() {
-            Repair::None
-        } else if version >= SALVAGES {
-            Repair::Run([vec!["repair", "packs"], corrupt_packs].concat())
         } else {
-            Repair::Impossible(corrupt_packs)
+            Repair::None
         }
     }
+}
+
+/// Whether `repair packs` says that it gives up a blob which may be intact. It treats a failed download like a corrupt blob.
+pub(crate) fn drops_unread_blob(line: &str) -> bool {
+    line.starts_with("failed to load blob") && !line.contains("ciphertext verification failed")
 }
 
 /// Whether restic says that the index lacks a blob.
@@ -137,14 +148,17 @@ mod tests {
         let lacking = "  tree 12: file \"a\" blob 34 not found in index";
         let unindexed =
             "2 additional files were found in the repo, which likely contain duplicate data.";
+        let truncated = "pack ab: does not exist\npack cd: unexpected file size: got 1, expected 2";
         let lost_index = format!("{unindexed}\n{lacking}");
         for (version, output, expected) in [
             (OLD, "pack ab: does not exist", run("rebuild-index")),
             (
                 NEW,
-                "pack ab: unexpected file size: got 1, expected 2",
+                "pack ab: unexpected file size: got 0, expected 2",
                 run("rebuild-index"),
             ),
+            (NEW, truncated, run("repair packs cd")),
+            (OLD, truncated, Repair::Impossible(vec!["cd"])),
             (OLD, &lost_index, run("rebuild-index")),
             (OLD, lacking, Repair::None),
             (NEW, "  id 12 not found in repository", Repair::None),
@@ -191,6 +205,14 @@ mod tests {
             assert_eq!(damage(output), Damage::default(), "{output}");
             assert!(!shows_damage(output), "{output}");
         }
+    }
+
+    #[test]
+    fn a_repair_that_cannot_download_a_blob_is_noticed() {
+        assert!(drops_unread_blob("failed to load blob 12: Access Denied."));
+        assert!(!drops_unread_blob(
+            "failed to load blob 12: decrypting blob <data/12> from ab failed: ciphertext verification failed"
+        ));
     }
 
     #[test]

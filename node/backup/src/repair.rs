@@ -6,8 +6,8 @@ use crate::damage::Repair;
 use crate::error::JobError;
 use crate::restic::Restic;
 
-/// One repository can have a corrupt index, lost packs and corrupt packs, and a check finds them in this order.
-const MAX_REPAIRS: usize = 3;
+/// One repository can have a corrupt index, truncated packs, lost packs and corrupt packs, which are repaired in this order.
+const MAX_REPAIRS: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Health {
@@ -45,7 +45,7 @@ pub(crate) fn check_and_repair(
                 )));
             }
         };
-        match restic.run(&args) {
+        match restic.repair(&args) {
             Ok(()) => repairs += 1,
             Err(error) if error.is_locked() || error.is_full() => {
                 return Err(JobError::Damaged(format!("its repair failed: {error}")));

@@ -118,10 +118,18 @@ impl<'a> Restic<'a> {
 
     /// If the repository is locked, it removes the stale locks and tries once more.
     pub fn run(&self, args: &[&str]) -> Result<(), JobError> {
-        let run = || {
+        self.run_reading(args, |_| ())
+    }
+
+    /// As [`Self::run`]. `read` gets each line of both outputs.
+    fn run_reading(&self, args: &[&str], mut read: impl FnMut(&str)) -> Result<(), JobError> {
+        let mut run = || {
             let command = self.command(Mount::None, args)?;
             program::run(self.context, command, PATIENCE, |event| {
                 self.report_progress(&event);
+                if let Event::Line(line) | Event::Error(line) = event {
+                    read(&String::from_utf8_lossy(line));
+                }
                 Ok(())
             })
         };
@@ -129,6 +137,33 @@ impl<'a> Restic<'a> {
             Err(error) if error.is_locked() => self.unlock().and_then(|()| run()),
             result => result,
         }
+    }
+
+    /// Runs a command that repairs. restic first copies the packs that it will delete, and they are kept if it could not read them again.
+    pub fn repair(&self, args: &[&str]) -> Result<(), JobError> {
+        let mut may_have_lost_blobs = false;
+        let result = self.run_reading(args, |line| {
+            may_have_lost_blobs |= damage::drops_unread_blob(line);
+        });
+        if may_have_lost_blobs {
+            let directory = program::home(self.context.node).join("packs");
+            self.keep_copies(&directory)
+                .map_err(io("keep the copies of damaged packs"))?;
+            let volume = self.context.volume.name.as_str();
+            tracing::warn!(volume, copies = %directory.display(), "a repair could not read parts of damaged packs");
+        }
+        result
+    }
+
+    fn keep_copies(&self, directory: &Path) -> std::io::Result<()> {
+        std::fs::create_dir_all(directory)?;
+        for entry in std::fs::read_dir(self.scratch.path())? {
+            let name = entry?.file_name();
+            if name.as_encoded_bytes().starts_with(b"pack-") {
+                caravel_host::files::rename(self.scratch.path().join(&name), directory.join(&name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes the locks that this volume's earlier jobs on this node have left, and any that are older than 30 minutes.
@@ -209,20 +244,26 @@ impl<'a> Restic<'a> {
     /// Checks that the packs in the index exist, and that the index has the blobs of all snapshots. It takes no lock.
     pub fn check(&self, read_data: Option<Subset>) -> Result<Damage, JobError> {
         self.context.control.report("checking the repository");
-        // Without `--with-cache`, restic also downloads the index and the directories.
-        let depth = read_data.map_or("--with-cache".to_owned(), |Subset { index, of }| {
-            format!("--read-data-subset={index}/{of}")
-        });
-        let command = self.command(Mount::None, &["check", "--no-lock", &depth])?;
+        let subset =
+            read_data.map(|Subset { index, of }| format!("--read-data-subset={index}/{of}"));
+        // It downloads the index and the directories again. With `--with-cache`, intact copies would hide their damage.
+        let args = Vec::from_iter(["check", "--no-lock"].into_iter().chain(subset.as_deref()));
+        let command = self.command(Mount::None, &args)?;
         let mut damage = Damage::default();
+        let (mut has_checked_packs, mut is_silent) = (false, false);
         let result = program::run(self.context, command, PATIENCE, |event| {
             self.report_progress(&event);
-            if let Event::Line(line) | Event::Error(line) = event {
-                damage.read(&String::from_utf8_lossy(line));
-            }
-            // restic 0.14 would go on to retry each lost pack for a minute.
-            if damage.has_lost_packs {
-                return Err(JobError::Incomplete);
+            match event {
+                Event::Line(line) | Event::Error(line) => {
+                    damage.read(&String::from_utf8_lossy(line));
+                    has_checked_packs |= line.starts_with(b"check snapshots");
+                    is_silent = false;
+                }
+                // restic 0.14 would go on to retry each lost pack for a minute.
+                _ if damage.has_lost_packs && has_checked_packs && is_silent => {
+                    return Err(JobError::Incomplete);
+                }
+                Event::Written(_) => is_silent = true,
             }
             Ok(())
         });
@@ -234,9 +275,14 @@ impl<'a> Restic<'a> {
 
     /// Whether the index has every blob of a snapshot.
     pub fn has_all_blobs(&self, id: &str) -> Result<bool, JobError> {
-        match self.run(&["stats", "--no-lock", "--mode=raw-data", id]) {
+        // restic also succeeds if it cannot load the snapshot.
+        let mut was_loaded = false;
+        let result = self.run_reading(&["stats", "--no-lock", "--mode=raw-data", id], |line| {
+            was_loaded |= line.split_whitespace().eq(["Snapshots", "processed:", "1"]);
+        });
+        match result {
             Err(JobError::Program { output, .. }) if damage::lacks_blob(&output) => Ok(false),
-            result => result.map(|()| true),
+            result => result.map(|()| was_loaded),
         }
     }
 

@@ -35,7 +35,26 @@ for program in "${restics[@]}"; do
   change
   back_up
   restores "$first" "$backup"
-  ok "a lost pack, a truncated one and a lost index are repaired, also for an unchanged volume"
+  ok "a lost pack, an empty one and a lost index are repaired, also for an unchanged volume"
+
+  : > "$(largest index)"
+  back_up
+  restores "$first" "$backup"
+  ok "the node's cache does not hide a corrupt index"
+
+  # The repairs have left two copies of the data, and either would hide damage to the other.
+  "$programs/restic" --no-cache prune --quiet --max-unused 0
+  pack=$(largest data)
+  cp "$pack" "$work/pack"
+  truncate -s -1 "$pack"
+  if (($(restic version | cut -d. -f2) < 17)); then
+    fails_with 'move these corrupt files' backup
+    restores "$first"
+    cp "$work/pack" "$pack"
+  fi
+  back_up
+  restores "$first" "$backup"
+  ok "the intact data of a truncated pack is kept"
 
   corrupt "$(largest data)"
   fails_with 'cannot be restored' verify

@@ -8,7 +8,7 @@ use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 use std::os::unix::ffi::OsStrExt as _;
 use std::sync::{Arc, Weak};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, InitFlags,
@@ -24,9 +24,12 @@ use rustix::mount::{
 
 use super::index::{Record, Time};
 use super::{Obstacle, View};
+use crate::context::POLL;
 
 /// A view never changes, so the kernel may cache its metadata for as long as a job can take.
 const TTL: Duration = Duration::from_secs(86_400);
+/// How long a read of a stale view waits for its reader to be killed.
+const STALE_READ: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 60 });
 
 /// A mount that is not served yet.
 pub(crate) struct Connection {
@@ -222,7 +225,14 @@ impl fuser::Filesystem for Server {
         });
         match contents {
             Ok(contents) => reply.data(&contents),
-            Err(errno) => reply.error(errno),
+            Err(errno) => {
+                // After an error, restic would save a snapshot without the file. The job kills it, and then drops the stale view.
+                let failed = Instant::now();
+                while self.view.strong_count() > 0 && failed.elapsed() < STALE_READ {
+                    std::thread::sleep(POLL);
+                }
+                reply.error(errno);
+            }
         }
     }
 

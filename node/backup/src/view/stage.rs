@@ -37,15 +37,7 @@ pub(crate) fn stage(
 ) -> Result<(Scan, Index), JobError> {
     let started = Instant::now();
     let expected = earlier.changes_since(selection.since).1;
-    let mut copied = 0;
-    let mut observe = |bytes| {
-        copied += bytes;
-        control.check()?;
-        if exceeds(budget, started.elapsed(), copied, expected) {
-            return Err(Obstacle::Time.into());
-        }
-        Ok(())
-    };
+    let (mut copied, mut copying) = (0, Duration::ZERO);
     let instant = spool.divide_time()?;
     let state = read(top, control, Some(earlier), |entry| {
         let (inode, changed) = (entry.stat.stx_ino, time(entry.stat.stx_ctime));
@@ -63,13 +55,17 @@ pub(crate) fn stage(
         {
             return Ok(None);
         }
-        copy(
-            entry,
-            is_mapped || selection.may_be_torn,
-            spool,
-            &mut observe,
-        )
-        .map(Some)
+        let mut step = Instant::now();
+        let observe = |bytes| {
+            copied += bytes;
+            copying += std::mem::replace(&mut step, Instant::now()).elapsed();
+            control.check()?;
+            if started.elapsed() > budget || will_exceed(budget, copying, copied, expected) {
+                return Err(Obstacle::Time.into());
+            }
+            Ok(())
+        };
+        copy(entry, is_mapped || selection.may_be_torn, spool, observe).map(Some)
     })?;
     // The pods' next writes must not get the change time of a file that was touched here.
     spool.divide_time()?;
@@ -97,8 +93,8 @@ fn copy(
     Ok(stat)
 }
 
-/// Whether the copies have taken longer than `budget`, or will at their rate so far.
-pub(super) fn exceeds(budget: Duration, elapsed: Duration, copied: u64, expected: u64) -> bool {
+/// Whether the copies will take longer than `budget` at their rate so far. `elapsed` does not include the walk between them.
+pub(super) fn will_exceed(budget: Duration, elapsed: Duration, copied: u64, expected: u64) -> bool {
     let projected = elapsed.as_secs_f64() * expected as f64 / copied.max(1) as f64;
-    elapsed > budget || (elapsed >= SAMPLE.max(budget / 10) && projected > budget.as_secs_f64())
+    elapsed >= SAMPLE.max(budget / 10) && projected > budget.as_secs_f64()
 }

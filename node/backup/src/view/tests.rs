@@ -162,7 +162,7 @@ fn a_slow_copy_is_given_up_early() {
     ] {
         let (budget, elapsed) = (Duration::from_secs(20), Duration::from_secs(elapsed));
         assert_eq!(
-            stage::exceeds(budget, elapsed, copied, 100),
+            stage::will_exceed(budget, elapsed, copied, 100),
             expected,
             "{elapsed:?} {copied}"
         );
