@@ -57,6 +57,7 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     match (operation.phase, &operation.request, stopping) {
         (_, Request::Backup, _) => Step::Backup,
         (_, Request::List, _) => Step::List,
+        (_, Request::Verify { .. }, _) => Step::Refuse("this server cannot verify backups"),
         (_, Request::Move, _) if observed.node == operation.node => {
             Step::Refuse("the volume is already on that node")
         }

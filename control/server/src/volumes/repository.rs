@@ -87,6 +87,7 @@ mod tests {
                 interval: Default::default(),
                 retention: caravel_backup::Retention { last: 1, daily: 0 },
                 max_pause: Default::default(),
+                read_period: Default::default(),
             };
             derive(&policy, &secret, &ObjectName::new(namespace, "data"))
         };

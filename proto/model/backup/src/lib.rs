@@ -4,6 +4,7 @@ pub mod job;
 pub mod operation;
 mod policy;
 mod retention;
+pub mod status;
 
 use caravel_api::storage::annotation;
 use jiff::Timestamp;

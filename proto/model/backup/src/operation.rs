@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::job::{Backup, VerifiedCopy};
 
-/// The running or last backup, restore or move.
+/// The running or last backup, verification, restore or move.
 pub const OPERATION: &str = "caravel.io/volume-operation";
 /// A listing of backups, which may run beside another operation.
 pub const LISTING: &str = "caravel.io/backup-listing";
@@ -39,7 +39,13 @@ pub struct Operation {
 pub enum Request {
     Backup,
     List,
-    Restore { backup: String },
+    /// Restores a backup to a scratch directory on the operation's node. The default is the volume's newest.
+    Verify {
+        backup: Option<String>,
+    },
+    Restore {
+        backup: String,
+    },
     Move,
 }
 
@@ -56,13 +62,14 @@ impl Request {
         match self {
             Self::Backup => "Backup",
             Self::List => "List",
+            Self::Verify { .. } => "Verify",
             Self::Restore { .. } => "Restore",
             Self::Move => "Move",
         }
     }
 }
 
-/// In their order. A backup and a listing finish after the first, and a restore skips `Copying`.
+/// In their order. A backup, a listing and a verification finish after the first, and a restore skips `Copying`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// The work that is possible while the pods run.

@@ -13,8 +13,17 @@ const INTERVAL: &str = "caravel.io/backup-interval";
 const KEEP: &str = "caravel.io/backup-keep";
 const KEEP_DAILY: &str = "caravel.io/backup-keep-daily";
 const MAX_PAUSE: &str = "caravel.io/backup-max-pause";
+const READ_PERIOD: &str = "caravel.io/backup-read-period";
 /// The annotations that [`Policy::of`] reads.
-pub const SETTINGS: [&str; 6] = [REPOSITORY, SECRET, INTERVAL, KEEP, KEEP_DAILY, MAX_PAUSE];
+pub const SETTINGS: [&str; 7] = [
+    REPOSITORY,
+    SECRET,
+    INTERVAL,
+    KEEP,
+    KEEP_DAILY,
+    MAX_PAUSE,
+    READ_PERIOD,
+];
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
@@ -26,6 +35,8 @@ pub struct Policy {
     pub interval: Duration,
     pub retention: Retention,
     pub max_pause: Duration,
+    /// The time in which backups read all of a repository's data once. Zero if they read none.
+    pub read_period: Duration,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -72,6 +83,8 @@ impl Policy {
                     MAX_PAUSE,
                     "a duration such as 30s, and at most 1h",
                 ))?,
+            read_period: duration(text(READ_PERIOD).unwrap_or("30d"))
+                .ok_or(PolicyError(READ_PERIOD, "a duration such as 7d, or 0"))?,
         }))
     }
 }
@@ -113,6 +126,8 @@ mod tests {
             (KEEP_DAILY, "401", false),
             (MAX_PAUSE, "500ms", true),
             (MAX_PAUSE, "2h", false),
+            (READ_PERIOD, "0", true),
+            (READ_PERIOD, "weekly", false),
         ] {
             let mut class = serde_json::json!({"provisioner": LOCAL_PATH, "metadata": {"annotations": {REPOSITORY: "/b", SECRET: "s"}}});
             class["metadata"]["annotations"][name] = value.into();

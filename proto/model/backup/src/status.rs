@@ -1,0 +1,133 @@
+//! What the leader has learnt about a volume's backups, in an annotation of its PersistentVolume. It outlives the operations.
+
+use caravel_api::ObjectMetaExt as _;
+use caravel_api::storage::annotation;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
+use ring::hmac;
+use serde::{Deserialize, Serialize};
+
+use crate::job::Subset;
+use crate::last_backup;
+
+pub const STATUS: &str = "caravel.io/backup-status";
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct Status {
+    /// `None` if the volume has no backup, or if a leader of 0.5.0 made the last one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last: Option<LastBackup>,
+    /// The latest step of the rotating read of the repository's data.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub read: Option<Read>,
+    /// No backup has succeeded since.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub failure: Option<Failure>,
+    /// A backup or a verification has failed since the last backup was checked.
+    pub is_in_doubt: bool,
+    /// Why existing backups cannot be restored.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub damage: Option<String>,
+    /// The warnings of the last backup.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct LastBackup {
+    pub id: String,
+    /// The value of [`crate::LAST_BACKUP`] that this record describes.
+    pub time: Timestamp,
+    /// The class's repository at that time.
+    pub repository: String,
+    /// See [`password_digest`].
+    pub password_digest: String,
+    /// When a node last found all packs that the backup needs. A node of 0.5.0 does not check that.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checked: Option<Timestamp>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Read {
+    pub time: Timestamp,
+    pub subset: Subset,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Failure {
+    /// The time of the first of the consecutive failures.
+    pub since: Timestamp,
+    /// The reason for the latest one.
+    pub message: String,
+}
+
+impl Status {
+    /// A leader of 0.5.0 renews [`crate::LAST_BACKUP`] without this record, so whatever a later backup has outdated is left out.
+    pub fn of(volume: &PersistentVolume) -> Self {
+        let text = annotation(&volume.metadata, STATUS).unwrap_or_default();
+        let mut status: Self = serde_json::from_str(text).unwrap_or_default();
+        let time = last_backup(volume);
+        if status.last.as_ref().map(|last| last.time) != time {
+            status.last = None;
+            status.warning = None;
+            status.failure.take_if(|failure| Some(failure.since) < time);
+        }
+        status
+    }
+
+    pub fn record(&self, volume: &mut PersistentVolume) {
+        let text = serde_json::to_string(self).unwrap_or_default();
+        let annotations = volume.metadata.annotations.get_or_insert_default();
+        annotations.insert(STATUS.to_owned(), text);
+    }
+
+    /// The repository of the last backup, if it is known not to be `repository`.
+    pub fn other_repository(&self, repository: &str) -> Option<&str> {
+        let last = self.last.as_ref()?;
+        (last.repository != repository).then_some(&last.repository)
+    }
+}
+
+/// A value of a class's Secret, without the newline that a file ends with. An empty value counts as absent.
+pub fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
+    let text = str::from_utf8(&secret.data.as_ref()?.get(key)?.0).ok()?;
+    Some(text.trim_end_matches('\n')).filter(|text| !text.is_empty())
+}
+
+/// It differs once the password does. The Secret's UID is part of it, so that a reader of PersistentVolumes cannot test guesses.
+pub fn password_digest(secret: &Secret) -> Option<String> {
+    let password = secret_value(secret, "password")?;
+    let key = hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes());
+    let digest = hmac::sign(&key, secret.metadata.uid().as_bytes());
+    Some(hex::encode(&digest.as_ref()[..8]))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::LAST_BACKUP;
+
+    const STORED: &str = include_str!("../../../../tests/upgrade/volume-backups/status.json");
+
+    fn volume(last_backup: &str) -> PersistentVolume {
+        let annotations = serde_json::json!({STATUS: STORED, LAST_BACKUP: last_backup});
+        serde_json::from_value(serde_json::json!({"metadata": {"annotations": annotations}}))
+            .unwrap()
+    }
+
+    #[test]
+    fn a_stored_status_is_read_and_written_unchanged() {
+        let mut volume = volume("2027-01-01T00:00:00Z");
+        Status::of(&volume).record(&mut volume);
+        assert_eq!(annotation(&volume.metadata, STATUS), Some(STORED.trim()));
+    }
+
+    #[test]
+    fn a_backup_by_an_older_leader_outdates_the_status() {
+        let status = Status::of(&volume("2027-01-09T00:00:00Z"));
+        assert_eq!((status.last, status.failure), (None, None));
+        assert!(status.warning.is_none() && status.damage.is_some());
+    }
+}
