@@ -19,7 +19,7 @@ pub(super) enum StepError {
     #[error("the StorageClass {0:?} has no annotation {REPOSITORY}")]
     NoPolicy(String),
     #[error("the Secret kube-system/{0} must exist and have the key {1}")]
-    Secret(String, &'static str),
+    Secret(String, String),
     #[error("node {0}: {1}")]
     Job(String, String),
     #[error("{0}")]

@@ -4,6 +4,7 @@ use caravel_api::ObjectName;
 use caravel_api::storage::volume_class;
 use caravel_backup::Policy;
 use caravel_backup::job::{Repository, S3_VARIABLES};
+use caravel_backup::status::secret_value;
 use caravel_controllers::Cluster;
 use caravel_controllers::storage::indexes::claim_name;
 use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
@@ -29,13 +30,8 @@ pub(super) fn of(
 }
 
 fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Repository, StepError> {
-    let value = |key: &str| {
-        let text = str::from_utf8(&secret.data.as_ref()?.get(key)?.0)
-            .ok()?
-            .trim_end_matches('\n');
-        (!text.is_empty()).then(|| text.to_owned())
-    };
-    let missing = |key| StepError::Secret(policy.secret.clone(), key);
+    let value = |key: &str| secret_value(secret, key).map(str::to_owned);
+    let missing = |key: &str| StepError::Secret(policy.secret.clone(), key.to_owned());
     let password = value("password").ok_or_else(|| missing("password"))?;
     let path = format!("{}/{}", claim.namespace, claim.name);
     let mut repository = Repository {
@@ -49,11 +45,23 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
         ca: value("ca.crt"),
     };
     if policy.repository.starts_with("s3:") {
-        for (index, name) in S3_VARIABLES.into_iter().enumerate() {
-            match value(&format!("{}.{name}", claim.namespace)).or_else(|| value(name)) {
+        let [id, key, token, region] = S3_VARIABLES;
+        let own = |name: &str| format!("{}.{name}", claim.namespace);
+        // These three are valid only together, so a namespace has all of its own or all of the general ones.
+        let has_own = [id, key, token]
+            .into_iter()
+            .any(|name| value(&own(name)).is_some());
+        for name in S3_VARIABLES {
+            let is_own = if name == region {
+                value(&own(name)).is_some()
+            } else {
+                has_own
+            };
+            let source = if is_own { own(name) } else { name.to_owned() };
+            match value(&source) {
                 Some(value) => drop(repository.variables.insert(name.to_owned(), value)),
                 // Without an access key, restic would use the machine's cloud credentials.
-                None if index < 2 => return Err(missing(name)),
+                None if name == id || name == key => return Err(missing(&source)),
                 None => {}
             }
         }
@@ -63,46 +71,73 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
 
 #[cfg(test)]
 mod tests {
+    use k8s_openapi::ByteString;
+
     use super::*;
 
-    #[test]
-    fn a_node_gets_only_the_credentials_of_one_claim() {
-        let keys = [
-            "password",
-            "a.AWS_ACCESS_KEY_ID",
-            "a.AWS_SECRET_ACCESS_KEY",
-            "LD_PRELOAD",
-        ];
+    fn derived(
+        repository: &str,
+        namespace: &str,
+        data: &[(&str, &str)],
+    ) -> Result<Repository, StepError> {
+        let data = [("password", "word\n")].iter().chain(data);
         let secret = Secret {
             data: Some(
-                keys.map(|key| (key.to_owned(), k8s_openapi::ByteString(b"word\n".into())))
-                    .into(),
+                data.map(|(key, value)| ((*key).to_owned(), ByteString(value.as_bytes().into())))
+                    .collect(),
             ),
             ..Secret::default()
         };
-        let derived = |repository: &str, namespace: &str| {
-            let policy = Policy {
-                repository: repository.into(),
-                secret: "s".into(),
-                interval: Default::default(),
-                retention: caravel_backup::Retention { last: 1, daily: 0 },
-                max_pause: Default::default(),
-                read_period: Default::default(),
-            };
-            derive(&policy, &secret, &ObjectName::new(namespace, "data"))
+        let policy = Policy {
+            repository: repository.into(),
+            secret: "s".into(),
+            interval: Default::default(),
+            retention: caravel_backup::Retention { last: 1, daily: 0 },
+            max_pause: Default::default(),
+            read_period: Default::default(),
         };
-        let own = derived("/mnt", "a").unwrap();
+        derive(&policy, &secret, &ObjectName::new(namespace, "data"))
+    }
+
+    #[test]
+    fn a_node_gets_only_the_password_of_one_claim() {
+        let own = derived("/mnt", "a", &[("AWS_ACCESS_KEY_ID", "id")]).unwrap();
         // printf a/data | openssl dgst -sha256 -hmac word
         assert_eq!(
             own.password,
             "8e795e18551ca7bd27cad1f01d3dabf938522a5bdc299d0020846b9a25e9e5de"
         );
-        assert_ne!(own.password, derived("/mnt", "b").unwrap().password);
+        assert_ne!(own.password, derived("/mnt", "b", &[]).unwrap().password);
         assert!(own.variables.is_empty());
-        assert_eq!(derived("s3:https://h/b", "a").unwrap().variables.len(), 2);
-        assert!(matches!(
-            derived("s3:https://h/b", "b"),
-            Err(StepError::Secret(..))
-        ));
+    }
+
+    #[test]
+    fn credentials_are_chosen_as_a_set() {
+        let data = [
+            ("AWS_ACCESS_KEY_ID", "id"),
+            ("AWS_SECRET_ACCESS_KEY", "key"),
+            ("AWS_SESSION_TOKEN", "token"),
+            ("AWS_DEFAULT_REGION", "region"),
+            ("LD_PRELOAD", "library"),
+            ("a.AWS_ACCESS_KEY_ID", "a-id"),
+            ("a.AWS_SECRET_ACCESS_KEY", "a-key"),
+            ("b.AWS_ACCESS_KEY_ID", "b-id"),
+            ("c.AWS_SESSION_TOKEN", "c-token"),
+            ("d.AWS_DEFAULT_REGION", "d-region"),
+        ];
+        for (namespace, expected) in [
+            ("a", "a-id region a-key"),
+            ("b", "have the key b.AWS_SECRET_ACCESS_KEY"),
+            ("c", "have the key c.AWS_ACCESS_KEY_ID"),
+            ("d", "id d-region key token"),
+            ("e", "id region key token"),
+        ] {
+            let found = match derived("s3:https://h/b", namespace, &data) {
+                Ok(repository) => Vec::from_iter(repository.variables.into_values()).join(" "),
+                Err(error) => error.to_string(),
+            };
+            assert!(found.ends_with(expected), "{namespace}: {found}");
+        }
+        assert!(derived("s3:https://h/b", "a", &[]).is_err());
     }
 }
