@@ -70,7 +70,11 @@ impl<'a> Simulation<'a> {
             .get_or_insert_default()
             .taints
             .get_or_insert_default()
-            .push(unreachable("NoSchedule"));
+            .extend([
+                unreachable("NoSchedule"),
+                unreachable("NoExecute"),
+                fenced(),
+            ]);
         self.cluster.set_node(&failed);
         for displaced in pods {
             if let Some(old) = self
@@ -180,6 +184,15 @@ pub fn unreachable(effect: &str) -> Taint {
     Taint {
         key: UNREACHABLE.to_owned(),
         effect: effect.to_owned(),
+        ..Taint::default()
+    }
+}
+
+/// The taint that a node gets when its fencing lease expires, which may be long before it is unreachable.
+pub fn fenced() -> Taint {
+    Taint {
+        key: caravel_pod::fencing::TAINT.to_owned(),
+        effect: "NoSchedule".to_owned(),
         ..Taint::default()
     }
 }

@@ -147,6 +147,12 @@ fn verdict(resident: &Resident, placement: Option<Placement>, machine: &Machine)
             };
             stranded("It tolerates an unreachable node for ever.", remedy)
         }
+        (Recovery::Returns(key), _) => stranded(
+            &format!(
+                "It tolerates the taint {key}:NoSchedule, so its replacement may be bound to this machine and stay Pending."
+            ),
+            "narrow that toleration to the taints that the pod needs",
+        ),
         (Recovery::NeedsProof(what), _) => stranded(
             &format!("The pod keeps its {what} until it is known to have stopped."),
             advice(

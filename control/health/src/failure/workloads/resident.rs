@@ -8,10 +8,10 @@ use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_pod::fencing::Coverage;
 use caravel_pod::placement::tolerates;
 use caravel_pod::status::is_terminal;
-use caravel_scheduler::failover::unreachable;
+use caravel_scheduler::failover::{fenced, unreachable};
 use caravel_store::Entry;
 use k8s_openapi::api::coordination::v1::Lease;
-use k8s_openapi::api::core::v1::Pod;
+use k8s_openapi::api::core::v1::{Pod, Taint};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,6 +41,8 @@ pub(super) enum Recovery {
     /// The machine stores this claim.
     NeedsData(String),
     Tolerates,
+    /// Its replacement tolerates the taint with this key, and so may be bound to the failed node.
+    Returns(String),
     /// It holds something that only one pod may have.
     NeedsProof(&'static str),
     BlocksRollout,
@@ -94,16 +96,18 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
             scan.may_keep(owner).then(|| scan.parse(owner))?
         });
         let stored = claims(&pod).find(|claim| volumes.is_stored_on(machine, claim));
-        let fenced = coverage.as_ref().filter(|_| is_covered(&pod));
+        let lease = coverage.as_ref().filter(|_| is_covered(&pod));
         let is_held = claims(&pod).any(|claim| held.contains(&claim));
-        let recovery = match (owner, stored, fenced) {
+        let recovery = match (owner, stored, lease) {
             (_, Some(claim), _) => Recovery::NeedsData(claim.name),
             _ if controller.is_none() => Recovery::NoController,
             (None, ..) => Recovery::OtherController,
             (Some(owner), ..) if owner["spec"]["template"]["spec"]["nodeName"] == machine.name => {
                 Recovery::NamesNode
             }
-            (.., Some(coverage)) if !is_held => Recovery::Fenced(coverage.seconds.into()),
+            (.., Some(coverage)) if !is_held => {
+                returns(&pod, &[fenced()]).unwrap_or(Recovery::Fenced(coverage.seconds.into()))
+            }
             (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], is_held)?,
         };
         let ready = if workload.kind == "Job" {
@@ -175,6 +179,22 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     } else if is_evicted {
         (spec["strategy"]["type"] == "Recreate").then_some(Recovery::BlocksRollout)
     } else {
-        Some(Recovery::Evicted(seconds.max(0)))
+        returns(pod, &[unreachable("NoSchedule"), taint])
+            .or(Some(Recovery::Evicted(seconds.max(0))))
     }
+}
+
+/// `taints` are those that the failed node has when the replacement is scheduled.
+fn returns(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
+    let tolerations = pod.spec.as_ref()?.tolerations.as_ref()?;
+    let is_tolerated = |taint: &Taint| {
+        tolerations
+            .iter()
+            .any(|toleration| tolerates(toleration, taint))
+    };
+    let key = taints.first()?.key.clone();
+    taints
+        .iter()
+        .all(is_tolerated)
+        .then_some(Recovery::Returns(key))
 }
