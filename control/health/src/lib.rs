@@ -2,6 +2,7 @@
 //!
 //! A diagnosis is a pure function of a snapshot, the viewer's rights and the time. A change that is still in progress is no finding.
 
+pub mod backups;
 mod certificates;
 mod conditions;
 mod events;

@@ -1,17 +1,18 @@
 //! Finds claims that are lost, unbound or not expanded, volumes that could not be reclaimed or backed up, and wrong backup settings.
 
+use crate::backups::{Destination, Fault, Reason, fault_of_class};
 use crate::events;
 use crate::object::{Conditions, Labels, Object};
 use crate::report::{Finding, Fix, Reference};
 use crate::scan::{BRIEF, GRACE, STARTING, Scan};
 use caravel_api::Quantity;
-use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
-use caravel_backup::{Policy, SETTINGS};
+use caravel_backup::Policy;
 use caravel_store::Entry;
+use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::StorageClass;
 use serde::Deserialize;
-
-const BACKUP_PREFIX: &str = "caravel.io/backup-";
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
@@ -45,16 +46,7 @@ struct Status {
 }
 
 pub(crate) fn check(scan: &Scan<'_>) {
-    for entry in scan.list("storageclasses.storage.k8s.io") {
-        let about = scan.reference(entry);
-        let class = scan.decode::<StorageClass>(entry);
-        if let Some(finding) = class.and_then(|class| backup_settings(&about, &class)) {
-            scan.add(Finding {
-                fix: Fix::Edit(about),
-                ..finding
-            });
-        }
-    }
+    let destinations = check_classes(scan);
     for resource in ["persistentvolumeclaims", "persistentvolumes"] {
         for (entry, object) in scan.objects::<Object<Spec, Status>>(resource) {
             let about = scan.reference(entry);
@@ -66,7 +58,11 @@ pub(crate) fn check(scan: &Scan<'_>) {
                 )),
                 "Failed" => Some(Finding::problem(&about, "Failed", object.status.message)),
                 "Pending" => unbound(scan, entry, scan.age(object.metadata.changed())),
-                "Bound" if resource == "persistentvolumes" => failed_backup(scan, &about, &object),
+                "Bound" if resource == "persistentvolumes" => destinations
+                    .get(object.spec.storage_class_name.as_str())
+                    .and_then(|destination| {
+                        faulty_backup(scan, entry, &object.spec.claim_ref, destination)
+                    }),
                 "Bound" => unexpanded(scan, entry, &object),
                 _ => None,
             };
@@ -77,43 +73,55 @@ pub(crate) fn check(scan: &Scan<'_>) {
     }
 }
 
-fn backup_settings(about: &Reference, class: &StorageClass) -> Option<Finding> {
-    if let Err(error) = Policy::of(class) {
-        let cause = format!("All backups fail: {error}.");
-        return Some(Finding::problem(about, "InvalidBackupPolicy", cause));
+/// Returns where each class with valid settings sends its backups. Once backups are turned off, nothing replaces a volume's records,
+/// so the volumes of other classes are not judged.
+fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
+    let mut destinations = BTreeMap::new();
+    for entry in scan.list("storageclasses.storage.k8s.io") {
+        let Some(class) = scan.decode::<StorageClass>(entry) else {
+            continue;
+        };
+        if let Some(fault) = fault_of_class(&class) {
+            let about = scan.reference(entry);
+            scan.add(Finding {
+                fix: Fix::Edit(about.clone()),
+                ..finding(&about, fault.reason, fault.cause)
+            });
+        }
+        if let Ok(Some(policy)) = Policy::of(&class) {
+            destinations.insert(entry.meta.name.as_str(), Destination::read(scan, policy));
+        }
     }
-    let mut names = class.metadata.annotations.as_ref()?.keys();
-    let unknown =
-        names.find(|name| name.starts_with(BACKUP_PREFIX) && !SETTINGS.contains(&name.as_str()))?;
-    let known = SETTINGS.join(", ").replace(BACKUP_PREFIX, "");
-    let cause = format!("The annotation {unknown} has no effect. The settings are: {known}.");
-    Some(Finding::warning(about, "UnknownBackupSetting", cause))
+    destinations
 }
 
-fn failed_backup(
-    scan: &Scan<'_>,
-    about: &Reference,
-    volume: &Object<Spec, Status>,
+fn faulty_backup<'a>(
+    scan: &Scan<'a>,
+    entry: &'a Arc<Entry>,
+    claim: &ClaimRef,
+    destination: &Destination,
 ) -> Option<Finding> {
-    let record = volume.metadata.annotations.get(OPERATION)?;
-    let operation: Operation = serde_json::from_str(record).ok()?;
-    if operation.request != Request::Backup || operation.phase != Phase::Failed {
-        return None;
+    let ClaimRef { namespace, name } = claim;
+    let volume = scan.decode::<PersistentVolume>(entry)?;
+    let claim = scan.get("persistentvolumeclaims", namespace, name);
+    let faults = destination.faults(&volume, claim.map(|claim| &*claim.meta), scan.request.now);
+    let Fault { reason, cause } = faults.into_iter().next()?;
+    let remedy = match reason {
+        Reason::BackupUnverified => format!(" Run `caravel volume verify {name} -n {namespace}`."),
+        Reason::BackupRepositoryChanged => {
+            format!(" Run `caravel volume backup {name} -n {namespace}`.")
+        }
+        _ => String::new(),
+    };
+    let cause = format!("The last backup of claim {namespace}/{name} {cause}{remedy}");
+    Some(finding(&scan.reference(entry), reason, cause))
+}
+
+fn finding(about: &Reference, reason: Reason, cause: String) -> Finding {
+    Finding {
+        severity: reason.severity(),
+        ..Finding::problem(about, &format!("{reason:?}"), cause)
     }
-    // Once backups are turned off, nothing replaces the record. An invalid policy has its own finding.
-    let class = scan.get(
-        "storageclasses.storage.k8s.io",
-        "",
-        &volume.spec.storage_class_name,
-    )?;
-    let class = scan.decode::<StorageClass>(class)?;
-    if !matches!(Policy::of(&class), Ok(Some(_))) {
-        return None;
-    }
-    let ClaimRef { namespace, name } = &volume.spec.claim_ref;
-    let why = operation.message;
-    let cause = format!("The last backup of claim {namespace}/{name} failed: {why}");
-    Some(Finding::problem(about, "BackupFailed", cause))
 }
 
 fn unexpanded(scan: &Scan<'_>, entry: &Entry, claim: &Object<Spec, Status>) -> Option<Finding> {

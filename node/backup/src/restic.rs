@@ -160,7 +160,10 @@ impl<'a> Restic<'a> {
         for entry in std::fs::read_dir(self.scratch.path())? {
             let name = entry?.file_name();
             if name.as_encoded_bytes().starts_with(b"pack-") {
-                caravel_host::files::rename(self.scratch.path().join(&name), directory.join(&name))?;
+                caravel_host::files::rename(
+                    self.scratch.path().join(&name),
+                    directory.join(&name),
+                )?;
             }
         }
         Ok(())

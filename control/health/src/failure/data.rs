@@ -1,7 +1,8 @@
-//! Finds the volumes that only one machine stores, and how old their backups are.
+//! Finds the volumes that only one machine stores, and whether their backups can be restored.
 
 use super::machine::Machine;
 use super::report::{Impact, Outcome};
+use crate::backups::{Destination, Reason};
 use crate::report::Reference;
 use crate::scan::Scan;
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation, volume_class};
@@ -175,10 +176,26 @@ impl Volume {
             .as_ref()
             .map(|policy| policy.interval.as_secs())
             .filter(|seconds| *seconds > 0);
+        let destination = policy.clone().map(|policy| Destination::read(scan, policy));
+        let mut faults = destination
+            .iter()
+            .flat_map(|destination| destination.faults(&self.object, None, scan.request.now));
+        let doubt = faults.find(|fault| {
+            matches!(
+                fault.reason,
+                Reason::BackupDamaged | Reason::BackupRepositoryChanged | Reason::BackupUnverified
+            )
+        });
+        let reason = doubt.as_ref().map(|fault| fault.reason);
+        // The class no longer leads to the backup, but a person can point it there again.
+        let is_detached = age.is_some()
+            && invalid.is_none()
+            && (policy.is_none() || reason == Some(Reason::BackupRepositoryChanged));
         let outcome = match age {
             None => Outcome::OnlyCopy,
+            Some(_) if is_detached || reason == Some(Reason::BackupDamaged) => Outcome::OnlyCopy,
             Some(age) if age.unsigned_abs() / 2 > interval.unwrap_or(DAY) => Outcome::OldBackup,
-            Some(_) if invalid.is_some() => Outcome::OldBackup,
+            Some(_) if invalid.is_some() || doubt.is_some() => Outcome::OldBackup,
             Some(_) => Outcome::BackedUp,
         };
         let mut detail = match age {
@@ -188,7 +205,11 @@ impl Volume {
             }
             None => "Its data is only on this machine, and no backup of it is recorded.".to_owned(),
         };
-        if age.is_some()
+        if let Some(doubt) = doubt.as_ref().filter(|_| age.is_some()) {
+            detail += &format!(" It {}", doubt.cause);
+        } else if is_detached {
+            detail += " Its class no longer names a repository.";
+        } else if age.is_some()
             && policy
                 .as_ref()
                 .is_some_and(|policy| policy.repository.starts_with('/'))
@@ -203,6 +224,7 @@ impl Volume {
         let claim = format!("{} -n {}", self.claim.name, self.claim.namespace);
         let remedy = match outcome {
             _ if invalid.is_some() => "correct the annotation of its StorageClass".to_owned(),
+            _ if is_down && is_detached => "bring the machine back, or point its StorageClass to the earlier repository and restore from there".to_owned(),
             // A claim that was created again keeps the backups of its earlier volume.
             Outcome::OnlyCopy if is_down && policy.is_some() => format!(
                 "bring the machine back, or look for earlier backups: `caravel volume list {claim}`"

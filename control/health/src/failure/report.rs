@@ -46,11 +46,13 @@ pub enum Outcome {
     /// Pods are not replaced until a person acts, or the machine returns.
     Stranded,
     Unschedulable,
+    /// The backup is old, or it is unknown whether it can be restored.
     OldBackup,
     Unknown,
     Preempts,
     /// No pod is ready until the replacement is.
     Interrupted,
+    /// A recent backup was checked in the repository that the class points to.
     BackedUp,
     Survives,
     QuorumHolds,
@@ -65,7 +67,7 @@ impl Outcome {
             Self::OnlyCopy => format!("{volumes} without a copy"),
             Self::Stranded => format!("{workloads} stranded"),
             Self::Unschedulable => format!("{workloads} unschedulable"),
-            Self::OldBackup => format!("{volumes} with an old backup"),
+            Self::OldBackup => format!("{volumes} with an old or unverified backup"),
             Self::Unknown => format!("{workloads} not predicted"),
             Self::Preempts => format!("{workloads} preempting others"),
             Self::Interrupted => format!("{workloads} interrupted"),

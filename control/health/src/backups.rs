@@ -1,0 +1,252 @@
+//! Judges a volume's backups and a class's backup settings. The diagnosis, the prediction of failures and the metrics share it.
+
+use crate::report::Severity;
+use crate::scan::{GRACE, Scan};
+use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
+use caravel_api::{Meta, time};
+use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
+use caravel_backup::status::{Status, password_digest};
+use caravel_backup::{Policy, REPOSITORY, SETTINGS, last_backup};
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
+use k8s_openapi::api::storage::v1::StorageClass;
+
+const PREFIX: &str = "caravel.io/backup-";
+/// Seconds for which a running operation may report the same progress.
+const STUCK: i64 = 300;
+
+/// A volume can have several. The diagnosis shows the first in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    BackupFailed,
+    BackupDamaged,
+    BackupStuck,
+    BackupRepositoryChanged,
+    BackupOverdue,
+    BackupUnverified,
+    BackupWarning,
+    InvalidBackupPolicy,
+    IgnoredBackupSetting,
+    UnknownBackupSetting,
+}
+
+pub struct Fault {
+    pub reason: Reason,
+    /// For a volume, it continues a sentence whose subject is "the last backup".
+    pub cause: String,
+}
+
+impl Reason {
+    pub(crate) fn severity(self) -> Severity {
+        match self {
+            Self::BackupFailed | Self::BackupDamaged | Self::InvalidBackupPolicy => {
+                Severity::Problem
+            }
+            _ => Severity::Warning,
+        }
+    }
+}
+
+/// Where a class's backups go today.
+pub struct Destination {
+    policy: Policy,
+    password: Password,
+}
+
+enum Password {
+    /// The viewer may not list Secrets.
+    Unknown,
+    Missing,
+    Digest(String),
+}
+
+impl Destination {
+    /// `secret` is the one that the policy names, if it exists.
+    pub fn new(policy: Policy, secret: Option<&Secret>) -> Self {
+        let password = secret
+            .and_then(password_digest)
+            .map_or(Password::Missing, Password::Digest);
+        Self { policy, password }
+    }
+
+    pub(crate) fn read(scan: &Scan<'_>, policy: Policy) -> Self {
+        if scan.kind("secrets").is_none() {
+            return Self {
+                policy,
+                password: Password::Unknown,
+            };
+        }
+        let secret = scan.get("secrets", "kube-system", &policy.secret);
+        let secret = secret.and_then(|secret| scan.decode::<Secret>(secret));
+        Self::new(policy, secret.as_deref())
+    }
+
+    /// `claim` is the volume's, if it is known.
+    pub fn faults(
+        &self,
+        volume: &PersistentVolume,
+        claim: Option<&Meta>,
+        now: Timestamp,
+    ) -> Vec<Fault> {
+        let status = Status::of(volume);
+        let operation = Operation::of(volume, OPERATION);
+        let moved = status.other_repository(&self.policy.repository);
+        let damage = status.damage.as_ref().filter(|_| moved.is_none());
+        let is_scheduled = annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH)
+            && !claim.is_some_and(is_ephemeral);
+        let causes = [
+            (Reason::BackupFailed, failed(&status, operation.as_ref())),
+            (
+                Reason::BackupDamaged,
+                damage.map(|why| format!("may not be restorable: {why}")),
+            ),
+            (
+                Reason::BackupStuck,
+                operation
+                    .as_ref()
+                    .and_then(|operation| stuck(operation, now)),
+            ),
+            (
+                Reason::BackupRepositoryChanged,
+                moved.map(|other| {
+                    format!(
+                        "is in {other}, but its class now points to {}.",
+                        self.policy.repository
+                    )
+                }),
+            ),
+            (
+                Reason::BackupOverdue,
+                self.overdue(volume, now).filter(|_| is_scheduled),
+            ),
+            (
+                Reason::BackupUnverified,
+                last_backup(volume)
+                    .and_then(|_| self.doubt(&status))
+                    .map(|why| format!("is unverified: {why}.")),
+            ),
+            (
+                Reason::BackupWarning,
+                status
+                    .warning
+                    .as_ref()
+                    .map(|warning| format!("had a warning: {warning}")),
+            ),
+        ];
+        causes
+            .into_iter()
+            .filter_map(|(reason, cause)| {
+                Some(Fault {
+                    reason,
+                    cause: cause?,
+                })
+            })
+            .collect()
+    }
+
+    fn overdue(&self, volume: &PersistentVolume, now: Timestamp) -> Option<String> {
+        let last = last_backup(volume);
+        let since = last.or(volume
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0))?;
+        let age = now.as_second() - since.as_second();
+        let interval = self.policy.interval.as_secs().cast_signed();
+        if self.policy.interval.is_zero() || age <= GRACE || age / 2 <= interval {
+            return None;
+        }
+        let state = if last.is_some() {
+            "is"
+        } else {
+            "does not exist, although the volume is"
+        };
+        Some(format!(
+            "{state} {} old, and one is due every {}.",
+            time::human(age),
+            time::human(interval)
+        ))
+    }
+
+    /// Why it is unknown whether the last backup can be restored.
+    fn doubt(&self, status: &Status) -> Option<&'static str> {
+        let Some(last) = status.last.as_ref().filter(|last| last.checked.is_some()) else {
+            return Some("an earlier release made it, and did not check the repository");
+        };
+        match &self.password {
+            Password::Missing => Some("its class's Secret is missing, or has no password"),
+            Password::Digest(digest) if *digest != last.password_digest => {
+                Some("its class's password has changed since, or its Secret was replaced")
+            }
+            _ => status
+                .is_in_doubt
+                .then_some("a later backup or verification failed"),
+        }
+    }
+}
+
+/// Only the operation records a cancellation, or a failure under a leader of 0.5.0.
+fn failed(status: &Status, operation: Option<&Operation>) -> Option<String> {
+    let failed = operation.filter(|operation| {
+        operation.request == Request::Backup && operation.phase == Phase::Failed
+    });
+    let earlier = status.failure.as_ref().map(|failure| &failure.message);
+    let why = failed.map(|operation| &operation.message).or(earlier)?;
+    Some(format!("failed: {why}"))
+}
+
+fn stuck(operation: &Operation, now: Timestamp) -> Option<String> {
+    let subject = match operation.request {
+        Request::Backup => "has",
+        Request::Verify { .. } => "has a verification that has",
+        _ => return None,
+    };
+    let silence = now.as_second() - operation.updated?.as_second();
+    (operation.is_active() && silence > STUCK).then(|| {
+        format!(
+            "{subject} reported no progress for {}: {}",
+            time::human(silence),
+            operation.message
+        )
+    })
+}
+
+/// Whether the claim is a pod's generic ephemeral volume, which is backed up only on request.
+pub fn is_ephemeral(claim: &Meta) -> bool {
+    let mut owners = claim.owners.iter();
+    owners.any(|owner| owner.kind == "Pod" && claim.name.starts_with(&format!("{}-", owner.name)))
+}
+
+pub fn fault_of_class(class: &StorageClass) -> Option<Fault> {
+    let names = class.metadata.annotations.as_ref()?.keys();
+    let mut names = names.filter(|name| name.starts_with(PREFIX));
+    let first = names.clone().next()?;
+    let unknown = names.find(|name| !SETTINGS.contains(&name.as_str()));
+    let (reason, cause) = match (Policy::of(class), unknown) {
+        (Err(error), _) => (
+            Reason::InvalidBackupPolicy,
+            format!("All backups fail: {error}."),
+        ),
+        _ if class.provisioner != LOCAL_PATH => (
+            Reason::IgnoredBackupSetting,
+            format!(
+                "The annotation {first} has no effect: only the volumes of the provisioner {LOCAL_PATH} are backed up."
+            ),
+        ),
+        (_, Some(unknown)) => {
+            let known = SETTINGS.join(", ").replace(PREFIX, "");
+            (
+                Reason::UnknownBackupSetting,
+                format!("The annotation {unknown} has no effect. The settings are: {known}."),
+            )
+        }
+        (Ok(None), None) => (
+            Reason::IgnoredBackupSetting,
+            format!(
+                "The annotation {first} has no effect, and nothing is backed up, without {REPOSITORY}."
+            ),
+        ),
+        (Ok(Some(_)), None) => return None,
+    };
+    Some(Fault { reason, cause })
+}
