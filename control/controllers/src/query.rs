@@ -5,7 +5,7 @@ pub mod mentions;
 pub mod namespaces;
 pub mod outline;
 pub mod ownership;
-pub(crate) mod pod_summary;
+pub mod pod_summary;
 pub mod selectors;
 pub mod summary;
 pub(crate) mod time_index;

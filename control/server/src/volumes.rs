@@ -3,6 +3,7 @@
 //! All state is in the PersistentVolumes' annotations. Each active operation has one task, which is aborted when its record is cancelled
 //! or replaced, and a new leader continues from the recorded phase.
 
+mod disruption;
 mod driver;
 mod error;
 mod jobs;
@@ -10,6 +11,7 @@ mod plan;
 mod record;
 mod repository;
 mod schedule;
+mod turns;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,6 +28,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use record::Record;
+use turns::Turns;
 
 const SCHEDULE_INTERVAL: Duration = Duration::from_secs(5);
 /// Changes of the store are gathered for this long.
@@ -37,6 +40,7 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
     let mut revisions = store.revisions();
     let mut tasks = JoinSet::new();
     let mut running = BTreeMap::<_, AbortHandle>::new();
+    let turns = Turns::default();
     let mut next_schedule = Instant::now();
     loop {
         let cluster = Cluster::from(store.snapshot());
@@ -50,6 +54,7 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
                 volume: volume.clone(),
                 annotation: operation.request.annotation(),
                 id: operation.id,
+                turns: turns.clone(),
             };
             let key = (volume.clone(), record.annotation, record.id);
             let task = earlier.remove(&key).filter(|task| !task.is_finished());
@@ -62,7 +67,9 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
         if Instant::now() >= next_schedule {
             next_schedule = Instant::now() + SCHEDULE_INTERVAL;
             let now = caravel_api::time::now();
-            for volume in caravel_host::blocking(|| schedule::begin_due(&cluster, &active, now)) {
+            for volume in caravel_host::blocking(|| {
+                schedule::begin_due(&cluster, &active, &turns.waiting(), now)
+            }) {
                 let _round = busy();
                 if let Err(error) = verbs
                     .update(

@@ -12,12 +12,12 @@ use caravel_store::Entry;
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
 
-pub(crate) struct PodSummary {
+pub struct PodSummary {
     pub is_terminal: bool,
     pub is_ready: bool,
     ready_since: Option<Timestamp>,
     /// `None` for a pod that has no address or has terminated.
-    pub endpoint: Option<Endpoint>,
+    pub(crate) endpoint: Option<Endpoint>,
 }
 
 #[derive(PartialEq)]

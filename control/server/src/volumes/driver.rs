@@ -10,6 +10,7 @@ use caravel_backup::operation::{Operation, Phase, Request};
 use caravel_backup::{LAST_BACKUP, LAST_PAUSE, mib};
 use caravel_controllers::query::outline::Outline;
 use caravel_controllers::storage::binding::annotate;
+use caravel_controllers::storage::indexes::claim_name;
 use caravel_controllers::storage::local_path::{self, ON_NODE};
 use caravel_controllers::workload::pods::disrupted;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
@@ -110,6 +111,8 @@ async fn back_up(
     volume: &PersistentVolume,
     node: &str,
 ) -> Result<(), StepError> {
+    let claim = claim_name(volume).unwrap_or_default();
+    let _turn = record.turns.wait(record, &claim, node).await;
     let (repository, policy) = repository::of(&record.cluster(), volume)?;
     let started = time::rfc3339(time::now());
     let work = Work::Backup {
@@ -340,6 +343,7 @@ mod tests {
             volume: "v".to_owned(),
             annotation: OPERATION,
             id: 1,
+            turns: Default::default(),
         }
     }
 

@@ -1,15 +1,18 @@
 //! Finds the active operations, and the volumes whose backup is due.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::storage::{annotation, volume_class};
 use caravel_api::{ObjectMetaExt as _, ObjectName, time};
 use caravel_backup::operation::{LISTING, OPERATION, Operation, Phase, Request};
+use caravel_backup::status::Status;
 use caravel_backup::{Policy, last_backup};
 use caravel_controllers::cluster::{Cluster, decoded};
 use caravel_controllers::storage::indexes::claim_name;
 use caravel_controllers::storage::local_path::ON_NODE;
+use caravel_health::backups::is_ephemeral;
 use caravel_store::Index;
 use k8s_openapi::api::core::v1::PersistentVolume;
 use k8s_openapi::api::storage::v1::StorageClass;
@@ -17,7 +20,8 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::plan;
 
-/// No backup is scheduled on a node that has this many operations, or one of the same namespace.
+/// No backup is scheduled on a node that has this many operations for its repository, or one of the same namespace. Each repository
+/// has its own count, so that one that hangs does not stop the backups to another.
 const MAX_PER_NODE: usize = 2;
 const MAX_PER_ROUND: usize = 32;
 /// The first wait after a failure. It doubles up to the interval, because each attempt may pause pods.
@@ -46,53 +50,71 @@ pub(super) fn active(cluster: &Cluster) -> Vec<(String, Operation)> {
     active
 }
 
+pub(super) fn of_class<'a>(
+    cluster: &'a Cluster,
+    class: &StorageClass,
+) -> impl Iterator<Item = Arc<PersistentVolume>> + use<'a> {
+    decoded(cluster.lookup(&BY_CLASS, None, class.metadata.name()))
+}
+
+/// The operations of one node for one repository.
+#[derive(Default)]
+struct Load {
+    running: usize,
+    namespaces: BTreeSet<String>,
+}
+
 /// The volumes to update, each with a new backup operation. The most overdue come first.
+///
+/// The backups of the volumes in `waiting` wait for their turn or a budget, which tenants control, so they delay only their namespace.
 pub(super) fn begin_due(
     cluster: &Cluster,
     active: &[(String, Operation)],
+    waiting: &BTreeSet<String>,
     now: Timestamp,
 ) -> Vec<PersistentVolume> {
     let mut overdue = Vec::new();
+    let mut repositories = BTreeMap::new();
     for class in cluster.small::<StorageClass>(None) {
-        let interval = match Policy::of(&class) {
+        let (interval, repository) = match Policy::of(&class) {
             Ok(None) => continue,
-            Ok(Some(policy)) => policy.interval,
+            Ok(Some(policy)) => (policy.interval, Some(policy.repository)),
             // The attempt fails, and so reports the mistake on each claim.
-            Err(_) => RETRY,
+            Err(_) => (RETRY, None),
         };
-        let volumes =
-            decoded::<PersistentVolume, _>(cluster.lookup(&BY_CLASS, None, class.metadata.name()));
-        overdue.extend(
-            volumes.filter_map(|volume| Some((overdue_since(&volume, interval, now)?, volume))),
-        );
+        overdue.extend(of_class(cluster, &class).filter_map(|volume| {
+            Some((
+                overdue_since(&volume, interval, repository.as_deref(), now)?,
+                volume,
+            ))
+        }));
+        repositories
+            .extend(repository.map(|repository| (class.metadata.name().to_owned(), repository)));
     }
     overdue.sort_by_key(|(since, _)| *since);
-    let mut load = BTreeMap::<&str, Vec<String>>::new();
-    for (volume, operation) in active {
-        let volume = cluster.get::<PersistentVolume>(&ObjectName::cluster(volume.as_str()));
-        let claim = volume.ok().flatten().and_then(|volume| claim_name(&volume));
-        load.entry(&operation.node)
-            .or_default()
-            .push(claim.unwrap_or_default().namespace);
+    let repository_of = |volume: &PersistentVolume| repositories.get(volume_class(volume));
+    let mut loads = BTreeMap::<_, Load>::new();
+    for (name, operation) in active {
+        let volume = cluster.get::<PersistentVolume>(&ObjectName::cluster(name.as_str()));
+        let volume = volume.ok().flatten().unwrap_or_default();
+        let load = loads
+            .entry((operation.node.as_str(), repository_of(&volume)))
+            .or_default();
+        load.running += usize::from(!waiting.contains(name));
+        load.namespaces
+            .extend(claim_name(&volume).map(|claim| claim.namespace));
     }
     let begun = overdue.iter().filter_map(|(_, volume)| {
         let node = annotation(&volume.metadata, ON_NODE)?;
-        let claim = plan::claim_of(cluster, volume)?;
-        let mut owners = claim.metadata.owner_references.iter().flatten();
-        let is_ephemeral = owners.any(|owner| {
-            owner.kind == "Pod"
-                && claim
-                    .metadata
-                    .name()
-                    .starts_with(&format!("{}-", owner.name))
-        });
-        let load = load.entry(node).or_default();
-        let namespace = claim.metadata.namespace().to_owned();
-        let is_busy = load.len() >= MAX_PER_NODE || load.contains(&namespace);
-        if is_ephemeral || is_busy || !plan::is_ready(cluster, node) {
+        let claim = cluster.by_uid(plan::claim_of(cluster, volume)?.metadata.uid())?;
+        let load = loads.entry((node, repository_of(volume))).or_default();
+        let is_busy =
+            load.running >= MAX_PER_NODE || load.namespaces.contains(&claim.meta.namespace);
+        if is_ephemeral(&claim.meta) || is_busy || !plan::is_ready(cluster, node) {
             return None;
         }
-        load.push(namespace);
+        load.running += 1;
+        load.namespaces.insert(claim.meta.namespace.clone());
         let mut volume = PersistentVolume::clone(volume);
         Operation::new(caravel_host::random::value(), Request::Backup, node).record(&mut volume);
         Some(volume)
@@ -104,6 +126,7 @@ pub(super) fn begin_due(
 fn overdue_since(
     volume: &PersistentVolume,
     interval: Duration,
+    repository: Option<&str>,
     now: Timestamp,
 ) -> Option<Timestamp> {
     let due = |since: Timestamp, wait: Duration| {
@@ -115,7 +138,18 @@ fn overdue_since(
         .creation_timestamp
         .as_ref()
         .map(|time| time.0))?;
-    let regular = due(last, interval).filter(|_| !interval.is_zero())?;
+    if interval.is_zero() {
+        return None;
+    }
+    let status = Status::of(volume);
+    let is_elsewhere =
+        repository.is_some_and(|repository| status.other_repository(repository).is_some());
+    // A volume without a usable backup does not wait for the interval.
+    let regular = if is_elsewhere || (status.damage.is_some() && status.is_in_doubt) {
+        status.failure.map_or(last, |failure| failure.since)
+    } else {
+        due(last, interval)?
+    };
     let Some(operation) = Operation::of(volume, OPERATION) else {
         return Some(regular);
     };
@@ -174,27 +208,57 @@ mod tests {
                 }
                 .record(&mut volume);
             }
-            let since = overdue_since(&volume, Duration::from_secs(interval * 3600), hour(100));
+            let since = overdue_since(
+                &volume,
+                Duration::from_secs(interval * 3600),
+                None,
+                hour(100),
+            );
             assert_eq!(since, expected.map(hour), "{last:?} {operation:?}");
         }
     }
 
+    #[test]
+    fn a_volume_without_a_usable_backup_is_due_at_once() {
+        let time: Timestamp = "2027-01-01T00:00:00Z".parse().unwrap();
+        for (repository, damage, is_in_doubt, expected) in [
+            ("/a", None, true, false),
+            ("/b", None, false, true),
+            ("/a", Some("lost"), true, true),
+            // A node of 0.5.0 has made a backup since, and cannot repair anything.
+            ("/a", Some("lost"), false, false),
+        ] {
+            let last = json!({"id": "1", "time": time, "repository": "/a", "passwordDigest": ""});
+            let status =
+                json!({"last": last, "damage": damage, "isInDoubt": is_in_doubt}).to_string();
+            let annotations =
+                json!({caravel_backup::LAST_BACKUP: time, caravel_backup::status::STATUS: status});
+            let volume =
+                serde_json::from_value(json!({"metadata": {"annotations": annotations}})).unwrap();
+            let since = overdue_since(&volume, RETRY, Some(repository), time::after(time, 60));
+            assert_eq!(since.is_some(), expected, "{repository} {status}");
+        }
+    }
+
     #[tokio::test]
-    async fn a_namespace_has_one_backup_at_a_time_on_a_node() {
+    async fn a_node_has_two_backups_for_each_repository_and_one_for_each_namespace() {
         let mut objects = vec![
             json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"},
                 "status": {"conditions": [{"type": "Ready", "status": "True"}]}}),
-            json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": "local",
-                "annotations": {"caravel.io/backup-repository": "/backups", "caravel.io/backup-secret": "backups"}}}),
         ];
-        for (namespace, name, day) in [("a", "a1", 1), ("a", "a2", 2), ("b", "b1", 3)] {
-            let claim = json!({"namespace": namespace, "name": name, "uid": name});
-            let created = format!("2027-01-0{day}T00:00:00Z");
+        objects.extend(["x", "y"].map(|class| {
+            json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": class,
+                "annotations": {"caravel.io/backup-repository": format!("/{class}"), "caravel.io/backup-secret": "backups"}}})
+        }));
+        // A name consists of the namespace, the class, and the day of creation.
+        for name in ["ax1", "ax2", "bx3", "cx4", "ay5"] {
+            let claim = json!({"namespace": name[..1], "name": name, "uid": name});
+            let created = format!("2027-01-0{}T00:00:00Z", &name[2..]);
             objects.extend([
                 json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": claim}),
                 json!({"apiVersion": "v1", "kind": "PersistentVolume",
                     "metadata": {"name": name, "creationTimestamp": created, "annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: "n"}},
-                    "spec": {"storageClassName": "local", "local": {"path": "/data"}, "claimRef": claim}}),
+                    "spec": {"storageClassName": name[1..2], "local": {"path": "/data"}, "claimRef": claim}}),
             ]);
         }
         let store = Store::memory().await.unwrap();
@@ -204,11 +268,19 @@ mod tests {
         }
         let cluster = Cluster::from(store.snapshot());
         let now: Timestamp = "2027-02-01T00:00:00Z".parse().unwrap();
-        let running = ("a2".to_owned(), Operation::new(1, Request::Backup, "n"));
-        for (active, expected) in [(None, "a1 b1"), (Some(running), "b1")] {
-            let begun = begin_due(&cluster, active.as_slice(), now);
-            let names = Vec::from_iter(begun.iter().map(|volume| volume.metadata.name()));
-            assert_eq!(names.join(" "), expected);
+        for (active, waiting, expected) in [
+            ("", "", "ax1 bx3 ay5"),
+            ("ax2", "", "bx3 ay5"),
+            ("ax2 bx3", "", "ay5"),
+            ("ax2 bx3", "ax2 bx3", "cx4 ay5"),
+        ] {
+            let names = |names: &'static str| names.split_whitespace().map(str::to_owned);
+            let active = Vec::from_iter(
+                names(active).map(|name| (name, Operation::new(1, Request::Backup, "n"))),
+            );
+            let begun = begin_due(&cluster, &active, &names(waiting).collect(), now);
+            let begun = Vec::from_iter(begun.iter().map(|volume| volume.metadata.name()));
+            assert_eq!(begun.join(" "), expected);
         }
     }
 }

@@ -1,0 +1,100 @@
+//! Finds the pods that a volume's backup would pause, their workloads, and whether their PodDisruptionBudgets allow it.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use caravel_api::{Meta, ObjectName};
+use caravel_controllers::Cluster;
+use caravel_controllers::query::pod_summary::PodSummary;
+use caravel_controllers::query::selectors::selecting;
+use caravel_controllers::storage::indexes::pods_of;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+
+/// A tenant chooses how many pods use a claim and how many budgets select each, and only these are considered.
+const MAX_PODS: usize = 32;
+const MAX_BUDGETS: usize = 8;
+
+#[derive(Default)]
+pub(super) struct Disruption {
+    pub claim: ObjectName,
+    pods: BTreeSet<String>,
+    /// `KIND/NAME` of the pods' workloads and budgets.
+    groups: BTreeSet<String>,
+    pub shortfall: Option<Shortfall>,
+}
+
+/// A budget that does not allow the pause now.
+#[derive(Clone)]
+pub(super) struct Shortfall {
+    pub budget: String,
+    /// It would not allow the pause even if all its pods were ready.
+    pub is_permanent: bool,
+}
+
+impl Disruption {
+    /// `node` has the claim's volume.
+    pub fn of(cluster: &Cluster, claim: &ObjectName, node: &str) -> Self {
+        let mut disruption = Self {
+            claim: claim.clone(),
+            ..Self::default()
+        };
+        let pods = pods_of(cluster, claim)
+            .filter(|pod| pod.meta.node.as_deref() == Some(node))
+            .filter_map(|pod| Some((&pod.meta, PodSummary::of(pod)?)))
+            .filter(|(_, summary)| !summary.is_terminal);
+        let mut healthy = BTreeMap::<ObjectName, i32>::new();
+        for (pod, summary) in pods.take(MAX_PODS) {
+            disruption.pods.insert(pod.name.clone());
+            disruption.groups.extend(workload(pod));
+            let budgets = selecting::<PodDisruptionBudget>(cluster, pod);
+            for budget in budgets.into_iter().take(MAX_BUDGETS) {
+                disruption
+                    .groups
+                    .insert(format!("PodDisruptionBudget/{}", budget.name));
+                if summary.is_ready && !pod.is_terminating() {
+                    *healthy.entry(budget).or_default() += 1;
+                }
+            }
+        }
+        let shortfalls = healthy
+            .into_iter()
+            .filter_map(|(name, paused)| shortfall(cluster, name, paused));
+        disruption.shortfall = shortfalls.min_by_key(|shortfall| shortfall.is_permanent);
+        disruption
+    }
+
+    /// Whether both together would pause more replicas of a workload, or more pods of a budget, than either alone.
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        self.claim.namespace == other.claim.namespace
+            && self.pods != other.pods
+            && !self.groups.is_disjoint(&other.groups)
+    }
+}
+
+/// The ReplicaSets of one Deployment are one workload.
+fn workload(pod: &Meta) -> Option<String> {
+    let owner = pod.controller()?;
+    let hash = pod.labels.get("pod-template-hash");
+    let name = hash.and_then(|hash| owner.name.strip_suffix(hash.as_str()));
+    Some(format!(
+        "{}/{:.253}",
+        owner.kind,
+        name.unwrap_or(&owner.name)
+    ))
+}
+
+/// As for an eviction, a budget whose status is out of date allows nothing.
+fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32) -> Option<Shortfall> {
+    let budget = cluster.get::<PodDisruptionBudget>(&name).ok()??;
+    let status = budget
+        .status
+        .as_ref()
+        .filter(|status| status.observed_generation >= budget.metadata.generation);
+    if status.and_then(|status| status.disruptions_allowed) >= Some(paused) {
+        return None;
+    }
+    let most = status.and_then(|status| status.expected_pods?.checked_sub(status.desired_healthy?));
+    Some(Shortfall {
+        budget: name.name,
+        is_permanent: most.is_some_and(|most| most < paused),
+    })
+}
