@@ -1,8 +1,9 @@
-//! Drives the backups, restores and moves of local volumes, on the leader (ADR 92).
+//! Drives the backups, verifications, restores and moves of local volumes, on the leader (ADR 92).
 //!
 //! All state is in the PersistentVolumes' annotations. Each active operation has one task, which is aborted when its record is cancelled
 //! or replaced, and a new leader continues from the recorded phase.
 
+mod backups;
 mod disruption;
 mod driver;
 mod error;
@@ -10,6 +11,7 @@ mod jobs;
 mod plan;
 mod record;
 mod repository;
+mod rotation;
 mod schedule;
 mod turns;
 

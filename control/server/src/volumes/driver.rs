@@ -5,12 +5,10 @@ use std::time::Duration;
 use caravel_api::storage::SIZE_ENFORCED;
 use caravel_api::{Kind as _, ObjectMetaExt as _, ObjectName, time};
 use caravel_apiserver::DeleteOptions;
-use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
+use caravel_backup::job::{Outcome, Work};
 use caravel_backup::operation::{Operation, Phase, Request};
-use caravel_backup::{LAST_BACKUP, LAST_PAUSE, mib};
 use caravel_controllers::query::outline::Outline;
 use caravel_controllers::storage::binding::annotate;
-use caravel_controllers::storage::indexes::claim_name;
 use caravel_controllers::storage::local_path::{self, ON_NODE};
 use caravel_controllers::workload::pods::disrupted;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, Pod};
@@ -20,7 +18,7 @@ use super::error::StepError;
 use super::jobs::Jobs;
 use super::plan::{self, Observed, Step, node_of};
 use super::record::Record;
-use super::repository;
+use super::{backups, repository};
 
 const RETRY: Duration = Duration::from_secs(3);
 const DELETE_ATTEMPTS: usize = 20;
@@ -36,8 +34,9 @@ pub(super) async fn run(record: Record) {
             record.report(&error.to_string()).await;
         } else {
             let _ = record
-                .write(&error.to_string(), |_, operation| {
-                    operation.phase = Phase::Failed
+                .write(&error.to_string(), |volume, operation| {
+                    operation.phase = Phase::Failed;
+                    backups::record_failure(volume, &operation.request, &error);
                 })
                 .await;
         }
@@ -55,8 +54,9 @@ async fn step(
     let target = &operation.node;
     let (phase, copy) = match plan::next(operation, &observed) {
         Step::Refuse(why) => return Err(StepError::Refused(why)),
-        Step::Backup => return back_up(record, &jobs, volume, &observed.node).await,
-        Step::List => return list(record, &jobs, volume, target).await,
+        Step::Backup => return Box::pin(backups::back_up(record, volume, &observed.node)).await,
+        Step::Verify(id) => return Box::pin(backups::verify(record, volume, target, id)).await,
+        Step::List => return Box::pin(backups::list(record, volume, target)).await,
         Step::Restore(backup) => {
             let (repository, _) = repository::of(&record.cluster(), volume)?;
             let outcome = jobs
@@ -103,76 +103,6 @@ async fn step(
             operation.copy.clone_from(&copy);
         })
         .await
-}
-
-async fn back_up(
-    record: &Record,
-    jobs: &Jobs<'_>,
-    volume: &PersistentVolume,
-    node: &str,
-) -> Result<(), StepError> {
-    let claim = claim_name(volume).unwrap_or_default();
-    let _turn = record.turns.wait(record, &claim, node).await;
-    let (repository, policy) = repository::of(&record.cluster(), volume)?;
-    let started = time::rfc3339(time::now());
-    let work = Work::Backup {
-        repository,
-        retention: policy.retention,
-        max_pause: policy.max_pause,
-        has_backups: false,
-        read_data: None,
-    };
-    let (result, pause, warning) = match jobs.run(node, work).await? {
-        Outcome::Saved {
-            backup, warning, ..
-        } => (
-            format!("saved backup {} of {}", backup.id, mib(backup.bytes)),
-            backup.pause_ms,
-            warning,
-        ),
-        Outcome::Unchanged(backup) => (
-            format!("nothing has changed since backup {}", backup.id),
-            0,
-            None,
-        ),
-        _ => return Err(StepError::Protocol),
-    };
-    let mut message = format!("{result}; pods were paused for {pause} ms");
-    message.extend(warning.map(|why| format!("; old backups were not removed\n{why}")));
-    record
-        .write(&message, |volume, operation| {
-            operation.phase = Phase::Succeeded;
-            annotate(&mut volume.metadata, LAST_BACKUP, &started);
-            annotate(&mut volume.metadata, LAST_PAUSE, &pause.to_string());
-        })
-        .await
-}
-
-async fn list(
-    record: &Record,
-    jobs: &Jobs<'_>,
-    volume: &PersistentVolume,
-    node: &str,
-) -> Result<(), StepError> {
-    let (repository, _) = repository::of(&record.cluster(), volume)?;
-    let backups = match jobs.run(node, Work::List { repository }).await? {
-        Outcome::Listed(backups) if fits_in_record(&backups) => backups,
-        _ => return Err(StepError::Protocol),
-    };
-    record
-        .write("", |_, operation| {
-            operation.phase = Phase::Succeeded;
-            operation.backups.clone_from(&backups);
-        })
-        .await
-}
-
-/// A node supplies the listing, which is stored in an annotation.
-fn fits_in_record(backups: &[Backup]) -> bool {
-    backups.len() <= MAX_LISTED
-        && backups
-            .iter()
-            .all(|backup| backup.id.len() + backup.volume.len() <= 64)
 }
 
 async fn delete_pods(record: &Record, pods: &[Outline<Pod>]) -> Result<(), StepError> {
@@ -383,29 +313,6 @@ mod tests {
             let pods = [Outline::from(pod)];
             let result = delete_pods(&record, &pods).boxed_local().await;
             assert_eq!(result.is_ok(), is_terminating, "{result:?}");
-        }
-    }
-
-    #[test]
-    fn a_listing_is_limited_in_entries_and_in_bytes_of_names() {
-        for (count, id, volume, expected) in [
-            (MAX_LISTED, 8, 56, true),
-            (MAX_LISTED + 1, 8, 56, false),
-            (1, 8, 57, false),
-            (1, 9, 56, false),
-        ] {
-            let backup = Backup {
-                id: "1".repeat(id),
-                volume: "v".repeat(volume),
-                time: time::now(),
-                bytes: 0,
-                pause_ms: 0,
-                capacity: None,
-                class: None,
-                access_modes: Vec::new(),
-            };
-            let backups = vec![backup; count];
-            assert_eq!(fits_in_record(&backups), expected, "{count} {id} {volume}");
         }
     }
 }

@@ -22,6 +22,9 @@ pub(super) enum StepError {
     Secret(String, String),
     #[error("node {0}: {1}")]
     Job(String, String),
+    /// A failure which shows that existing backups cannot be restored.
+    #[error("node {0}: {1}")]
+    Damaged(String, String),
     #[error("{0}")]
     Refused(&'static str),
     #[error("the node sent an invalid result")]

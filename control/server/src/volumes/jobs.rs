@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use caravel_api::ObjectMetaExt as _;
-use caravel_api::storage::{NODE_PATH, annotation, is_node_path, volume_bytes};
+use caravel_api::storage::{NODE_PATH, annotation, is_node_path, volume_bytes, volume_class};
 use caravel_apiserver::{Body, empty_body, full_body};
 use caravel_backup::job::{Job, MAX_LINE, Outcome, PATH, Report, VerifiedCopy, Volume, Work};
 use caravel_controllers::storage::indexes::claim_name;
@@ -41,8 +41,12 @@ impl<'a> Jobs<'a> {
             node_path: annotation(&volume.metadata, NODE_PATH).map(str::to_owned),
             capacity: volume_bytes(volume),
             copy: format!("{:.246}_{:08x}", claim.unwrap_or_default(), record.id),
-            class: None,
-            access_modes: Vec::new(),
+            class: Some(volume_class(volume).to_owned()).filter(|class| !class.is_empty()),
+            access_modes: volume
+                .spec
+                .as_ref()
+                .and_then(|spec| spec.access_modes.clone())
+                .unwrap_or_default(),
         };
         Self { record, volume }
     }
@@ -106,13 +110,18 @@ impl<'a> Jobs<'a> {
         .await;
         let response = response
             .map_err(|error| StepError::Unreachable(job.node.clone(), error.message.clone()))?;
-        match response.status() {
+        let status = response.status();
+        match status {
             StatusCode::OK => Ok(response.into_body()),
             StatusCode::NOT_FOUND => Err(StepError::Job(
                 job.node,
                 "its release cannot back up or move volumes: upgrade it".to_owned(),
             )),
-            status => Err(StepError::Unreachable(job.node, status.to_string())),
+            _ if is_unknown_work(response.into_body()).await => Err(StepError::Job(
+                job.node,
+                "its release does not know this operation: upgrade it".to_owned(),
+            )),
+            _ => Err(StepError::Unreachable(job.node, status.to_string())),
         }
     }
 
@@ -126,10 +135,15 @@ impl<'a> Jobs<'a> {
         let mut lines = FramedRead::new(reader, LinesCodec::new_with_max_length(MAX_LINE));
         let started = Instant::now();
         let mut next_write = started;
+        let mut is_damaged = false;
         while let Ok(Some(Ok(line))) = timeout(SILENCE, lines.next()).await {
             match serde_json::from_str(&line).or(Err(StepError::Protocol))? {
                 Report::Done(outcome) => return Ok(outcome),
-                Report::Damaged => {}
+                Report::Damaged if is_damaged => return Err(StepError::Protocol),
+                Report::Damaged => is_damaged = true,
+                Report::Failed(why) if is_damaged => {
+                    return Err(StepError::Damaged(node.to_owned(), why));
+                }
                 Report::Failed(why) => return Err(StepError::Job(node.to_owned(), why)),
                 Report::Progress(_) if started.elapsed() > DEADLINE => {
                     return Err(StepError::Refused("it took more than 24 hours"));
@@ -148,4 +162,13 @@ impl<'a> Jobs<'a> {
             "the job was interrupted".to_owned(),
         ))
     }
+}
+
+/// A node of 0.5.0 has one status for every job that it cannot start, so only the parser's message tells that a retry is futile.
+async fn is_unknown_work(mut response: Body) -> bool {
+    let Ok(Some(Ok(frame))) = timeout(SILENCE, response.frame()).await else {
+        return false;
+    };
+    let text = frame.data_ref();
+    text.is_some_and(|text| text.starts_with(b"unknown variant"))
 }

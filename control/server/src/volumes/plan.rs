@@ -27,6 +27,7 @@ pub(super) struct Observed {
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
     Backup,
+    Verify(Option<String>),
     List,
     Restore(String),
     CheckMove,
@@ -57,7 +58,7 @@ pub(super) fn next(operation: &Operation, observed: &Observed) -> Step {
     match (operation.phase, &operation.request, stopping) {
         (_, Request::Backup, _) => Step::Backup,
         (_, Request::List, _) => Step::List,
-        (_, Request::Verify { .. }, _) => Step::Refuse("this server cannot verify backups"),
+        (_, Request::Verify { backup }, _) => Step::Verify(backup.clone()),
         (_, Request::Move, _) if observed.node == operation.node => {
             Step::Refuse("the volume is already on that node")
         }
@@ -114,7 +115,7 @@ fn check(
     let target = cluster.get::<Node>(&ObjectName::cluster(operation.node.as_str()));
     let target = target.ok().flatten().ok_or("the node does not exist")?;
     let is_placing = operation.phase == Phase::Running
-        && operation.request != Request::List
+        && !matches!(operation.request, Request::List | Request::Verify { .. })
         && operation.node != source;
     if is_placing
         && let Ok(Some(class)) =

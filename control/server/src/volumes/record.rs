@@ -2,7 +2,8 @@
 
 use caravel_api::{ApiError, Kind as _, ObjectName, time};
 use caravel_apiserver::Internal;
-use caravel_backup::operation::{OPERATION, Operation, Phase};
+use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
+use caravel_backup::status::Status;
 use caravel_controllers::Cluster;
 use caravel_store::Store;
 use k8s_openapi::api::core::v1::{Event, PersistentVolume};
@@ -79,13 +80,6 @@ impl Record {
 
     /// Tenants read events, so the details of a failure, such as the repository's address, stay in the record.
     async fn emit(&self, volume: &PersistentVolume, operation: &Operation) {
-        let Some(claim) = volume
-            .spec
-            .as_ref()
-            .and_then(|spec| spec.claim_ref.as_ref())
-        else {
-            return;
-        };
         let (level, message) = match operation.phase {
             Phase::Failed => {
                 tracing::warn!(
@@ -100,12 +94,49 @@ impl Record {
                 operation.message.lines().next().unwrap_or_default(),
             ),
         };
+        let reason = format!("{}{:?}", operation.request.name(), operation.phase);
+        self.create_event(volume, "", level, &reason, message).await;
+        if (&operation.request, operation.phase) == (&Request::Backup, Phase::Succeeded)
+            && let Some(warning) = Status::of(volume).warning
+        {
+            // A warning quotes restic, or names a location, only after a colon.
+            let message = match warning.split_once(':') {
+                Some((summary, _)) => format!("{summary}: `caravel doctor` shows the rest"),
+                None => warning,
+            };
+            self.create_event(
+                volume,
+                ".warning",
+                "Warning",
+                "BackupWarning",
+                shortened(&message),
+            )
+            .await;
+        }
+    }
+
+    /// `suffix` makes the names of one operation's events differ.
+    async fn create_event(
+        &self,
+        volume: &PersistentVolume,
+        suffix: &str,
+        level: &str,
+        reason: &str,
+        message: &str,
+    ) {
+        let Some(claim) = volume
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.claim_ref.as_ref())
+        else {
+            return;
+        };
         let now = time::rfc3339(time::now());
         let event = json!({
-            "metadata": {"name": format!("{}.{:08x}", self.volume, self.id)},
+            "metadata": {"name": format!("{}.{:08x}{suffix}", self.volume, self.id)},
             "involvedObject": {"apiVersion": "v1", "kind": "PersistentVolumeClaim", "namespace": claim.namespace, "name": claim.name, "uid": claim.uid},
             "source": {"component": "volume-operations"},
-            "type": level, "reason": format!("{}{:?}", operation.request.name(), operation.phase), "message": message,
+            "type": level, "reason": reason, "message": message,
             "count": 1, "firstTimestamp": now, "lastTimestamp": now,
         });
         let namespace = claim.namespace.as_deref().unwrap_or_default();
@@ -119,6 +150,6 @@ impl Record {
     }
 }
 
-fn shortened(message: &str) -> &str {
+pub(super) fn shortened(message: &str) -> &str {
     &message[..message.floor_char_boundary(MAX_MESSAGE)]
 }

@@ -4,7 +4,7 @@ use caravel_api::ObjectName;
 use caravel_api::storage::volume_class;
 use caravel_backup::Policy;
 use caravel_backup::job::{Repository, S3_VARIABLES};
-use caravel_backup::status::secret_value;
+use caravel_backup::status::{password_digest, secret_value};
 use caravel_controllers::Cluster;
 use caravel_controllers::storage::indexes::claim_name;
 use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
@@ -13,10 +13,16 @@ use ring::hmac;
 
 use super::error::StepError;
 
+/// The settings of a volume's class.
+pub(super) struct Class {
+    pub policy: Policy,
+    pub password_digest: String,
+}
+
 pub(super) fn of(
     cluster: &Cluster,
     volume: &PersistentVolume,
-) -> Result<(Repository, Policy), StepError> {
+) -> Result<(Repository, Class), StepError> {
     let name = volume_class(volume);
     let class = cluster
         .get::<StorageClass>(&ObjectName::cluster(name))?
@@ -26,7 +32,15 @@ pub(super) fn of(
         .get::<Secret>(&ObjectName::new("kube-system", policy.secret.as_str()))?
         .unwrap_or_default();
     let claim = claim_name(volume).ok_or(StepError::Refused("the volume has no claim"))?;
-    Ok((derive(&policy, &secret, &claim)?, policy))
+    let repository = derive(&policy, &secret, &claim)?;
+    let password_digest = password_digest(&secret).unwrap_or_default();
+    Ok((
+        repository,
+        Class {
+            policy,
+            password_digest,
+        },
+    ))
 }
 
 fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Repository, StepError> {

@@ -1,0 +1,267 @@
+//! Performs a backup, a verification or a listing, and records in the volume's [`Status`] what it has shown about the repository.
+
+use caravel_api::{ObjectMetaExt as _, time};
+use caravel_backup::job::{Backup, MAX_LISTED, Outcome, Work};
+use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
+use caravel_backup::status::{Failure, LastBackup, Read, Status};
+use caravel_backup::{LAST_BACKUP, LAST_PAUSE, last_backup, mib};
+use caravel_controllers::storage::binding::annotate;
+use caravel_controllers::storage::indexes::claim_name;
+use k8s_openapi::api::core::v1::PersistentVolume;
+
+use super::error::StepError;
+use super::jobs::Jobs;
+use super::record::{Record, shortened};
+use super::{repository, rotation};
+
+/// The limit for the ID and the volume's name of a backup together. A node supplies them, and they are stored in annotations.
+const MAX_NAMES: usize = 64;
+
+pub(super) async fn back_up(
+    record: &Record,
+    volume: &PersistentVolume,
+    node: &str,
+) -> Result<(), StepError> {
+    // A wrong setting fails the backup before it waits, and the settings may change meanwhile.
+    repository::of(&record.cluster(), volume)?;
+    let claim = claim_name(volume).unwrap_or_default();
+    let turn = record.turns.wait(record, &claim, node).await;
+    let (repository, class) = repository::of(&record.cluster(), volume)?;
+    let started = time::now();
+    let status = Status::of(volume);
+    let is_elsewhere = status.other_repository(&class.policy.repository).is_some();
+    let read_data = rotation::next(&status, &class.policy, started);
+    let work = Work::Backup {
+        repository,
+        retention: class.policy.retention,
+        max_pause: class.policy.max_pause,
+        has_backups: last_backup(volume).is_some() && !is_elsewhere,
+        read_data,
+    };
+    let (backup, is_new, is_checked, warning) =
+        match Jobs::new(record, volume).run(node, work).await? {
+            Outcome::Saved {
+                backup,
+                warning,
+                checked: true,
+            } => (backup, true, true, warning),
+            Outcome::Saved {
+                backup, warning, ..
+            } => {
+                let warning = warning.map(|why| format!("Old backups were not removed: {why}"));
+                (backup, true, false, warning)
+            }
+            Outcome::Current { backup, warning } => (backup, false, true, warning),
+            Outcome::Unchanged(backup) => (backup, false, false, None),
+            _ => return Err(StepError::Protocol),
+        };
+    if backup.id.len() > MAX_NAMES {
+        return Err(StepError::Protocol);
+    }
+    let (result, pause) = if is_new {
+        (
+            format!("saved backup {} of {}", backup.id, mib(backup.bytes)),
+            backup.pause_ms,
+        )
+    } else {
+        (format!("nothing has changed since backup {}", backup.id), 0)
+    };
+    let exceeded = turn.exceeded_budget.as_ref().filter(|_| pause > 0);
+    let exceeded = exceeded.map(|budget| {
+        format!("The pods were paused although the PodDisruptionBudget {budget} did not allow it.")
+    });
+    let warnings = Vec::from_iter(exceeded.into_iter().chain(warning)).join("\n");
+    let message = format!("{result}; pods were paused for {pause} ms\n{warnings}");
+    let last = LastBackup {
+        id: backup.id,
+        time: started,
+        repository: class.policy.repository,
+        password_digest: class.password_digest,
+        checked: is_checked.then_some(started),
+    };
+    let read = read_data.filter(|_| is_checked).map(|subset| Read {
+        time: started,
+        subset,
+    });
+    record
+        .write(message.trim_end(), |volume, operation| {
+            operation.phase = Phase::Succeeded;
+            annotate(&mut volume.metadata, LAST_PAUSE, &pause.to_string());
+            let mut status = succeeded(volume, &last);
+            status.failure = None;
+            status.warning = (!warnings.is_empty()).then(|| shortened(&warnings).to_owned());
+            status.read = read.or(status.read);
+            if read.is_some_and(|read| read.subset == rotation::ALL) {
+                status.damage = None;
+            }
+            status.record(volume);
+        })
+        .await
+}
+
+pub(super) async fn verify(
+    record: &Record,
+    volume: &PersistentVolume,
+    node: &str,
+    id: Option<String>,
+) -> Result<(), StepError> {
+    let (repository, class) = repository::of(&record.cluster(), volume)?;
+    let started = time::now();
+    let is_newest = id.is_none();
+    let work = Work::Verify {
+        repository,
+        backup: id,
+    };
+    let (backup, was_compared) = match Jobs::new(record, volume).run(node, work).await? {
+        Outcome::Verified {
+            backup,
+            was_compared,
+        } if backup.id.len() <= MAX_NAMES => (backup, was_compared),
+        _ => return Err(StepError::Protocol),
+    };
+    let comparison = if was_compared {
+        "and its files equal the volume's"
+    } else {
+        "but was not compared with the volume, which has changed since"
+    };
+    let message = format!(
+        "verified backup {} of {}: it was restored, {comparison}",
+        backup.id,
+        mib(backup.bytes)
+    );
+    // The newest backup is not the recorded one if that was lost, or was made by 0.5.0. An older backup proves nothing about it.
+    let time = match Status::of(volume).last {
+        Some(last) if last.id == backup.id => Some(last.time),
+        _ if !is_newest || backup.volume != volume.metadata.name() => None,
+        _ if was_compared => Some(started),
+        _ => Some(time::seconds(backup.time).min(started)),
+    };
+    let last = time.map(|time| LastBackup {
+        id: backup.id,
+        time,
+        repository: class.policy.repository,
+        password_digest: class.password_digest,
+        checked: Some(started),
+    });
+    record
+        .write(&message, |volume, operation| {
+            operation.phase = Phase::Succeeded;
+            if let Some(last) = &last {
+                let mut status = succeeded(volume, last);
+                status.damage = None;
+                status.record(volume);
+            }
+        })
+        .await
+}
+
+/// Sets the time of the volume's last backup, and returns the status that belongs to it.
+fn succeeded(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
+    let mut status = Status::of(volume);
+    if status.other_repository(&last.repository).is_some() {
+        status = Status::default();
+    }
+    status.last = Some(last.clone());
+    status.is_in_doubt = false;
+    annotate(&mut volume.metadata, LAST_BACKUP, &time::rfc3339(last.time));
+    status
+}
+
+pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, error: &StepError) {
+    let message = shortened(&error.to_string()).to_owned();
+    let mut status = Status::of(volume);
+    if matches!(error, StepError::Damaged(..)) {
+        status.damage = Some(message.clone());
+    } else if !matches!(request, Request::Backup | Request::Verify { backup: None }) {
+        return;
+    }
+    if *request == Request::Backup {
+        let since = status
+            .failure
+            .map_or_else(time::now, |failure| failure.since);
+        status.failure = Some(Failure { since, message });
+    }
+    status.is_in_doubt = true;
+    status.record(volume);
+}
+
+pub(super) async fn list(
+    record: &Record,
+    volume: &PersistentVolume,
+    node: &str,
+) -> Result<(), StepError> {
+    let (repository, class) = repository::of(&record.cluster(), volume)?;
+    let mut backups = match Jobs::new(record, volume)
+        .run(node, Work::List { repository })
+        .await?
+    {
+        Outcome::Listed(backups) if fits_in_record(&backups) => backups,
+        _ => return Err(StepError::Protocol),
+    };
+    for backup in &mut backups {
+        // The record has no room for these.
+        backup.capacity = None;
+        backup.class = None;
+        backup.access_modes.clear();
+    }
+    let lost = Status::of(volume).last.filter(|last| {
+        let stands_in = |backup: &Backup| {
+            backup.id == last.id || (backup.volume == record.volume && backup.time >= last.time)
+        };
+        last.repository == class.policy.repository
+            && backups.len() < MAX_LISTED
+            && !backups.iter().any(stands_in)
+    });
+    record
+        .write("", |volume, operation| {
+            operation.phase = Phase::Succeeded;
+            operation.backups.clone_from(&backups);
+            // A backup beside this listing may have removed the recorded one, and saved a newer one.
+            let is_idle = Operation::of(volume, OPERATION).is_none_or(|other| !other.is_active());
+            let mut status = Status::of(volume);
+            if let Some(last) = lost.as_ref().filter(|_| is_idle && status.last == lost) {
+                status.damage = Some(format!(
+                    "node {node} did not find backup {} in the repository",
+                    last.id
+                ));
+                status.is_in_doubt = true;
+                status.record(volume);
+            }
+        })
+        .await
+}
+
+fn fits_in_record(backups: &[Backup]) -> bool {
+    backups.len() <= MAX_LISTED
+        && backups
+            .iter()
+            .all(|backup| backup.id.len() + backup.volume.len() <= MAX_NAMES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_listing_is_limited_in_entries_and_in_bytes_of_names() {
+        for (count, id, volume, expected) in [
+            (MAX_LISTED, 8, 56, true),
+            (MAX_LISTED + 1, 8, 56, false),
+            (1, 8, 57, false),
+            (1, 9, 56, false),
+        ] {
+            let backup = Backup {
+                id: "1".repeat(id),
+                volume: "v".repeat(volume),
+                time: time::now(),
+                bytes: 0,
+                pause_ms: 0,
+                capacity: None,
+                class: None,
+                access_modes: Vec::new(),
+            };
+            let backups = vec![backup; count];
+            assert_eq!(fits_in_record(&backups), expected, "{count} {id} {volume}");
+        }
+    }
+}

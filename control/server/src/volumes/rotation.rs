@@ -1,0 +1,120 @@
+//! Decides which part of a repository's data a backup also reads, so that all of it is read once in the class's period. Pure.
+
+use std::time::Duration;
+
+use caravel_api::time;
+use caravel_backup::Policy;
+use caravel_backup::job::Subset;
+use caravel_backup::status::Status;
+use k8s_openapi::jiff::Timestamp;
+
+/// Each read also loads the whole index, so frequent backups do not read ever smaller parts.
+const MAX_PARTS: u64 = 30;
+/// The assumed interval of backups that are made only on request.
+const DAY: Duration = Duration::from_secs(86_400);
+pub(super) const ALL: Subset = Subset { index: 1, of: 1 };
+
+pub(super) fn next(status: &Status, policy: &Policy, now: Timestamp) -> Option<Subset> {
+    if status.damage.is_some() {
+        return Some(ALL);
+    }
+    if policy.read_period.is_zero() {
+        return None;
+    }
+    let interval = if policy.interval.is_zero() {
+        DAY
+    } else {
+        policy.interval
+    };
+    let interval = interval.as_secs().max(1);
+    let backups = policy.read_period.as_secs() / interval;
+    let parts = backups.clamp(1, MAX_PARTS);
+    let of = parts as u32;
+    let Some(read) = status
+        .read
+        .filter(|_| status.other_repository(&policy.repository).is_none())
+    else {
+        return Some(Subset { index: 1, of });
+    };
+    // The wait is a whole number of intervals, so that no scheduled backup just misses it.
+    let due = time::after(read.time, (backups / parts * interval).cast_signed());
+    // restic assigns a pack to a part by its ID modulo `of`, so another `of` starts the rotation again.
+    let index = if read.subset.of == of {
+        read.subset.index % of + 1
+    } else {
+        1
+    };
+    (due <= now || read.time > time::after(now, 3600)).then_some(Subset { index, of })
+}
+
+#[cfg(test)]
+mod tests {
+    use caravel_backup::Retention;
+    use caravel_backup::status::Read;
+
+    use super::*;
+
+    fn hour(hour: u64) -> Timestamp {
+        Timestamp::from_second(hour.cast_signed() * 3600).unwrap()
+    }
+
+    fn policy(interval: u64, period: u64) -> Policy {
+        Policy {
+            repository: "/b".into(),
+            secret: "s".into(),
+            interval: Duration::from_secs(interval * 3600),
+            retention: Retention { last: 1, daily: 0 },
+            max_pause: Duration::ZERO,
+            read_period: Duration::from_secs(period * 3600),
+        }
+    }
+
+    #[test]
+    fn scheduled_backups_read_each_part_within_the_period() {
+        for interval in [1, 5, 24, 25, 168, 720] {
+            let mut status = Status::default();
+            let mut parts = Vec::new();
+            for time in (0..720).step_by(interval as usize).map(hour) {
+                if let Some(subset) = next(&status, &policy(interval, 720), time) {
+                    status.read = Some(Read { time, subset });
+                    parts.push(subset.index);
+                }
+            }
+            let of = status.read.unwrap().subset.of;
+            assert!(
+                parts.starts_with(&Vec::from_iter(1..=of)),
+                "{interval}: {parts:?}"
+            );
+            assert!(parts.len() < 2 * of as usize, "{interval}: {parts:?}");
+        }
+    }
+
+    #[test]
+    fn a_read_depends_on_the_last_one() {
+        for (interval, period, (read_at, index, of), is_damaged, expected) in [
+            (24, 720, (99, 1, 30), false, None),
+            (0, 720, (76, 1, 30), false, Some((2, 30))),
+            (24, 720, (76, 30, 30), false, Some((1, 30))),
+            (24, 168, (76, 3, 30), false, Some((1, 7))),
+            (24, 720, (9000, 1, 30), false, Some((2, 30))),
+            (24, 1, (100, 1, 1), false, Some((1, 1))),
+            (24, 0, (1, 1, 30), false, None),
+            (24, 0, (99, 1, 30), true, Some((1, 1))),
+        ] {
+            let status = Status {
+                read: Some(Read {
+                    time: hour(read_at),
+                    subset: Subset { index, of },
+                }),
+                damage: is_damaged.then(String::new),
+                ..Status::default()
+            };
+            let subset = next(&status, &policy(interval, period), hour(100));
+            assert_eq!(
+                subset.map(|subset| (subset.index, subset.of)),
+                expected,
+                "{status:?}"
+            );
+        }
+    }
+}
