@@ -68,6 +68,39 @@ groups:
     for: 30m
     labels: {severity: warning}
     annotations: {summary: "Secret {{ $labels.namespace }}/{{ $labels.secret }} gets no new certificate. `caravel doctor` has the reason."}
+  - alert: CaravelVolumeBackupFailed
+    expr: max without (instance) (caravel_volume_backup_fault{reason="BackupFailed"}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "The last backup of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} failed. `caravel doctor` has the reason."}
+  - alert: CaravelVolumeBackupDamaged
+    expr: max without (instance) (caravel_volume_backup_fault{reason="BackupDamaged"}) == 1
+    labels: {severity: critical}
+    annotations: {summary: "The backups of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} are damaged or lost. `caravel doctor` has the reason."}
+  - alert: CaravelVolumeBackupStuck
+    expr: max without (instance) (caravel_volume_backup_fault{reason="BackupStuck"}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "The backup of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} makes no progress. `caravel doctor` has the reason."}
+  - alert: CaravelVolumeBackupOverdue
+    expr: max without (instance) (caravel_volume_backup_fault{reason="BackupOverdue"}) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "Claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has had no backup for two intervals. `caravel doctor` has the reason."}
+  - alert: CaravelVolumeBackupUnverified
+    expr: max without (instance) (caravel_volume_backup_fault{reason=~"BackupUnverified|BackupRepositoryChanged"}) == 1
+    for: 30m
+    labels: {severity: warning}
+    annotations: {summary: "Claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has no checked backup where its class points. `caravel doctor` has the reason."}
+  - alert: CaravelVolumeBackupWarning
+    expr: max without (instance) (caravel_volume_backup_fault{reason="BackupWarning"}) == 1
+    labels: {severity: info}
+    annotations: {summary: "The last backup of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} had a warning, such as lost earlier backups. `caravel doctor` shows it."}
+  - alert: CaravelVolumeBackupSettingFault
+    expr: max without (instance) (caravel_volume_backup_setting_fault) == 1
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "A backup setting of StorageClass {{ $labels.storageclass }} is invalid or has no effect. `caravel doctor` names it."}
   - alert: KubeNodeNotReady
     expr: kube_node_status_condition{condition="Ready",status="true"} == 0
     for: 5m

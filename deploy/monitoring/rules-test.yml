@@ -179,6 +179,31 @@ tests:
   - {expr: 'count(ALERTS{alertname="CaravelAcmeOrderFailing",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
 - interval: 1m
   input_series:
+  - {series: 'caravel_volume_backup_fault{instance="a",reason="BackupFailed"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_fault{instance="a",reason="BackupDamaged"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_fault{instance="a",reason="BackupStuck"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_fault{instance="a",reason="BackupOverdue"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_fault{instance="a",reason="BackupUnverified"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_fault{instance="b",reason="BackupFailed"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_fault{instance="a",reason="BackupWarning"}', values: _x20 1+0x40}
+  - {series: 'caravel_volume_backup_setting_fault{instance="a",storageclass="shared"}', values: _x20 1+0x40}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupFailed"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupFailed",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupDamaged"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupDamaged",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupStuck"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupStuck",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupOverdue"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupOverdue",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupUnverified"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupUnverified",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupWarning"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupWarning",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelVolumeBackupSettingFault"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelVolumeBackupSettingFault",alertstate="firing"})', eval_time: 55m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
   - {series: 'caravel_component_healthy{component="pods"}', values: 1+0x19 0+0x40}
   promql_expr_test:
   - {expr: 'ALERTS{alertname="CaravelComponentUnhealthy"}', eval_time: 19m, exp_samples: []}

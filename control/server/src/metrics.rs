@@ -4,6 +4,7 @@
 
 use crate::last_backup;
 use crate::site_certificates;
+use crate::volumes;
 use caravel_exporter::prometheus::core::{Collector, Desc};
 use caravel_exporter::prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
@@ -174,6 +175,7 @@ impl Collector for StoreMetrics {
         families.extend(self.replicas());
         families.extend(self.saved());
         families.extend(caravel_host::blocking(|| self.certificates()));
+        families.extend(caravel_host::blocking(|| self.volume_backups()));
         families.extend([build(), kubernetes_build()]);
         families.push(self.objects());
         let cluster = format!("{:032x}", self.0.identity().cluster);
@@ -274,6 +276,69 @@ impl StoreMetrics {
         families
     }
 
+    fn volume_backups(&self) -> Vec<MetricFamily> {
+        let cluster = self.0.snapshot().into();
+        let claims = volumes::report::claims(&cluster, caravel_api::time::now());
+        let (mut saved, mut checked, mut read, mut faults) = (vec![], vec![], vec![], vec![]);
+        for report in &claims {
+            let namespace = ("namespace", report.claim.namespace.as_str());
+            let claim = ("persistentvolumeclaim", report.claim.name.as_str());
+            for (metrics, time) in [
+                (&mut saved, report.saved),
+                (&mut checked, report.checked),
+                (&mut read, report.read),
+            ] {
+                metrics.extend(time.map(|time| with_labels(&[namespace, claim], time.as_second())));
+            }
+            for reason in &report.faults {
+                faults.push(with_labels(
+                    &[namespace, claim, ("reason", &format!("{reason:?}"))],
+                    1,
+                ));
+            }
+        }
+        let settings = volumes::report::classes(&cluster)
+            .into_iter()
+            .map(|(class, reason)| {
+                with_labels(
+                    &[("reason", &format!("{reason:?}")), ("storageclass", &class)],
+                    1,
+                )
+            });
+        let families = [
+            (
+                "caravel_volume_backup_timestamp_seconds",
+                "Everything that was written to a volume before this time is in a backup.",
+                saved,
+            ),
+            (
+                "caravel_volume_backup_checked_timestamp_seconds",
+                "When a node last found all data that a volume's last backup needs.",
+                checked,
+            ),
+            (
+                "caravel_volume_backup_read_timestamp_seconds",
+                "When a node last read a part of the data in a volume's repository.",
+                read,
+            ),
+            (
+                "caravel_volume_backup_fault",
+                "1 while a volume's backups have this fault.",
+                faults,
+            ),
+            (
+                "caravel_volume_backup_setting_fault",
+                "1 while a backup setting of a StorageClass is invalid or has no effect.",
+                settings.collect(),
+            ),
+        ];
+        let used = families
+            .into_iter()
+            .filter(|(.., metrics)| !metrics.is_empty());
+        used.map(|(name, help, metrics)| family(name, help, MetricType::GAUGE, metrics))
+            .collect()
+    }
+
     fn objects(&self) -> MetricFamily {
         let metrics = self
             .0
@@ -341,12 +406,17 @@ fn labelled(name: &str, text: &str, number: f64) -> Metric {
     metric
 }
 
-fn of_secret(namespace: &str, secret: &str, number: i64) -> Metric {
+fn with_labels(labels: &[(&str, &str)], number: i64) -> Metric {
     let mut metric = value(number as f64);
-    let labels = [("namespace", namespace), ("secret", secret)];
-    let labels = labels.map(|(name, text)| labelled(name, text, 1.0).take_label());
-    metric.set_label(labels.concat());
+    let pairs = labels
+        .iter()
+        .flat_map(|(name, text)| labelled(name, text, 1.0).take_label());
+    metric.set_label(pairs.collect());
     metric
+}
+
+fn of_secret(namespace: &str, secret: &str, number: i64) -> Metric {
+    with_labels(&[("namespace", namespace), ("secret", secret)], number)
 }
 
 fn gauge(name: &str, help: &str, number: f64) -> MetricFamily {

@@ -10,9 +10,12 @@ mod error;
 mod jobs;
 mod plan;
 mod record;
+pub(crate) mod report;
 mod repository;
 mod rotation;
 mod schedule;
+#[cfg(test)]
+mod tests;
 mod turns;
 
 use std::collections::BTreeMap;

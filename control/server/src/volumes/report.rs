@@ -1,0 +1,116 @@
+//! The state of the volumes' backups, for the metrics. It follows from stored objects, so every server reports the same.
+
+use std::collections::BTreeMap;
+
+use caravel_api::{Kind as _, ObjectMetaExt as _, ObjectName};
+use caravel_backup::status::Status;
+use caravel_backup::{Policy, last_backup};
+use caravel_controllers::Cluster;
+use caravel_controllers::storage::indexes::claim_name;
+use caravel_health::backups::{Destination, Reason, fault_of_class};
+use k8s_openapi::api::core::v1::{PersistentVolumeClaim, Secret};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::jiff::Timestamp;
+
+use super::schedule;
+
+/// Of claims, and of classes.
+const MAX_REPORTED: usize = 500;
+
+pub(crate) struct ClaimReport {
+    pub claim: ObjectName,
+    pub saved: Option<Timestamp>,
+    pub checked: Option<Timestamp>,
+    pub read: Option<Timestamp>,
+    pub faults: Vec<Reason>,
+}
+
+/// The bound claims of the classes with backups.
+pub(crate) fn claims(cluster: &Cluster, now: Timestamp) -> Vec<ClaimReport> {
+    let mut reports = Vec::new();
+    for class in cluster.small::<StorageClass>(None) {
+        let Ok(Some(policy)) = Policy::of(&class) else {
+            continue;
+        };
+        let secret = cluster.get::<Secret>(&ObjectName::new("kube-system", policy.secret.as_str()));
+        let destination = Destination::new(policy, secret.ok().flatten().as_deref());
+        reports.extend(schedule::of_class(cluster, &class).filter_map(|volume| {
+            let name = claim_name(&volume)?;
+            let uid = volume.spec.as_ref()?.claim_ref.as_ref()?.uid.as_deref()?;
+            let key = PersistentVolumeClaim::resource_type().key(&name.namespace, &name.name);
+            let claim = cluster
+                .entry(&key)
+                .filter(|claim| claim.meta.uid.as_str() == uid)?;
+            let status = Status::of(&volume);
+            let faults = destination.faults(&volume, Some(&claim.meta), now);
+            Some(ClaimReport {
+                claim: name,
+                saved: last_backup(&volume),
+                checked: status.last.and_then(|last| last.checked),
+                read: status.read.map(|read| read.time),
+                faults: faults.iter().map(|fault| fault.reason).collect(),
+            })
+        }));
+    }
+    most_urgent(reports)
+}
+
+/// Claims with faults come first. Namespaces take turns, so that one cannot hide the others.
+fn most_urgent(mut reports: Vec<ClaimReport>) -> Vec<ClaimReport> {
+    // Two volumes may name one claim, and a series must be unique.
+    reports.sort_by(|a, b| a.claim.cmp(&b.claim));
+    reports.dedup_by(|a, b| a.claim == b.claim);
+    let mut turns = BTreeMap::<_, usize>::new();
+    let mut ranked = Vec::new();
+    for report in reports {
+        let is_calm = report
+            .faults
+            .iter()
+            .all(|reason| *reason == Reason::BackupWarning);
+        let turn = turns
+            .entry((is_calm, report.claim.namespace.clone()))
+            .or_default();
+        *turn += 1;
+        ranked.push(((is_calm, *turn), report));
+    }
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked
+        .into_iter()
+        .take(MAX_REPORTED)
+        .map(|(_, report)| report)
+        .collect()
+}
+
+/// The names of the classes whose backup settings are invalid or have no effect.
+pub(crate) fn classes(cluster: &Cluster) -> Vec<(String, Reason)> {
+    let faulty = cluster.small::<StorageClass>(None).filter_map(|class| {
+        Some((
+            class.metadata.name().to_owned(),
+            fault_of_class(&class)?.reason,
+        ))
+    });
+    faulty.take(MAX_REPORTED).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_namespace_cannot_hide_the_faults_of_others() {
+        let report = |namespace: &str, index: usize, fault: Option<Reason>| ClaimReport {
+            claim: ObjectName::new(namespace, index.to_string()),
+            saved: None,
+            checked: None,
+            read: None,
+            faults: Vec::from_iter(fault),
+        };
+        let failed = Some(Reason::BackupFailed);
+        let many = (0..2 * MAX_REPORTED).map(|index| report("many", index, failed));
+        let others = [report("calm", 0, None), report("quiet", 0, failed)];
+        let reported = most_urgent(many.chain(others).collect());
+        assert_eq!(reported.len(), MAX_REPORTED);
+        assert_eq!(reported[1].claim.namespace, "quiet");
+        assert!(reported.iter().all(|report| !report.faults.is_empty()));
+    }
+}

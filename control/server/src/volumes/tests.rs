@@ -1,0 +1,379 @@
+//! Runs the leader's side of backups against scripted nodes, on a paused clock.
+
+use std::io;
+
+use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY};
+use caravel_api::{ObjectName, time};
+use caravel_backup::job::{Job, Work};
+use caravel_backup::operation::{Operation, Phase, Request};
+use caravel_controllers::fake::FakeExecutor;
+use caravel_controllers::storage::local_path::ON_NODE;
+use caravel_store::Store;
+use futures::FutureExt as _;
+use futures::future::join_all;
+use k8s_openapi::api::core::v1::Event;
+use parking_lot::Mutex;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+use tokio_util::bytes::Bytes;
+
+use super::*;
+use crate::simulation::{Nodes, Server};
+
+const JOB_DURATION: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+struct Script {
+    /// The lines of each response. Without any, the node responds as 0.5.0 does to a job that it does not know.
+    reports: Vec<Value>,
+    jobs: Vec<Job>,
+    running: usize,
+    most_running: usize,
+}
+
+struct Fixture {
+    server: Server,
+    executor: FakeExecutor,
+    script: Arc<Mutex<Script>>,
+    turns: Turns,
+}
+
+async fn respond(script: Arc<Mutex<Script>>, job: Job) -> io::Result<http::Response<Bytes>> {
+    {
+        let mut script = script.lock();
+        script.jobs.push(job);
+        script.running += 1;
+        script.most_running = script.most_running.max(script.running);
+    }
+    sleep(JOB_DURATION).await;
+    let mut script = script.lock();
+    script.running -= 1;
+    let lines = Vec::from_iter(script.reports.iter().map(Value::to_string)).join("\n");
+    let (status, body) = if lines.is_empty() {
+        (503, "unknown variant `Verify`".to_owned())
+    } else {
+        (200, lines)
+    };
+    Ok(http::Response::builder()
+        .status(status)
+        .body(body.into())
+        .unwrap())
+}
+
+fn backup(id: &str) -> Value {
+    json!({"id": id, "volume": "a", "time": "2020-01-01T00:00:00Z", "bytes": 0, "pauseMs": 5})
+}
+
+fn saved(checked: bool, warning: Option<&str>) -> Vec<Value> {
+    vec![
+        json!({"Done": {"Saved": {"backup": backup("1"), "checked": checked, "warning": warning}}}),
+    ]
+}
+
+impl Fixture {
+    /// The claims `a`, `b` and `c` have volumes of the same names, and no pods.
+    async fn start() -> Self {
+        let store = Store::memory().await.unwrap();
+        let script = Arc::<Mutex<Script>>::default();
+        let shared = script.clone();
+        let nodes = Nodes::new(move |_, request| {
+            respond(
+                shared.clone(),
+                serde_json::from_slice(request.body()).unwrap(),
+            )
+        });
+        let fixture = Self {
+            server: Server::start(store.clone(), nodes).await.unwrap(),
+            executor: FakeExecutor::new(store),
+            script,
+            turns: Turns::default(),
+        };
+        fixture.script.lock().reports = saved(true, None);
+        fixture.point_to("/first").await;
+        let mut objects = vec![
+            json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}, "status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "kube-system", "name": "s"}, "data": {"password": "d29yZA=="}}),
+        ];
+        for name in ["a", "b", "c"] {
+            let claim = json!({"namespace": "default", "name": name, "uid": name});
+            objects.extend([
+                json!({"apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": claim}),
+                json!({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": name, "annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: "n"}},
+                    "spec": {"storageClassName": "local", "local": {"path": "/data"}, "claimRef": claim}}),
+            ]);
+        }
+        for object in &objects {
+            fixture.executor.put(object).await.unwrap();
+        }
+        fixture
+    }
+
+    fn cluster(&self) -> Cluster {
+        self.server.api().store().snapshot().into()
+    }
+
+    async fn point_to(&self, repository: &str) {
+        let class = json!({"apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "provisioner": LOCAL_PATH, "metadata": {"name": "local",
+            "annotations": {"caravel.io/backup-repository": repository, "caravel.io/backup-secret": "s"}}});
+        self.executor.put(&class).await.unwrap();
+    }
+
+    /// The ready pod `name` belongs to the StatefulSet `owner`.
+    async fn put_pod(&self, name: &str, owner: &str, claims: &[&str]) {
+        let volumes =
+            Vec::from_iter(claims.iter().map(
+                |claim| json!({"name": claim, "persistentVolumeClaim": {"claimName": claim}}),
+            ));
+        let owner = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "name": owner, "uid": owner, "controller": true});
+        let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": "default", "name": name, "ownerReferences": [owner]},
+            "spec": {"nodeName": "n", "containers": [], "volumes": volumes},
+            "status": {"phase": "Running", "conditions": [{"type": "Ready", "status": "True"}]}});
+        self.executor.put(&pod).await.unwrap();
+    }
+
+    /// It selects all pods, and needs two.
+    async fn put_budget(&self, expected: i32, allowed: i32) {
+        let budget = json!({"apiVersion": "policy/v1", "kind": "PodDisruptionBudget", "metadata": {"namespace": "default", "name": "db"}, "spec": {"selector": {}},
+            "status": {"observedGeneration": 9, "expectedPods": expected, "desiredHealthy": 2, "disruptionsAllowed": allowed}});
+        self.executor.put(&budget).await.unwrap();
+    }
+
+    /// Returns the finished operation.
+    async fn perform(&self, name: &str, request: Request) -> Operation {
+        let read = || {
+            self.cluster()
+                .get::<PersistentVolume>(&ObjectName::cluster(name))
+                .unwrap()
+                .unwrap()
+        };
+        let operation = Operation::new(caravel_host::random::value(), request, "n");
+        let mut volume = Box::new(PersistentVolume::clone(&read()));
+        operation.record(&mut volume);
+        let api = self.server.api();
+        let record = Record {
+            store: api.store().clone(),
+            verbs: api.internal(UserInfo::apiserver(), None),
+            volume: name.to_owned(),
+            annotation: operation.request.annotation(),
+            id: operation.id,
+            turns: self.turns.clone(),
+        };
+        record.verbs.replace_volume(&volume).await.unwrap();
+        driver::run(record).boxed_local().await;
+        Operation::of(&read(), operation.request.annotation()).unwrap()
+    }
+
+    /// Those of the claim `a`.
+    fn faults(&self) -> String {
+        let faults = &report::claims(&self.cluster(), time::now())[0].faults;
+        Vec::from_iter(
+            faults
+                .iter()
+                .map(|reason| format!("{reason:?}").replace("Backup", "")),
+        )
+        .join(" ")
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_backup_counts_while_it_is_known_to_be_restorable() {
+    let fixture = Fixture::start().boxed_local().await;
+    let verify = |id: Option<&str>| Request::Verify {
+        backup: id.map(str::to_owned),
+    };
+    let verified =
+        |id| vec![json!({"Done": {"Verified": {"backup": backup(id), "was_compared": true}}})];
+    let current = || vec![json!({"Done": {"Current": {"backup": backup("1"), "warning": null}}})];
+    let listed = |id| vec![json!({"Done": {"Listed": [backup(id)]}})];
+    let failed = || vec![json!({"Failed": "refused"})];
+    let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
+    // `sent` is a backup's `has_backups` and `read_data`.
+    let steps = [
+        (
+            "/first",
+            Request::Backup,
+            saved(false, None),
+            "false 1/30",
+            "Unverified",
+        ),
+        ("/first", Request::Backup, current(), "true 1/30", ""),
+        (
+            "/first",
+            Request::Backup,
+            failed(),
+            "true",
+            "Failed Unverified",
+        ),
+        (
+            "/first",
+            verify(Some("0")),
+            verified("0"),
+            "",
+            "Failed Unverified",
+        ),
+        ("/first", verify(None), verified("1"), "", "Failed"),
+        (
+            "/first",
+            Request::Backup,
+            saved(true, Some("slow")),
+            "true",
+            "Warning",
+        ),
+        ("/first", Request::Backup, current(), "true", ""),
+        ("/first", verify(Some("typo")), failed(), "", ""),
+        ("/first", verify(None), damaged(), "", "Damaged Unverified"),
+        (
+            "/first",
+            Request::Backup,
+            saved(false, None),
+            "true 1/1",
+            "Damaged Unverified",
+        ),
+        ("/first", Request::Backup, saved(true, None), "true 1/1", ""),
+        ("/first", Request::List, listed("1"), "", ""),
+        (
+            "/first",
+            Request::List,
+            listed("0"),
+            "",
+            "Damaged Unverified",
+        ),
+        ("/first", verify(Some("1")), verified("1"), "", ""),
+        (
+            "/second",
+            Request::List,
+            listed("0"),
+            "",
+            "RepositoryChanged",
+        ),
+        ("/second", Request::Backup, current(), "false 1/30", ""),
+        ("/second", verify(None), vec![], "", "Unverified"),
+    ];
+    for (step, (repository, request, reports, sent, faults)) in steps.into_iter().enumerate() {
+        fixture.point_to(repository).await;
+        fixture.script.lock().reports = reports;
+        let operation = fixture.perform("a", request).boxed_local().await;
+        let work = match fixture.script.lock().jobs.pop().unwrap().work {
+            Work::Backup {
+                has_backups,
+                read_data: Some(part),
+                ..
+            } => format!("{has_backups} {}/{}", part.index, part.of),
+            Work::Backup { has_backups, .. } => has_backups.to_string(),
+            _ => String::new(),
+        };
+        assert_eq!(
+            (work.as_str(), fixture.faults().as_str()),
+            (sent, faults),
+            "{step}: {operation:?}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_warning_reaches_the_command_and_without_its_details_the_tenant() {
+    let fixture = Fixture::start().boxed_local().await;
+    fixture.script.lock().reports = saved(false, Some("/first is locked"));
+    let operation = fixture.perform("a", Request::Backup).boxed_local().await;
+    assert!(
+        operation
+            .message
+            .ends_with("5 ms\nOld backups were not removed: /first is locked"),
+        "{operation:?}"
+    );
+    let name = ObjectName::new("default", format!("a.{:08x}.warning", operation.id));
+    let event = fixture.cluster().get::<Event>(&name).unwrap().unwrap();
+    assert_eq!(
+        event.message.as_deref(),
+        Some("Old backups were not removed: `caravel doctor` shows the rest")
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_metrics_name_the_claim_and_its_fault() {
+    let fixture = Fixture::start().boxed_local().await;
+    fixture.script.lock().reports = saved(false, None);
+    fixture.perform("a", Request::Backup).boxed_local().await;
+    let registry = caravel_exporter::Registry::new();
+    registry
+        .register(crate::metrics::StoreMetrics(
+            fixture.server.api().store().clone(),
+        ))
+        .unwrap();
+    let series = || {
+        let text = String::from_utf8(registry.text().unwrap()).unwrap();
+        let lines = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("caravel_volume_backup_")?.split_once(' '));
+        Vec::from_iter(lines.map(|(series, _)| series.to_owned()))
+    };
+    let claim = r#"namespace="default",persistentvolumeclaim="a""#;
+    assert_eq!(
+        series(),
+        [
+            format!(r#"fault{{{claim},reason="BackupUnverified"}}"#),
+            format!("timestamp_seconds{{{claim}}}")
+        ]
+    );
+    fixture.point_to("relative").await;
+    assert_eq!(
+        series(),
+        [r#"setting_fault{reason="InvalidBackupPolicy",storageclass="local"}"#]
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn replicas_pause_in_turn() {
+    for (owners, has_budget, most_running) in [
+        (["db", "db"], false, 2),
+        (["db", "web"], true, 2),
+        (["db", "web"], false, 3),
+    ] {
+        let fixture = Fixture::start().boxed_local().await;
+        // The volumes of one pod need not take turns.
+        fixture.put_pod("first", owners[0], &["a", "b"]).await;
+        fixture.put_pod("second", owners[1], &["c"]).await;
+        if has_budget {
+            fixture.put_budget(3, 1).await;
+        }
+        let backups =
+            ["a", "b", "c"].map(|name| fixture.perform(name, Request::Backup).boxed_local());
+        for operation in join_all(backups).await {
+            assert_eq!(operation.phase, Phase::Succeeded, "{operation:?}");
+        }
+        assert_eq!(
+            fixture.script.lock().most_running,
+            most_running,
+            "{owners:?} {has_budget}"
+        );
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_budget_delays_a_backup_for_a_limited_time() {
+    // Whether the backup waits, whether the budget allows a disruption a minute later, and whether it is exceeded.
+    for (expected_pods, waits, recovers, is_exceeded) in [
+        (3, true, true, false),
+        (3, true, false, true),
+        (2, false, false, true),
+    ] {
+        let fixture = Fixture::start().boxed_local().await;
+        fixture.put_pod("first", "db", &["a"]).await;
+        fixture.put_budget(expected_pods, 0).await;
+        let backup = fixture.perform("a", Request::Backup).boxed_local().shared();
+        assert_eq!(
+            timeout(JOB_DURATION * 6, backup.clone()).await.is_err(),
+            waits
+        );
+        assert_eq!(fixture.turns.waiting().contains("a"), waits);
+        if recovers {
+            fixture.put_budget(expected_pods, 1).await;
+        }
+        let message = backup.await.message;
+        assert_eq!(
+            message.contains("PodDisruptionBudget db did not allow"),
+            is_exceeded,
+            "{message}"
+        );
+    }
+}
