@@ -57,3 +57,4 @@ pub use config::{MetricsConfig, ServerConfig, ServerConfigError, UiConfig};
 pub use contact::QuorumContact;
 pub use settings::joining::is_first_join;
 pub use start::run;
+pub use volumes::claim_repository;

@@ -33,6 +33,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use record::Record;
+pub use repository::claim_repository;
 use turns::Turns;
 
 const SCHEDULE_INTERVAL: Duration = Duration::from_secs(5);

@@ -243,7 +243,8 @@ impl Summary for Schedulable {
     }
 }
 
-fn takes_pods(node: &Node) -> bool {
+/// Whether the node is ready, and is neither cordoned nor tainted against new pods.
+pub fn takes_pods(node: &Node) -> bool {
     let spec = node.spec.clone().unwrap_or_default();
     let repels = spec
         .taints
@@ -308,7 +309,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
 }
 
 /// As people find it on the node: volume, namespace and claim, in the 255 bytes that a name may have.
-pub(super) fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
+pub fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let mut name = format!(
         "{volume}_{}_{}",

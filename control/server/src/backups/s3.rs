@@ -57,6 +57,20 @@ impl Remote {
         Ok(stored)
     }
 
+    /// The names of the folders directly below `path`, which is empty or ends with a slash.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    pub async fn folders(&self, path: &str) -> Result<Vec<String>> {
+        let prefix = self.config.key(path);
+        let entries = self.client.list(&prefix).await;
+        let entries = entries.with_context(|| self.doing("list", path))?;
+        let names = entries
+            .iter()
+            .filter_map(|(key, _)| key.strip_prefix(&prefix)?.strip_suffix('/'));
+        Ok(names.map(str::to_owned).collect())
+    }
+
     /// Uploads a file, and checks that the store has all of it.
     ///
     /// # Errors

@@ -83,6 +83,18 @@ fn derive(policy: &Policy, secret: &Secret, claim: &ObjectName) -> Result<Reposi
     Ok(repository)
 }
 
+/// The repository that a node would get for this claim, for a command that reads it without a cluster.
+///
+/// # Errors
+/// The Secret lacks a key.
+pub fn claim_repository(
+    policy: &Policy,
+    secret: &Secret,
+    claim: &ObjectName,
+) -> anyhow::Result<Repository> {
+    Ok(derive(policy, secret, claim)?)
+}
+
 #[cfg(test)]
 mod tests {
     use k8s_openapi::ByteString;

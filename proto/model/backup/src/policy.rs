@@ -8,7 +8,7 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use crate::retention::Retention;
 
 pub const REPOSITORY: &str = "caravel.io/backup-repository";
-const SECRET: &str = "caravel.io/backup-secret";
+pub const SECRET: &str = "caravel.io/backup-secret";
 const INTERVAL: &str = "caravel.io/backup-interval";
 const KEEP: &str = "caravel.io/backup-keep";
 const KEEP_DAILY: &str = "caravel.io/backup-keep-daily";

@@ -106,7 +106,7 @@ impl Client {
         response.map(drop)
     }
 
-    /// The keys and sizes of the objects directly below `prefix`.
+    /// The keys and sizes of the objects and folders directly below `prefix`. A folder's key ends with a slash.
     pub(super) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>> {
         let (mut objects, mut token) = (Vec::new(), None::<String>);
         for _ in 0..MAX_PAGES {
@@ -226,6 +226,13 @@ fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
         let key = child(object, "Key").filter(|key| key.len() <= 1024)?;
         objects.push((key.to_owned(), size));
     }
+    for folder in root
+        .children()
+        .filter(|it| it.has_tag_name("CommonPrefixes"))
+    {
+        let key = child(folder, "Prefix").filter(|key| key.len() <= 1024)?;
+        objects.push((key.to_owned(), 0));
+    }
     match child(root, "IsTruncated") {
         Some("true") => Some(Some(child(root, "NextContinuationToken")?.to_owned())),
         _ => Some(None),
@@ -239,6 +246,21 @@ fn child<'a>(node: roxmltree::Node<'a, '_>, name: &str) -> Option<&'a str> {
 #[cfg(test)]
 mod tests {
     use tokio::io::AsyncWriteExt as _;
+
+    #[test]
+    fn a_page_has_objects_and_folders() {
+        let xml = "<ListBucketResult><Prefix>a/</Prefix>\
+            <Contents><Key>a/file</Key><Size>3</Size></Contents>\
+            <CommonPrefixes><Prefix>a/shop/</Prefix></CommonPrefixes>\
+            <IsTruncated>true</IsTruncated><NextContinuationToken>t</NextContinuationToken>\
+            </ListBucketResult>";
+        let mut entries = Vec::new();
+        assert_eq!(super::page(xml, &mut entries), Some(Some("t".to_owned())));
+        assert_eq!(
+            entries,
+            [("a/file".to_owned(), 3), ("a/shop/".to_owned(), 0)]
+        );
+    }
 
     #[tokio::test]
     async fn a_store_without_tls_is_recognised() {
