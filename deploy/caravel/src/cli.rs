@@ -40,7 +40,7 @@ pub use resident::{
 };
 pub use ui::UiArgs;
 pub use upgrade::{ApplyArgs, UpgradeCommand};
-pub use volume::{ClaimArgs, VolumeCommand};
+pub use volume::{ClaimArgs, RecoverArgs, VolumeCommand};
 
 use caravel_store::Timing;
 use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};

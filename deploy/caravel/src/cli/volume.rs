@@ -1,7 +1,9 @@
 //! `caravel volume`: its subcommands and flags.
 
 use super::AdminArgs;
+use caravel_api::Quantity;
 use clap::{Args, Subcommand};
+use std::path::PathBuf;
 
 #[derive(Subcommand, Debug)]
 pub enum VolumeCommand {
@@ -31,6 +33,11 @@ pub enum VolumeCommand {
         #[arg(long)]
         force: bool,
     },
+    /// List the claims that a backup repository holds, or create the selected ones in this cluster and restore their volumes.
+    ///
+    /// This machine needs restic. The keys of S3 are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, with AWS_SESSION_TOKEN
+    /// and AWS_DEFAULT_REGION if they are set. A claim that already has data is left alone.
+    Recover(Box<RecoverArgs>),
     /// Stop a volume's pods, copy it to another node, verify the copy, and delete the source.
     Move {
         #[command(flatten)]
@@ -53,6 +60,38 @@ pub struct ClaimArgs {
     /// Namespace of the claim. Default: that of the kubeconfig's context.
     #[arg(long, short)]
     pub namespace: Option<String>,
+    #[command(flatten)]
+    pub admin: AdminArgs,
+}
+
+#[derive(Args, Debug)]
+pub struct RecoverArgs {
+    /// Repository of the lost cluster's StorageClass: s3:https://HOST/BUCKET/FOLDER, or a directory that the nodes also have.
+    pub repository: String,
+    /// Claims to restore, each as NAMESPACE/CLAIM or as a whole NAMESPACE. Without any, the claims are only listed.
+    #[arg(value_name = "CLAIM")]
+    pub claims: Vec<String>,
+    /// Restore every claim of the repository.
+    #[arg(long, conflicts_with = "claims")]
+    pub all: bool,
+    /// File with the repository's password. Default: the variable CARAVEL_BACKUP_PASSWORD, or else a prompt.
+    #[arg(long, value_name = "FILE")]
+    pub password_file: Option<PathBuf>,
+    /// CA certificates of the S3 endpoint, in PEM. Default: the system's.
+    #[arg(long, value_name = "FILE")]
+    pub s3_endpoint_ca: Option<PathBuf>,
+    /// ID of the backup, if one claim is selected. Default: the newest.
+    #[arg(long, value_name = "ID", requires = "claims")]
+    pub backup: Option<String>,
+    /// Node to restore to. Default: the volumes are spread over the ready nodes.
+    #[arg(long, value_name = "NODE")]
+    pub to: Option<String>,
+    /// Size of each claim that is created, such as 10Gi. Default: the recorded size, or else a little more than the data.
+    #[arg(long, value_name = "QUANTITY", value_parser = Quantity::parse)]
+    pub size: Option<Quantity>,
+    /// StorageClass of each claim that is created. Default: the recorded class, or else the cluster's default.
+    #[arg(long, value_name = "NAME")]
+    pub class: Option<String>,
     #[command(flatten)]
     pub admin: AdminArgs,
 }

@@ -1,6 +1,7 @@
 //! `caravel volume`: records an operation on a PersistentVolume and shows its progress. The leader does the work (ADR 92).
 
 mod claim;
+mod recover;
 mod table;
 
 use crate::cli::{ClaimArgs, VolumeCommand};
@@ -80,6 +81,7 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
                 .await?
                 .message
         }
+        VolumeCommand::Recover(args) => Box::pin(recover::run(&args)).await?,
         VolumeCommand::Move { claim, to, force } => {
             let claim = Claim::find(claim, None).await?;
             if claim.node == to && !claim.is_moving {

@@ -127,7 +127,7 @@ impl Client {
                 break;
             }
         }
-        anyhow::bail!("the folder has too many objects: give backups their own --s3-folder")
+        anyhow::bail!("the folder has too many objects: give backups a folder of their own")
     }
 
     fn sign(&self, method: Method, key: &str, query: &[(&str, &str)]) -> Result<Url> {
@@ -166,7 +166,7 @@ impl Client {
             }
         }
         if status.is_redirection() {
-            why += "; check --s3-region and --s3-endpoint";
+            why += "; check the region and the endpoint";
         }
         if caravel_http::is_transient(status) {
             return Err(Transient(why, retry_after).into());
@@ -195,7 +195,7 @@ impl Client {
         let error = anyhow::Error::new(error.without_url());
         let cause = error.root_cause().to_string();
         let hint = match is_plain {
-            true => "; if the store speaks plain HTTP, start --s3-endpoint with http://",
+            true => "; if the store speaks plain HTTP, its URL must start with http://",
             false => "",
         };
         Transient(format!("{what}: {cause}{hint}"), None).into()

@@ -4,12 +4,13 @@ use crate::cli::ClaimArgs;
 use crate::commands::member;
 use crate::commands::progress::Progress;
 use anyhow::{Context as _, Result, bail, ensure};
-use caravel_api::ObjectMetaExt as _;
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, SELECTED_NODE, annotation, claims_of};
+use caravel_api::{ObjectMetaExt as _, ObjectName};
 use caravel_backup::operation::{OPERATION, Operation, Phase, Request};
 use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_controllers::storage::local_path::ON_NODE;
+use caravel_controllers::workload::pods::is_terminal;
 use caravel_diagnostics::plain::plain;
 use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim, Pod};
 use kube::api::{ListParams, Patch, PatchParams};
@@ -27,7 +28,7 @@ pub(super) struct Claim {
     client: kube::Client,
     namespace: String,
     name: String,
-    volume: String,
+    pub volume: String,
     pub node: String,
     pub is_moving: bool,
 }
@@ -45,6 +46,14 @@ pub(super) fn node_of(volume: &PersistentVolume) -> Option<&str> {
         .filter(|_| annotation(&volume.metadata, PROVISIONED_BY) == Some(LOCAL_PATH))
 }
 
+/// The pods that use a claim and have not finished.
+pub(super) async fn users(client: &kube::Client, namespace: &str, claim: &str) -> Result<Vec<Pod>> {
+    let api = Api::<Pod>::namespaced(client.clone(), namespace);
+    let mut pods = call(api.list(&ListParams::default())).await?.items;
+    pods.retain(|pod| !is_terminal(pod) && claims_of(pod).any(|name| name == claim));
+    Ok(pods)
+}
+
 /// Accepts a claim as kubectl names it.
 fn without_kind(claim: &str) -> &str {
     match claim.split_once('/') {
@@ -54,7 +63,7 @@ fn without_kind(claim: &str) -> &str {
 }
 
 impl Claim {
-    /// A claim that waits for its first pod gets an empty volume on `bind_to`.
+    /// As [`Self::bind`], for the claim that a command line names.
     pub async fn find(args: ClaimArgs, bind_to: Option<&str>) -> Result<Self> {
         let kubeconfig = member::kubeconfig(&args.admin)?;
         let client = Box::pin(connect(&kubeconfig.config())).await?;
@@ -62,13 +71,23 @@ impl Claim {
             .namespace
             .or(kubeconfig.namespace.clone())
             .unwrap_or_else(|| "default".to_owned());
-        let name = without_kind(&args.claim).to_owned();
+        let name = ObjectName::new(namespace, without_kind(&args.claim));
+        Box::pin(Self::bind(client, name, bind_to)).await
+    }
+
+    /// A claim that waits for its first pod gets an empty volume on `bind_to`.
+    pub async fn bind(
+        client: kube::Client,
+        name: ObjectName,
+        bind_to: Option<&str>,
+    ) -> Result<Self> {
+        let ObjectName { namespace, name } = name;
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
         let deadline = Instant::now() + PATIENCE;
         let mut is_selected = false;
         let volume = loop {
             let claim = call(claims.get_opt(&name)).await?;
-            let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. To restore a deleted claim, first create it again"))?;
+            let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. `caravel volume recover` brings back a deleted claim"))?;
             // Until then, `volumeName` is only a tenant's wish, and may name another namespace's volume.
             if claim.status.and_then(|status| status.phase).as_deref() == Some("Bound") {
                 break claim
@@ -126,25 +145,15 @@ impl Claim {
 
     /// Like `kubectl drain`, refuses to delete a pod that nothing replaces.
     pub async fn check_pods(&self, force: bool) -> Result<()> {
-        let pods = call(
-            Api::<Pod>::namespaced(self.client.clone(), &self.namespace)
-                .list(&ListParams::default()),
-        )
-        .await?;
-        for pod in pods
-            .items
-            .iter()
-            .filter(|pod| claims_of(pod).any(|claim| claim == self.name))
-        {
+        for pod in users(&self.client, &self.namespace, &self.name).await? {
             let is_managed = pod
                 .metadata
                 .owner_references
                 .iter()
                 .flatten()
                 .any(|owner| owner.controller == Some(true));
-            let is_finished = caravel_controllers::workload::pods::is_terminal(pod);
             ensure!(
-                force || is_managed || is_finished,
+                force || is_managed,
                 "pod {} uses the volume and has no controller, so it would not come back: --force deletes it",
                 pod.metadata.name()
             );

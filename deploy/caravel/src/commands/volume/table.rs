@@ -67,7 +67,7 @@ pub(super) fn backups(backups: &[Backup]) -> String {
     )
 }
 
-fn aligned<const N: usize>(header: [&str; N], mut rows: Vec<[String; N]>) -> String {
+pub(super) fn aligned<const N: usize>(header: [&str; N], mut rows: Vec<[String; N]>) -> String {
     rows.insert(0, header.map(str::to_owned));
     let widths: [usize; N] = std::array::from_fn(|column| {
         rows.iter()

@@ -1,0 +1,122 @@
+//! `caravel volume recover`: lists the claims of a backup repository, and brings the selected ones back, one at a time.
+//!
+//! The listing needs no cluster. Names and tags come from the store, so they are printed as plain text.
+
+mod choice;
+mod cluster;
+mod password;
+mod source;
+
+use super::table::aligned;
+use crate::cli::RecoverArgs;
+use anyhow::{Result, ensure};
+use caravel_api::{ObjectName, time};
+use caravel_backup::job::Backup;
+use caravel_backup::mib;
+use caravel_client::describe;
+use caravel_diagnostics::plain::plain;
+use cluster::{Cluster, Recovered};
+use source::{Source, StoredClaim};
+
+/// Returns the summary.
+pub(super) async fn run(args: &RecoverArgs) -> Result<String> {
+    let mut source = Source::open(args)?;
+    let claims = choice::selected(source.claims().await?, &args.claims)?;
+    if let Some(first) = claims.first() {
+        source.choose_password(first).await;
+    }
+    if args.claims.is_empty() && !args.all {
+        return list(&source.read(claims).await);
+    }
+    ensure!(
+        args.backup.is_none() || claims.len() == 1,
+        "--backup needs one claim, but {} are selected",
+        claims.len()
+    );
+    let cluster = Box::pin(Cluster::connect(args, &source)).await?;
+    let (mut restored, mut earlier, mut failed) = (0, 0, 0);
+    for StoredClaim { name, backups } in source.read(claims).await {
+        let result = match backups {
+            Ok(backups) => Box::pin(cluster.recover(&name, &backups)).await,
+            Err(error) => Err(error),
+        };
+        match result {
+            Ok(Recovered::Now) => restored += 1,
+            Ok(Recovered::Earlier) => earlier += 1,
+            Err(error) => {
+                failed += 1;
+                warn(&name, &describe(&error));
+            }
+        }
+    }
+    let summary = format!("{restored} restored, {earlier} already restored");
+    ensure!(
+        failed == 0,
+        "{summary}, {failed} not restored. Correct the causes above, and run the command again before you start their pods"
+    );
+    Ok(summary)
+}
+
+fn list(claims: &[StoredClaim]) -> Result<String> {
+    let mut rows = Vec::new();
+    let mut has_estimates = false;
+    for StoredClaim { name, backups } in claims {
+        for backup in choice::newest_of_each_volume(backups.as_deref().unwrap_or_default()) {
+            has_estimates |= backup.capacity.is_none();
+            rows.push(row(name, backup));
+        }
+    }
+    let header = [
+        "NAMESPACE",
+        "CLAIM",
+        "SIZE",
+        "CLASS",
+        "DATA",
+        "AGE",
+        "BACKUP",
+        "VOLUME",
+    ];
+    print!("{}", aligned(header, rows));
+    if has_estimates {
+        eprintln!(
+            "A size with ~ is derived from the data, because its backup records neither a size nor a class."
+        );
+    }
+    for StoredClaim { name, backups } in claims {
+        match backups
+            .as_ref()
+            .map(|backups| choice::backup(backups, None))
+        {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => warn(name, &describe(&error)),
+            Err(error) => warn(name, &describe(error)),
+        }
+    }
+    let unreadable = claims.iter().filter(|claim| claim.backups.is_err()).count();
+    ensure!(
+        unreadable == 0,
+        "{unreadable} of {} claims could not be read",
+        claims.len()
+    );
+    eprintln!("Nothing was restored. To restore, add NAMESPACE/CLAIM, NAMESPACE or --all.");
+    Ok(String::new())
+}
+
+fn row(name: &ObjectName, backup: &Backup) -> [String; 8] {
+    let mark = if backup.capacity.is_some() { "" } else { "~" };
+    let cells = [
+        name.namespace.clone(),
+        name.name.clone(),
+        format!("{mark}{}", choice::size(backup)),
+        format!("{:.253}", backup.class.as_deref().unwrap_or("<default>")),
+        mib(backup.bytes),
+        time::since(backup.time, time::now()),
+        backup.id.clone(),
+        backup.volume.clone(),
+    ];
+    cells.map(|cell| plain(&cell).into_owned())
+}
+
+fn warn(name: &ObjectName, text: &str) {
+    eprintln!("{name}: {}", plain(text));
+}

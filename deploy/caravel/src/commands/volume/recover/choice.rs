@@ -1,0 +1,335 @@
+//! Decides which claims a recovery restores, from which backups, with which sizes and on which nodes. Pure.
+
+use crate::commands::volume::claim::node_of;
+use anyhow::{Context as _, Result, bail, ensure};
+use caravel_api::storage::{Disks, FREE_SPACE, annotation, local_path_parameters, volume_bytes};
+use caravel_api::{ObjectMetaExt as _, ObjectName, Quantity};
+use caravel_backup::job::Backup;
+use caravel_backup::mib;
+use caravel_backup::operation::{OPERATION, Operation, Request};
+use caravel_controllers::storage::indexes::claim_name;
+use caravel_controllers::storage::local_path::{allowed, directory, takes_pods};
+use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
+use k8s_openapi::api::storage::v1::StorageClass;
+use std::collections::BTreeSet;
+
+/// On a claim: [`STARTED`] from before it has a volume, and [`FINISHED`] once a recovery has restored it.
+pub(super) const RECOVERY: &str = "caravel.io/recovery";
+pub(super) const STARTED: &str = "started";
+pub(super) const FINISHED: &str = "finished";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// The claim has no volume, or the empty one that an interrupted recovery gave it.
+    Empty,
+    Restoring,
+    Restored,
+    /// The claim got its volume without a recovery, so it may have data.
+    Occupied,
+}
+
+/// Each selector is `NAMESPACE` or `NAMESPACE/CLAIM`. Without any, all claims are selected.
+pub(super) fn selected(
+    mut claims: Vec<ObjectName>,
+    selectors: &[String],
+) -> Result<Vec<ObjectName>> {
+    let selects = |selector: &str, claim: &ObjectName| match selector.split_once('/') {
+        Some((namespace, name)) => claim.namespace == namespace && claim.name == name,
+        None => claim.namespace == selector,
+    };
+    for selector in selectors {
+        ensure!(
+            claims.iter().any(|claim| selects(selector, claim)),
+            "the repository has no namespace or NAMESPACE/CLAIM {selector:?}"
+        );
+    }
+    if !selectors.is_empty() {
+        claims.retain(|claim| selectors.iter().any(|selector| selects(selector, claim)));
+    }
+    Ok(claims)
+}
+
+/// A claim that was created again has backups of several volumes. `backups` begins with the newest.
+pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
+    let mut seen = BTreeSet::new();
+    let newest = backups
+        .iter()
+        .filter(|backup| seen.insert(backup.volume.clone()));
+    newest.collect()
+}
+
+/// The backup with this ID, or the newest. If the newest volume has less than half the data of an earlier one, it may be an empty
+/// replacement, so a person must choose.
+pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a Backup> {
+    if let Some(id) = id {
+        // restic's full ID begins with the short one.
+        let found = backups.iter().find(|backup| id.starts_with(&backup.id));
+        return found.with_context(|| format!("this claim has no backup {id:?}"));
+    }
+    let newest = backups
+        .first()
+        .context("this claim has no complete backup")?;
+    let mut volumes = newest_of_each_volume(backups).into_iter();
+    if let Some(earlier) = volumes.find(|earlier| earlier.bytes > newest.bytes.saturating_mul(2)) {
+        bail!(
+            "the claim was created again: its newest backup {} has {}, but backup {} of an earlier volume has {}. Choose one with --backup ID",
+            newest.id,
+            mib(newest.bytes),
+            earlier.id,
+            mib(earlier.bytes)
+        );
+    }
+    Ok(newest)
+}
+
+/// The recorded size, or else little more than the data: a manifest can later raise a claim's size, but not lower it.
+pub(super) fn size(backup: &Backup) -> String {
+    let estimate = (backup.bytes.saturating_add(backup.bytes / 10) >> 20) + 1;
+    let bytes = backup.capacity.unwrap_or(estimate.saturating_mul(1 << 20));
+    let bytes = i64::try_from(bytes).unwrap_or(i64::MAX);
+    let binary = Quantity::from_bytes(bytes).canonical();
+    let decimal = Quantity::from_value(bytes).canonical();
+    std::cmp::min_by_key(binary, decimal, String::len)
+}
+
+/// The state of a claim that names this volume. A restore or a move gives the volume another directory than its first.
+pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> State {
+    let name = volume.metadata.name();
+    let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
+    let first_directory = format!("/{}", directory(name, claim));
+    let is_replaced = local.is_some_and(|local| !local.path.ends_with(&first_directory));
+    let operation = Operation::of(volume, OPERATION);
+    let is_moved = operation
+        .as_ref()
+        .is_some_and(|operation| operation.request == Request::Move);
+    let is_restoring = operation.is_some_and(|operation| {
+        operation.is_active() && matches!(operation.request, Request::Restore { .. })
+    });
+    match annotation(&claim.metadata, RECOVERY).filter(|_| is_provisioned_for(claim, name)) {
+        Some(FINISHED) if is_replaced => State::Restored,
+        Some(STARTED) if is_restoring => State::Restoring,
+        Some(STARTED) if !is_replaced => State::Empty,
+        Some(STARTED) if !is_moved => State::Restored,
+        _ => State::Occupied,
+    }
+}
+
+/// Any other volume existed before the claim, and may have data.
+pub(super) fn is_provisioned_for(claim: &PersistentVolumeClaim, volume: &str) -> bool {
+    volume.strip_prefix("pvc-") == Some(claim.metadata.uid())
+}
+
+/// Prefers a node with room for `bytes`, then one with few volumes of the namespace, so that replicas are kept apart, and then the
+/// one whose volumes add up to the least.
+pub(super) fn node<'a>(
+    nodes: &'a [Node],
+    volumes: &[PersistentVolume],
+    class: &StorageClass,
+    namespace: &str,
+    bytes: u64,
+) -> Option<&'a str> {
+    let node_path = local_path_parameters(class).map(|parameters| parameters.node_path);
+    let node_path = node_path.unwrap_or_default();
+    let rank = |node: &Node| {
+        let disks = annotation(&node.metadata, FREE_SPACE)
+            .and_then(|text| serde_json::from_str::<Disks>(text).ok());
+        let reported = disks.and_then(|disks| disks.get(&node_path).copied());
+        let lacks_room =
+            reported.is_some_and(|disk| disk.is_none_or(|disk| disk.available < bytes));
+        let local = volumes
+            .iter()
+            .filter(|volume| node_of(volume) == Some(node.metadata.name()));
+        let claims = local.clone().filter_map(claim_name);
+        let neighbours = claims.filter(|claim| claim.namespace == namespace).count();
+        let committed = local.map(volume_bytes).fold(0, u64::saturating_add);
+        (lacks_room, neighbours, committed)
+    };
+    let candidates = nodes.iter().filter(|node| {
+        takes_pods(node) && allowed(class, &node.metadata.labels.clone().unwrap_or_default())
+    });
+    Some(candidates.min_by_key(|node| rank(node))?.metadata.name())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY};
+    use caravel_backup::operation::Phase;
+    use caravel_controllers::storage::local_path::ON_NODE;
+    use serde_json::json;
+
+    fn stored(id: usize, volume: &str, bytes: u64) -> Backup {
+        let backup = json!({"id": id.to_string(), "volume": volume, "time": "2027-01-01T00:00:00Z", "bytes": bytes, "pauseMs": 0});
+        serde_json::from_value(backup).unwrap()
+    }
+
+    #[test]
+    fn a_selector_names_a_namespace_or_a_claim() {
+        let claims = [("a", "x"), ("a", "y"), ("b", "x")]
+            .map(|(namespace, name)| ObjectName::new(namespace, name));
+        for (selectors, expected) in [
+            ("", Some("a/x a/y b/x")),
+            ("a", Some("a/x a/y")),
+            ("b/x a/y b", Some("a/y b/x")),
+            ("x", None),
+            ("a b/y", None),
+        ] {
+            let words = Vec::from_iter(selectors.split_whitespace().map(str::to_owned));
+            let found = selected(claims.to_vec(), &words).ok();
+            let names =
+                found.map(|found| Vec::from_iter(found.iter().map(ToString::to_string)).join(" "));
+            assert_eq!(names.as_deref(), expected, "{selectors}");
+        }
+    }
+
+    #[test]
+    fn a_much_smaller_replacement_is_restored_only_by_its_id() {
+        for (volumes, id, expected) in [
+            (vec![], None, None),
+            (vec![("new", 0), ("new", 100)], None, Some("0")),
+            (
+                vec![("new", 50), ("old", 100), ("old", 900)],
+                None,
+                Some("0"),
+            ),
+            (vec![("new", 49), ("old", 100)], None, None),
+            (vec![("new", 0), ("old", 0), ("older", 1)], None, None),
+            (vec![("new", 0), ("old", 100)], Some("0"), Some("0")),
+            (vec![("new", 0), ("old", 100)], Some("1abc"), Some("1")),
+            (vec![("new", 0)], Some("7"), None),
+        ] {
+            let numbered = volumes.iter().enumerate();
+            let backups =
+                Vec::from_iter(numbered.map(|(id, (volume, bytes))| stored(id, volume, *bytes)));
+            let chosen = backup(&backups, id).ok().map(|backup| backup.id.as_str());
+            assert_eq!(chosen, expected, "{volumes:?} {id:?}");
+        }
+    }
+
+    #[test]
+    fn a_size_is_the_recorded_one_or_just_fits_the_data() {
+        for (capacity, bytes, expected) in [
+            (Some(10 << 30), 1, "10Gi"),
+            (Some(1000 << 20), 1, "1000Mi"),
+            (Some(10_000_000_000), 1, "10G"),
+            (None, 0, "1Mi"),
+            (None, 100 << 20, "111Mi"),
+            (None, u64::MAX, "9223372036854775807"),
+        ] {
+            let backup = Backup {
+                capacity,
+                ..stored(0, "v", bytes)
+            };
+            assert_eq!(size(&backup), expected);
+        }
+    }
+
+    #[test]
+    fn only_a_volume_that_a_recovery_created_counts_as_empty() {
+        let restore = |phase| {
+            Some((
+                Request::Restore {
+                    backup: "1".to_owned(),
+                },
+                phase,
+            ))
+        };
+        let moved = Some((Request::Move, Phase::Succeeded));
+        for (mark, name, suffix, operation, expected) in [
+            ("", "pvc-1", "", None, State::Occupied),
+            (
+                "",
+                "pvc-1",
+                "_07",
+                restore(Phase::Succeeded),
+                State::Occupied,
+            ),
+            (STARTED, "pvc-1", "", None, State::Empty),
+            (STARTED, "pvc-2", "", None, State::Occupied),
+            (STARTED, "pvc-1", "", restore(Phase::Failed), State::Empty),
+            (
+                STARTED,
+                "pvc-1",
+                "",
+                restore(Phase::Running),
+                State::Restoring,
+            ),
+            (
+                STARTED,
+                "pvc-1",
+                "_07",
+                restore(Phase::Succeeded),
+                State::Restored,
+            ),
+            (STARTED, "pvc-1", "_07", moved.clone(), State::Occupied),
+            (FINISHED, "pvc-1", "_07", moved, State::Restored),
+            (FINISHED, "pvc-1", "", None, State::Occupied),
+        ] {
+            let claim = json!({"metadata": {"namespace": "a", "name": "x", "uid": "1", "annotations": {RECOVERY: mark}}});
+            let claim: PersistentVolumeClaim = serde_json::from_value(claim).unwrap();
+            let path = format!("/volumes/{name}_a_x{suffix}");
+            let volume = json!({"metadata": {"name": name}, "spec": {"local": {"path": path}}});
+            let mut volume: PersistentVolume = serde_json::from_value(volume).unwrap();
+            if let Some((request, phase)) = operation.clone() {
+                let record = Operation {
+                    phase,
+                    ..Operation::new(7, request, "n")
+                };
+                record.record(&mut volume);
+            }
+            assert_eq!(
+                state(&claim, &volume),
+                expected,
+                "{mark} {path} {operation:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_stored_marks_of_a_recovery_keep_their_meaning() {
+        let stored = include_str!("../../../../../../tests/upgrade/volume-backups/recovery.json");
+        let pairs: [(PersistentVolumeClaim, PersistentVolume); 2] =
+            serde_json::from_str(stored).unwrap();
+        let states = pairs.map(|(claim, volume)| state(&claim, &volume));
+        assert_eq!(states, [State::Empty, State::Restored]);
+    }
+
+    #[test]
+    fn volumes_are_spread_over_the_ready_nodes_that_have_room() {
+        let nodes: [Node; 3] = [
+            ("down", "False", 100),
+            ("small", "True", 10),
+            ("large", "True", 100),
+        ]
+        .map(|(name, ready, available)| {
+            let disks =
+                json!({"": {"device": 1, "capacity": 100, "available": available}}).to_string();
+            let node = json!({"metadata": {"name": name, "annotations": {FREE_SPACE: disks}},
+                "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+            serde_json::from_value(node).unwrap()
+        });
+        let volume = |(node, namespace, size): (&str, &str, &str)| {
+            let volume = json!({"metadata": {"annotations": {PROVISIONED_BY: LOCAL_PATH, ON_NODE: node}},
+                "spec": {"capacity": {"storage": size}, "claimRef": {"namespace": namespace, "name": "x"}}});
+            serde_json::from_value::<PersistentVolume>(volume).unwrap()
+        };
+        for (volumes, bytes, expected) in [
+            (vec![], 1, "small"),
+            (vec![("large", "own", "1")], 11, "large"),
+            (
+                vec![("small", "own", "1"), ("large", "other", "9")],
+                1,
+                "large",
+            ),
+            (
+                vec![("small", "other", "9"), ("large", "other", "1")],
+                1,
+                "large",
+            ),
+        ] {
+            let existing = Vec::from_iter(volumes.iter().copied().map(volume));
+            let chosen = node(&nodes, &existing, &StorageClass::default(), "own", bytes);
+            assert_eq!(chosen, Some(expected), "{volumes:?}");
+        }
+    }
+}

@@ -1,0 +1,284 @@
+//! Creates the objects that a claim's restore needs, and runs it. Every step can be repeated.
+//!
+//! It never changes an existing Secret, a class's repository, or a volume that the recovery did not create.
+
+use super::choice::{self, FINISHED, RECOVERY, STARTED, State};
+use super::source::Source;
+use crate::cli::RecoverArgs;
+use crate::commands::member;
+use crate::commands::volume::claim::{Claim, call, users};
+use anyhow::{Context as _, Result, bail, ensure};
+use caravel_api::storage::{
+    LOCAL_PATH, SELECTED_NODE, annotation, claim_class, default_class, has_class,
+};
+use caravel_api::{ObjectMetaExt as _, ObjectName, Quantity, time};
+use caravel_backup::job::Backup;
+use caravel_backup::operation::Request;
+use caravel_backup::{Policy, REPOSITORY, SECRET, mib};
+use caravel_client::Api;
+use caravel_client::connect::connect;
+use caravel_codec::Codec;
+use caravel_controllers::storage::binding::{annotate, volume_of};
+use caravel_diagnostics::plain::plain;
+use caravel_server::claim_repository;
+use k8s_openapi::Resource;
+use k8s_openapi::api::core::v1::{
+    Namespace, Node, PersistentVolume, PersistentVolumeClaim, Secret,
+};
+use k8s_openapi::api::storage::v1::StorageClass;
+use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
+use kube::api::{ListParams, Patch, PatchParams, PostParams};
+use serde_json::{Value, json};
+
+const OCCUPIED: &str = "the claim already has a volume, which was left alone. To replace its data, run `caravel volume restore`";
+
+pub(super) struct Cluster<'a> {
+    client: kube::Client,
+    args: &'a RecoverArgs,
+    source: &'a Source,
+}
+
+pub(super) enum Recovered {
+    Now,
+    /// An earlier run restored the claim.
+    Earlier,
+}
+
+impl<'a> Cluster<'a> {
+    pub async fn connect(args: &'a RecoverArgs, source: &'a Source) -> Result<Self> {
+        let config = member::kubeconfig(&args.admin)?.config();
+        let client = Box::pin(connect(&config)).await?;
+        let cluster = Self {
+            client,
+            args,
+            source,
+        };
+        let nodes = cluster.list::<Node>().await?;
+        if let Some(to) = &args.to {
+            let mut ready = nodes
+                .iter()
+                .filter(|node| caravel_net::node::is_ready(node));
+            ensure!(
+                ready.any(|node| node.metadata.name() == to),
+                "node {to} is not ready, or does not exist"
+            );
+        }
+        Ok(cluster)
+    }
+
+    pub async fn recover(&self, name: &ObjectName, backups: &[Backup]) -> Result<Recovered> {
+        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
+        let existing = call(claims.get_opt(&name.name)).await?;
+        match self.state(existing.as_ref()).await? {
+            State::Occupied => bail!("{OCCUPIED}"),
+            State::Restored => {
+                report(name, "already restored");
+                return Ok(Recovered::Earlier);
+            }
+            State::Restoring => {}
+            State::Empty => {
+                let pods = users(&self.client, &name.namespace, &name.name).await?;
+                if let Some(pod) = pods.first() {
+                    bail!(
+                        "pod {} would run on an empty volume: stop it first",
+                        pod.metadata.name()
+                    );
+                }
+            }
+        }
+        let backup = choice::backup(backups, self.args.backup.as_deref())?;
+        let class = self.class(existing.as_ref(), backup).await?;
+        let node = self.node(name, &class, backup).await?;
+        Box::pin(self.configure(name, &class)).await?;
+        let claim = match existing {
+            // The version keeps the mark off a claim that has got a volume meanwhile.
+            Some(claim) => {
+                let version = claim.metadata.resource_version;
+                let metadata =
+                    json!({"resourceVersion": version, "annotations": {RECOVERY: STARTED}});
+                patch(&claims, &name.name, metadata).await?
+            }
+            None => Box::pin(self.create(name, &class, backup, &node)).await?,
+        };
+        let bound = Box::pin(Claim::bind(self.client.clone(), name.clone(), Some(&node))).await?;
+        ensure!(
+            choice::is_provisioned_for(&claim, &bound.volume),
+            "{OCCUPIED}"
+        );
+        let node = self.args.to.as_ref().unwrap_or(&bound.node);
+        let age = time::since(backup.time, time::now());
+        report(
+            name,
+            &format!("restoring {} from {age} ago", mib(backup.bytes)),
+        );
+        let request = Request::Restore {
+            backup: backup.id.clone(),
+        };
+        report(name, &Box::pin(bound.perform(request, node)).await?.message);
+        patch(
+            &claims,
+            &name.name,
+            json!({"annotations": {RECOVERY: FINISHED}}),
+        )
+        .await?;
+        Ok(Recovered::Now)
+    }
+
+    async fn state(&self, claim: Option<&PersistentVolumeClaim>) -> Result<State> {
+        let Some((claim, volume)) = claim.zip(claim.and_then(volume_of)) else {
+            return Ok(State::Empty);
+        };
+        let volumes = Api::<PersistentVolume>::all(self.client.clone());
+        Ok(choice::state(claim, &call(volumes.get(volume)).await?))
+    }
+
+    async fn class(
+        &self,
+        claim: Option<&PersistentVolumeClaim>,
+        backup: &Backup,
+    ) -> Result<StorageClass> {
+        let wanted = match claim {
+            Some(claim) => has_class(claim).then(|| claim_class(claim)),
+            None => self.args.class.as_deref().or(backup.class.as_deref()),
+        };
+        let classes = self.list::<StorageClass>().await?;
+        let class = match wanted {
+            Some(name) => {
+                let class = classes.iter().find(|class| class.metadata.name() == name);
+                class.with_context(|| format!("StorageClass {name:?} does not exist: create it, or choose another with --class"))?
+            }
+            None => default_class(&classes)
+                .context("the cluster has no default StorageClass: choose one with --class")?,
+        };
+        ensure!(
+            class.provisioner == LOCAL_PATH,
+            "StorageClass {} is not of the provisioner {LOCAL_PATH}: choose another with --class",
+            class.metadata.name()
+        );
+        Ok(class.clone())
+    }
+
+    async fn node(
+        &self,
+        claim: &ObjectName,
+        class: &StorageClass,
+        backup: &Backup,
+    ) -> Result<String> {
+        if let Some(node) = &self.args.to {
+            return Ok(node.clone());
+        }
+        let nodes = self.list::<Node>().await?;
+        let volumes = self.list::<PersistentVolume>().await?;
+        let node = choice::node(&nodes, &volumes, class, &claim.namespace, backup.bytes);
+        let node = node.context("every node that the class allows is cordoned, tainted or not ready: choose one with --to")?;
+        Ok(node.to_owned())
+    }
+
+    /// Points the class to the repository, because a restore reads from where its class points.
+    async fn configure(&self, claim: &ObjectName, class: &StorageClass) -> Result<()> {
+        let name = class.metadata.name();
+        let repository = self.source.policy.repository.as_str();
+        let current = annotation(&class.metadata, REPOSITORY);
+        if let Some(other) = current.filter(|current| current.trim_end_matches('/') != repository) {
+            bail!(
+                "StorageClass {name} backs up to {other}: choose another with --class, or change its annotation {REPOSITORY}"
+            );
+        }
+        let named_secret = annotation(&class.metadata, SECRET);
+        let secret_name = named_secret.unwrap_or(&self.source.policy.secret);
+        let secrets = Api::<Secret>::namespaced(self.client.clone(), "kube-system");
+        let mut secret = self.source.secret.clone();
+        secret.metadata.name = Some(secret_name.to_owned());
+        create_missing(&secrets, &secret).await?;
+        let stored = call(secrets.get(secret_name)).await?;
+        let policy = Policy {
+            secret: secret_name.to_owned(),
+            ..self.source.policy.clone()
+        };
+        ensure!(
+            claim_repository(&policy, &stored, claim)?.password
+                == claim_repository(&policy, &secret, claim)?.password,
+            "the Secret kube-system/{secret_name} has another password: name a new Secret in the annotation {SECRET} of StorageClass {name}"
+        );
+        if current.is_none() || named_secret.is_none() {
+            let annotations = json!({REPOSITORY: repository, SECRET: secret_name});
+            let metadata = json!({"resourceVersion": class.metadata.resource_version, "annotations": annotations});
+            patch(
+                &Api::<StorageClass>::all(self.client.clone()),
+                name,
+                metadata,
+            )
+            .await?;
+            println!("StorageClass {name} now backs up to {repository}");
+        }
+        Ok(())
+    }
+
+    async fn create(
+        &self,
+        name: &ObjectName,
+        class: &StorageClass,
+        backup: &Backup,
+        node: &str,
+    ) -> Result<PersistentVolumeClaim> {
+        let mut namespace = Namespace::default();
+        namespace.metadata.name = Some(name.namespace.clone());
+        create_missing(&Api::<Namespace>::all(self.client.clone()), &namespace).await?;
+        let size = self
+            .args
+            .size
+            .as_ref()
+            .map_or_else(|| choice::size(backup), Quantity::canonical);
+        let mut modes = backup.access_modes.clone();
+        if modes.is_empty() {
+            modes.push("ReadWriteOnce".to_owned());
+        }
+        let mut message = format!(
+            "created the claim with {size}, class {} and {}",
+            class.metadata.name(),
+            modes.join(", ")
+        );
+        if backup.capacity.is_none() && self.args.size.is_none() {
+            message += "; its backup records none of these, so raise the size to what it needs";
+        }
+        let mut claim = PersistentVolumeClaim::default();
+        claim.metadata.name = Some(name.name.clone());
+        annotate(&mut claim.metadata, RECOVERY, STARTED);
+        annotate(&mut claim.metadata, SELECTED_NODE, node);
+        let spec = claim.spec.get_or_insert_default();
+        spec.access_modes = Some(modes);
+        spec.storage_class_name.clone_from(&class.metadata.name);
+        spec.resources.get_or_insert_default().requests =
+            Some([("storage".to_owned(), Amount(size))].into());
+        let claims = Api::<PersistentVolumeClaim>::namespaced(self.client.clone(), &name.namespace);
+        let created = call(claims.create(&PostParams::default(), &claim)).await?;
+        report(name, &message);
+        Ok(created)
+    }
+
+    async fn list<K: Resource + Codec>(&self) -> Result<Vec<K>> {
+        let api = Api::<K>::all(self.client.clone());
+        let list = call(api.list(&ListParams::default())).await?;
+        Ok(list.items)
+    }
+}
+
+async fn create_missing<K: Resource + Codec>(api: &Api<K>, object: &K) -> Result<()> {
+    match call(api.create(&PostParams::default(), object)).await {
+        Err(error) if matches!(error.downcast_ref(), Some(kube::Error::Api(status)) if status.is_already_exists()) => {
+            Ok(())
+        }
+        result => result.map(drop),
+    }
+}
+
+async fn patch<K: Resource + Codec>(api: &Api<K>, name: &str, metadata: Value) -> Result<K> {
+    let patch = json!({"metadata": metadata});
+    call(api.patch(name, &PatchParams::default(), &Patch::Merge(&patch))).await
+}
+
+fn report(claim: &ObjectName, text: &str) {
+    for line in text.lines() {
+        println!("{claim}: {}", plain(line));
+    }
+}

@@ -1,0 +1,84 @@
+//! Reads a repository's password from a file, a variable or the terminal.
+
+use anyhow::{Context as _, Result, ensure};
+use nix::sys::termios::{LocalFlags, SetArg, tcgetattr, tcsetattr};
+use std::io::Read as _;
+use std::path::Path;
+
+const VARIABLE: &str = "CARAVEL_BACKUP_PASSWORD";
+/// The limit of a Secret.
+const MAX_BYTES: u64 = 1 << 20;
+
+pub(super) struct Password {
+    pub text: String,
+    /// A file's content with its byte order mark and white space, if that differs. A Secret that was created from the file kept them.
+    pub exact: Option<String>,
+}
+
+impl Password {
+    pub fn read(file: Option<&Path>) -> Result<Self> {
+        let password = if let Some(file) = file {
+            let mut bytes = Vec::new();
+            std::fs::File::open(file)
+                .and_then(|opened| opened.take(MAX_BYTES).read_to_end(&mut bytes))
+                .map_err(anyhow::Error::new)
+                .and_then(|_| Self::of_file(&bytes))
+                .with_context(|| format!("read {}", file.display()))?
+        } else {
+            let variable = std::env::var(VARIABLE).ok().filter(|text| !text.is_empty());
+            let text = variable.map_or_else(prompt, Ok)?;
+            Self {
+                text: text.trim_end_matches('\n').to_owned(),
+                exact: None,
+            }
+        };
+        ensure!(!password.text.is_empty(), "the password is empty");
+        Ok(password)
+    }
+
+    /// Like restic, accepts UTF-16, and drops a byte order mark and the white space at both ends.
+    fn of_file(bytes: &[u8]) -> Result<Self> {
+        let text = caravel_yaml::decode(bytes)?.trim().to_owned();
+        let exact = str::from_utf8(bytes).ok();
+        let exact = exact.map(|exact| exact.trim_end_matches('\n').to_owned());
+        Ok(Self {
+            exact: exact.filter(|exact| *exact != text),
+            text,
+        })
+    }
+}
+
+/// Reads a line from the terminal without showing it.
+fn prompt() -> Result<String> {
+    let stdin = std::io::stdin();
+    let original = tcgetattr(&stdin).ok().with_context(|| {
+        format!("cannot ask for the password without a terminal: pass --password-file, or set {VARIABLE}")
+    })?;
+    let mut hidden = original.clone();
+    hidden.local_flags.remove(LocalFlags::ECHO);
+    hidden.local_flags.insert(LocalFlags::ECHONL);
+    tcsetattr(&stdin, SetArg::TCSANOW, &hidden).context("turn off the terminal's echo")?;
+    eprint!("Password of the repository: ");
+    let mut line = String::new();
+    let result = stdin.read_line(&mut line);
+    tcsetattr(&stdin, SetArg::TCSANOW, &original).context("turn on the terminal's echo")?;
+    result.context("read the password")?;
+    Ok(line)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_file_is_read_as_restic_reads_it_and_as_a_secret_stores_it() {
+        for (bytes, exact) in [
+            (&b"a b\n"[..], None),
+            (b"a b\r\n", Some("a b\r")),
+            (b"\xef\xbb\xbfa b \n", Some("\u{feff}a b ")),
+            (b"\xff\xfea\0 \0b\0\r\0\n\0", None),
+        ] {
+            let password = super::Password::of_file(bytes).unwrap();
+            assert_eq!(password.text, "a b");
+            assert_eq!(password.exact.as_deref(), exact);
+        }
+    }
+}
