@@ -19,6 +19,14 @@ pub enum VolumeCommand {
     },
     /// Back up a volume now, to the repository of its StorageClass.
     Backup(ClaimArgs),
+    /// Restore a backup to a scratch directory on the volume's node, and compare it with the volume if that has not changed since.
+    Verify {
+        #[command(flatten)]
+        claim: ClaimArgs,
+        /// ID of the backup. Default: the volume's newest.
+        #[arg(long, value_name = "ID")]
+        backup: Option<String>,
+    },
     /// Replace a volume's data with a backup, and restart its pods. The previous data stays on its node.
     Restore {
         #[command(flatten)]
@@ -49,7 +57,7 @@ pub enum VolumeCommand {
         #[arg(long)]
         force: bool,
     },
-    /// Cancel a volume's running backup, restore or move.
+    /// Cancel a volume's running backup, verification, restore or move.
     Cancel(ClaimArgs),
 }
 

@@ -55,6 +55,13 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
             let claim = Claim::find(args, None).await?;
             claim.perform(Request::Backup, &claim.node).await?.message
         }
+        VolumeCommand::Verify { claim, backup } => {
+            let claim = Claim::find(claim, None).await?;
+            claim
+                .perform(Request::Verify { backup }, &claim.node)
+                .await?
+                .message
+        }
         VolumeCommand::Restore {
             claim,
             backup,

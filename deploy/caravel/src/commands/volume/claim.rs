@@ -170,8 +170,8 @@ impl Claim {
             Some(active) if !matches!(active.request, Request::Backup | Request::List) => {
                 ensure!(
                     active.request == request && active.node == node,
-                    "a {} to {} is running: wait for it, or run `caravel volume cancel`",
-                    active.request.name().to_lowercase(),
+                    "the operation {} is running on {}: wait for it, or run `caravel volume cancel`",
+                    active.request.name(),
                     active.node
                 );
                 Ok(active)
