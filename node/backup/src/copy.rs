@@ -48,6 +48,22 @@ pub(crate) fn check_source(context: &Context<'_>) -> Result<Outcome, JobError> {
     })
 }
 
+pub(crate) fn remove_empty(context: &Context<'_>) -> Result<Outcome, JobError> {
+    let path = context.source()?;
+    let root = path.parent().unwrap_or(&path);
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let remove = || -> std::io::Result<()> {
+        if std::fs::read_dir(&path)?.next().is_some() {
+            return Err(std::io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        // Unlike `remove_dir`, this also releases the directory's quota.
+        local_path::retire(root, &name)?;
+        local_path::purge(root, &name)
+    };
+    remove().map_err(io("delete the previous directory"))?;
+    Ok(Outcome::Checked { bytes: 0 })
+}
+
 pub(crate) fn check_target(context: &Context<'_>, bytes: u64) -> Result<Outcome, JobError> {
     check_tar(context)?;
     check_space(context, bytes)?;

@@ -120,6 +120,7 @@ fn dispatch(context: &Context<'_>, work: &Work, archive: OwnedFd) -> Result<Outc
             backup.as_deref(),
         ),
         Work::Find => context.source().map(|_| Outcome::Checked { bytes: 0 }),
+        Work::RemoveEmpty => copy::remove_empty(context),
         Work::CheckSource => copy::check_source(context),
         Work::CheckTarget { bytes } => copy::check_target(context, *bytes),
         Work::Checksum => copy::checksum_of_source(context),

@@ -214,7 +214,12 @@ async fn finish(
         Request::Restore { backup } => format!("restored backup {backup} on {target}"),
         _ => format!("moved from {source} to {target}, and verified"),
     };
-    if !(deletes_source && delete_source(record, volume, target, source, path).await) {
+    let is_deleted = if deletes_source {
+        delete_source(record, volume, target, source, path).await
+    } else {
+        delete_if_empty(record, volume, source, path).await
+    };
+    if !is_deleted {
         message += &format!("\nThe previous data stays on {source} until you delete {path}");
     }
     if !strays.is_empty() && !plan::is_ready(&record.cluster(), source) {
@@ -225,6 +230,21 @@ async fn finish(
     record
         .write(&message, |_, operation| operation.phase = Phase::Succeeded)
         .await
+}
+
+/// A claim that was created for a restore leaves an empty directory. A node of 0.5.0 refuses the job, and keeps it.
+async fn delete_if_empty(
+    record: &Record,
+    volume: &PersistentVolume,
+    node: &str,
+    path: &str,
+) -> bool {
+    let mut jobs = Jobs::new(record, volume);
+    if jobs.volume.path == path || !plan::is_ready(&record.cluster(), node) {
+        return false;
+    }
+    path.clone_into(&mut jobs.volume.path);
+    Box::pin(jobs.run(node, Work::RemoveEmpty)).await.is_ok()
 }
 
 /// Deletes it only while the target has its copy. Gives up in the end, because an active operation holds back the volume's backups.

@@ -75,6 +75,8 @@ pub enum Work {
     },
     /// Checks that the volume's directory exists.
     Find,
+    /// Deletes the directory that a restore has replaced, and fails if it is not empty.
+    RemoveEmpty,
     /// Checks that the volume can be exported, and returns its size.
     CheckSource,
     /// Checks that this many bytes can be imported.
