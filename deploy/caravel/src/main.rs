@@ -39,6 +39,10 @@ fn main() -> ExitCode {
             return caravel_fencing::enforcer::main(Path::new(&args[2]))
                 .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
         }
+        Some(caravel_volumes::probe::COMMAND) => {
+            return caravel_volumes::probe::main(&args[2..])
+                .map_or_else(|error| fail(&error.into()), |()| ExitCode::SUCCESS);
+        }
         Some(caravel_cni::builtin::COMMAND) if args.len() == 3 => {
             return commands::cni_plugin::run(Path::new(&args[2]));
         }

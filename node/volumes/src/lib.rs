@@ -12,22 +12,26 @@ pub mod downward;
 mod error;
 #[cfg(any(test, feature = "test-hooks"))]
 mod fake;
+pub mod health;
 mod host_path;
 pub mod image;
 mod local;
 pub mod local_path;
 mod mount_options;
+mod mount_table;
 pub mod mounter;
 mod needs;
 mod nfs;
 mod ownership;
 mod persistent;
+pub mod probe;
 mod quota;
 mod setup;
 pub mod shared;
 pub mod space;
 mod sub_path;
 mod teardown;
+mod wait;
 mod writer;
 
 pub use caravel_tree::usage;
@@ -36,6 +40,7 @@ pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 #[cfg(any(test, feature = "test-hooks"))]
 pub use fake::{FakeMounter, ShareState};
+pub use mount_table::MountEntry;
 pub use mounter::{FileSystem, KernelMounter, Mounter};
 pub use needs::{Claimed, Needs, Objects, Source, TokenRequest, env_needs, needs};
 pub use ownership::apply_fs_group;

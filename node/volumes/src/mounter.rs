@@ -13,6 +13,7 @@ use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
 use crate::clients::Clients;
 use crate::deadline::{self, Operation};
 use crate::error::Cause;
+use crate::mount_table::{self, MountEntry, as_in_mount_table};
 use crate::quota;
 
 /// The argument of [`Mounter::with_deadline`].
@@ -36,6 +37,11 @@ pub trait Mounter: Send + Sync {
     fn with_deadline(&self, operation: Operation, path: &Path, work: Work) -> Result<(), Cause>;
     /// The clients of shared file systems.
     fn clients(&self) -> &dyn Clients;
+
+    /// The topmost mount at `target`, from the kernel's mount table. The fake has none.
+    fn entry(&self, _target: &Path) -> Option<MountEntry> {
+        None
+    }
 
     /// As `unmount`, where releasing the file system may block.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
@@ -75,16 +81,6 @@ pub struct FileSystem {
     pub options: String,
 }
 
-/// The mount table has no symlinks, but the node's directories may be links to another disk. The last component is not looked up:
-/// it may be the mount point of a file system that does not respond.
-pub(crate) fn as_in_mount_table(path: &Path) -> PathBuf {
-    let resolved = path.ancestors().skip(1).find_map(|above| {
-        let rest = path.strip_prefix(above).ok()?;
-        Some(above.canonicalize().ok()?.join(rest))
-    });
-    resolved.unwrap_or_else(|| path.to_owned())
-}
-
 /// The calling process' mount namespace.
 #[derive(Debug, Default)]
 pub struct KernelMounter;
@@ -92,6 +88,10 @@ pub struct KernelMounter;
 impl Mounter for KernelMounter {
     fn clients(&self) -> &dyn Clients {
         self
+    }
+
+    fn entry(&self, target: &Path) -> Option<MountEntry> {
+        mount_table::find(target).ok()?
     }
 
     fn supports_quotas(&self, parent: &File) -> bool {

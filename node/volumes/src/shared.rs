@@ -17,6 +17,7 @@ use std::io::{self, ErrorKind};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use caravel_pod::shared_fs::Share;
 use rustix::fs::{Mode, OFlags, openat};
@@ -24,14 +25,16 @@ use rustix::io::Errno;
 
 use crate::error::{Cause, io as failed};
 use crate::mounter::Mounter;
+use crate::probe;
 
 pub use crate::clients::{Clients, Secret};
 pub use fuse::trim_log;
-pub(crate) use fuse::wait_until_responsive;
 
 const HOMES: &str = "volumes/caravel.io~shared-fs";
 const ROOT: &str = "share";
 const TARGET: &str = "mount";
+/// A container's start waits this long to learn whether a mount is stale.
+const STALE_CHECK: Duration = Duration::from_secs(3);
 
 /// Where the pod's containers find the PersistentVolume.
 pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {
@@ -42,9 +45,40 @@ pub(crate) fn home(target: &Path) -> &Path {
     target.parent().unwrap_or(target)
 }
 
-/// Whether a container that mounts `target` gets the volume. Never waits for a server.
+/// Whether `path` is the [`target`] of a shared volume.
+pub fn is_target(path: &Path) -> bool {
+    path.ends_with(TARGET) && home(home(path)).ends_with(HOMES)
+}
+
+pub(crate) fn has_lost_client(path: &Path, mounter: &dyn Mounter) -> bool {
+    is_target(path) && !mounter.clients().is_live(home(path))
+}
+
+/// Whether a container that mounts `target` gets the volume, unless the client is stale. Never waits for a server.
 pub fn is_usable(target: &Path, mounter: &dyn Mounter) -> bool {
-    mounter.clients().is_live(home(target)) && mounter.is_mounted(target).unwrap_or(false)
+    mounter.clients().is_live(home(target))
+        && mounter.is_mounted(target).unwrap_or(false)
+        && !is_unlinked(target, mounter)
+}
+
+fn is_unlinked(target: &Path, mounter: &dyn Mounter) -> bool {
+    mounter.entry(target).is_some_and(|mount| mount.is_unlinked)
+}
+
+/// Aborts a client that runs but that its server has disowned, so that [`mount`] replaces it. A client that does not respond is kept:
+/// it may have writes for a server that will return.
+///
+/// # Errors
+/// The client is stale and could not be aborted.
+pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
+    let home = home(target);
+    let read = |path: &Path| probe::read(path, &[], STALE_CHECK, mounter).transpose();
+    let reading = read(target).or_else(|| read(&home.join(ROOT)));
+    if matches!(reading, Some(Ok(reading)) if reading.volume.is_stale()) {
+        let aborted = mounter.clients().abort(home);
+        aborted.map_err(failed("abort", home))?;
+    }
+    Ok(())
 }
 
 /// Mounts the volume, in place of a broken mount if there is one. Blocks while the servers do not respond.
@@ -57,8 +91,12 @@ pub fn mount(
     target: &Path,
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
+    abort_if_stale(target, mounter)?;
     let root = connect(share, secret, home(target), mounter)?;
     let directory = open_directory(&root, share, OFlags::PATH)?;
+    if is_unlinked(target, mounter) {
+        detach(target, mounter).map_err(failed("unmount", target))?;
+    }
     if !mounter
         .is_mounted(target)
         .map_err(failed("look up", target))?

@@ -4,8 +4,10 @@ use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 
+use serde::{Deserialize, Serialize};
+
 /// Bytes, or inodes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amounts {
     pub total: u64,
     /// To users other than root.
@@ -13,7 +15,7 @@ pub struct Amounts {
     pub used: u64,
 }
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Space {
     /// Identifies the file system on this node.
     pub device: u64,
@@ -22,12 +24,11 @@ pub struct Space {
     pub read_only: bool,
 }
 
-/// Blocks while the file system does not respond.
+/// Blocks while the file system does not respond, so a volume is measured with `probe::space`.
 ///
 /// # Errors
 /// The path does not exist, or is not a directory.
 pub fn of(directory: &Path) -> io::Result<Space> {
-    crate::shared::wait_until_responsive(directory);
     let it = rustix::fs::statvfs(directory)?;
     let found = directory.metadata()?;
     if !found.is_dir() {

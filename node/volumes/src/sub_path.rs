@@ -18,6 +18,7 @@ use crate::content::inside;
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
+use crate::probe::{self, Place};
 
 /// Binds `sub` of the volume at `volume` to a path below the Pod's directory and returns that path. A part
 /// that is not there is made as a directory. `index` tells a container's mounts apart.
@@ -46,13 +47,20 @@ pub fn sub_path(
         return bind(volume, &sub, &target, mounter).map(|()| target);
     }
     let (volume, own) = (volume.to_owned(), target.clone());
-    let work = move |it: &dyn Mounter| bind(&volume, &sub, &own, it);
+    let work = move |mounter: &dyn Mounter| {
+        // Another process looks the path up first, because that may never return.
+        let part = Place {
+            root: volume.clone(),
+            path: PathBuf::from(&sub),
+        };
+        probe::read(&volume, &[part], probe::TIMEOUT, mounter).map_err(failed("read", &volume))?;
+        bind(&volume, &sub, &own, mounter)
+    };
     mounter.with_deadline(Operation::SubPath, &target, Box::new(work))?;
     Ok(target)
 }
 
 fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
-    crate::shared::wait_until_responsive(&volume.join(sub));
     let part = match open_inside(volume, sub) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             make_inside(volume, sub).and_then(|()| open_inside(volume, sub))

@@ -59,7 +59,7 @@ hung=$(on node-1 "cat $(home_of a)/client.pid")
 kill -STOP "$hung"
 # A thread of the daemon that waited for the client could keep the daemon from exiting.
 api /api/v1/nodes/node-1/proxy/metrics > /dev/null
-eventually 30 pgrep --ns "$hung" --nslist net -x stat
+eventually 30 pgrep --ns "$hung" --nslist net -f probe-volume
 lab kill node-1
 lab start node-1
 mounts other many node-1 | create

@@ -148,6 +148,7 @@ impl Assembly {
                 paths.clone(),
                 self.platform.machine.clone(),
                 self.platform.runtime.clone(),
+                self.platform.mounter.clone(),
                 self.shared.api.clone(),
                 self.shared.pods.clone(),
                 self.shared.events.clone(),

@@ -72,7 +72,7 @@ impl Claims {
 
     /// Mounts the pod's shared volumes again if one is broken. A container must never get a bare mount point.
     pub async fn repair_shares(&self, pod: &Pod) -> Result<(), ClaimsError> {
-        if self.csi.has_broken_share(pod.metadata.uid()) {
+        if Box::pin(self.csi.has_broken_share(pod.metadata.uid())).await {
             Box::pin(self.acquire(pod, &mut Objects::default())).await?;
         }
         Ok(())

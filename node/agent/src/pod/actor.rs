@@ -36,7 +36,7 @@ use super::steps::probe::Verdict;
 use super::steps::sandbox::{CreatedSandbox, SandboxError, Sandboxes};
 use super::steps::start::{Containers, Running, StartError};
 use super::steps::status_writer::StatusWriter;
-use super::steps::storage::StorageMonitor;
+use super::steps::storage::{LostMount, StorageMonitor};
 use super::steps::volumes::{Volumes, VolumesError};
 use super::unwind::{self, StepError};
 use super::{backoff, checkpoint, marker, order, recovery};
@@ -156,6 +156,7 @@ pub(crate) struct Actor {
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
     probes: BTreeMap<String, Probing>,
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
+    lost_mounts: (mpsc::Sender<LostMount>, mpsc::Receiver<LostMount>),
     reported_backoffs: BTreeSet<String>,
     image_failures: BTreeMap<String, u32>,
     /// Failures in a row of the sandbox and of the volumes.
@@ -249,6 +250,7 @@ impl Actor {
             deadlines: BTreeMap::new(),
             probes: BTreeMap::new(),
             verdicts: mpsc::channel(64),
+            lost_mounts: mpsc::channel(1),
             reported_backoffs: BTreeSet::new(),
             image_failures: BTreeMap::new(),
             setup_failures: 0,
@@ -328,6 +330,7 @@ impl Actor {
                     }
                 }
                 Some(verdict) = self.verdicts.1.recv() => self.record_verdict(&verdict),
+                Some(lost) = self.lost_mounts.1.recv() => self.restart_for_mount(&lost),
                 () = own_exit(&mut exits, &uid) => {}
                 () = outdated.notified() => {}
                 Ok(()) = demands.changed() => {}

@@ -57,6 +57,20 @@ pub(super) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType)
     }
 }
 
+/// For a container that has lost its mount of a shared volume. One that would not restart is left running.
+pub(super) fn for_volume(
+    spec: &PodSpec,
+    container: &Container,
+    volume: &str,
+) -> Option<KillRequest> {
+    let name = &container.name;
+    (policy(spec, container) != Some("Never")).then(|| KillRequest {
+        message: format!("Container {name} cannot read volume {volume:?}, will be restarted"),
+        grace: None,
+        restarts: true,
+    })
+}
+
 /// As upstream, the exit code decides here: a hook also fails because its container has finished its work.
 pub(super) fn for_hook() -> KillRequest {
     KillRequest {
@@ -80,4 +94,31 @@ pub(super) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
 fn policy<'a>(spec: &'a PodSpec, container: &'a Container) -> Option<&'a str> {
     let own = container.restart_policy.as_deref();
     own.or(spec.restart_policy.as_deref())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_lost_mount_kills_only_a_container_that_may_restart() {
+        for (of_pod, own, expected) in [
+            ("Always", None, Some(true)),
+            ("OnFailure", None, Some(true)),
+            ("Never", None, None),
+            ("Never", Some("Always"), Some(true)),
+            ("Always", Some("Never"), None),
+        ] {
+            let spec = PodSpec {
+                restart_policy: Some(of_pod.into()),
+                ..PodSpec::default()
+            };
+            let container = Container {
+                restart_policy: own.map(String::from),
+                ..Container::default()
+            };
+            let request = for_volume(&spec, &container, "data");
+            assert_eq!(request.map(|request| request.restarts), expected);
+        }
+    }
 }

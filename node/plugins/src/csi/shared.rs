@@ -21,11 +21,18 @@ const POLL: Duration = Duration::from_millis(250);
 const POLLS: usize = 40;
 
 impl Csi {
-    /// Whether one of the pod's shared volumes has lost its mount or its client, and must be published again.
-    pub fn has_broken_share(&self, uid: &str) -> bool {
-        let uses = self.uses_of(uid);
-        uses.iter()
-            .any(|(target, used)| used.driver == DRIVER && !is_usable(self, target))
+    /// Whether one of the pod's shared volumes has lost its mount or its client, and must be published again. Aborts stale clients.
+    pub async fn has_broken_share(&self, uid: &str) -> bool {
+        let mut uses = self.uses_of(uid);
+        uses.retain(|_, used| used.driver == DRIVER);
+        let each = uses.keys().map(|target| async move {
+            let _guard = self.locks.lock(&target.to_string_lossy()).await;
+            if let Err(error) = run(self, target, shared::abort_if_stale).await {
+                tracing::warn!(%error, target = %target.display(), "a stale mount may remain");
+            }
+            !is_usable(self, target)
+        });
+        futures::future::join_all(each).await.contains(&true)
     }
 }
 

@@ -9,7 +9,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_api::storage::claim_of;
 use caravel_exporter::text::family;
 use caravel_node_state::pods::{Pods, VolumeUsage};
-use caravel_volumes::{Operation, detached, space};
+use caravel_volumes::{KernelMounter, Operation, detached, probe};
 use tokio::time::timeout;
 
 use crate::state::State;
@@ -78,7 +78,7 @@ fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
 /// `None` for a block device.
 async fn measure(path: PathBuf) -> Option<VolumeUsage> {
     let measured = detached(Operation::Statistics, &path.clone(), move || {
-        space::of(&path)
+        probe::space(&path, &KernelMounter)
     });
     let space = timeout(TIMEOUT, measured).await.ok()??.ok()?;
     Some(super::disks::whole(&space))

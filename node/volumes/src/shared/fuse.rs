@@ -10,9 +10,11 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::command::ClientCommand;
-use super::{HOMES, ROOT, home, reset};
+use super::{ROOT, home, reset};
 use crate::error::{Cause, io as failed};
 use crate::mounter::{KernelMounter, Mounter as _};
+use crate::probe::{self, Reading};
+use crate::wait::wait;
 
 const PID: &str = "client.pid";
 const LOG: &str = "client.log";
@@ -35,24 +37,14 @@ pub(super) fn start(client: &ClientCommand, home: &Path) -> Result<(), Cause> {
     let deadline = Instant::now() + MOUNTS_WITHIN;
     let is_mounted = || KernelMounter.is_mounted(&root).unwrap_or(false);
     wait(deadline, || is_mounted() || !is_running(home));
-    // GlusterFS mounts before it connects. The first request is another process's, since it may never return.
-    let mut probe = Command::new("stat");
-    probe
-        .arg("-f")
-        .arg(&root)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
-    let mut probe = probe.spawn().map_err(failed("run stat on", &root))?;
-    let mut status = None;
-    let is_in_time = wait(deadline, || {
-        status = probe.try_wait().ok().flatten();
-        status.is_some()
-    });
-    if status.is_some_and(|status| status.success()) && is_mounted() {
+    // GlusterFS mounts before it connects.
+    let left = deadline.saturating_duration_since(Instant::now());
+    let reading = probe::read(&root, &[], left, &KernelMounter);
+    if matches!(reading, Ok(Some(Reading { space: Ok(_), .. }))) && is_mounted() {
         return Ok(());
     }
+    let is_in_time = Instant::now() < deadline;
     abort(home).map_err(failed("abort", home))?;
-    let _ = probe.wait();
     let log = fs::read(home.join(LOG)).unwrap_or_default();
     let reason = last_error(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
     let reason = reason.unwrap_or_else(|| "its servers do not respond".into());
@@ -122,40 +114,10 @@ pub(super) fn abort(home: &Path) -> io::Result<()> {
     Err(io::Error::other("the client has not exited"))
 }
 
-/// Blocks until `path` responds, if it is behind one of these clients. A thread in a FUSE request cannot be killed, and would keep the
-/// daemon from exiting. So other processes go first.
-pub(crate) fn wait_until_responsive(path: &Path) {
-    let is_home = |above: &&Path| above.parent().is_some_and(|parent| parent.ends_with(HOMES));
-    // The outermost one: a subPath can have any name.
-    if path
-        .ancestors()
-        .filter(is_home)
-        .last()
-        .is_some_and(is_running)
-    {
-        for option in ["-f", "-t"] {
-            let _ = Command::new("stat").arg(option).arg(path).output();
-        }
-    }
-}
-
 /// Empties the log of the client behind `target` if it is too large.
 pub fn trim_log(target: &Path) {
     let path = home(target).join(LOG);
     if fs::metadata(&path).is_ok_and(|log| log.len() > MAX_LOG) {
         let _ = File::create(path);
     }
-}
-
-/// Polls, and returns whether the condition held before the deadline.
-pub(super) fn wait(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
-    let mut backoff =
-        caravel_host::Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
-    while Instant::now() < deadline {
-        if condition() {
-            return true;
-        }
-        std::thread::sleep(backoff.next_delay());
-    }
-    false
 }

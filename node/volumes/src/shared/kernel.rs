@@ -14,6 +14,7 @@ use super::{Clients, ROOT, Secret, command, detach, fuse, nfs};
 use crate::error::{Cause, io as failed};
 use crate::mount_options;
 use crate::mounter::{KernelMounter, Mounter as _};
+use crate::probe;
 
 /// This file exists from the end of a mount until an abort or an unmount begins.
 const LIVE: &str = "live";
@@ -34,7 +35,7 @@ impl Clients for KernelMounter {
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
             File::create(home.join(LIVE)).map_err(failed("write in", home))?;
         }
-        fuse::wait_until_responsive(&root);
+        probe::read(&root, &[], probe::TIMEOUT, self).map_err(failed("read", &root))?;
         open_mount(&root).map_err(failed("open", &root))
     }
 

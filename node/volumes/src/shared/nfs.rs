@@ -7,14 +7,15 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use caravel_pod::shared_fs::Share;
-use caravel_tree::mounts;
 use k8s_openapi::api::core::v1::NFSVolumeSource;
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{Mode, OFlags, open};
 
-use super::fuse::{ABORTS_WITHIN, wait};
+use super::fuse::ABORTS_WITHIN;
 use crate::error::{Cause, io as failed};
-use crate::mounter::{KernelMounter, as_in_mount_table};
+use crate::mount_table::{self, MountEntry};
+use crate::mounter::KernelMounter;
+use crate::wait::wait;
 
 pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
     std::fs::create_dir(root).map_err(failed("create", root))?;
@@ -30,19 +31,12 @@ pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
 
 /// `None` unless NFS is mounted at `root`.
 pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
-    let table = mounts::table()?;
-    let root = as_in_mount_table(root);
-    let found = mounts::mount_points(&table).find(|(path, _)| *path == root);
-    Ok(found.and_then(|(_, line)| {
-        let line = String::from_utf8_lossy(line);
-        let (_, options) = line.split_once(" - nfs")?.1.rsplit_once(' ')?;
-        let address = options
-            .split(',')
-            .find_map(|option| option.strip_prefix("addr="))?;
-        Some(SocketAddr::new(
-            address.parse().ok()?,
-            crate::nfs::port(&[options.to_owned()]),
-        ))
+    let mount = mount_table::find(root)?.filter(MountEntry::is_nfs);
+    Ok(mount.and_then(|mount| {
+        let mut options = mount.options.iter();
+        let address = options.find_map(|option| option.strip_prefix("addr="))?;
+        let port = crate::nfs::port(&mount.options);
+        Some(SocketAddr::new(address.parse().ok()?, port))
     }))
 }
 

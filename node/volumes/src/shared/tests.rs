@@ -1,4 +1,4 @@
-//! Shared volumes over fake clients, and the start of real ones. `tests/e2e/storage/shared-fs.sh` mounts GlusterFS.
+//! Shared volumes over fake clients, and the start of real ones. `shared-fs.sh` and `cephfs.sh` in `tests/e2e/storage` mount the file systems.
 
 use std::sync::Arc;
 
@@ -45,6 +45,13 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
 
     abort(node.path(), &*mounter).unwrap();
     assert!(!is_usable(&target, &*mounter));
+    let container = [crate::health::ContainerMount {
+        pid: 1,
+        path: "/data".into(),
+        is_sub_path: false,
+    }];
+    let health = crate::health::check(&target, &container, &*mounter).unwrap();
+    assert_eq!(health.mounts, [crate::health::MountState::Lost]);
     mount().unwrap();
     let (second, _) = mounter.share_at(&target).unwrap();
 
@@ -112,9 +119,7 @@ fn a_client_that_mounts_nothing_is_an_error() {
             ],
             environment: None,
         };
-        assert_eq!(
-            fuse::start(&client, home.path()).unwrap_err().to_string(),
-            expected
-        );
+        let error = fuse::start(&client, home.path()).unwrap_err();
+        assert_eq!(error.to_string(), expected);
     }
 }

@@ -19,9 +19,10 @@ use crate::pod::steps::container_spec::{Start, TargetNotRunning};
 use crate::pod::steps::sandbox::SandboxError;
 use crate::pod::steps::start::{Running, StartError};
 use crate::pod::steps::stop::{self, signal_number};
+use crate::pod::steps::storage::LostMount;
 use crate::pod::termination::{Cause, Demand, IMMEDIATE, Termination};
 use crate::pod::unwind::{self, StepError};
-use crate::pod::{backoff, order, plan};
+use crate::pod::{backoff, kill, order, plan};
 
 /// Applies to failures of the sandbox and of the volumes.
 const SETUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
@@ -122,10 +123,23 @@ impl Actor {
     }
 
     pub(super) fn watch_limits(&mut self) {
+        let lost = self.lost_mounts.0.clone();
         self.spawn(move |executors, pod| async move {
-            let exceeded = unwind::restart(|| executors.storage.watch(&pod)).await;
+            let exceeded = unwind::restart(|| executors.storage.watch(&pod, &lost)).await;
             exceeded.map_or(StepResult::Finished, StepResult::OverLimit)
         });
+    }
+
+    pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
+        let last = self.seen.last(&holder.name);
+        if last.is_some_and(|last| last.id == holder.id && last.running())
+            && let Some((spec, container)) =
+                self.pod.spec.as_ref().zip(self.container(&holder.name))
+            && let Some(request) = kill::for_volume(spec, &container, volume)
+        {
+            let condemned = self.seen.condemned.entry(holder.id.clone());
+            condemned.or_insert(request);
+        }
     }
 
     fn stop_signal(&self, name: &str) -> i32 {

@@ -17,12 +17,16 @@ use caravel_pod::resources::{limited, limits};
 use caravel_pod::spec::containers;
 use caravel_runtime::Runtime;
 use caravel_runtime::cgroup::stats::disk;
+use caravel_volumes::Mounter;
 use k8s_openapi::api::core::v1::{Pod, PodSpec};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, mpsc};
 
 use crate::pod::paths::PodPaths;
 
 mod monitor;
+mod mounts;
+
+pub(crate) use mounts::LostMount;
 
 const EVERY: Duration = Duration::from_secs(10);
 const RESOURCE: &str = "ephemeral-storage";
@@ -32,6 +36,7 @@ pub(crate) struct StorageMonitor {
     paths: PodPaths,
     machine: Arc<dyn MachineInfo>,
     runtime: Arc<dyn Runtime>,
+    mounter: Arc<dyn Mounter>,
     api: Api,
     pods: Pods,
     events: Events,
@@ -44,6 +49,7 @@ impl StorageMonitor {
         paths: PodPaths,
         machine: Arc<dyn MachineInfo>,
         runtime: Arc<dyn Runtime>,
+        mounter: Arc<dyn Mounter>,
         api: Api,
         pods: Pods,
         events: Events,
@@ -52,6 +58,7 @@ impl StorageMonitor {
             paths,
             machine,
             runtime,
+            mounter,
             api,
             pods,
             events,
@@ -59,11 +66,11 @@ impl StorageMonitor {
         }
     }
 
-    /// Returns why the pod must go, or nothing if it has nothing to watch or has ended.
-    pub async fn watch(&self, pod: &Pod) -> Option<String> {
+    /// Returns why the pod must go, or nothing if it has nothing to watch or has ended. Containers that must restart are sent to `lost`.
+    pub async fn watch(&self, pod: &Pod, lost: &mpsc::Sender<LostMount>) -> Option<String> {
         tokio::select! {
             Some(why) = self.over_limit(pod) => Some(why),
-            Some(never) = async { monitor::watch(self, pod).await; None } => never,
+            Some(never) = async { monitor::watch(self, pod, lost).await; None } => never,
             else => None,
         }
     }

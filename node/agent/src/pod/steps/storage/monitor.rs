@@ -1,24 +1,30 @@
-//! Checks a running pod's claims and NFS volumes, and warns when one is full, exceeds its claim or does not respond.
+//! Checks a running pod's claims and NFS volumes, and warns when one is full, exceeds its claim or cannot be read.
 //!
 //! A local-path volume without a quota shares its disk's statistics, so its files are counted instead. Never evicts: a new pod would
-//! get the same volume.
+//! get the same volume. A container that has lost its mount of a shared volume is restarted.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use caravel_api::Quantity;
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation, claim_of};
-use caravel_node_plugins::claims;
+use caravel_node_plugins::claims::{self, ClaimError};
 use caravel_node_state::events::Kind;
+use caravel_node_state::pods::PodView;
+use caravel_volumes::health::{self, ContainerMount, Health};
 use caravel_volumes::space::{Amounts, Space};
-use caravel_volumes::{Operation, detached};
-use k8s_openapi::api::core::v1::{Pod, Volume};
+use caravel_volumes::{Operation, detached, probe, shared};
+use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
+use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::StorageMonitor;
+use super::mounts::{self, LostMount, Suspects};
 
 const PERIOD: Duration = Duration::from_secs(10);
-const RESPONDS_WITHIN: Duration = Duration::from_secs(15);
+const NOT_RESPONDING: &str = "VolumeNotResponding";
 /// Files are counted at most this often, and for at most one part in `COUNT_SHARE` of the time.
 const COUNT_PERIOD: Duration = Duration::from_secs(30);
 const COUNT_SHARE: u32 = 50;
@@ -33,7 +39,7 @@ const RESERVE: u64 = 1 << 20;
 type Problem = (&'static str, String);
 
 /// Returns when the pod has ended or has no such volume.
-pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod) {
+pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod, lost: &mpsc::Sender<LostMount>) {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     let watched = volumes.filter(|it| it.nfs.is_some() || claim_of(&pod.metadata, it).is_some());
     let each = watched.map(|volume| {
@@ -41,6 +47,8 @@ pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod) {
             storage,
             pod,
             volume,
+            lost,
+            suspects: Suspects::default(),
             counted: None,
             next_count: Instant::now(),
         };
@@ -53,6 +61,8 @@ struct Monitor<'a> {
     storage: &'a StorageMonitor,
     pod: &'a Pod,
     volume: &'a Volume,
+    lost: &'a mpsc::Sender<LostMount>,
+    suspects: Suspects,
     /// The path whose usage is published, with the claim's size and the bytes used.
     counted: Option<(PathBuf, u64, u64)>,
     next_count: Instant,
@@ -60,53 +70,94 @@ struct Monitor<'a> {
 
 impl Monitor<'_> {
     async fn run(mut self) -> Option<()> {
-        let mut reported: Option<(&str, Instant)> = None;
+        let mut reported: Option<(Problem, Instant)> = None;
         loop {
             sleep(PERIOD).await;
             let view = self.storage.pods.by_uid(self.pod.metadata.uid.as_ref()?);
             let view = view.filter(|it| caravel_pod::status::is_active(&it.pod) && !it.cleaned)?;
-            let Some(path) = view.volumes.get(&self.volume.name) else {
+            let is_unmounting = view.pod.metadata.deletion_timestamp.is_some() && !view.runs;
+            let Some(path) = view
+                .volumes
+                .get(&self.volume.name)
+                .filter(|_| !is_unmounting)
+            else {
                 continue;
             };
-            let Some((reason, what)) = self.check(path).await else {
+            let Some((reason, what)) = Box::pin(self.check(&view, path)).await else {
                 reported = None;
                 continue;
             };
-            if reported.is_none_or(|(last, at)| last != reason || at.elapsed() > REPEAT) {
+            // The other messages have amounts, which keep changing.
+            let is_new =
+                |last: &Problem| last.0 != reason || reason == NOT_RESPONDING && last.1 != what;
+            if reported
+                .as_ref()
+                .is_none_or(|(last, at)| is_new(last) || at.elapsed() > REPEAT)
+            {
                 let message = format!("Volume {:?} {what}", self.volume.name);
                 (self.storage.events).pod(self.pod, Kind::Warning, reason, message);
-                reported = Some((reason, Instant::now()));
+                reported = Some(((reason, what), Instant::now()));
             }
         }
     }
 
-    async fn check(&mut self, path: &Path) -> Option<Problem> {
-        // Another pod's check of the same path may be running.
-        let measured = async {
-            loop {
-                let directory = path.to_owned();
-                let machine = self.storage.machine.clone();
-                match detached(Operation::Check, path, move || machine.space(&directory)).await {
-                    Some(space) => return space,
-                    None => sleep(Duration::from_secs(1)).await,
-                }
+    async fn check(&mut self, view: &PodView, path: &Path) -> Option<Problem> {
+        let runtime = &*self.storage.runtime;
+        let (holders, mounts) = mounts::of_volume(runtime, view, &self.volume.name).await;
+        let health = self.read(path, mounts).await;
+        let states = Vec::from_iter(holders.into_iter().zip(health.mounts));
+        // The node can replace only the mounts of its own shared volumes.
+        if shared::is_target(path) {
+            for holder in self.suspects.confirm(&states) {
+                let volume = self.volume.name.clone();
+                let _ = self.lost.send(LostMount { holder, volume }).await;
             }
-        };
-        let space = match timeout(RESPONDS_WITHIN, measured).await.ok() {
-            Some(Ok(space)) => space,
-            Some(Err(error)) if error.kind() == std::io::ErrorKind::NotADirectory => return None,
-            Some(Err(error)) => return Some(("VolumeNotResponding", format!("fails: {error}"))),
-            None => {
+        }
+        let space = match health.space {
+            Ok(space) => Some(space),
+            Err(error) if error.kind() == ErrorKind::NotADirectory => None,
+            Err(error) if error.kind() == ErrorKind::TimedOut => {
                 let what = "does not respond: check its server or disk";
-                return Some(("VolumeNotResponding", what.into()));
+                return Some((NOT_RESPONDING, what.into()));
             }
+            Err(error) => return Some((NOT_RESPONDING, format!("fails: {error}"))),
         };
+        if let Some(what) = mounts::describe(&states) {
+            return Some((NOT_RESPONDING, what));
+        }
+        let space = space?;
         let is_local = path.iter().any(|it| it == "kubernetes.io~local-volume");
         if is_local && Instant::now() >= self.next_count {
             self.next_count = Instant::now() + COUNT_PERIOD;
             self.count(path, &space).await;
         }
         problem(&space, self.counted.as_ref().map(|it| (it.1, it.2)))
+    }
+
+    async fn read(&self, path: &Path, mounts: Vec<ContainerMount>) -> Health {
+        let of_node = |space| Health {
+            space,
+            mounts: Vec::new(),
+        };
+        let reading = async {
+            loop {
+                let directory = path.to_owned();
+                let mounts = mounts.clone();
+                let machine = self.storage.machine.clone();
+                let mounter = self.storage.mounter.clone();
+                let read = move || {
+                    let remote = health::check(&directory, &mounts, &*mounter);
+                    remote.unwrap_or_else(|| of_node(machine.space(&directory)))
+                };
+                match detached(Operation::Check, path, read).await {
+                    Some(health) => return health,
+                    // Another pod's check of the same path is running.
+                    None => sleep(Duration::from_secs(1)).await,
+                }
+            }
+        };
+        let health = timeout(probe::TIMEOUT, reading).await;
+        health.unwrap_or_else(|_| of_node(Err(ErrorKind::TimedOut.into())))
     }
 
     async fn count(&mut self, path: &Path, disk: &Space) -> Option<()> {
@@ -136,14 +187,22 @@ impl Monitor<'_> {
         Some(())
     }
 
-    async fn local_path_size(&self) -> Option<u64> {
+    /// Returns `None` for a volume without a claim.
+    async fn bound_volume(&self) -> Result<Option<Arc<PersistentVolume>>, ClaimError> {
         let mut alone = Pod {
             metadata: self.pod.metadata.clone(),
             ..Pod::default()
         };
         alone.spec.get_or_insert_default().volumes = Some(vec![self.volume.clone()]);
-        let claims = claims::of_pod(&self.storage.api, &alone).await.ok()?;
-        let volume = claims.into_values().next()?.volume?;
+        let claims = claims::of_pod(&self.storage.api, &alone).await?;
+        Ok(claims
+            .into_values()
+            .next()
+            .and_then(|claimed| claimed.volume))
+    }
+
+    async fn local_path_size(&self) -> Option<u64> {
+        let volume = self.bound_volume().await.ok()??;
         annotation(&volume.metadata, PROVISIONED_BY).filter(|it| *it == LOCAL_PATH)?;
         Some(caravel_api::storage::volume_bytes(&volume))
     }

@@ -1,0 +1,132 @@
+//! Checks that the node and each running container can read a remote volume.
+//!
+//! A container keeps the mount that it started with. When the node replaces a shared volume's client, the container still has the old
+//! one, so each is checked through its own root directory.
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::mounter::Mounter;
+use crate::probe::{self, Access, Place};
+use crate::space::Space;
+
+/// A running container's mount of a volume.
+#[derive(Clone, Debug)]
+pub struct ContainerMount {
+    pub pid: i32,
+    /// The path inside the container.
+    pub path: PathBuf,
+    pub is_sub_path: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MountState {
+    /// No error is known.
+    Readable,
+    /// Reading fails with this error number. The mount may recover, as when its servers return.
+    Failing(i32),
+    /// Its client is dead, stale or replaced. Only a new mount helps.
+    Lost,
+}
+
+#[derive(Debug)]
+pub struct Health {
+    /// The result of the node's own access.
+    pub space: io::Result<Space>,
+    /// The states of the containers' mounts, in their order. Those that were not checked are missing at the end.
+    pub mounts: Vec<MountState>,
+}
+
+/// Returns `None` for a volume that is not remote. Blocks for at most [`probe::TIMEOUT`].
+pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) -> Option<Health> {
+    if crate::shared::has_lost_client(volume, mounter) {
+        return Some(Health {
+            space: Err(io::Error::other("its client has exited")),
+            mounts: vec![MountState::Lost; mounts.len()],
+        });
+    }
+    let places = Vec::from_iter(mounts.iter().map(|mount| Place {
+        root: format!("/proc/{}/root", mount.pid).into(),
+        path: mount.path.clone(),
+    }));
+    let reading = match probe::read(volume, &places, probe::TIMEOUT, mounter) {
+        Ok(reading) => reading?,
+        Err(error) => {
+            return Some(Health {
+                space: Err(error),
+                mounts: Vec::new(),
+            });
+        }
+    };
+    let states = mounts.iter().zip(&reading.places);
+    let states = states.map(|(mount, own)| state(reading.volume, *own, mount.is_sub_path));
+    let space = reading.volume.error.map_or(reading.space, Err);
+    Some(Health {
+        space: space.map_err(io::Error::from_raw_os_error),
+        mounts: states.collect(),
+    })
+}
+
+fn state(volume: Access, own: Access, is_sub_path: bool) -> MountState {
+    let devices = volume.device.zip(own.device);
+    let is_other = devices.is_some_and(|(current, held)| current != held);
+    // An aborted NFS mount may work again, out of the reach of fencing. Any other file system that works is the container's own mount.
+    let is_disowned = own.is_stale() || is_other && own.is_nfs;
+    // A subPath can be another NFS export, and is stale by itself if its file was deleted.
+    let is_lost = is_other && own.error.is_some() || is_disowned && !is_sub_path;
+    if is_lost || volume.is_stale() {
+        return MountState::Lost;
+    }
+    own.error.map_or(MountState::Readable, MountState::Failing)
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::libc::{EIO, ENOENT, ENOTCONN, ESHUTDOWN, ESTALE};
+
+    use super::MountState::{Failing, Lost, Readable};
+    use super::*;
+
+    const NFS: u64 = 9;
+
+    #[test]
+    fn a_mount_is_lost_only_if_waiting_cannot_help() {
+        let access = |device, error| Access {
+            device: Some(device).filter(|device| *device != 0),
+            error: Some(error).filter(|error| *error != 0),
+            is_nfs: device == NFS,
+        };
+        for (case, volume, own, is_sub_path, expected) in [
+            ("healthy", (1, 0), (1, 0), false, Readable),
+            ("chroot", (1, 0), (0, 0), false, Readable),
+            ("evicted", (1, ESHUTDOWN), (1, ESHUTDOWN), true, Lost),
+            ("stale export", (0, ESTALE), (0, ESTALE), false, Lost),
+            ("deleted", (1, ENOENT), (1, ENOENT), false, Lost),
+            (
+                "outage",
+                (1, ENOTCONN),
+                (1, ENOTCONN),
+                false,
+                Failing(ENOTCONN),
+            ),
+            ("soft NFS", (1, EIO), (1, EIO), false, Failing(EIO)),
+            ("old client", (2, 0), (1, ENOTCONN), false, Lost),
+            ("old subPath", (2, 0), (1, ENOTCONN), true, Lost),
+            ("old NFS mount", (2, 0), (0, ESTALE), false, Lost),
+            ("aborted NFS mount", (2, 0), (NFS, 0), false, Lost),
+            ("mounted over", (2, 0), (1, 0), false, Readable),
+            ("nested export", (2, 0), (NFS, 0), true, Readable),
+            (
+                "deleted subPath",
+                (1, 0),
+                (1, ESTALE),
+                true,
+                Failing(ESTALE),
+            ),
+        ] {
+            let volume = access(volume.0, volume.1);
+            let own = access(own.0, own.1);
+            assert_eq!(state(volume, own, is_sub_path), expected, "{case}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Reads a remote volume in another process, with a deadline.
+//!
+//! A request to a dead server or a hung FUSE client blocks its thread. In FUSE it cannot even be killed, so a thread of the daemon would
+//! keep the daemon from exiting. A probe that misses its deadline is sent SIGKILL, and no other reads that volume until it has exited.
+
+mod process;
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use caravel_host::PerHost;
+
+use crate::mounter::Mounter;
+use crate::space::{self, Space};
+use crate::wait::wait;
+
+pub(crate) use process::{Access, Reading};
+pub use process::{COMMAND, main};
+
+/// A volume that takes longer counts as not responding.
+pub const TIMEOUT: Duration = Duration::from_secs(15);
+/// The arguments must fit on a command line, and the result into a pipe.
+const MAX_PLACES: usize = 128;
+
+/// The probes that were killed and are not reaped yet, with their volumes.
+static KILLED: PerHost<Mutex<Vec<(PathBuf, Child)>>> = PerHost::new(Mutex::default);
+
+/// A path that is resolved as if `root` were the root directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Place {
+    pub root: PathBuf,
+    pub path: PathBuf,
+}
+
+/// As [`space::of`], for any volume.
+///
+/// # Errors
+/// The volume fails, or does not respond within [`TIMEOUT`].
+pub fn space(volume: &Path, mounter: &dyn Mounter) -> io::Result<Space> {
+    match read(volume, &[], TIMEOUT, mounter)? {
+        Some(reading) => reading.space.map_err(io::Error::from_raw_os_error),
+        None => space::of(volume),
+    }
+}
+
+/// Returns `None` unless a remote file system is mounted at `volume`. Fails with `TimedOut` if that does not respond.
+pub(crate) fn read(
+    volume: &Path,
+    places: &[Place],
+    timeout: Duration,
+    mounter: &dyn Mounter,
+) -> io::Result<Option<Reading>> {
+    // Most volumes are of this kind, and the mount table grows with the pods.
+    let is_local = volume
+        .iter()
+        .any(|name| name == "kubernetes.io~local-volume");
+    if is_local || !mounter.entry(volume).is_some_and(|mount| mount.is_remote()) {
+        return Ok(None);
+    }
+    let mut command = Command::new("/proc/self/exe");
+    command.arg(COMMAND).arg(volume);
+    for place in places.iter().take(MAX_PLACES) {
+        command.arg(&place.root).arg(&place.path);
+    }
+    let output = run(command, volume, Instant::now() + timeout)?;
+    Ok(Some(serde_json::from_slice(&output)?))
+}
+
+fn run(mut command: Command, volume: &Path, deadline: Instant) -> io::Result<Vec<u8>> {
+    if !wait(deadline, || killed().iter().all(|(path, _)| path != volume)) {
+        return Err(io::ErrorKind::TimedOut.into());
+    }
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(Stdio::piped())
+        .stderr(Stdio::null())
+        .spawn()?;
+    if wait(deadline, || !is_running(&mut child)) {
+        return Ok(child.wait_with_output()?.stdout);
+    }
+    let _ = child.kill();
+    killed().push((volume.to_owned(), child));
+    Err(io::ErrorKind::TimedOut.into())
+}
+
+fn killed() -> MutexGuard<'static, Vec<(PathBuf, Child)>> {
+    let mut killed = KILLED.lock().unwrap_or_else(PoisonError::into_inner);
+    killed.retain_mut(|(_, child)| is_running(child));
+    killed
+}
+
+fn is_running(child: &mut Child) -> bool {
+    matches!(child.try_wait(), Ok(None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn shell(script: &str, volume: &str, milliseconds: u64) -> Result<Vec<u8>, io::ErrorKind> {
+        let mut command = Command::new("sh");
+        command.args(["-c", script]);
+        let deadline = Instant::now() + Duration::from_millis(milliseconds);
+        run(command, volume.as_ref(), deadline).map_err(|error| error.kind())
+    }
+
+    #[test]
+    fn a_probe_that_hangs_is_killed() {
+        let result = shell("exec sleep 3600", "/slow", 20);
+        assert_eq!(result, Err(io::ErrorKind::TimedOut));
+        assert_eq!(shell("printf a", "/slow", 60_000).unwrap(), b"a");
+    }
+
+    #[test]
+    fn a_probe_that_cannot_be_killed_holds_back_only_those_of_its_volume() {
+        let mut stuck = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let input = stuck.stdin.take();
+        killed().push(("/hung".into(), stuck));
+        assert_eq!(shell("true", "/hung", 50), Err(io::ErrorKind::TimedOut));
+        assert!(shell("true", "/other", 60_000).is_ok());
+        drop(input);
+        assert!(shell("true", "/hung", 60_000).is_ok());
+    }
+}

@@ -1,0 +1,129 @@
+//! `caravel probe-volume VOLUME [ROOT PATH]...`: reads a volume and some places, and prints what it found. It may block for ever.
+
+use std::ffi::OsString;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::path::Path;
+
+use rustix::fs::{
+    AtFlags, FileType, Mode, NFS_SUPER_MAGIC, OFlags, ResolveFlags, StatxAttributes, StatxFlags,
+    fstatfs, makedev, open, openat, openat2, statx,
+};
+use rustix::io::Errno;
+use serde::{Deserialize, Serialize};
+
+use crate::space::{self, Space};
+
+/// The program's first argument.
+pub const COMMAND: &str = "probe-volume";
+const REFERENCE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
+
+/// What a probe has found. Errors are the system's numbers.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Reading {
+    pub volume: Access,
+    pub space: Result<Space, i32>,
+    pub places: Vec<Access>,
+}
+
+/// The result of reading one path. Nothing is known of a path that does not exist.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Access {
+    /// The file system that is mounted there.
+    pub device: Option<u64>,
+    pub error: Option<i32>,
+    /// It is known only if the path could be read.
+    pub is_nfs: bool,
+}
+
+impl Access {
+    /// Whether the server has positively disowned the mount: by a stale handle, a deleted directory, or Ceph's blocklist. A client
+    /// that merely lacks its servers returns other errors, and recovers with them.
+    pub fn is_stale(self) -> bool {
+        let errno = self.error.map(Errno::from_raw_os_error);
+        matches!(errno, Some(Errno::STALE | Errno::NOENT | Errno::SHUTDOWN))
+    }
+}
+
+/// # Errors
+/// The volume is not named, or the result cannot be printed.
+pub fn main(arguments: &[OsString]) -> io::Result<()> {
+    let (volume, places) = arguments.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+    let reading = read(volume.as_ref(), places);
+    Ok(serde_json::to_writer(io::stdout(), &reading)?)
+}
+
+fn read(volume: &Path, places: &[OsString]) -> Reading {
+    let number = |error: io::Error| error.raw_os_error().unwrap_or(nix::libc::ENOTDIR);
+    let (places, _) = places.as_chunks::<2>();
+    Reading {
+        volume: access(open(volume, REFERENCE, Mode::empty())),
+        space: space::of(volume).map_err(number),
+        places: Vec::from_iter(
+            places
+                .iter()
+                .map(|[root, path]| access(open_inside(root.as_ref(), path.as_ref()))),
+        ),
+    }
+}
+
+/// A tenant controls the links below `root`.
+fn open_inside(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
+    let root = open(root, REFERENCE, Mode::empty())?;
+    let confined = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+    openat2(root, path, REFERENCE, Mode::empty(), confined)
+}
+
+fn access(opened: Result<OwnedFd, Errno>) -> Access {
+    let mut device = None;
+    let result = match opened {
+        Ok(file) => request(&file, &mut device),
+        Err(errno @ (Errno::STALE | Errno::NOTCONN | Errno::SHUTDOWN)) => Err(errno),
+        // A container may have exited, or changed its root directory.
+        Err(_) => Ok(false),
+    };
+    // An export that squashes root refuses the node what it allows a container.
+    let error = result.err().filter(|errno| *errno != Errno::ACCESS);
+    Access {
+        device,
+        error: error.map(Errno::raw_os_error),
+        is_nfs: result == Ok(true),
+    }
+}
+
+/// Returns whether the file is on NFS. No directory is listed: on CephFS, that would take the caches of its files from other clients.
+fn request(file: &OwnedFd, device: &mut Option<u64>) -> Result<bool, Errno> {
+    let stat = |sync| {
+        statx(
+            file,
+            "",
+            AtFlags::EMPTY_PATH | sync,
+            StatxFlags::BASIC_STATS,
+        )
+    };
+    let cached = stat(AtFlags::STATX_DONT_SYNC)?;
+    if cached.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
+        *device = Some(makedev(cached.stx_dev_major, cached.stx_dev_minor));
+    }
+    let current = stat(AtFlags::STATX_FORCE_SYNC)?;
+    if FileType::from_raw_mode(current.stx_mode.into()) == FileType::Directory {
+        openat(file, ".", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty())?;
+    }
+    Ok(fstatfs(file)?.f_type == NFS_SUPER_MAGIC)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_is_resolved_inside_its_root() {
+        let root = tempfile::tempdir().unwrap();
+        std::os::unix::fs::symlink("/proc", root.path().join("link")).unwrap();
+        let inside = root.path().to_str().unwrap();
+        let places = ["/", "/proc", inside, "/link", inside, "../../../../proc"];
+        let reading = read(root.path(), &places.map(OsString::from));
+        assert!(reading.space.is_ok() && reading.places[0].device.is_some());
+        assert_eq!(reading.places[1..], [Access::default(); 2]);
+    }
+}

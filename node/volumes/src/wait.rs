@@ -1,0 +1,16 @@
+//! Waits in a blocking thread for something that sends no notification.
+
+use std::time::{Duration, Instant};
+
+/// Polls, and returns whether the condition held before the deadline.
+pub(crate) fn wait(deadline: Instant, mut condition: impl FnMut() -> bool) -> bool {
+    let mut backoff =
+        caravel_host::Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
+    while Instant::now() < deadline {
+        if condition() {
+            return true;
+        }
+        std::thread::sleep(backoff.next_delay());
+    }
+    false
+}
