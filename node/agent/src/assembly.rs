@@ -244,6 +244,7 @@ impl Shared {
             boot_id: machine.boot_id.clone(),
             data_dir: config.data_dir.clone(),
             kubelet_dir: config.kubelet_dir.clone(),
+            cgroup_parent: config.cgroup_parent.clone(),
         };
         let csi = Csi::open(
             &settings,

@@ -134,6 +134,7 @@ async fn open(directory: &Path) -> PluginWatcher {
         boot_id: "boot".into(),
         data_dir: directory.into(),
         kubelet_dir: directory.into(),
+        cgroup_parent: String::new(),
     };
     let api = Api::connect(Arc::new(NoServer), Transport::Multiplexed).await;
     let (events, _) = Events::new();

@@ -11,4 +11,6 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// Holds the plugins' sockets and the pods' volumes.
     pub kubelet_dir: PathBuf,
+    /// The clients of shared volumes get their cgroups below it.
+    pub cgroup_parent: String,
 }

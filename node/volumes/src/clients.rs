@@ -14,8 +14,14 @@ pub type Secret = BTreeMap<String, String>;
 
 /// The clients of shared file systems, by their homes: an edge with a fake.
 pub trait Clients {
-    /// Starts a client unless a live one exists, and opens the root of its file system.
-    fn connect(&self, share: &Share, secret: &Secret, home: &Path) -> Result<File, Cause>;
+    /// Starts a client unless a live one exists, and opens the root of its file system. `cgroup_parent` is the node's setting.
+    fn connect(
+        &self,
+        share: &Share,
+        secret: &Secret,
+        home: &Path,
+        cgroup_parent: &str,
+    ) -> Result<File, Cause>;
     /// False once the client has exited or was aborted. Never waits for a server.
     fn is_live(&self, home: &Path) -> bool;
     /// Stops the client. Success means that it has no writes left.

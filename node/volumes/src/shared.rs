@@ -3,6 +3,7 @@
 //! Each pod has its own client for each volume, so that fencing can abort it. A client has a local directory, its `home`. The whole
 //! file system is mounted at `share` in it, and the volume's directory is bound to `mount`. Mounting never creates that directory.
 
+mod cgroup;
 mod command;
 pub mod directory;
 mod fuse;
@@ -28,6 +29,7 @@ use crate::mounter::Mounter;
 use crate::probe;
 
 pub use crate::clients::{Clients, Secret};
+pub use cgroup::cgroup;
 pub use fuse::trim_log;
 
 const HOMES: &str = "volumes/caravel.io~shared-fs";
@@ -89,10 +91,11 @@ pub fn mount(
     share: &Share,
     secret: &Secret,
     target: &Path,
+    cgroup_parent: &str,
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
     abort_if_stale(target, mounter)?;
-    let root = connect(share, secret, home(target), mounter)?;
+    let root = connect(share, secret, home(target), cgroup_parent, mounter)?;
     let directory = open_directory(&root, share, OFlags::PATH)?;
     if is_unlinked(target, mounter) {
         detach(target, mounter).map_err(failed("unmount", target))?;
@@ -133,6 +136,7 @@ fn connect(
     share: &Share,
     secret: &Secret,
     home: &Path,
+    cgroup_parent: &str,
     mounter: &dyn Mounter,
 ) -> Result<File, Cause> {
     if !mounter.clients().is_live(home) {
@@ -141,7 +145,9 @@ fn connect(
         let created = DirBuilder::new().recursive(true).mode(0o750).create(home);
         created.map_err(failed("create", home))?;
     }
-    mounter.clients().connect(share, secret, home)
+    mounter
+        .clients()
+        .connect(share, secret, home, cgroup_parent)
 }
 
 fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, Cause> {

@@ -47,6 +47,7 @@ struct InstallPaths {
     pods: String,
     services: String,
     enforcers: String,
+    clients: String,
     bridge: String,
     cni: caravel_cni::Settings,
     server: PathBuf,
@@ -78,6 +79,7 @@ impl InstallPaths {
             pods: format!("{}/kubepods", args.node.cgroup_parent.trim_end_matches('/')),
             services: caravel_bootstrap::resident::confinement::cgroup(&args.node.cgroup_parent),
             enforcers: caravel_fencing::enforcer::cgroup(&args.node.cgroup_parent),
+            clients: caravel_volumes::shared::cgroup(&args.node.cgroup_parent),
             bridge: args.node.bridge,
             cni: args.node.cni.plugins(),
             server: args.server.server_data_dir,
@@ -174,6 +176,10 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     cgroups::remove(&places.pods)?;
     cgroups::remove(&places.services)?;
     cgroups::remove(&places.enforcers)?;
+    // A client that is still flushing its writes must not be killed.
+    if cgroups::remove(&places.clients).is_err() {
+        println!("a client of a shared volume still waits for its servers");
+    }
     if places.pods.strip_suffix("/kubepods") == Some(DEFAULT_CGROUP) {
         for directory in caravel_runtime::cgroup::Hierarchy::detect().directories(DEFAULT_CGROUP) {
             let _ = fs::remove_dir(directory);

@@ -73,8 +73,10 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
         attachment::wait(csi, uid, &used).await?;
     }
     let secret = request::secrets(csi, volume.source.node_stage_secret_ref.as_ref()).await?;
-    let mount =
-        move |target: &Path, mounter: &dyn Mounter| shared::mount(&share, &secret, target, mounter);
+    let cgroup_parent = csi.settings.cgroup_parent.clone();
+    let mount = move |target: &Path, mounter: &dyn Mounter| {
+        shared::mount(&share, &secret, target, &cgroup_parent, mounter)
+    };
     run(csi, &target, mount).await?;
     if is_exclusive(spec)
         && !volume.read_only

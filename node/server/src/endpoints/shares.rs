@@ -46,6 +46,7 @@ pub(crate) async fn serve(
         share,
         secret,
         &state.paths.kubelet,
+        state.paths.cgroup_parent.clone(),
         state.mounter.clone(),
     ) {
         Ok(()) => text(StatusCode::OK, ""),

@@ -75,7 +75,7 @@ impl FakeMounter {
 }
 
 impl Clients for FakeMounter {
-    fn connect(&self, share: &Share, _: &Secret, home: &Path) -> Result<File, Cause> {
+    fn connect(&self, share: &Share, _: &Secret, home: &Path, _: &str) -> Result<File, Cause> {
         let mut shares = self.shares();
         if !shares.is_reachable {
             return Err(failed("mount", share.path.as_ref())(

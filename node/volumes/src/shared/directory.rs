@@ -33,6 +33,7 @@ pub fn poll(
     share: Share,
     secret: Secret,
     kubelet_dir: &Path,
+    cgroup_parent: String,
     mounter: Arc<dyn Mounter>,
 ) -> Result<(), Cause> {
     let queue = digest(&[&format!("{change:?} {:?}", share.servers), &share.path]);
@@ -42,7 +43,7 @@ pub fn poll(
         &home.clone(),
         CLIENTS_PER_QUEUE,
         move || {
-            let root = connect(&share, &secret, &home, &*mounter);
+            let root = connect(&share, &secret, &home, &cgroup_parent, &*mounter);
             let changed = root.and_then(|root| apply(change, &root, &share));
             let removed = remove(&home, &*mounter);
             if removed.is_err() {

@@ -3,14 +3,14 @@
 //! The client inherits a lock on its PID file. While that lock is held, the client is alive and the PID is its own.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use super::command::ClientCommand;
-use super::{ROOT, home, reset};
+use super::{ROOT, cgroup, home, reset};
 use crate::error::{Cause, io as failed};
 use crate::mounter::{KernelMounter, Mounter as _};
 use crate::probe::{self, Reading};
@@ -23,13 +23,14 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const MOUNTS_WITHIN: Duration = Duration::from_secs(40);
 const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
 pub(super) const ABORTS_WITHIN: Duration = Duration::from_secs(2);
-/// The shell records the PID even if the daemon dies, and leaves the client for init to reap.
-const LAUNCHER: &str = r#"command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
+/// The shell waits until it is in its cgroup. It records the PID even if the daemon dies, and leaves the client for init to reap.
+const LAUNCHER: &str =
+    r#"read -r go || exit; command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
 
 /// Returns once the file system responds.
-pub(super) fn start(client: &ClientCommand, home: &Path) -> Result<(), Cause> {
+pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) -> Result<(), Cause> {
     let program = client.program;
-    let status = launch(client, home).map_err(failed("start a client in", home))?;
+    let status = launch(client, home, cgroup_parent).map_err(failed("start a client in", home))?;
     if status.code() == Some(127) {
         return Err(Cause::NoClient(program));
     }
@@ -51,7 +52,11 @@ pub(super) fn start(client: &ClientCommand, home: &Path) -> Result<(), Cause> {
     Err(Cause::Client { program, reason })
 }
 
-fn launch(client: &ClientCommand, home: &Path) -> io::Result<std::process::ExitStatus> {
+fn launch(
+    client: &ClientCommand,
+    home: &Path,
+    cgroup_parent: &str,
+) -> io::Result<std::process::ExitStatus> {
     fs::create_dir(home.join(ROOT))?;
     let pid_file = File::create(home.join(PID))?;
     pid_file.lock()?;
@@ -60,7 +65,7 @@ fn launch(client: &ClientCommand, home: &Path) -> io::Result<std::process::ExitS
         .append(true)
         .open(home.join(LOG))?;
     let path = std::env::var("PATH").map_or(PATH.into(), |own| format!("{own}:{PATH}"));
-    Command::new("/bin/sh")
+    let mut shell = Command::new("/bin/sh")
         .args(["-c", LAUNCHER, client.program])
         .args(&client.arguments)
         .arg(std::path::absolute(home.join(ROOT))?)
@@ -69,10 +74,18 @@ fn launch(client: &ClientCommand, home: &Path) -> io::Result<std::process::ExitS
         .envs(client.environment.clone())
         .current_dir("/")
         .process_group(0)
-        .stdin(Stdio::null())
+        .stdin(Stdio::piped())
         .stdout(pid_file)
         .stderr(log)
-        .status()
+        .spawn()?;
+    if let Err(error) = cgroup::confine(shell.id(), home, cgroup_parent) {
+        tracing::warn!(%error, "a volume's client shares the daemon's cgroup or OOM score");
+    }
+    if let Some(mut input) = shell.stdin.take() {
+        // The shell's status tells of a failure.
+        let _ = input.write_all(b"\n");
+    }
+    shell.wait()
 }
 
 /// The log's last line, without the time and source location that would keep events from being merged.

@@ -10,7 +10,7 @@ use caravel_pod::shared_fs::{Engine, Share};
 use nix::mount::{MsFlags, mount};
 use rustix::fs::{AtFlags, StatxAttributes, StatxFlags, statx};
 
-use super::{Clients, ROOT, Secret, command, detach, fuse, nfs};
+use super::{Clients, ROOT, Secret, cgroup, command, detach, fuse, nfs};
 use crate::error::{Cause, io as failed};
 use crate::mount_options;
 use crate::mounter::{KernelMounter, Mounter as _};
@@ -22,15 +22,25 @@ const GLUSTERD_PORT: u16 = 24007;
 const CONNECTS_WITHIN: Duration = Duration::from_millis(500);
 
 impl Clients for KernelMounter {
-    fn connect(&self, share: &Share, secret: &Secret, home: &Path) -> Result<File, Cause> {
+    fn connect(
+        &self,
+        share: &Share,
+        secret: &Secret,
+        home: &Path,
+        cgroup_parent: &str,
+    ) -> Result<File, Cause> {
         let root = home.join(ROOT);
         if !self.is_live(home) {
             match share.engine {
                 Engine::Nfs => nfs::mount(share, &root)?,
-                Engine::CephFs => fuse::start(&command::ceph_fuse(share, secret)?, home)?,
-                Engine::GlusterFs => {
-                    fuse::start(&command::glusterfs(share, &reachable_first(share)), home)?
+                Engine::CephFs => {
+                    fuse::start(&command::ceph_fuse(share, secret)?, home, cgroup_parent)?
                 }
+                Engine::GlusterFs => fuse::start(
+                    &command::glusterfs(share, &reachable_first(share)),
+                    home,
+                    cgroup_parent,
+                )?,
             }
             set_flags(share, &root).map_err(failed("apply mountOptions to", &root))?;
             File::create(home.join(LIVE)).map_err(failed("write in", home))?;
@@ -50,7 +60,9 @@ impl Clients for KernelMounter {
         let _ = fs::remove_file(home.join(LIVE));
         nfs::flush(&home.join(ROOT))?;
         detach(&home.join(ROOT), self)?;
-        fuse::wait_for_exit(home)
+        fuse::wait_for_exit(home)?;
+        cgroup::remove(home);
+        Ok(())
     }
 
     fn abort(&self, home: &Path) -> io::Result<()> {

@@ -25,9 +25,17 @@ fn a_volume_is_created_mounted_aborted_and_deleted() {
     let mounter = Arc::new(FakeMounter::with_shares(backing.path().into()));
     let data = backing.path().join("pvc-1");
     let target = target(node.path(), "pv");
-    let mount = || mount(&share(), &Secret::new(), &target, &*mounter);
-    let change =
-        |change| directory::poll(change, share(), Secret::new(), node.path(), mounter.clone());
+    let mount = || mount(&share(), &Secret::new(), &target, "", &*mounter);
+    let change = |change| {
+        directory::poll(
+            change,
+            share(),
+            Secret::new(),
+            node.path(),
+            String::new(),
+            mounter.clone(),
+        )
+    };
 
     assert!(matches!(mount(), Err(Cause::NoPath(_))));
     std::os::unix::fs::symlink(node.path(), &data).unwrap();
@@ -119,7 +127,8 @@ fn a_client_that_mounts_nothing_is_an_error() {
             ],
             environment: None,
         };
-        let error = fuse::start(&client, home.path()).unwrap_err();
+        // Nobody can create this cgroup, and the client starts all the same.
+        let error = fuse::start(&client, home.path(), "/cgroup.procs").unwrap_err();
         assert_eq!(error.to_string(), expected);
     }
 }
