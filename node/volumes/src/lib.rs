@@ -12,6 +12,7 @@ pub mod downward;
 mod error;
 #[cfg(any(test, feature = "test-hooks"))]
 mod fake;
+mod guarantees;
 pub mod health;
 mod host_path;
 pub mod image;
@@ -40,6 +41,7 @@ pub use downward::Facts;
 pub use error::{Cause, VolumeError};
 #[cfg(any(test, feature = "test-hooks"))]
 pub use fake::{FakeMounter, ShareState};
+pub use guarantees::missing_guarantees;
 pub use mount_table::MountEntry;
 pub use mounter::{FileSystem, KernelMounter, Mounter};
 pub use needs::{Claimed, Needs, Objects, Source, TokenRequest, env_needs, needs};

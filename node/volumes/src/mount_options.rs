@@ -42,3 +42,8 @@ pub(crate) fn split(options: &[String]) -> (MsFlags, Vec<&str>) {
     }
     (flags, rest)
 }
+
+/// Whether the options of an NFS mount say where its locks are kept, as `lock` and `nolock` do.
+pub(crate) fn chooses_locks(options: &[&str]) -> bool {
+    options.iter().any(|option| option.ends_with("lock"))
+}

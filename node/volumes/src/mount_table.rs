@@ -12,6 +12,7 @@ const REMOTE: [&str; 7] = ["nfs", "fuse", "ceph", "cifs", "smb", "9p", "lustre"]
 #[derive(Clone, Debug, Default)]
 pub struct MountEntry {
     pub(crate) kind: String,
+    pub(crate) source: String,
     /// The options of the mount and of its file system.
     pub(crate) options: Vec<String>,
     /// The kernel has dropped the mounted directory from its parent, so this mount cannot be bound again. A FUSE client can cause that.
@@ -25,11 +26,12 @@ impl MountEntry {
         let mount = Vec::from_iter(mount.split(' '));
         let mut file_system = file_system.split(' ');
         let kind = file_system.next()?.to_owned();
-        file_system.next()?;
+        let source = file_system.next()?.to_owned();
         let options = mount.get(5)?.split(',');
         let options = options.chain(file_system.next()?.split(','));
         Some(Self {
             kind,
+            source,
             options: options.map(str::to_owned).collect(),
             is_unlinked: mount.get(3)?.ends_with("//deleted"),
         })
@@ -42,6 +44,10 @@ impl MountEntry {
     pub(crate) fn is_nfs(&self) -> bool {
         self.kind.starts_with("nfs")
     }
+
+    pub(crate) fn has(&self, wanted: &str) -> bool {
+        self.options.iter().any(|option| option == wanted)
+    }
 }
 
 /// Returns the topmost mount at `target`.
@@ -50,6 +56,14 @@ pub(crate) fn find(target: &Path) -> io::Result<Option<MountEntry>> {
     let target = as_in_mount_table(target);
     let found = mounts::mount_points(&table).filter(|(path, _)| *path == target);
     Ok(found.last().and_then(|(_, line)| MountEntry::parse(line)))
+}
+
+pub(crate) fn all() -> io::Result<Vec<MountEntry>> {
+    let table = mounts::table()?;
+    let lines = mounts::mount_points(&table);
+    Ok(lines
+        .filter_map(|(_, line)| MountEntry::parse(line))
+        .collect())
 }
 
 /// The mount table has no symlinks, but the node's directories may be links to another disk. The last component is not looked up:

@@ -117,6 +117,12 @@ impl Mounter for KernelMounter {
             Err(nix::Error::EINVAL) => {
                 tmpfs(&size)?;
                 LACKS_NOSWAP.store(true, Ordering::Relaxed);
+                let swaps = std::fs::read_to_string("/proc/swaps").unwrap_or_default();
+                if swaps.lines().count() > 1 {
+                    tracing::warn!(
+                        "Secrets and tokens may be written to swap: turn it off, or use Linux 6.4 or later"
+                    );
+                }
                 Ok(())
             }
             result => Ok(result?),

@@ -2,9 +2,14 @@
 //!
 //! The server is pinged first, because a mount that waits for it cannot be cancelled. Without a version in the options the newest is
 //! taken that the server has, as `mount.nfs` does. A path that is already mounted is not touched: its server may be down.
+//!
+//! Version 3 needs two more daemons for file locks. Where `mount.nfs` would refuse to mount without them, the locks stay on this machine,
+//! and `guarantees` reports that.
 
-use std::io::{self, Read, Write};
-use std::net::{SocketAddr, ToSocketAddrs};
+mod rpc;
+
+use std::io;
+use std::net::{Ipv4Addr, SocketAddr, ToSocketAddrs};
 use std::path::Path;
 use std::time::Duration;
 
@@ -15,15 +20,13 @@ use nix::mount::MsFlags;
 use crate::deadline::Operation;
 use crate::error::{Cause, io as failed};
 use crate::mount_options;
+use crate::mount_table::{self, MountEntry};
 use crate::mounter::{FileSystem, Mounter};
 
 const PORT: u16 = 2049;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(8);
 /// Newest first.
 const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
-/// An RPC call of NFS's NULL procedure (RFC 5531): record mark, ID, CALL, RPC 2, program, version 4, procedure 0, no credentials.
-/// A server without version 4 replies too, with a refusal.
-const PING: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
 
 /// Creates `target` and mounts the export there.
 pub(crate) fn mount(
@@ -64,12 +67,16 @@ fn negotiate(
 ) -> io::Result<()> {
     let server = reach(&source.server, port(options))?;
     let (mut refusal, mut last) = (None, io::Error::from(io::ErrorKind::Unsupported));
-    for what in attempts(source, options, server) {
+    for Attempt { what, adds_locks } in attempts(source, options, server) {
+        if adds_locks && !can_lock(&what, server) {
+            continue;
+        }
         let Err(error) = mounter.file_system(&what, target) else {
             return Ok(());
         };
         match error.raw_os_error() {
             Some(ENODEV) => return Err(error),
+            _ if adds_locks => last = error,
             Some(EPROTONOSUPPORT | EINVAL | EOPNOTSUPP) => last = error,
             // The path may be exported for version 3 only.
             Some(ENOENT | EPERM) => refusal = refusal.or(Some(error)),
@@ -101,7 +108,7 @@ pub(crate) fn port(options: &[String]) -> u16 {
 fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in (server.trim_matches(['[', ']']), port).to_socket_addrs()? {
-        last = match ping(address) {
+        last = match rpc::ping(address, rpc::NFS, ANSWERS_WITHIN) {
             Ok(()) => return Ok(address),
             Err(error) => match error.kind() {
                 io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut => io::Error::new(
@@ -115,21 +122,33 @@ fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
     Err(last)
 }
 
-fn ping(address: SocketAddr) -> io::Result<()> {
-    let mut stream = caravel_host::net::connect_blocking(address, ANSWERS_WITHIN)?;
-    stream.set_read_timeout(Some(ANSWERS_WITHIN))?;
-    stream.write_all(PING.map(u32::to_be_bytes).as_flattened())?;
-    // The record mark, the call's ID, and REPLY.
-    let mut reply = [0; 12];
-    match stream.read_exact(&mut reply) {
-        Ok(()) if reply[4..] == [0, 0, 0, 1, 0, 0, 0, 1] => Ok(()),
-        Err(error) if error.kind() != io::ErrorKind::UnexpectedEof => Err(error),
-        _ => Err(io::Error::other(format!("{address} is not an NFS server"))),
-    }
+fn can_lock(what: &FileSystem, server: SocketAddr) -> bool {
+    let port_mapper = |host| SocketAddr::new(host, rpc::PORT_MAPPER_PORT);
+    !shares_local_locks(what, &mount_table::all().unwrap_or_default())
+        && rpc::is_running(port_mapper(Ipv4Addr::LOCALHOST.into()), rpc::STATUS)
+        && rpc::is_running(port_mapper(server.ip()), rpc::LOCK_MANAGER)
+}
+
+/// A node's mounts of one export see each other's local locks. A mount that used the server's locks would not see them.
+fn shares_local_locks(what: &FileSystem, mounts: &[MountEntry]) -> bool {
+    let is_same = |mount: &MountEntry| {
+        mount.source.trim_end_matches('/') == what.source.trim_end_matches('/')
+    };
+    !what.options.contains("nosharecache")
+        && mounts
+            .iter()
+            .any(|mount| is_same(mount) && mount.has("nolock"))
+}
+
+#[derive(Debug, PartialEq)]
+struct Attempt {
+    what: FileSystem,
+    /// It uses the locks of version 3 although the options do not ask for them. An attempt without them follows.
+    adds_locks: bool,
 }
 
 /// What to try, in this order.
-fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) -> Vec<FileSystem> {
+fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) -> Vec<Attempt> {
     let (mut flags, mut rest) = mount_options::split(options);
     let mut version = None;
     rest.retain(|option| {
@@ -156,18 +175,22 @@ fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) ->
     let attempt = |version: &str| {
         let mut all = vec![format!("vers={version}"), format!("addr={}", server.ip())];
         all.extend(rest.iter().map(|option| (*option).to_owned()));
-        // Locks over the network would need another daemon on this machine.
-        if version.starts_with('3') && !rest.iter().any(|option| option.ends_with("lock")) {
-            all.push("nolock".to_owned());
-        }
-        FileSystem {
-            kind: "nfs",
-            source: format!("{host}:{}", source.path),
-            flags,
-            options: all.join(","),
+        let with = |suffix: &str, adds_locks| Attempt {
+            what: FileSystem {
+                kind: "nfs",
+                source: format!("{host}:{}", source.path),
+                flags,
+                options: all.join(",") + suffix,
+            },
+            adds_locks,
+        };
+        if version.starts_with('3') && !mount_options::chooses_locks(&rest) {
+            vec![with(",lock", true), with(",nolock", false)]
+        } else {
+            vec![with("", false)]
         }
     };
-    versions.into_iter().map(attempt).collect()
+    versions.into_iter().flat_map(attempt).collect()
 }
 
 #[cfg(test)]
@@ -184,7 +207,8 @@ mod tests {
         let server = "10.0.0.7:2049".parse().unwrap();
         let of = |options: &[&str]| {
             let options: Vec<String> = options.iter().map(|&option| option.to_owned()).collect();
-            attempts(&source, &options, server)
+            let all = attempts(&source, &options, server).into_iter();
+            Vec::from_iter(all.map(|attempt| attempt.what))
         };
         let all = of(&[]);
         let options: Vec<&str> = all.iter().map(|what| what.options.as_str()).collect();
@@ -194,6 +218,7 @@ mod tests {
                 "vers=4.2,addr=10.0.0.7",
                 "vers=4.1,addr=10.0.0.7",
                 "vers=4.0,addr=10.0.0.7",
+                "vers=3,addr=10.0.0.7,lock",
                 "vers=3,addr=10.0.0.7,nolock"
             ]
         );
@@ -204,5 +229,30 @@ mod tests {
         assert_eq!(one.len(), 1);
         assert_eq!(one[0].options, "vers=4.1,addr=10.0.0.7,hard");
         assert_eq!(one[0].flags, MsFlags::MS_RDONLY | MsFlags::MS_NOATIME);
+        for choice in ["lock", "nolock"] {
+            let all = of(&["vers=3", choice]);
+            assert_eq!(all.len(), 1);
+            assert_eq!(all[0].options, format!("vers=3,addr=10.0.0.7,{choice}"));
+        }
+    }
+
+    #[test]
+    fn a_mount_joins_the_local_locks_of_its_export() {
+        for (mounted, options, expected) in [
+            ("files:/data rw,nolock", "vers=3", true),
+            ("files:/data rw", "vers=3", false),
+            ("files:/other rw,nolock", "vers=3", false),
+            ("files:/data rw,nolock", "vers=3,nosharecache", false),
+        ] {
+            let line = format!("1 0 0:9 / /m rw - nfs {mounted}");
+            let mounts = [MountEntry::parse(line.as_bytes()).unwrap()];
+            let what = FileSystem {
+                kind: "nfs",
+                source: "files:/data/".into(),
+                flags: MsFlags::empty(),
+                options: options.into(),
+            };
+            assert_eq!(shares_local_locks(&what, &mounts), expected, "{line}");
+        }
     }
 }

@@ -11,6 +11,7 @@ use k8s_openapi::api::core::v1::Pod;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, Stat, chownat, fchmod, fchown, fstat, openat,
 };
+use rustix::io::Errno;
 
 /// Gives the volume at `path` to the Pod's `fsGroup`, if it has one.
 ///
@@ -86,9 +87,19 @@ fn give_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match openat(entry.parent, entry.name, flags, Mode::empty()) {
         Ok(opened) => change(opened, group),
+        // The top would say that this file is done.
+        Err(errno) if is_outage(errno) => Err(errno.into()),
         // Deleted or replaced meanwhile.
         Err(_) => Ok(()),
     }
+}
+
+/// Whether the error concerns the server or this process, and not one file.
+fn is_outage(errno: Errno) -> bool {
+    matches!(
+        errno,
+        Errno::NOTCONN | Errno::SHUTDOWN | Errno::TIMEDOUT | Errno::MFILE | Errno::NFILE
+    )
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Checks a running pod's claims and NFS volumes, and warns when one is full, exceeds its claim or cannot be read.
+//! Checks a running pod's claims and NFS volumes, and warns when one is full, exceeds its claim, cannot be read or lacks a guarantee.
 //!
 //! A local-path volume without a quota shares its disk's statistics, so its files are counted instead. Never evicts: a new pod would
 //! get the same volume. A container that has lost its mount of a shared volume is restarted.
@@ -15,7 +15,7 @@ use caravel_node_state::events::Kind;
 use caravel_node_state::pods::PodView;
 use caravel_volumes::health::{self, ContainerMount, Health};
 use caravel_volumes::space::{Amounts, Space};
-use caravel_volumes::{Operation, detached, probe, shared};
+use caravel_volumes::{Operation, detached, missing_guarantees, probe, shared};
 use k8s_openapi::api::core::v1::{PersistentVolume, Pod, Volume};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -49,6 +49,8 @@ pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod, lost: &mpsc::Send
             volume,
             lost,
             suspects: Suspects::default(),
+            audited: None,
+            missing: None,
             counted: None,
             next_count: Instant::now(),
         };
@@ -63,6 +65,9 @@ struct Monitor<'a> {
     volume: &'a Volume,
     lost: &'a mpsc::Sender<LostMount>,
     suspects: Suspects,
+    /// The file system whose guarantees were last checked, and those that its mount lacks.
+    audited: Option<u64>,
+    missing: Option<String>,
     /// The path whose usage is published, with the claim's size and the bytes used.
     counted: Option<(PathBuf, u64, u64)>,
     next_count: Instant,
@@ -126,12 +131,18 @@ impl Monitor<'_> {
             return Some((NOT_RESPONDING, what));
         }
         let space = space?;
+        if self.audited != Some(space.device) {
+            self.audit(path, space.device).await;
+        }
         let is_local = path.iter().any(|it| it == "kubernetes.io~local-volume");
         if is_local && Instant::now() >= self.next_count {
             self.next_count = Instant::now() + COUNT_PERIOD;
             self.count(path, &space).await;
         }
-        problem(&space, self.counted.as_ref().map(|it| (it.1, it.2)))
+        problem(&space, self.counted.as_ref().map(|it| (it.1, it.2))).or_else(|| {
+            let what = format!("is mounted without {}", self.missing.as_ref()?);
+            Some(("VolumeGuaranteeMissing", what))
+        })
     }
 
     async fn read(&self, path: &Path, mounts: Vec<ContainerMount>) -> Health {
@@ -158,6 +169,24 @@ impl Monitor<'_> {
         };
         let health = timeout(probe::TIMEOUT, reading).await;
         health.unwrap_or_else(|_| of_node(Err(ErrorKind::TimedOut.into())))
+    }
+
+    /// Compares the mount with the volume's options. After a failure, the next check does so again.
+    async fn audit(&mut self, path: &Path, device: u64) -> Option<()> {
+        let mounter = self.storage.mounter.clone();
+        let target = path.to_owned();
+        let entry = detached(Operation::Check, path, move || mounter.entry(&target));
+        if let Some(mount) = timeout(probe::TIMEOUT, entry).await.ok()?? {
+            let volume = self.bound_volume().await.ok()?;
+            let spec = volume.and_then(|volume| volume.spec.clone());
+            let spec = spec.unwrap_or_default();
+            // A CSI driver interprets the options by itself.
+            let is_own = spec.csi.is_none() || shared::is_target(path);
+            let options = spec.mount_options.unwrap_or_default();
+            self.missing = missing_guarantees(&mount, &options).filter(|_| is_own);
+        }
+        self.audited = Some(device);
+        Some(())
     }
 
     async fn count(&mut self, path: &Path, disk: &Space) -> Option<()> {
