@@ -35,12 +35,28 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
             .iter()
             .map(|server| format!("--volfile-server={server}")),
     );
-    arguments.extend(options(share));
+    arguments.extend(options(share).flat_map(as_gluster_arguments));
     ClientCommand {
         program: "glusterfs",
         arguments,
         environment: None,
     }
+}
+
+/// Translates the options that `mount.glusterfs`, and therefore fstab, has under other names than the client.
+fn as_gluster_arguments(option: String) -> Vec<String> {
+    let (name, value) = option.split_once('=').unwrap_or_default();
+    let (name, values) = match name {
+        "--backup-volfile-servers" if value.parse::<Ipv6Addr>().is_err() => {
+            ("volfile-server", value.split(':').collect())
+        }
+        "--backup-volfile-servers" | "--backupvolfile-server" => ("volfile-server", vec![value]),
+        "--server-port" => ("volfile-server-port", vec![value]),
+        "--transport" => ("volfile-server-transport", vec![value]),
+        "--fetch-attempts" => ("volfile-max-fetch-attempts", vec![value]),
+        _ => return vec![option],
+    };
+    Vec::from_iter(values.iter().map(|value| format!("--{name}={value}")))
 }
 
 pub(super) fn ceph_fuse(share: &Share, secret: &Secret) -> Result<ClientCommand, Cause> {

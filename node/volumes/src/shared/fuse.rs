@@ -47,7 +47,7 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
     let is_in_time = Instant::now() < deadline;
     abort(home).map_err(failed("abort", home))?;
     let log = fs::read(home.join(LOG)).unwrap_or_default();
-    let reason = last_error(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
+    let reason = cause(&String::from_utf8_lossy(&log)).filter(|_| is_in_time);
     let reason = reason.unwrap_or_else(|| "its servers do not respond".into());
     Err(Cause::Client { program, reason })
 }
@@ -88,9 +88,12 @@ fn launch(
     shell.wait()
 }
 
-/// The log's last line, without the time and source location that would keep events from being merged.
-fn last_error(log: &str) -> Option<String> {
-    let line = log.lines().rfind(|line| !line.trim().is_empty())?;
+/// The line that explains a failure, without the time and source location that would keep events from being merged.
+pub(super) fn cause(log: &str) -> Option<String> {
+    // Both clients print general advice after the line that rejects an option.
+    let log = log.split("\nTry ").next()?;
+    let rejection = log.lines().find(|line| line.contains("unknown option"));
+    let line = rejection.or_else(|| log.lines().rfind(|line| !line.trim().is_empty()))?;
     let message = line.rsplit_once("] ").map_or(line, |(_, message)| message);
     Some(message.trim().chars().take(300).collect())
 }

@@ -110,6 +110,42 @@ fn mount_options_replace_glusters_tcp_timeout() {
 }
 
 #[test]
+fn the_options_of_fstab_are_translated_for_gluster() {
+    for (option, expected) in [
+        (
+            "backup-volfile-servers=a:b",
+            "--volfile-server=a --volfile-server=b",
+        ),
+        ("backup-volfile-servers=fd00::1", "--volfile-server=fd00::1"),
+        ("backupvolfile-server=a", "--volfile-server=a"),
+        ("transport=tcp", "--volfile-server-transport=tcp"),
+        ("acl,log-level=INFO", "--acl --log-level=INFO"),
+    ] {
+        let mut share = share();
+        share.options = vec![option.into()];
+        let line = command::glusterfs(&share, &[]).arguments.join(" ");
+        assert!(line.ends_with(&format!("=/ {expected}")), "{line}");
+    }
+}
+
+#[test]
+fn the_cause_is_not_the_advice_that_follows_it() {
+    for (log, expected) in [
+        (
+            "glusterfs: unrecognized option '--a'\nTry `glusterfs --help' for more\ninformation.\n",
+            "glusterfs: unrecognized option '--a'",
+        ),
+        (
+            "fuse: unknown option(s): `--a'\nceph-fuse[1]: fuse failed to start\n",
+            "fuse: unknown option(s): `--a'",
+        ),
+        ("[1] E [a.c:1] first\n[2] E [a.c:2] last\n\n", "last"),
+    ] {
+        assert_eq!(fuse::cause(log).unwrap(), expected);
+    }
+}
+
+#[test]
 fn a_client_that_mounts_nothing_is_an_error() {
     for (program, expected) in [
         ("sh", "sh could not mount: no such volume"),
