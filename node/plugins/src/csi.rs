@@ -73,6 +73,9 @@ struct Use {
     ready_in: Option<String>,
     /// Whether its target was a mount point then.
     mounted: bool,
+    /// The bytes that it had when this node mounted or last expanded it. Release 0.5.0 records none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    size: Option<i64>,
 }
 
 impl Use {
@@ -154,5 +157,9 @@ mod tests {
         assert_eq!(used.unique_name(), "kubernetes.io/csi/example.com^disk-1");
         assert_eq!(used.names, ["data"]);
         assert!(used.staged.is_some() && used.ready_in.is_some());
+        assert_eq!(used.size, None);
+        let record = open_record(&Path::new(fixtures).join("with-size")).unwrap();
+        let (_, used) = record.lock()["pod-uid"].clone().pop_first().unwrap();
+        assert_eq!(used.size, Some(1 << 20));
     }
 }

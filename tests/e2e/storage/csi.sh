@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # CSI volumes, with a small driver on each node. This script is the driver's attacher and resizer.
 # seconds: 20
-# long: 45 data
+# long: 65 data
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -21,11 +21,11 @@ END
 claim() { # NAME [SPEC-FIELDS]
   kubectl create -f - > /dev/null <<< "---
 {kind: PersistentVolumeClaim, apiVersion: v1, metadata: {name: $1},
- spec: {storageClassName: test, accessModes: [ReadWriteOnce], resources: {requests: {storage: 1Mi}}, ${2:-}}}"
+ spec: {storageClassName: test, accessModes: [${mode:-ReadWriteOnce}], resources: {requests: {storage: 1Mi}}, ${2:-}}}"
 }
 volume() { # NAME [MODE]
   kubectl create -f - > /dev/null <<< "---
-{kind: PersistentVolume, apiVersion: v1, metadata: {name: $1}, spec: {storageClassName: test, accessModes: [ReadWriteOnce],
+{kind: PersistentVolume, apiVersion: v1, metadata: {name: $1}, spec: {storageClassName: test, accessModes: [${mode:-ReadWriteOnce}],
  capacity: {storage: 1Mi}, volumeMode: ${2:-Filesystem},
  csi: {driver: test.example.com, volumeHandle: $1, fsType: ext4, nodeStageSecretRef: {namespace: kube-system, name: storage}}}}"
   claim "$1" "volumeName: $1, volumeMode: ${2:-Filesystem}"
@@ -68,6 +68,13 @@ is "$(calls 'expand one 2097152')" 1
 eventually 90 shows 'used_bytes{namespace="default",persistentvolumeclaim="one"} 700' api /api/v1/nodes/node-1/proxy/metrics
 ok "inline volumes, block volumes, expansion and the driver's statistics"
 end_of_main_path
+
+# The claim's status is that which a third node leaves when it has finished the expansion.
+mode=ReadWriteMany volume wide; user wide node-2 wide; attach wide node-2; ready wide
+kubectl patch pvc wide --subresource=status --patch '{"status": {"capacity": {"storage": "2Mi"}}}' > /dev/null
+eventually 60 gives 1 calls 'node-2 expand wide 2097152'
+kubectl delete pod wide --timeout=60s > /dev/null
+ok "a node follows the expansion of a ReadWriteMany volume that it has only just mounted"
 
 for kind in hang refuse lie; do
   echo $kind > "$work/fault.$kind"

@@ -1,5 +1,7 @@
 //! The node's step of expanding a volume, after the driver's resizer has done its own. Follows `operationexecutor/node_expander.go`.
 
+use std::collections::BTreeMap;
+
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectMetaExt, Quantity, time};
 use caravel_kubelet::csi::expand::Size;
@@ -17,7 +19,7 @@ use tonic::Code;
 use super::client::{Driver, TIMEOUT};
 use super::error::CsiError;
 use super::volume::Volume;
-use super::{Csi, request};
+use super::{Csi, Use, request};
 use crate::socket::call;
 
 const STORAGE: &str = "storage";
@@ -54,9 +56,32 @@ fn requested(claim: &Claim) -> Option<i64> {
     resources.requests.as_ref()?.get(STORAGE).map(bytes)
 }
 
-pub(super) fn capacity(volume: &Volume) -> Option<&Text> {
+/// The claim's capacity in bytes.
+pub(super) fn capacity(volume: &Volume) -> Option<i64> {
     let status = volume.claimed.as_ref()?.claim.status.as_ref()?;
-    status.capacity.as_ref()?.get(STORAGE)
+    status.capacity.as_ref()?.get(STORAGE).map(bytes)
+}
+
+fn is_use_of(used: &Use, volume: &Volume) -> bool {
+    used.driver == volume.source.driver && used.handle == volume.source.volume_handle
+}
+
+/// The size that the volume has on this node, for all its pods.
+pub(super) fn applied_size(csi: &Csi, volume: &Volume) -> Option<i64> {
+    let uses = csi.uses.lock();
+    let all = uses.values().flat_map(BTreeMap::values);
+    let same = all.filter(|used| is_use_of(used, volume));
+    same.filter_map(|used| used.size).max()
+}
+
+async fn record_size(csi: &Csi, volume: &Volume, size: i64) {
+    for used in csi.uses.lock().values_mut().flat_map(BTreeMap::values_mut) {
+        if is_use_of(used, volume) {
+            used.size = Some(size);
+        }
+    }
+    // If this fails, the next daemon repeats the call, which drivers allow.
+    let _ = csi.uses.save().await;
 }
 
 /// The caller holds the volume's lock. A failure is an event: the volume is usable at its old size.
@@ -82,13 +107,14 @@ pub(super) async fn if_pending(
             None,
         )
         .await?;
-        let message = message(csi, pod, volume, features, size).await?;
+        let message = message(csi, pod, volume, features, bytes(size)).await?;
         let mut client = driver.client();
         let Err(failure) = call(TIMEOUT, message, |request| {
             client.node_expand_volume(request)
         })
         .await
         else {
+            record_size(csi, volume, bytes(size)).await;
             return report(csi, &claim, None, Some(size), None).await;
         };
         let stage = match failure.code() {
@@ -105,9 +131,14 @@ pub(super) async fn if_pending(
         }
         Err(failure.into())
     };
+    let result = expanded.await.map(drop);
+    announce(csi, pod, volume, result);
+}
+
+fn announce(csi: &Csi, pod: &Pod, volume: &Volume, result: Result<(), CsiError>) {
     let (name, node) = (&volume.name, &csi.settings.node_name);
-    let (kind, reason, message) = match expanded.await {
-        Ok(_) => (
+    let (kind, reason, message) = match result {
+        Ok(()) => (
             Kind::Normal,
             "FileSystemResizeSuccessful",
             format!("MountVolume.NodeExpandVolume succeeded for volume {name:?} {node}"),
@@ -123,32 +154,55 @@ pub(super) async fn if_pending(
     csi.events.pod(pod, kind, reason, message);
 }
 
-/// A volume that several nodes have mounted is expanded on each, although the first one finishes the claim.
+/// The size to which another node has expanded the volume, unless this node has `applied` it.
+fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
+    let claim = &volume.claimed.as_ref()?.claim;
+    let is_shared = volume
+        .access_modes
+        .iter()
+        .any(|mode| mode == "ReadWriteMany");
+    let key = "volume.kubernetes.io/node-expansion-not-required";
+    let is_exempt = annotation(&claim.metadata, key).is_some() || volume.read_only;
+    capacity(volume).filter(|size| is_shared && !is_exempt && applied < Some(*size))
+}
+
+/// A volume that several nodes have mounted is expanded on each, although the first one finishes the claim. The caller holds its lock.
 pub(super) async fn follow_other_node(
     csi: &Csi,
     pod: &Pod,
     volume: &Volume,
     driver: &Driver,
     features: &[Feature],
-) -> Result<(), CsiError> {
-    let is_shared = volume
-        .access_modes
-        .iter()
-        .any(|mode| mode == "ReadWriteMany");
-    let key = "volume.kubernetes.io/node-expansion-not-required";
-    let is_exempt = volume
-        .claimed
-        .iter()
-        .any(|claimed| annotation(&claimed.claim.metadata, key).is_some());
-    if let Some(size) = capacity(volume).filter(|_| is_shared && !is_exempt && !volume.read_only) {
+) {
+    let applied = applied_size(csi, volume);
+    let missed = missed_size(volume, applied).filter(|_| features.contains(&Feature::Expand));
+    let Some(size) = missed else {
+        return;
+    };
+    let expanded = async {
         let message = message(csi, pod, volume, features, size).await?;
         let mut client = driver.client();
-        call(TIMEOUT, message, |request| {
+        let result = call(TIMEOUT, message, |request| {
             client.node_expand_volume(request)
         })
-        .await?;
+        .await;
+        // As the kubelet, the node does not ask a driver again that cannot expand this volume while it is mounted.
+        let is_settled = result.as_ref().err().is_none_or(|failure| {
+            matches!(
+                failure.code(),
+                Code::Unimplemented | Code::FailedPrecondition
+            )
+        });
+        if is_settled {
+            record_size(csi, volume, size).await;
+        }
+        Ok(result.map(drop)?)
+    };
+    let result = expanded.await;
+    // Without a recorded size, the call was a precaution.
+    if applied.is_some() || result.is_err() {
+        announce(csi, pod, volume, result);
     }
-    Ok(())
 }
 
 async fn message(
@@ -156,12 +210,11 @@ async fn message(
     pod: &Pod,
     volume: &Volume,
     features: &[Feature],
-    size: &Text,
+    required_bytes: i64,
 ) -> Result<Expand, CsiError> {
     let (directory, uid) = (&csi.settings.kubelet_dir, pod.metadata.uid.as_deref());
     let staging = (features.contains(&Feature::Stage)).then(|| volume.staging_path(directory));
     let target = volume.target_path(directory, uid.unwrap_or_default());
-    let required_bytes = bytes(size);
     Ok(Expand {
         volume_id: volume.source.volume_handle.clone(),
         path: target.display().to_string(),
@@ -210,4 +263,36 @@ async fn report(
     let (params, patch) = (PatchParams::default(), Patch::Merge(&patch));
     let written = claims.patch_status(meta.name(), &params, &patch);
     csi.api.request(written).await.map_err(CsiError::from)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_follows_the_claim_from_the_size_that_it_has_applied() {
+        let claim = json!({"status": {"capacity": {"storage": "2"}}});
+        let claimed = Claimed {
+            claim: std::sync::Arc::new(serde_json::from_value(claim).unwrap()),
+            volume: None,
+        };
+        for (mode, applied, expected) in [
+            ("ReadWriteMany", Some(1), Some(2)),
+            ("ReadWriteMany", None, Some(2)),
+            ("ReadWriteMany", Some(2), None),
+            ("ReadWriteMany", Some(3), None),
+            ("ReadWriteOnce", Some(1), None),
+        ] {
+            let volume = Volume {
+                claimed: Some(claimed.clone()),
+                access_modes: vec![mode.into()],
+                ..Volume::default()
+            };
+            assert_eq!(
+                missed_size(&volume, applied),
+                expected,
+                "{mode} {applied:?}"
+            );
+        }
+    }
 }

@@ -10,7 +10,6 @@ use caravel_node_state::pods::VolumeUsage;
 use caravel_pod::shared_fs::DRIVER;
 use caravel_volumes::Objects;
 use k8s_openapi::api::core::v1::Pod;
-use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 
 use super::client::TIMEOUT;
 use super::error::CsiError;
@@ -32,15 +31,12 @@ impl Csi {
         let uid = pod.metadata.uid();
         let each = self.uses_of(uid).into_iter();
         let each = each.map(|(target, used)| async move {
-            let mut size = None;
             for round in (0..SLOW_EVERY).cycle() {
                 tokio::time::sleep(PERIOD).await;
                 if !is_published(self, uid, &target) {
                     return;
                 }
-                if let Err(error) =
-                    reconcile(self, pod, (&target, &used), round == 0, &mut size).await
-                {
+                if let Err(error) = reconcile(self, pod, (&target, &used), round == 0).await {
                     tracing::debug!(%error, pod = pod.metadata.name, "CSI volume not maintained");
                 }
             }
@@ -53,13 +49,11 @@ fn is_published(csi: &Csi, uid: &str, target: &Path) -> bool {
     (csi.uses_of(uid).get(target)).is_some_and(|used| csi.is_ready(used) || used.driver == DRIVER)
 }
 
-/// `size` is the claim's capacity in the round before.
 async fn reconcile(
     csi: &Csi,
     pod: &Pod,
     (target, used): (&Path, &Use),
     is_slow_round: bool,
-    size: &mut Option<Quantity>,
 ) -> Result<(), CsiError> {
     if used.driver == DRIVER {
         caravel_host::blocking(|| caravel_volumes::shared::trim_log(target));
@@ -123,11 +117,7 @@ async fn reconcile(
             }
         }
         expand::if_pending(csi, pod, &volume, &driver, &features).await;
-        let now = expand::capacity(&volume).cloned();
-        if size.is_some() && *size != now && features.contains(&Feature::Expand) {
-            expand::follow_other_node(csi, pod, &volume, &driver, &features).await?;
-        }
-        *size = now;
+        expand::follow_other_node(csi, pod, &volume, &driver, &features).await;
     }
     Ok(())
 }

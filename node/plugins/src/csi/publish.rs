@@ -126,6 +126,7 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     if let Some(old) = recorded() {
         (used.staged, used.published) = (old.staged, old.published);
     }
+    used.size = expand::applied_size(csi, volume).or_else(|| expand::capacity(volume));
     let features = driver
         .features()
         .await
@@ -148,6 +149,7 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     }
     progress.used.mounted = is_mounted(&target);
     expand::if_pending(csi, pod, volume, &driver, &features).await;
+    progress.used.size = expand::applied_size(csi, volume);
     progress.used.ready_in = Some(csi.settings.boot_id.clone());
     progress.save().await.map_err(set_up)?;
     Ok(target)
