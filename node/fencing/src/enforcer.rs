@@ -28,6 +28,11 @@ pub trait Enforcer: Send + Sync {
     /// Makes sure that deadlines are enforced. Returns the watchdog's timeout, or zero without one.
     async fn ensure(&self) -> Result<Duration, EnforcerError>;
 
+    /// Describes a guarantee that the armed watchdog lacks.
+    fn warning(&self) -> Option<String> {
+        None
+    }
+
     /// Ends the enforcement, and disarms the watchdog.
     fn dismiss(&self);
 }

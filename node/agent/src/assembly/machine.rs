@@ -98,6 +98,7 @@ impl Assembly {
             enforcer: self.platform.enforcer.clone(),
             heartbeat: self.shared.heartbeat.clone(),
             statuses: self.config.daemon.statuses.clone(),
+            events: self.shared.events.clone(),
         };
         Component::restarting("lease", inputs, Renewer::run)
     }

@@ -14,6 +14,7 @@ use caravel_api::time;
 use caravel_fencing::{Enforcer, Ledger};
 use caravel_host::{Backoff, DedicatedThread};
 use caravel_node_state::api::{Api, Connector, Transport, code, message};
+use caravel_node_state::events::Events;
 use caravel_node_state::heartbeat::Heartbeat;
 use caravel_pod::fencing::Coverage;
 use caravel_supervisor::{Statuses, busy, monitored};
@@ -25,6 +26,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use kube::api::{Patch, PatchParams, PostParams};
 use parking_lot::Mutex;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 use super::component_health::failed_reporter;
 use fenced::FencedRenewal;
@@ -34,6 +36,8 @@ const NAMESPACE: &str = "kube-node-lease";
 const DURATION: i32 = 40;
 /// Several retries must fit into the Lease's duration.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(7));
+/// A lasting problem is reported again before its event expires.
+const WARN_EVERY: Duration = Duration::from_secs(1800);
 
 #[derive(Clone)]
 pub(crate) struct Renewer {
@@ -45,6 +49,7 @@ pub(crate) struct Renewer {
     pub enforcer: Arc<dyn Enforcer>,
     pub heartbeat: Arc<Mutex<Heartbeat>>,
     pub statuses: Statuses,
+    pub events: Events,
 }
 
 impl Renewer {
@@ -68,6 +73,7 @@ impl Renewer {
         let mut failures: u32 = 0;
         let mut period = self.period;
         let mut last = None;
+        let mut warned_at = None;
         loop {
             if let Some(lease) = self.try_renew(&api, last.as_ref(), failures).await {
                 // Servers with a shorter grace period shorten the Lease.
@@ -82,6 +88,7 @@ impl Renewer {
             } else {
                 failures = failures.saturating_add(1);
             }
+            self.warn_of_watchdog(&mut warned_at);
             self.heartbeat
                 .lock()
                 .record(failures == 0, std::time::Instant::now());
@@ -93,6 +100,19 @@ impl Renewer {
                 pause(period, failures.min(2)).min(self.ledger.settings().period())
             };
             _ = tokio::time::timeout(pause, self.ledger.until_urgent()).await;
+        }
+    }
+
+    /// Fenced pods keep running: they are as safe as on a node without a watchdog.
+    fn warn_of_watchdog(&self, warned_at: &mut Option<Instant>) {
+        if !self.ledger.is_empty()
+            && warned_at.is_none_or(|at| at.elapsed() > WARN_EVERY)
+            && let Some(warning) = self.enforcer.warning()
+        {
+            tracing::warn!("{warning}");
+            self.events
+                .warn_node(&self.node, "WatchdogUnreliable", warning);
+            *warned_at = Some(Instant::now());
         }
     }
 
@@ -242,6 +262,7 @@ mod tests {
                 namespace: None,
             }),
             statuses: Statuses::default(),
+            events: Events::new().0,
             period: Duration::from_millis(1),
             heartbeat: Arc::default(),
         };

@@ -39,6 +39,18 @@ impl Enforcer for Pair {
         }
     }
 
+    fn warning(&self) -> Option<String> {
+        let device = self.settings.watchdog.as_ref()?.display();
+        let [first, _] = self.orders();
+        let status = read::<Status>(&status_path(&first)).ok()?;
+        status.stops_on_close.then(|| {
+            format!(
+                "fencing-watchdog {device} lacks magic close, so it does not reset the machine if the fence enforcers are killed, \
+                 unless its driver has the option nowayout"
+            )
+        })
+    }
+
     fn dismiss(&self) {
         for order in self.orders() {
             // Usually there is none.

@@ -36,6 +36,7 @@ pub fn main(path: &Path) -> io::Result<()> {
         process: Process::of(std::process::id().cast_signed()).ok_or(ErrorKind::NotFound)?,
         at: now(),
         watchdog: Ok(Duration::ZERO),
+        stops_on_close: false,
     };
     let deadlines = Deadlines::new(&order.node.run_dir);
     let mut watchdog = None;
@@ -44,7 +45,10 @@ pub fn main(path: &Path) -> io::Result<()> {
     loop {
         if let (Some((device, timeout)), None) = (&order.watchdog, &watchdog) {
             status.watchdog = match Watchdog::arm(device, *timeout) {
-                Ok(armed) => Ok(watchdog.insert(armed).timeout),
+                Ok(armed) => {
+                    status.stops_on_close = armed.stops_on_close;
+                    Ok(watchdog.insert(armed).timeout)
+                }
                 Err(error) => Err(format!("{}: {error}", device.display())),
             };
         }

@@ -44,6 +44,9 @@ pub(super) struct Status {
     pub at: Duration,
     /// The device's real timeout, or zero without one.
     pub watchdog: Result<Duration, String>,
+    /// The kernel disarms the device if this process is killed.
+    #[serde(default)]
+    pub stops_on_close: bool,
 }
 
 pub(super) fn status_path(order: &Path) -> PathBuf {

@@ -1,4 +1,4 @@
-//! A watchdog device, which resets the machine unless it is written to in time. Closing it does not disarm it.
+//! A watchdog device, which resets the machine unless it is written to in time. With magic close, it stays armed when its process is killed.
 //!
 //! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can stand in for the device in a rehearsal.
 #![allow(unsafe_code)]
@@ -13,17 +13,22 @@ use std::time::Duration;
 use libc::c_int;
 use nix::errno::Errno;
 
+// The kernel's `watchdog_info` has the options, the firmware's version and a name of 32 bytes.
+nix::ioctl_read!(get_support, b'W', 0, [u32; 10]);
 nix::ioctl_read!(set_options, b'W', 4, c_int);
 nix::ioctl_readwrite!(set_timeout, b'W', 6, c_int);
 nix::ioctl_read!(get_timeout, b'W', 7, c_int);
 
 const DISABLE_CARD: c_int = 1;
+const HAS_MAGIC_CLOSE: u32 = 0x0100;
 const MAGIC_CLOSE: &[u8] = b"V";
 
 pub(super) struct Watchdog {
     device: File,
     /// The device may have rounded or refused the one that it was asked for.
     pub timeout: Duration,
+    /// The driver lacks `WDIOF_MAGICCLOSE`, so the kernel disarms it when this process is killed.
+    pub stops_on_close: bool,
 }
 
 impl Watchdog {
@@ -38,7 +43,11 @@ impl Watchdog {
             .write(true)
             .custom_flags(libc::O_NONBLOCK)
             .open(path)?;
-        let mut watchdog = Self { device, timeout };
+        let mut watchdog = Self {
+            device,
+            timeout,
+            stops_on_close: false,
+        };
         if kind.is_fifo() {
             return Ok(watchdog);
         }
@@ -53,6 +62,7 @@ impl Watchdog {
             return Err(unsuitable());
         }
         watchdog.timeout = Duration::from_secs(seconds.unsigned_abs().into());
+        watchdog.stops_on_close = stops_on_close(&watchdog.device);
         Ok(watchdog)
     }
 
@@ -73,6 +83,14 @@ impl Watchdog {
     }
 }
 
+/// Also true if the driver does not tell.
+fn stops_on_close(device: &File) -> bool {
+    let mut info = [0; 10];
+    // SAFETY: the request takes a pointer to a structure of this size.
+    _ = unsafe { get_support(device.as_raw_fd(), &raw mut info) };
+    info[0] & HAS_MAGIC_CLOSE == 0
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -84,5 +102,10 @@ mod tests {
             assert!(Watchdog::arm(path, Duration::from_secs(5)).is_err());
         }
         assert_eq!(std::fs::read(file.path()).unwrap(), b"");
+    }
+
+    #[test]
+    fn magic_close_is_not_assumed() {
+        assert!(stops_on_close(&File::open("/dev/null").unwrap()));
     }
 }
