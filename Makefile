@@ -81,7 +81,7 @@ down:
 	@rm -f .tools/kubeconfig
 
 test: images
-	@deploy/setup/install-packages ui crates test differential $(filter lint twin,$(PARTS))
+	@deploy/setup/install-packages ui crates test differential $(filter lint long twin,$(PARTS))
 	@tests/run-all
 
 test-all:

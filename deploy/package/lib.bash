@@ -46,13 +46,14 @@ debian_mirror() {
 
 # Downloads Debian packages for any architecture. apt checks their signatures; this machine's apt and dpkg learn nothing of it.
 #   WITH_DEPENDENCIES=1  also everything that they depend on
+#   WITH_DEPENDENCIES=missing  only those dependencies that this machine lacks
 #   SUITES='a b'         from these suites, and not from this machine's sources
 download_debs() ( # ARCH DIRECTORY PACKAGE...
   local work suite
   work=$(mktemp -d)
   trap 'rm -rf "$work"' EXIT
   mkdir -p "$work"/{lists/partial,archives/partial,none} "$2"
-  : > "$work/status"
+  if [[ ${WITH_DEPENDENCIES:-} == missing ]]; then cat /var/lib/dpkg/status; fi > "$work/status"
   local apt=(apt-get -qq -y -o "APT::Architecture=$1" -o "APT::Architectures=$1" -o "Dir::State::Lists=$work/lists" -o "Dir::Cache=$work"
     -o "Dir::State::status=$work/status" -o "APT::Sandbox::User=$(id -un)" -o Acquire::Languages=none -o Debug::NoLocking=1)
   if [[ -n ${SUITES:-} ]]; then
