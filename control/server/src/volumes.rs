@@ -60,13 +60,13 @@ pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {
                 volume: volume.clone(),
                 annotation: operation.request.annotation(),
                 id: operation.id,
-                turns: turns.clone(),
             };
             let key = (volume.clone(), record.annotation, record.id);
+            let inputs = (record, turns.clone());
             let task = earlier.remove(&key).filter(|task| !task.is_finished());
             running.insert(
                 key,
-                task.unwrap_or_else(|| tasks.spawn(restart_on_panic(record, driver::run))),
+                task.unwrap_or_else(|| tasks.spawn(restart_on_panic(inputs, driver::run))),
             );
         }
         earlier.values().for_each(AbortHandle::abort);

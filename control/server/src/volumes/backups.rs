@@ -12,6 +12,7 @@ use k8s_openapi::api::core::v1::PersistentVolume;
 use super::error::StepError;
 use super::jobs::Jobs;
 use super::record::{Record, shortened};
+use super::turns::Turns;
 use super::{repository, rotation};
 
 /// The limit for the ID and the volume's name of a backup together. A node supplies them, and they are stored in annotations.
@@ -19,13 +20,14 @@ const MAX_NAMES: usize = 64;
 
 pub(super) async fn back_up(
     record: &Record,
+    turns: &Turns,
     volume: &PersistentVolume,
     node: &str,
 ) -> Result<(), StepError> {
     // A wrong setting fails the backup before it waits, and the settings may change meanwhile.
     repository::of(&record.cluster(), volume)?;
     let claim = claim_name(volume).unwrap_or_default();
-    let turn = record.turns.wait(record, &claim, node).await;
+    let turn = turns.wait(record, &claim, node).await;
     let (repository, class) = repository::of(&record.cluster(), volume)?;
     let started = time::now();
     let status = Status::of(volume);

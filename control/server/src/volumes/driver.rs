@@ -18,6 +18,7 @@ use super::error::StepError;
 use super::jobs::Jobs;
 use super::plan::{self, Observed, Step, node_of};
 use super::record::Record;
+use super::turns::Turns;
 use super::{backups, repository};
 
 const RETRY: Duration = Duration::from_secs(3);
@@ -25,9 +26,9 @@ const DELETE_ATTEMPTS: usize = 20;
 const POD_POLL: Duration = Duration::from_millis(250);
 
 /// Returns when the operation is no longer active.
-pub(super) async fn run(record: Record) {
+pub(super) async fn run((record, turns): (Record, Turns)) {
     while let Ok((volume, operation)) = record.read() {
-        let Err(error) = Box::pin(step(&record, &volume, &operation)).await else {
+        let Err(error) = Box::pin(step(&record, &turns, &volume, &operation)).await else {
             continue;
         };
         if error.is_transient() {
@@ -46,6 +47,7 @@ pub(super) async fn run(record: Record) {
 
 async fn step(
     record: &Record,
+    turns: &Turns,
     volume: &PersistentVolume,
     operation: &Operation,
 ) -> Result<(), StepError> {
@@ -54,7 +56,9 @@ async fn step(
     let target = &operation.node;
     let (phase, copy) = match plan::next(operation, &observed) {
         Step::Refuse(why) => return Err(StepError::Refused(why)),
-        Step::Backup => return Box::pin(backups::back_up(record, volume, &observed.node)).await,
+        Step::Backup => {
+            return Box::pin(backups::back_up(record, turns, volume, &observed.node)).await;
+        }
         Step::Verify(id) => return Box::pin(backups::verify(record, volume, target, id)).await,
         Step::List => return Box::pin(backups::list(record, volume, target)).await,
         Step::Restore(backup) => {
@@ -293,7 +297,6 @@ mod tests {
             volume: "v".to_owned(),
             annotation: OPERATION,
             id: 1,
-            turns: Default::default(),
         }
     }
 

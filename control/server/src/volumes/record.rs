@@ -10,7 +10,6 @@ use k8s_openapi::api::core::v1::{Event, PersistentVolume};
 use serde_json::json;
 
 use super::error::StepError;
-use super::turns::Turns;
 
 /// The API's limit for an event's message. Nodes supply parts of it.
 const MAX_MESSAGE: usize = 1024;
@@ -23,7 +22,6 @@ pub(super) struct Record {
     pub volume: String,
     pub annotation: &'static str,
     pub id: u32,
-    pub turns: Turns,
 }
 
 impl Record {

@@ -156,10 +156,11 @@ impl Fixture {
             volume: name.to_owned(),
             annotation: operation.request.annotation(),
             id: operation.id,
-            turns: self.turns.clone(),
         };
         record.verbs.replace_volume(&volume).await.unwrap();
-        driver::run(record).boxed_local().await;
+        driver::run((record, self.turns.clone()))
+            .boxed_local()
+            .await;
         Operation::of(&read(), operation.request.annotation()).unwrap()
     }
 
