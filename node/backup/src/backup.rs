@@ -24,6 +24,7 @@ pub(crate) struct Settings {
     pub max_pause: Duration,
     pub has_backups: bool,
     pub read_data: Option<Subset>,
+    pub saves_all_files: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -84,12 +85,16 @@ pub(crate) fn run(
 impl Run<'_> {
     fn back_up(&mut self, survey: Survey) -> Result<Backup, JobError> {
         let is_full = |result: &Result<_, JobError>| result.as_ref().is_err_and(JobError::is_full);
-        let mut result = self.save_and_check(survey, Files::Changed);
+        let files = match self.settings.saves_all_files {
+            true => Files::All,
+            false => Files::Changed,
+        };
+        let mut result = self.save_and_check(survey, files);
         if is_full(&result) {
             if !self.remove_old(&result).unwrap_or(false) {
                 return result;
             }
-            result = self.save_and_check(capture::survey(self.context)?, Files::Changed);
+            result = self.save_and_check(capture::survey(self.context)?, files);
         }
         // restic also fails if the parent snapshot lacks data.
         let may_lack_data = matches!(result, Err(JobError::Incomplete | JobError::Program { .. }));

@@ -110,11 +110,11 @@ on node-1 'umount /dev/fuse'
 ok "a backup without FUSE is of one instant too"
 
 kill $writer
-read -r _ _ backup _ < <(volume backup data)
 mv "$RESTIC_REPOSITORY/config" "$work/config"
 shows 'its config file was not found' volume backup data
 mv "$work/config" "$RESTIC_REPOSITORY/config"
 ok "a repository whose config cannot be found is not created again"
+read -r _ _ backup _ < <(volume backup data)
 gives "nothing has changed since backup $backup; pods were paused for 0 ms" volume backup data
 is "$(find "$RESTIC_REPOSITORY"/{snapshots,locks} -type f | wc -l)" 1
 ok "old backups, drafts and stale locks are removed"

@@ -39,6 +39,7 @@ pub(super) async fn back_up(
         max_pause: class.policy.max_pause,
         has_backups: last_backup(volume).is_some() && !is_elsewhere,
         read_data,
+        saves_all_files: status.damage.is_some(),
     };
     let (backup, is_new, is_checked, warning) =
         match Jobs::new(record, volume).run(node, work).await? {
@@ -172,9 +173,21 @@ fn succeeded(volume: &mut PersistentVolume, last: &LastBackup) -> Status {
 pub(super) fn record_failure(volume: &mut PersistentVolume, request: &Request, error: &StepError) {
     let message = shortened(&error.to_string()).to_owned();
     let mut status = Status::of(volume);
+    let is_last = |id: &str| {
+        status
+            .last
+            .as_ref()
+            .is_some_and(|last| id.starts_with(&last.id))
+    };
+    let casts_doubt = match request {
+        Request::Backup | Request::Verify { backup: None } => true,
+        Request::Restore { backup } => is_last(backup) && matches!(error, StepError::Job(..)),
+        Request::List => status.last.is_some() && matches!(error, StepError::Job(..)),
+        _ => false,
+    };
     if matches!(error, StepError::Damaged(..)) {
         status.damage = Some(message.clone());
-    } else if !matches!(request, Request::Backup | Request::Verify { backup: None }) {
+    } else if !casts_doubt {
         return;
     }
     if *request == Request::Backup {

@@ -188,7 +188,7 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
     let listed = |id| vec![json!({"Done": {"Listed": [backup(id)]}})];
     let failed = || vec![json!({"Failed": "refused"})];
     let damaged = || vec![json!("Damaged"), json!({"Failed": "lost"})];
-    // `sent` is a backup's `has_backups` and `read_data`.
+    // `sent` is a backup's `has_backups`, `read_data` and `saves_all_files`.
     let steps = [
         (
             "/first",
@@ -227,11 +227,18 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
             "/first",
             Request::Backup,
             saved(false, None),
-            "true 1/1",
+            "true 1/1 all",
             "Damaged Unverified",
         ),
-        ("/first", Request::Backup, saved(true, None), "true 1/1", ""),
+        (
+            "/first",
+            Request::Backup,
+            saved(true, None),
+            "true 1/1 all",
+            "",
+        ),
         ("/first", Request::List, listed("1"), "", ""),
+        ("/first", Request::List, failed(), "", "Unverified"),
         (
             "/first",
             Request::List,
@@ -258,8 +265,12 @@ async fn a_backup_counts_while_it_is_known_to_be_restorable() {
             Work::Backup {
                 has_backups,
                 read_data: Some(part),
+                saves_all_files,
                 ..
-            } => format!("{has_backups} {}/{}", part.index, part.of),
+            } => {
+                let all = if saves_all_files { " all" } else { "" };
+                format!("{has_backups} {}/{}{all}", part.index, part.of)
+            }
             Work::Backup { has_backups, .. } => has_backups.to_string(),
             _ => String::new(),
         };

@@ -58,6 +58,9 @@ pub enum Work {
         /// The backup also reads this part of the repository's data, and repairs what a new backup can repair.
         #[serde(default)]
         read_data: Option<Subset>,
+        /// It saves a new backup and reads every file for it, because the last one cannot be trusted.
+        #[serde(default)]
+        saves_all_files: bool,
     },
     List {
         repository: Repository,
