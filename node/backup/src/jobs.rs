@@ -16,6 +16,8 @@ use crate::{backup, copy, pause, process, restic, verify};
 
 /// Further jobs wait.
 const MAX_JOBS: usize = 4;
+/// Backups and verifications can take hours. They leave a slot for the steps during which a volume's pods are stopped.
+const MAX_JOBS_BEFORE_BACKUP: usize = MAX_JOBS - 1;
 
 #[derive(Default)]
 pub struct Jobs {
@@ -76,8 +78,7 @@ impl Jobs {
             let mut running = self.running.lock();
             if let Some(earlier) = running.get(&key) {
                 earlier.cancel();
-            } else if running.len() < MAX_JOBS || matches!(job.work, Work::Export) {
-                // Imports hold their slots while they wait for exports, so an export must not wait for a slot.
+            } else if running.len() < limit(&job.work) {
                 running.insert(key.clone(), control.clone());
                 control.report("starting");
                 return Ok(Slot(self, key));
@@ -86,6 +87,16 @@ impl Jobs {
             control.report("waiting for the node's other jobs");
             std::thread::sleep(POLL);
         }
+    }
+}
+
+/// A job starts only while fewer than this many are running.
+fn limit(work: &Work) -> usize {
+    match work {
+        // Imports hold their slots while they wait for exports. The others take no time.
+        Work::Export | Work::Find | Work::RemoveEmpty => usize::MAX,
+        Work::Backup { .. } | Work::Verify { .. } => MAX_JOBS_BEFORE_BACKUP,
+        _ => MAX_JOBS,
     }
 }
 
