@@ -41,10 +41,12 @@ impl Disruption {
             .filter(|pod| pod.meta.node.as_deref() == Some(node))
             .filter_map(|pod| Some((&pod.meta, PodSummary::of(pod)?)))
             .filter(|(_, summary)| !summary.is_terminal);
+        let mut replicas = 0;
         let mut healthy = BTreeMap::<ObjectName, i32>::new();
         for (pod, summary) in pods.take(MAX_PODS) {
             disruption.pods.insert(pod.name.clone());
             disruption.groups.extend(workload(pod));
+            replicas = replicas.max(wanted_replicas(cluster, pod).unwrap_or(0));
             let budgets = selecting::<PodDisruptionBudget>(cluster, pod);
             for budget in budgets.into_iter().take(MAX_BUDGETS) {
                 disruption
@@ -57,7 +59,7 @@ impl Disruption {
         }
         let shortfalls = healthy
             .into_iter()
-            .filter_map(|(name, paused)| shortfall(cluster, name, paused));
+            .filter_map(|(name, paused)| shortfall(cluster, name, paused, replicas));
         disruption.shortfall = shortfalls.min_by_key(|shortfall| shortfall.is_permanent);
         disruption
     }
@@ -82,8 +84,18 @@ fn workload(pod: &Meta) -> Option<String> {
     ))
 }
 
+/// With a number as its `minAvailable`, a budget expects only the pods that exist, although their controller may be replacing one.
+fn wanted_replicas(cluster: &Cluster, pod: &Meta) -> Option<i32> {
+    let owner = cluster.by_uid(&pod.controller()?.uid)?;
+    serde_json::from_slice(caravel_codec::splice::find(
+        &owner.json,
+        &["spec", "replicas"],
+    )?)
+    .ok()
+}
+
 /// As for an eviction, a budget whose status is out of date allows nothing.
-fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32) -> Option<Shortfall> {
+fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32, replicas: i32) -> Option<Shortfall> {
     let budget = cluster.get::<PodDisruptionBudget>(&name).ok()??;
     let status = budget
         .status
@@ -92,7 +104,12 @@ fn shortfall(cluster: &Cluster, name: ObjectName, paused: i32) -> Option<Shortfa
     if status.and_then(|status| status.disruptions_allowed) >= Some(paused) {
         return None;
     }
-    let most = status.and_then(|status| status.expected_pods?.checked_sub(status.desired_healthy?));
+    let most = status.and_then(|status| {
+        status
+            .expected_pods?
+            .max(replicas)
+            .checked_sub(status.desired_healthy?)
+    });
     Some(Shortfall {
         budget: name.name,
         is_permanent: most.is_some_and(|most| most < paused),

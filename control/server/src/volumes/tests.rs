@@ -364,12 +364,16 @@ async fn replicas_pause_in_turn() {
 #[tokio::test(start_paused = true)]
 async fn a_budget_delays_a_backup_for_a_limited_time() {
     // Whether the backup waits, whether the budget allows a disruption a minute later, and whether it is exceeded.
-    for (expected_pods, waits, recovers, is_exceeded) in [
-        (3, true, true, false),
-        (3, true, false, true),
-        (2, false, false, true),
+    for (replicas, expected_pods, waits, recovers, is_exceeded) in [
+        (3, 3, true, true, false),
+        (3, 3, true, false, true),
+        (3, 2, true, true, false),
+        (2, 2, false, false, true),
     ] {
         let fixture = Fixture::start().boxed_local().await;
+        let set = json!({"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": {"namespace": "default", "name": "db", "uid": "db"},
+            "spec": {"replicas": replicas, "selector": {}, "template": {}}});
+        fixture.executor.put(&set).await.unwrap();
         fixture.put_pod("first", "db", &["a"]).await;
         fixture.put_budget(expected_pods, 0).await;
         let backup = fixture.perform("a", Request::Backup).boxed_local().shared();
