@@ -37,6 +37,8 @@ const ROOT: &str = "share";
 const TARGET: &str = "mount";
 /// A container's start waits this long to learn whether a mount is stale.
 const STALE_CHECK: Duration = Duration::from_secs(3);
+/// An NFS server that is starting may refuse good handles for a moment, and an abort discards the writes of every container.
+const STALE_RECHECK: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
 /// Where the pod's containers find the PersistentVolume.
 pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {
@@ -75,8 +77,15 @@ fn is_unlinked(target: &Path, mounter: &dyn Mounter) -> bool {
 pub fn abort_if_stale(target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     let home = home(target);
     let read = |path: &Path| probe::read(path, &[], STALE_CHECK, mounter).transpose();
-    let reading = read(target).or_else(|| read(&home.join(ROOT)));
-    if matches!(reading, Some(Ok(reading)) if reading.volume.is_stale()) {
+    let is_stale = || {
+        let reading = read(target).or_else(|| read(&home.join(ROOT)));
+        matches!(reading, Some(Ok(reading)) if reading.volume.is_stale())
+    };
+    if is_stale() {
+        std::thread::sleep(STALE_RECHECK);
+        if !is_stale() {
+            return Ok(());
+        }
         let aborted = mounter.clients().abort(home);
         aborted.map_err(failed("abort", home))?;
     }
