@@ -43,7 +43,9 @@ pub(crate) fn split(options: &[String]) -> (MsFlags, Vec<&str>) {
     (flags, rest)
 }
 
-/// Whether the options of an NFS mount say where its locks are kept, as `lock` and `nolock` do.
+/// Whether the options of an NFS mount say where its locks are kept, as `lock`, `nolock` and `local_lock` do.
 pub(crate) fn chooses_locks(options: &[&str]) -> bool {
-    options.iter().any(|option| option.ends_with("lock"))
+    options
+        .iter()
+        .any(|option| option.ends_with("lock") || option.starts_with("local_lock="))
 }
