@@ -19,6 +19,7 @@ use caravel_client::Api;
 use caravel_client::connect::connect;
 use caravel_codec::Codec;
 use caravel_controllers::storage::binding::{annotate, volume_of};
+use caravel_controllers::storage::matching::requested;
 use caravel_diagnostics::plain::plain;
 use caravel_server::claim_repository;
 use k8s_openapi::Resource;
@@ -77,6 +78,9 @@ impl<'a> Cluster<'a> {
             }
             State::Restoring => {}
             State::Empty => {
+                existing
+                    .iter()
+                    .try_for_each(|claim| self.check_options(claim))?;
                 let pods = users(&self.client, &name.namespace, &name.name).await?;
                 if let Some(pod) = pods.first() {
                     bail!(
@@ -122,6 +126,20 @@ impl<'a> Cluster<'a> {
         )
         .await?;
         Ok(Recovered::Now)
+    }
+
+    /// `--size` and `--class` apply only to a claim that is created.
+    fn check_options(&self, claim: &PersistentVolumeClaim) -> Result<()> {
+        let RecoverArgs { size, class, .. } = &self.args;
+        ensure!(
+            size.as_ref()
+                .is_none_or(|size| size.nanos() == requested(claim))
+                && class
+                    .as_ref()
+                    .is_none_or(|class| class == claim_class(claim)),
+            "the claim exists with another size or class than the options name: delete the empty claim, or omit them"
+        );
+        Ok(())
     }
 
     async fn state(&self, claim: Option<&PersistentVolumeClaim>) -> Result<State> {
