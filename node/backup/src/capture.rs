@@ -247,7 +247,7 @@ impl Passes<'_> {
             Some(_) => self.read(earlier)?,
             None => State {
                 scan: scan(source, control)?,
-                index: Err(Obstacle::Size),
+                index: Err(Obstacle::Size(view::MAX_BYTES)),
             },
         };
         let observe = |_| pause.elapsed().map(drop);

@@ -62,7 +62,7 @@ pub enum JobError {
     )]
     Changed,
     #[error(transparent)]
-    NoView(#[from] crate::view::Obstacle),
+    NoView(#[from] Obstacle),
     #[error("the holes in sparse files add up to {}, which is more than the volume's size", mib(*.0))]
     Sparse(u64),
     #[error("a pod still uses the volume")]
@@ -71,6 +71,25 @@ pub enum JobError {
     NoSpace { needed: u64, free: u64 },
     #[error("the copy differs from the source")]
     Mismatch,
+}
+
+/// The reason why a volume has no view, so that its pods stay paused during the upload.
+#[derive(Debug, thiserror::Error)]
+pub enum Obstacle {
+    #[error("the list of its files exceeds {}", mib(*.0 as u64))]
+    Size(usize),
+    #[error("it contains a subvolume")]
+    Subvolume,
+    #[error("FUSE is not available on the node: {0}")]
+    Fuse(std::io::Error),
+    #[error("a copy of its changed files needs more than half of the disk's free space")]
+    Space,
+    #[error("a copy of its changed files takes longer than caravel.io/backup-max-pause allows")]
+    Time,
+    #[error("its changed files could not be copied: {0}")]
+    Copy(std::io::Error),
+    #[error("a file that was not copied changed during the upload")]
+    Stale,
 }
 
 impl JobError {

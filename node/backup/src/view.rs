@@ -25,33 +25,15 @@ use caravel_tree::Entry;
 use rustix::fs::{AtFlags, Mode, OFlags, ResolveFlags, Statx, StatxFlags, openat2, statx};
 
 use crate::context::Control;
+pub(crate) use crate::error::Obstacle;
 use crate::error::{JobError, io};
 use crate::scan::{Scan, Scanner, walk};
 
 pub(crate) use fuse::Connection;
-pub(crate) use index::Index;
+pub(crate) use index::{Index, MAX_BYTES};
 use index::{Indexer, Time};
 pub(crate) use spool::Spool;
 pub(crate) use stage::{Selection, stage};
-
-/// The reason why a volume has no view, so that its pods stay paused during the upload.
-#[derive(Debug, thiserror::Error)]
-pub enum Obstacle {
-    #[error("the list of its files exceeds {} MiB", index::MAX_BYTES >> 20)]
-    Size,
-    #[error("it contains a subvolume")]
-    Subvolume,
-    #[error("FUSE is not available on the node: {0}")]
-    Fuse(io::Error),
-    #[error("a copy of its changed files needs more than half of the disk's free space")]
-    Space,
-    #[error("a copy of its changed files takes longer than caravel.io/backup-max-pause allows")]
-    Time,
-    #[error("its changed files could not be copied: {0}")]
-    Copy(io::Error),
-    #[error("a file that was not copied changed during the upload")]
-    Stale,
-}
 
 /// The result of one walk through a volume.
 pub(crate) struct State {

@@ -13,10 +13,10 @@ use caravel_tree::Entry;
 use rustix::fs::{FileType, StatxTimestamp, readlinkat};
 use rustix::io::Errno;
 
-use super::Obstacle;
+use crate::error::Obstacle;
 
 /// A tenant decides what a volume holds, so this limits the daemon's memory. It suffices for about 500,000 files.
-pub(super) const MAX_BYTES: usize = 64 << 20;
+pub(crate) const MAX_BYTES: usize = 64 << 20;
 /// Some file systems keep whole seconds, so a change this close to an earlier walk may have the same time as the one before it.
 const GRANULARITY_SECONDS: i64 = 2;
 /// The kernel would answer with the label of the view's own mount.
@@ -178,7 +178,7 @@ impl<'a> Indexer<'a> {
             // A subvolume of btrfs repeats the inode numbers.
             self.index = Err(Obstacle::Subvolume);
         } else if self.bytes > MAX_BYTES {
-            self.index = Err(Obstacle::Size);
+            self.index = Err(Obstacle::Size(MAX_BYTES));
         }
         Ok(())
     }

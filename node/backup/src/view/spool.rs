@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use rustix::io::Errno;
 
-use super::Obstacle;
 use super::index::Time;
+use crate::error::Obstacle;
 
 /// A reflink must start at a block's boundary. The gaps are holes.
 const ALIGNMENT: u64 = 64 << 10;
