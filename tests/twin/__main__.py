@@ -40,6 +40,7 @@ def start(stack: ExitStack, names: list[str], logs: Path, is_self_check: bool) -
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(work / "kubernetes/server.crt", work / "kubernetes/server.key")
     for cluster in [reference, *labs.values()]:
+        stack.enter_context(cluster)
         fixtures.create(cluster)
         metrics.serve(cluster, tls)
         clock.start(cluster)

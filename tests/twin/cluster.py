@@ -112,11 +112,14 @@ class Cluster:
         threading.Thread(target=loop, daemon=True).start()
 
     def call(self, method: str, url: str, body: Json | None = None, patch: str = "merge") -> tuple[int, Json]:
+        media = f"application/{patch}-patch+json" if method == "PATCH" else "application/json"
+        return self.send(method, url, body and json.dumps(body).encode() or None, media)
+
+    def send(self, method: str, url: str, body: bytes | None, media: str) -> tuple[int, Json]:
         if time.monotonic() > getattr(self.local, "stale", 0):  # Servers close idle connections.
             self.local.connection = http.client.HTTPSConnection(self.address, context=self.tls, timeout=90)
         self.local.stale = 0
-        media = f"application/{patch}-patch+json" if method == "PATCH" else "application/json"
-        self.local.connection.request(method, url, body and json.dumps(body).encode() or None, {"Content-Type": media})
+        self.local.connection.request(method, url, body, {"Content-Type": media})
         response = self.local.connection.getresponse()
         answer = json.load(response)
         self.local.stale = time.monotonic() + 8

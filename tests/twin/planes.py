@@ -38,17 +38,18 @@ def scratch() -> Iterator[Path]:
 
 
 @contextmanager
-def kubernetes(directory: Path, logs: Path) -> Iterator[Cluster]:
+def kubernetes(directory: Path, logs: Path, **variables: str) -> Iterator[Cluster]:
+    """The variables replace those that kubernetes-peer gets by default."""
     gates = "--feature-gates=" + ",".join(f"{gate}=true" for gate in GATES)
     settings = SETTINGS | {"node-monitor-period": "2s", "pvclaimbinder-sync-period": "3s", "concurrent-daemonset-syncs": "10"}
     no_events = "--runtime-config=/v1/events=false,events.k8s.io/v1=false"  # They are not compared, and a fifth of all writes.
+    defaults = {
+        "GOGC": "400", "SCHEDULER_FLAGS": gates, "APISERVER_FLAGS": f"{gates} {no_events} --enable-priority-and-fairness=false",
+        "CONTROLLER_FLAGS": " ".join([gates, *(f"--{name}={value}" for name, value in settings.items())]),
+    }
     try:
-        run(
-            PEER, "up", directory, GOGC="400", SCHEDULER_FLAGS=gates, APISERVER_FLAGS=f"{gates} {no_events} --enable-priority-and-fairness=false",
-            CONTROLLER_FLAGS=" ".join([gates, *(f"--{name}={value}" for name, value in settings.items())]),
-        )
-        with Cluster(directory / "kubeconfig") as cluster:
-            yield cluster
+        run(PEER, "up", directory, **defaults | variables)
+        yield Cluster(directory / "kubeconfig")
     finally:
         for log in directory.glob("*.log"):
             copy(log, logs / f"kubernetes-{log.name}")
@@ -56,8 +57,8 @@ def kubernetes(directory: Path, logs: Path) -> Iterator[Cluster]:
 
 
 @contextmanager
-def caravel(directory: Path, logs: Path, servers: int) -> Iterator[Cluster]:
-    lab = partial(run, os.environ["CARAVEL"], "lab", CARAVEL_LAB=str(directory))
+def caravel(directory: Path, logs: Path, servers: int, **variables: str) -> Iterator[Cluster]:
+    lab = partial(run, os.environ["CARAVEL"], "lab", CARAVEL_LAB=str(directory), **variables)
     settings = SETTINGS | {"heartbeat-interval": "300", "election-timeout": "3000"}  # A busy machine must not cause an election.
     try:
         with tempfile.TemporaryDirectory() as no_images:
@@ -65,9 +66,9 @@ def caravel(directory: Path, logs: Path, servers: int) -> Iterator[Cluster]:
             lab("up", "--isolated", f"--servers={servers}", "--nodes=1", "--images", no_images, *config)
         lab("reboot", "--no-start", "node-1")  # A lab must have a node, which would follow every fake Node and Service.
         address = re.findall(r"CARAVEL_SERVERS=\S*?([\d.]+:\d+)", lab("env"))[0]  # The kubeconfig names a load balancer.
-        with Cluster(directory / "kubeconfig.yaml", address) as cluster:
-            cluster.call("DELETE", path("Node", name="node-1"))
-            yield cluster
+        cluster = Cluster(directory / "kubeconfig.yaml", address)
+        cluster.call("DELETE", path("Node", name="node-1"))
+        yield cluster
     finally:
         for log in directory.glob("logs/server-*.log"):
             copy(log, logs / f"{directory.name}-{log.name}")
