@@ -15,20 +15,25 @@ from pathlib import Path
 from . import clock, fixtures, metrics, planes, scenarios
 from .cluster import Cluster
 from .verdict import FAILING, Verdict, judge
+from .writes import runner as writes
 
 FEW, BUSY = 30, 0.35  # Beyond a few, no scenario starts while a controller takes more seconds than this to react.
 
 
 def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="tests/twin/run", description=__doc__, epilog=f"families: {' '.join(scenarios.FAMILIES)}")
-    parser.add_argument("patterns", nargs="*", default=["*"], help="such as 'job-*', job-7 or 'story-*'")
+    parser.add_argument("patterns", nargs="*", default=["*"], help="such as 'job-*', job-7 or 'story-*'; sequences of writes run only if selected, as 'writes-*' or writes-pod-7")
     parser.add_argument("--seeds", type=int, default=10, help="scenarios of each family")
     parser.add_argument("--first-seed", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=120, help="most scenarios at a time; a busy machine gets fewer")
     parser.add_argument("--plays", type=int, default=3, help="how often a scenario must differ")
+    parser.add_argument("--reproductions", type=int, default=50, help="most symptoms of writes for which a short sequence is searched")
     parser.add_argument("--logs", type=Path, help="gets the steps and differences of each play, and the servers' logs")
     parser.add_argument("--self-check", action="store_true", help="compare Kubernetes with itself, to find a scenario's ties and races")
-    return parser.parse_args()
+    options = parser.parse_args()
+    if len({pattern.startswith(writes.PREFIX) for pattern in options.patterns}) > 1:
+        parser.error("sequences of writes need servers without controllers, so they cannot run with other scenarios")
+    return options
 
 
 def start(stack: ExitStack, names: list[str], logs: Path, is_self_check: bool) -> tuple[dict[str, Cluster], Cluster]:
@@ -52,7 +57,8 @@ def start(stack: ExitStack, names: list[str], logs: Path, is_self_check: bool) -
 def main() -> int:
     options, began = parse(), time.monotonic()
     seeds = range(options.first_seed, options.first_seed + options.seeds)
-    names = scenarios.names(options.patterns, seeds)
+    is_writes = options.patterns[0].startswith(writes.PREFIX)
+    names = (writes.names if is_writes else scenarios.names)(options.patterns, seeds)
     if not names:
         sys.exit(f"no scenario matches {' '.join(options.patterns)}")
     logs = options.logs or Path(tempfile.mkdtemp(prefix="caravel-twin-logs-"))
@@ -60,6 +66,8 @@ def main() -> int:
     print(f"{len(names)} scenarios, {len(seeds)} seeds from {seeds.start}, logs in {logs}", flush=True)
     gc.set_threshold(100_000)  # Decoded JSON has no cycles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+    if is_writes:
+        return writes.run(names, logs, options.self_check, options.reproductions)
     started: list[Future[Verdict]] = []
     with ThreadPoolExecutor(options.jobs) as pool, ExitStack() as stack:
         subjects, reference = start(stack, names, logs, options.self_check)

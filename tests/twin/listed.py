@@ -104,6 +104,14 @@ ACCEPTED = [
     Rule("terminating-victim", DELETED + "- <> yes", situations.has_terminating_neighbour, "Pod/.*(exists: yes <>|DisruptionTarget)"),
 ]
 
+# Results of writes. The pattern is for the whole of `Kind verb aspect field: caravel <> kubernetes`.
+WRITES: list[Rule] = [
+]
+
+
+def explain_write(difference: str) -> str | None:
+    return next((rule.name for rule in WRITES if re.fullmatch(rule.pattern, difference)), None)
+
 
 def is_ignored(difference: Difference, situation: Situation) -> bool:
     return any(rule.matches(difference, situation) for rule in IGNORED)
@@ -121,5 +129,5 @@ def explain(found: list[Difference], situation: Situation) -> str | None:
 
 if __name__ == "__main__":
     documented = set(re.findall(r"^\| `([a-z-]+)` \|", MANUAL.read_text(), re.MULTILINE))
-    if unpaired := documented ^ {rule.name for rule in IGNORED + ACCEPTED}:
+    if unpaired := documented ^ {rule.name for rule in IGNORED + ACCEPTED + WRITES}:
         sys.exit(f"only one of {MANUAL} and {__file__} has: {', '.join(sorted(unpaired))}")
