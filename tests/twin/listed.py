@@ -105,7 +105,12 @@ ACCEPTED = [
 ]
 
 # Results of writes. The pattern is for the whole of `Kind verb aspect field: caravel <> kubernetes`.
-WRITES: list[Rule] = [
+ONLY_ANNOTATION = r' \S+ (answer-)?object metadata.annotations(: {"|\.)NAME(":"[^"]*"}|: "[^"]*") <> -'
+WRITES = [
+    Rule("external-ips-since", "Service" + ONLY_ANNOTATION.replace("NAME", "network.caravel.io/external-ips-since")),
+    Rule("ingress-claims", "Ingress" + ONLY_ANNOTATION.replace("NAME", "caravel.io/ingress-claims")),
+    Rule("autoscaler-generation", r"HorizontalPodAutoscaler \S+ (answer-)?generation metadata.generation: \d+ <> -"),
+    Rule("csi-node-status", r"CSINode \S+ (answer-)?object status: {} <> -"),
 ]
 
 

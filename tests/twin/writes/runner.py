@@ -67,6 +67,8 @@ def examine(sequences: list[Sequence], logs: Path, reproductions: int) -> list[G
 
     for_each([(sequence.kind, sequence) for sequence in sequences], play)
     groups = report.grouped([finding for sequence in sequences for finding in sequence.findings])
+    if groups:
+        print(f"{len(sequences)} sequences showed {len(groups)} symptoms; replaying {len(groups[:reproductions])}", flush=True)
     for_each([(group.example.kind, group) for group in groups[:reproductions]], reproduce)
     return groups
 

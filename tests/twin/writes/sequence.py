@@ -58,13 +58,13 @@ class Sequence:
                 self.outcomes.append(theirs.play(write))
                 found = compare.of_write(self.kind, outcome, self.outcomes[-1])
                 new = [each for each in found if (each.aspect.removeprefix("answer-"), each.path) not in known]
-                self.report(write, new)
+                unlisted = self.report(write, new)
                 if found and found[0].aspect == "verdict":
                     if min(outcome.code, self.outcomes[-1].code) < 400 and not write.is_dry_run:
                         break
                     continue
                 # Further writes would only show the consequences. A difference at the creation must not hide all others, though.
-                if existed and any(each.aspect == "object" for each in new):
+                if existed and any(each.aspect == "object" for each in unlisted):
                     break
                 known = {(each.aspect, each.path) for each in found if each.aspect != "version"}
         finally:
@@ -72,8 +72,10 @@ class Sequence:
             theirs.remove()
         return self
 
-    def report(self, write: Write, differences: list[Difference]) -> None:
+    def report(self, write: Write, differences: list[Difference]) -> list[Difference]:
+        """Returns those that are not listed."""
         rules = {each: listed.explain_write(f"{self.kind.name} {write.action} {each}") for each in differences}
         self.rules.update(filter(None, rules.values()))
         if unlisted := [each for each in differences if not rules[each]]:
             self.findings.append(Finding(self.name, self.kind, list(self.writes), [outcome.code for outcome in self.outcomes], unlisted))
+        return unlisted

@@ -81,3 +81,6 @@ def stop_controllers(cluster: Cluster) -> None:
     planes.run(os.environ["CARAVEL"], "lab", "reboot", "server-1", CARAVEL_LAB=str(lab), **{HOOK: "/var/lib/caravel/faults"})
     cluster.local.stale = 0
     wait_for("the restarted server", lambda: cluster.call("GET", f"/apis/{custom.GROUP}/v1/gadgets")[0] == 200)
+    # The reference has no default classes.
+    for url in (path("StorageClass", name="local-path"), "/apis/networking.k8s.io/v1/ingressclasses/caravel"):
+        cluster.call("PATCH", url, {"metadata": {"annotations": None}})
