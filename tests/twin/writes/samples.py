@@ -42,7 +42,10 @@ SPECS: dict[tuple[str, str], list[Json]] = pod_samples.SPECS | {
     ("policy/v1", "PodDisruptionBudget"): [{"minAvailable": "50%", "selector": SELECTOR}],
     ("coordination.k8s.io/v1", "Lease"): [{}, {"holderIdentity": "a", "renewTime": "2020-01-01T00:00:00.123456Z"}],
     ("certificates.k8s.io/v1", "CertificateSigningRequest"): [{"request": REQUEST, "signerName": "twin.test/a", "usages": ["client auth", "signing"]}],
-    (NETWORKING, "Ingress"): [{"defaultBackend": BACKEND}, {"rules": [{"http": {"paths": [{"path": "/a", "pathType": "Prefix", "backend": BACKEND}]}}]}],
+    (NETWORKING, "Ingress"): [
+        {"ingressClassName": "caravel", "defaultBackend": BACKEND},
+        {"rules": [{"http": {"paths": [{"path": "/a", "pathType": "Prefix", "backend": BACKEND}]}}]},
+    ],
     (NETWORKING, "IngressClass"): [{"controller": "twin.test/a"}],
     (NETWORKING, "NetworkPolicy"): [{"podSelector": {}, "egress": [{}, {"to": [{"ipBlock": {"cidr": "10.0.0.0/8"}}], "ports": [{"port": 80}]}]}],
     (NETWORKING, "ServiceCIDR"): [{"cidrs": ["10.1.0.0/24"]}],
