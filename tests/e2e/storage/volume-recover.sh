@@ -17,7 +17,7 @@ of_volume() { kubectl get pv "$(of_claim "$1" '{.spec.volumeName}')" -o "jsonpat
 node() { of_volume "$1" '{..matchFields[0].values[0]}'; }
 path() { echo "$LAB/hosts/$(node "$1")$(of_volume "$1" '{.spec.local.path}' | sed 's|/var/lib/caravel|/lib|')"; }
 files() ( # NAMESPACE/CLAIM, in the format of tests/upgrade/restic-repository
-  cd "$(path "$1")" && stat -c '%u:%g %a' . && getfattr -Rhd -m - db &&
+  cd "$(path "$1")" && stat -c '%u:%g %a' . && find db -print0 | sort -z | xargs -0 getfattr -hd -m - &&
     find db -printf '%p %y %U:%G %m %n %l %Ts\n' -type f -exec sha256sum {} + | LC_ALL=C sort
 )
 manifest() { # NAMESPACE/CLAIM SIZE [ACCESS-MODE]

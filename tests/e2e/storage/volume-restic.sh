@@ -22,7 +22,7 @@ resume_move() { # ID NODE PHASE FIELDS: records a move as a former leader would 
 operation() { kubectl get pv "$name" -o 'jsonpath={.metadata.annotations.caravel\.io/volume-operation}'; }
 missed_twice() { (($(grep -cF "$2 does not exist" "$LAB/logs/$1.log") >= 2)); } # NODE DIRECTORY
 files() ( # DIRECTORY
-  cd "$1" && stat -c '%u:%g %a' . && getfattr -Rhd -m - db &&
+  cd "$1" && stat -c '%u:%g %a' . && find db -print0 | sort -z | xargs -0 getfattr -hd -m - &&
     find db -printf '%p %y %U:%G %m %n %l %Ts\n' -type f -exec sha256sum {} + | sort
 )
 is_of_one_instant() {
