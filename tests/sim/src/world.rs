@@ -393,7 +393,22 @@ impl World {
         {
             let mut machines = self.0.machines.lock();
             let mut model = self.model();
-            for (id, machine) in machines.iter_mut() {
+            // The model learns entries from logs. A replica that has just installed a snapshot lacks them, so its sender goes first.
+            let mut ordered = Vec::from_iter(machines.iter_mut());
+            ordered.sort_by_cached_key(|(_, machine)| {
+                machine.living().is_some_and(|store| {
+                    let next = model.end();
+                    store
+                        .place()
+                        .applied
+                        .is_some_and(|applied| applied.index >= next)
+                        && store
+                            .entries(next)
+                            .first()
+                            .is_none_or(|(at, _)| at.index != next)
+                })
+            });
+            for (id, machine) in ordered {
                 let Some(store) = machine.living().cloned() else {
                     continue;
                 };
