@@ -61,8 +61,6 @@ pub(crate) struct Admission<'a> {
     pub annotations: Option<&'a Annotations>,
     pub target: &'a Target,
     pub operation: Operation,
-    /// The same for every attempt to commit: with a new timestamp, a retry would be a new object to webhooks.
-    pub now: jiff::Timestamp,
     /// What the transaction must carry besides the object.
     pub changes: Vec<Change>,
     /// What the commit adds to the usage of quotas.
@@ -70,8 +68,6 @@ pub(crate) struct Admission<'a> {
     /// A plugin sets it when it gives a new pod something that may lack its defaults.
     pub needs_defaults: bool,
     pub warnings: Vec<String>,
-    /// The object as the latest attempt would store it, for validating webhooks and policies.
-    pub candidate: Option<Box<dyn Object>>,
 }
 
 /// The object as it is to be, and as it is. A deletion lacks the first, a creation the second.

@@ -1,27 +1,24 @@
-//! The recipes of writing, once for every kind: create, change, delete. HTTP verbs and in-process callers both end here.
+//! Writes objects of every kind, for the HTTP verbs and for callers in this process. Start reading at [`stages`].
 //!
-//! Each recipe decides on one snapshot and commits with everything it relied on as a `Check`; a conflict runs it again on a
-//! newer snapshot, a bounded number of times. Admission runs once for an object, not for each attempt.
-//! A refusal, or that nothing needs to be written, stands only if it was decided on a
-//! snapshot that is current: a replica that lags decides again on a fresh one. "May have committed" is 504 and never retried. Upstream: apiserver/pkg/registry/generic/registry/store.go.
+//! A write decides on one snapshot, and commits with a `Check` for everything that it relied on. After a conflict, it runs again on a newer
+//! snapshot, a bounded number of times. A write that may have been committed gets status 504, and is never retried.
 
 pub(crate) mod autoscaled;
-mod create;
 mod delete;
 mod encode;
 pub(crate) mod input;
 pub(crate) mod internal;
 pub(crate) mod offline;
+mod request;
 mod retry;
 mod review;
 pub(crate) mod service_range;
+mod stages;
 mod stored;
 mod transaction;
-mod update;
-mod zero_values;
 
+pub(crate) use request::{Origin, Request, Verb};
 pub(crate) use stored::Current;
-pub(crate) use update::{Edited, Part};
 
 use crate::datastore_quota::Author;
 use crate::request::context::Annotations;
@@ -32,20 +29,11 @@ use crate::request::{freshness, write_queue};
 use crate::resource_quota::ledger::Charge;
 use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Key, ObjectMetaExt, Revision};
+use caravel_api::{ApiError, Key, Revision};
 use caravel_auth::UserInfo;
 use caravel_store::{CommitError, Committed, Epoch, NoQuorum, Snapshot, Txn};
-use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use delete::{DeleteOptions, Propagation};
-
-/// How often a recipe runs before the conflict is the client's.
-pub(crate) const ATTEMPTS: usize = 8;
-
-/// An attempt that waits for webhooks conflicts more often, so it gets more. The request's deadline still applies.
-fn attempts(is_reviewed: bool) -> usize {
-    if is_reviewed { 8 * ATTEMPTS } else { ATTEMPTS }
-}
 
 /// Who writes and how.
 #[derive(Clone)]
@@ -148,26 +136,6 @@ impl Writer<'_> {
         }
     }
 
-    /// A snapshot on which to decide again, if what was decided on an old one may be wrong. Once only: what is decided on a
-    /// snapshot that is fresh for this request stands, however much is written meanwhile.
-    pub(crate) async fn second_look(
-        &self,
-        looked: &mut bool,
-        decided: &Result<Option<Revision>, ApiError>,
-        on: Revision,
-    ) -> Result<Option<Snapshot>, ApiError> {
-        let doubtful = match decided {
-            // Found as it shall be: nothing was written.
-            Ok(written) => written.is_some_and(|revision| revision <= on),
-            Err(refusal) => matches!(refusal.code, 403 | 404 | 409 | 422),
-        };
-        if !doubtful || std::mem::replace(looked, true) {
-            return Ok(None);
-        }
-        let fresh = freshness::current(&self.api.store).await?;
-        Ok((fresh.revision() > on).then_some(fresh))
-    }
-
     /// A snapshot on which the next attempt can do better.
     pub(crate) async fn newer(&self, found: Revision) -> Result<Snapshot, ApiError> {
         let store = &self.api.store;
@@ -176,17 +144,4 @@ impl Writer<'_> {
         }
         freshness::at_least(store, found).await
     }
-}
-
-/// Puts an object where the request says. One that names another namespace is refused; one of the whole cluster has none,
-/// whatever its writer put there, as charts do. Upstream: registry/rest/meta.go (`EnsureObjectNamespaceMatchesRequestNamespace`).
-fn place(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
-    let given = meta.namespace();
-    if !given.is_empty() && !target.namespace.is_empty() && given != target.namespace {
-        return Err(ApiError::bad_request(
-            "the namespace of the provided object does not match the namespace sent on the request",
-        ));
-    }
-    meta.namespace = (!target.namespace.is_empty()).then(|| target.namespace.clone());
-    Ok(())
 }

@@ -2,7 +2,7 @@
 //!
 //! A kind may be listed here if its status is normalised without regard to the rest of the object.
 
-use caravel_codec::Codec;
+use caravel_codec::{Codec, splice};
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::Job;
 use k8s_openapi::api::coordination::v1::Lease;
@@ -20,29 +20,42 @@ macro_rules! for_each_kind {
     };
 }
 
-/// The top-level members in which two objects differ, as two JSON objects.
+/// The top-level members in which a new object differs from an old one.
 pub struct Changed {
-    pub old: Vec<u8>,
-    pub new: Vec<u8>,
-    needs_old_values: bool,
+    /// A JSON object with their new values. It lacks those that were removed.
+    pub json: Vec<u8>,
+    names: [Option<&'static str>; 2],
 }
 
 impl Changed {
-    fn with<T: Codec + PartialEq>(mut self, name: &str, new: &Option<T>, old: &Option<T>) -> Self {
-        if new == old {
-            return self;
-        }
-        if let Some(new) = new {
-            append(&mut self.new, name, &caravel_codec::to_vec(new));
-        }
-        match old {
-            Some(old) if self.needs_old_values => {
-                append(&mut self.old, name, &caravel_codec::to_vec(old))
+    fn with<T: Codec + PartialEq>(
+        mut self,
+        name: &'static str,
+        new: &Option<T>,
+        old: &Option<T>,
+    ) -> Self {
+        if new != old {
+            self.names[usize::from(self.names[0].is_some())] = Some(name);
+            if let Some(new) = new {
+                append(&mut self.json, name, &caravel_codec::to_vec(new));
             }
-            Some(_) => append(&mut self.old, name, b"null"),
-            None => {}
         }
         self
+    }
+
+    pub fn has(&self, name: &str) -> bool {
+        self.names.contains(&Some(name))
+    }
+
+    /// A JSON object with the same members of `object`.
+    pub fn select(&self, object: &[u8]) -> Vec<u8> {
+        let mut selected = b"{}".into();
+        for name in self.names.into_iter().flatten() {
+            if let Some(value) = splice::find(object, &[name]) {
+                append(&mut selected, name, value);
+            }
+        }
+        selected
     }
 }
 
@@ -59,15 +72,13 @@ fn append(object: &mut Vec<u8>, name: &str, value: &[u8]) {
 }
 
 /// `None` if the objects differ in their metadata, or in a member that cannot be encoded on its own.
-/// Only field management needs the old values; without `needs_old_values` they are null.
-pub fn changed(new: &dyn Object, old: &dyn Object, needs_old_values: bool) -> Option<Changed> {
+pub fn changed(new: &dyn Object, old: &dyn Object) -> Option<Changed> {
     if new.meta() != old.meta() {
         return None;
     }
     let changed = Changed {
-        old: b"{}".into(),
-        new: b"{}".into(),
-        needs_old_values,
+        json: b"{}".into(),
+        names: [None; 2],
     };
     if let Some((new, old)) = new.typed::<Pod>().zip(old.typed::<Pod>()) {
         return Some(changed.with("spec", &new.spec, &old.spec).with(

@@ -154,9 +154,6 @@ pub fn carry(new: &mut ObjectMeta, old: &ObjectMeta) {
         new.deletion_timestamp = None;
         new.deletion_grace_period_seconds = None;
     }
-    if text(&new.generate_name).is_none() {
-        new.generate_name.clone_from(&old.generate_name);
-    }
 }
 
 /// Restores the metadata that a writer of the status may not change. Upstream: `ResetObjectMetaForStatus`.
@@ -167,20 +164,19 @@ pub fn keep_for_status(new: &mut ObjectMeta, old: &ObjectMeta) {
     new.owner_references.clone_from(&old.owner_references);
 }
 
-/// Equal, but for the resourceVersion and when the managed fields were written.
+/// Whether the two are equal apart from `resourceVersion` and `managedFields`.
 pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
-    let mut a = a.clone();
-    copy_write_marks(&mut a, b);
-    a == *b
-}
-
-/// Copies what [`same`] ignores.
-pub(crate) fn copy_write_marks(to: &mut ObjectMeta, from: &ObjectMeta) {
-    to.resource_version.clone_from(&from.resource_version);
-    let entries = to.managed_fields.iter_mut().flatten();
-    for (to, from) in entries.zip(from.managed_fields.iter().flatten()) {
-        to.time.clone_from(&from.time);
+    macro_rules! equal {
+        ($($field:ident)*) => {{
+            // A new field fails to compile here.
+            let ObjectMeta { $($field,)* managed_fields: _, resource_version: _ } = a;
+            $(*$field == b.$field)&&*
+        }};
     }
+    equal!(
+        annotations creation_timestamp deletion_grace_period_seconds deletion_timestamp finalizers generate_name generation labels name
+        namespace owner_references self_link uid
+    )
 }
 
 fn shared(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {

@@ -20,7 +20,7 @@ use crate::decoding::decode::{self, DecodeError};
 use crate::decoding::{footprint, round_trip};
 use crate::meta;
 use crate::object::Object;
-use crate::strategy::{Grace, Strategy};
+use crate::strategy::{Grace, Strategy, Subresource};
 
 /// The rules of one kind over objects whose type the caller does not know. Every `&dyn Object` given must be of
 /// this resource's kind (as its own `decode` makes them); anything else panics.
@@ -64,6 +64,30 @@ pub trait Resource: Send + Sync {
     fn validate(&self, object: &dyn Object) -> FieldErrors;
     fn validate_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
     fn validate_status(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
+    /// The rules of a subresource that has its own.
+    fn subresource(&self, _name: &str) -> Option<&dyn UpdateStrategy> {
+        None
+    }
+    /// Prepares an update of any subresource, or of the object itself if `subresource` is empty.
+    fn prepare_update_of(&self, subresource: &str, new: &mut dyn Object, old: &dyn Object) {
+        match self.subresource(subresource) {
+            Some(strategy) => strategy.prepare(new, old),
+            None if writes_status(subresource) => self.prepare_status(new, old),
+            None => self.prepare_update(new, old),
+        }
+    }
+    fn validate_update_of(
+        &self,
+        subresource: &str,
+        new: &dyn Object,
+        old: &dyn Object,
+    ) -> FieldErrors {
+        match self.subresource(subresource) {
+            Some(strategy) => strategy.validate(new, old),
+            None if writes_status(subresource) => self.validate_status(new, old),
+            None => self.validate_update(new, old),
+        }
+    }
     /// What is wrong with the metadata alone: for subresources whose own rules are elsewhere.
     fn validate_meta_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String>;
@@ -85,8 +109,28 @@ pub trait Resource: Send + Sync {
     fn created_by_put(&self) -> bool;
     /// May a PUT leave out the resourceVersion?
     fn unconditional(&self) -> bool;
-    /// Are these two equal in all but `resourceVersion` and `managedFields`' times? Then an update changes nothing.
+    /// Whether two objects are equal apart from `resourceVersion` and `managedFields`.
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool;
+}
+
+fn writes_status(subresource: &str) -> bool {
+    matches!(subresource, "status" | "approval")
+}
+
+/// A [`Subresource`], for objects whose type the caller does not know.
+pub trait UpdateStrategy: Sync {
+    fn prepare(&self, new: &mut dyn Object, old: &dyn Object);
+    fn validate(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
+}
+
+impl<K: Strategy> UpdateStrategy for Subresource<K> {
+    fn prepare(&self, new: &mut dyn Object, old: &dyn Object) {
+        (self.prepare)(of_mut(new), of(old));
+    }
+
+    fn validate(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
+        (self.validate)(of(new), of(old))
+    }
 }
 
 /// The [`Resource`] of a kind that has a Rust type.
@@ -251,6 +295,10 @@ impl<K: Strategy> Resource for Typed<K> {
         errors
     }
 
+    fn subresource(&self, name: &str) -> Option<&dyn UpdateStrategy> {
+        Some(K::SUBRESOURCES.iter().find(|own| own.name == name)?)
+    }
+
     fn validate_meta_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors {
         let mut errors = meta::validate_update(new.meta(), old.meta());
         errors.extend(finalizers::<K>(new.meta()));
@@ -321,8 +369,11 @@ impl<K: Strategy> Resource for Typed<K> {
         if a.metadata() == b.metadata() {
             return a == b;
         }
+        if !meta::same(a.metadata(), b.metadata()) {
+            return false;
+        }
         let mut a = caravel_codec::clone(a);
-        meta::copy_write_marks(a.metadata_mut(), b.metadata());
+        a.metadata_mut().clone_from(b.metadata());
         a == *b
     }
 }

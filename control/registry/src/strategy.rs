@@ -17,6 +17,14 @@ pub enum Grace {
     After(i64),
 }
 
+/// The rules of a subresource other than `status` and `scale`.
+pub struct Subresource<K> {
+    pub name: &'static str,
+    /// It gets the new object and the old one, and resets what the subresource may not change.
+    pub prepare: fn(&mut K, &K),
+    pub validate: fn(&K, &K) -> FieldErrors,
+}
+
 /// The rules of one kind.
 ///
 /// Order of use on create: `apply_defaults`, `prepare_create`, `validate`; on update: `apply_defaults`,
@@ -52,8 +60,10 @@ pub trait Strategy: Kind {
     /// Fields that a field selector may name beside `metadata.name` and `metadata.namespace`.
     const FIELDS: &'static [&'static str] = &[];
 
+    const SUBRESOURCES: &'static [Subresource<Self>] = &[];
+
     /// Brings what decoding left in several forms into one (canonical quantities, zero = absent where upstream
-    /// omits it), so that `==` is upstream's semantic equality.
+    /// omits it). `caravel_schema::equality` handles the spellings that clients can still see.
     fn normalise(&mut self) {}
 
     /// The quantities of the object that its creator wrote: one that is none is refused where the object is decoded, as upstream's

@@ -5,4 +5,5 @@ pub(crate) mod difference;
 pub(crate) mod error_list;
 pub(crate) mod labels;
 pub(crate) mod names;
+pub(crate) mod node_labels;
 pub(crate) mod quantities;

@@ -262,11 +262,11 @@ fn managed_fields() {
         manager,
         api_version: "v1",
         subresource: "",
-        status_apart: true,
+        scope: managed::Scope::Except(&["status"]),
         now: Default::default(),
     };
     let mut owned = pod.clone();
-    managed::track_update(None, &mut owned, ty, &writer("first"));
+    managed::track_values(None, &mut owned, ty, &writer("first"));
     fuzz(
         "managed",
         2 * JSON,
@@ -276,7 +276,7 @@ fn managed_fields() {
                 return;
             };
             let mut live = sent.clone();
-            managed::track_update(Some(&owned), &mut live, ty, &writer("second"));
+            managed::track_values(Some(&owned), &mut live, ty, &writer("second"));
             _ = managed::apply(Some(&live), &pod, ty, &writer("third"), false);
             _ = managed::apply(Some(&live), &sent, ty, &writer("third"), true);
         },

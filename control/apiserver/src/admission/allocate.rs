@@ -40,7 +40,7 @@ fn ports_of(service: &Service) -> Vec<u16> {
 }
 
 /// Whether a change takes or frees a cluster IP or a node port.
-pub(crate) fn is_allocation(change: &Change) -> bool {
+fn is_allocation(change: &Change) -> bool {
     let samples = [port_key(0), ip_key([0; 4].into())];
     let is_ours = |key: &Key| {
         samples
@@ -50,24 +50,18 @@ pub(crate) fn is_allocation(change: &Change) -> bool {
     matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_ours(key))
 }
 
-/// What a deleted object gives back.
-pub(crate) fn released(old: &dyn Object) -> Vec<Change> {
+/// Frees what a deleted object holds. An update that deletes it allocates nothing for it.
+pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     let Some(service) = old.typed::<Service>() else {
-        return Vec::new();
+        return;
     };
-    let free = |key: Key| Change::Delete {
+    let addresses = cluster_ips::held_by(service).into_iter().map(ip_key);
+    let keys = addresses.chain(ports_of(service).into_iter().map(port_key));
+    write.changes.retain(|change| !is_allocation(change));
+    write.changes.extend(keys.map(|key| Change::Delete {
         key,
         expect: Expect::Any,
-    };
-    cluster_ips::held_by(service)
-        .into_iter()
-        .map(|address| free(ip_key(address)))
-        .chain(
-            ports_of(service)
-                .into_iter()
-                .map(|port| free(port_key(port))),
-        )
-        .collect()
+    }));
 }
 
 /// The admission step of services.

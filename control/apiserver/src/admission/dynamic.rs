@@ -1,6 +1,6 @@
 //! Dynamic admission: the webhooks and CEL policies that are configured through the API.
 //!
-//! The write recipes ask for a [`Review`], which exists only if some rule matches the request. No lock is held during a call,
+//! A write asks for a [`Review`], which exists only if some rule matches the request. No lock is held during a call,
 //! and the kinds that configure admission are never reviewed, so a broken webhook can always be removed.
 
 mod cel;

@@ -52,7 +52,6 @@ pub(super) fn defaults(
         }
     }
     if !told.is_empty() {
-        pod.status.get_or_insert_default().qos_class = Some(caravel_pod::qos::class(spec).into());
         pod.metadata.annotations.get_or_insert_default().insert(
             "kubernetes.io/limit-ranger".into(),
             format!("LimitRanger plugin set: {}", told.join("; ")),

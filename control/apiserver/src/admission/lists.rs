@@ -1,4 +1,4 @@
-//! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `CHANGE`, validating ones last.
+//! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `MUTATE`, and validating ones after `VALIDATE`.
 
 use super::{
     Admission, New, Old, Operation, allocate, definition, disruption_budget, external_ips, ingress,
@@ -27,8 +27,8 @@ enum Plugin {
     Waits(Waiting),
 }
 
-/// These may change the object.
-const CHANGE: &[(&str, Plugin)] = &[
+/// These may change the object. They run again after a webhook or a policy has changed it, so each is idempotent.
+const MUTATE: &[(&str, Plugin)] = &[
     ("NamespaceLifecycle", Now(namespace::lifecycle)),
     ("LimitRanger", Now(limit_range::defaults)),
     (
@@ -36,7 +36,6 @@ const CHANGE: &[(&str, Plugin)] = &[
         Waits(|write, object, _| Box::pin(service_account::await_default(write, object))),
     ),
     ("ServiceAccount", Now(service_account::admit)),
-    ("NodeRestriction", Now(node::restriction)),
     ("TaintNodesByCondition", Now(node::taint)),
     ("NodeLeaseDuration", Now(node::lease)),
     ("PodPreset", Now(pod_preset::apply)),
@@ -46,11 +45,21 @@ const CHANGE: &[(&str, Plugin)] = &[
     ("DefaultIngressClass", Now(ingress::class)),
     ("DefaultStorageClass", Now(storage::class)),
     ("StorageObjectInUseProtection", Now(storage::protection)),
-    ("PersistentVolumePhaseTime", Now(storage::phase_time)),
 ];
 
-/// These judge the result.
-const JUDGE: &[(&str, Plugin)] = &[
+/// These complete a strategy's work with what only the server knows. They run for each attempt to commit.
+const ALLOCATE: &[Rule] = &[
+    storage::phase_time,
+    super::certificates::admit,
+    legacy_token::make,
+    allocate::admit,
+    ingress_claims::record,
+    external_ips::record,
+    pod_ranges::record,
+];
+
+/// These see a valid object, as it will be stored.
+const VALIDATE: &[(&str, Plugin)] = &[
     ("SupportedFields", Now(pod::supported)),
     ("LimitRanger", Now(limit_range::enforce)),
     ("ServiceAccount", Now(mountable_secrets::enforce)),
@@ -58,7 +67,6 @@ const JUDGE: &[(&str, Plugin)] = &[
     ("PodSecurityLabels", Now(pod_security::labels)),
     ("PodResizeValidator", Now(resize::fits_node)),
     ("PriorityClass", Now(priority::classes)),
-    ("Certificates", Now(super::certificates::admit)),
     ("DynamicResourceAllocation", Now(super::devices::admit)),
     ("RBACEscalation", Now(rbac_escalation::escalation)),
     ("AdmissionPolicyParams", Now(policy_params::readable)),
@@ -73,17 +81,13 @@ const RESERVE: &[Rule] = &[
     definition::holds,
     service_account::holds,
     node::not_revoked,
-    legacy_token::make,
-    allocate::admit,
-    ingress_claims::record,
-    external_ips::record,
-    pod_ranges::record,
     wireguard_keys::refuse_copy,
     disruption_budget::spend,
+    quota::charge,
 ];
 
-/// Whether a rule of `RESERVE` may change this object, so that another attempt must start from a copy.
-pub(crate) fn reserve_may_change(object: &dyn Object) -> bool {
+/// Whether a rule of `ALLOCATE` may choose differently in another attempt, which must therefore start from a copy.
+pub(crate) fn allocates_for(object: &dyn Object) -> bool {
     let object = object.as_any();
     object.is::<Service>()
         || object.is::<ServiceAccount>()
@@ -91,23 +95,29 @@ pub(crate) fn reserve_may_change(object: &dyn Object) -> bool {
         || object.is::<Node>()
 }
 
-/// Changes, then judges.
-pub(crate) async fn admit(
+pub(crate) async fn mutate(
     write: &mut Admission<'_>,
     mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    run("admit", CHANGE, write, &mut object, old).await?;
-    run("validate", JUDGE, write, &mut object, old).await
+    run("admit", MUTATE, write, &mut object, old).await
 }
 
-/// Only changes. It runs again after a webhook or a policy has changed the object, so each plugin is idempotent.
-pub(crate) async fn change(
+/// NodeRestriction comes before the strategy's validation, whose messages quote objects that the node may not read.
+pub(crate) fn restrict_nodes(
     write: &mut Admission<'_>,
     mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    run("admit", CHANGE, write, &mut object, old).await
+    node::restriction(write, &mut object, old)
+}
+
+pub(crate) async fn validate(
+    write: &mut Admission<'_>,
+    mut object: New<'_>,
+    old: Old<'_>,
+) -> Result<(), ApiError> {
+    run("validate", VALIDATE, write, &mut object, old).await
 }
 
 async fn run(
@@ -157,13 +167,14 @@ async fn run(
     result
 }
 
-/// Charges the quotas. It follows `reserve` and validation, so that an invalid object is reported as invalid.
-pub(crate) fn charge(
+pub(crate) fn allocate(
     write: &mut Admission<'_>,
     mut object: New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    quota::charge(write, &mut object, old)
+    ALLOCATE
+        .iter()
+        .try_for_each(|rule| rule(write, &mut object, old))
 }
 
 pub(crate) fn reserve(

@@ -14,7 +14,7 @@ use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self, Shape};
 use crate::server::ApiServer;
-use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
+use crate::write::{Current, DeleteOptions, Origin, Request, Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{
     ApiError, FieldError, FieldErrors, Kind, ObjectMetaExt, Path, ResourceType, time,
@@ -191,61 +191,65 @@ pub(crate) async fn bind(
         ));
     }
     writer
-        .update(target, Part::Raw, |current: &Current<'_>| {
-            let mut object = current.copy();
-            let pod = object
-                .typed_mut::<Pod>()
-                .ok_or_else(|| ApiError::internal("the object to bind is not a Pod"))?;
-            let name = &target.name;
-            let refuse = |why: String| {
-                ApiError::new(
-                    409,
-                    "Conflict",
-                    format!("Operation cannot be fulfilled on pods/binding {name:?}: {why}"),
-                )
-            };
-            if let Some(uid) = binding
-                .metadata
-                .uid
-                .as_deref()
-                .filter(|uid| !uid.is_empty())
-                && pod.metadata.uid.as_deref() != Some(uid)
-            {
-                let is = pod.metadata.uid();
-                return Err(refuse(format!(
-                    "Precondition failed: UID in precondition: {uid}, UID in object meta: {is}"
-                )));
-            }
-            if pod.metadata.deletion_timestamp.is_some() {
-                return Err(refuse(format!(
-                    "pod {name} is being deleted, cannot be assigned to a host"
-                )));
-            }
-            let spec = pod.spec.get_or_insert_default();
-            if let Some(bound) = spec.node_name.as_deref().filter(|bound| !bound.is_empty()) {
-                return Err(refuse(format!(
-                    "pod {name} is already assigned to node {bound:?}"
-                )));
-            }
-            if spec
-                .scheduling_gates
-                .as_ref()
-                .is_some_and(|gates| !gates.is_empty())
-            {
-                return Err(refuse(format!(
-                    "pod {name} has non-empty .spec.schedulingGates"
-                )));
-            }
-            spec.node_name = Some(node.clone());
-            if let Some(annotations) = &binding.metadata.annotations {
-                pod.metadata
-                    .annotations
-                    .get_or_insert_default()
-                    .extend(annotations.clone());
-            }
-            scheduled(pod);
-            Ok(object)
-        })
+        .update(
+            Request::update(target),
+            Origin::Server,
+            |current: &Current<'_>| {
+                let mut object = current.copy();
+                let pod = object
+                    .typed_mut::<Pod>()
+                    .ok_or_else(|| ApiError::internal("the object to bind is not a Pod"))?;
+                let name = &target.name;
+                let refuse = |why: String| {
+                    ApiError::new(
+                        409,
+                        "Conflict",
+                        format!("Operation cannot be fulfilled on pods/binding {name:?}: {why}"),
+                    )
+                };
+                if let Some(uid) = binding
+                    .metadata
+                    .uid
+                    .as_deref()
+                    .filter(|uid| !uid.is_empty())
+                    && pod.metadata.uid.as_deref() != Some(uid)
+                {
+                    let is = pod.metadata.uid();
+                    return Err(refuse(format!(
+                        "Precondition failed: UID in precondition: {uid}, UID in object meta: {is}"
+                    )));
+                }
+                if pod.metadata.deletion_timestamp.is_some() {
+                    return Err(refuse(format!(
+                        "pod {name} is being deleted, cannot be assigned to a host"
+                    )));
+                }
+                let spec = pod.spec.get_or_insert_default();
+                if let Some(bound) = spec.node_name.as_deref().filter(|bound| !bound.is_empty()) {
+                    return Err(refuse(format!(
+                        "pod {name} is already assigned to node {bound:?}"
+                    )));
+                }
+                if spec
+                    .scheduling_gates
+                    .as_ref()
+                    .is_some_and(|gates| !gates.is_empty())
+                {
+                    return Err(refuse(format!(
+                        "pod {name} has non-empty .spec.schedulingGates"
+                    )));
+                }
+                spec.node_name = Some(node.clone());
+                if let Some(annotations) = &binding.metadata.annotations {
+                    pod.metadata
+                        .annotations
+                        .get_or_insert_default()
+                        .extend(annotations.clone());
+                }
+                scheduled(pod);
+                Ok(object)
+            },
+        )
         .await
 }
 
@@ -282,23 +286,27 @@ pub(crate) async fn finalize_to(
     wanted: &Namespace,
 ) -> Result<Written, ApiError> {
     writer
-        .update(target, Part::Raw, |current: &Current<'_>| {
-            let mut object = current.copy();
-            object
-                .meta_mut()
-                .resource_version
-                .clone_from(&wanted.metadata.resource_version);
-            let namespace = object
-                .typed_mut::<Namespace>()
-                .ok_or_else(|| ApiError::internal("the object to finalize is not a Namespace"))?;
-            let finalizers = wanted
-                .spec
-                .as_ref()
-                .and_then(|spec| spec.finalizers.clone())
-                .filter(|list| !list.is_empty());
-            namespace.spec.get_or_insert_default().finalizers = finalizers;
-            Ok(object)
-        })
+        .update(
+            Request::update(target),
+            Origin::Client,
+            |current: &Current<'_>| {
+                let mut object = current.copy();
+                object
+                    .meta_mut()
+                    .resource_version
+                    .clone_from(&wanted.metadata.resource_version);
+                let namespace = object.typed_mut::<Namespace>().ok_or_else(|| {
+                    ApiError::internal("the object to finalize is not a Namespace")
+                })?;
+                let finalizers = wanted
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.finalizers.clone())
+                    .filter(|list| !list.is_empty());
+                namespace.spec.get_or_insert_default().finalizers = finalizers;
+                Ok(object)
+            },
+        )
         .await
 }
 

@@ -1,4 +1,4 @@
-//! The verbs over HTTP: they read a request, call a recipe, and shape the answer. One file a verb or a family of them.
+//! The verbs over HTTP: they read a request, call the writer, and shape the answer. One file a verb or a family of them.
 
 pub(crate) mod change;
 pub(crate) mod list;

@@ -69,6 +69,8 @@ pub(crate) struct RequestContext {
     pub audit: HeaderValue,
     /// The name of what a create made.
     pub created: OnceLock<String>,
+    /// It is set if this create would replace a built-in APIService, were it not a dry run.
+    pub would_replace: OnceLock<()>,
     pub annotations: Annotations,
 }
 
@@ -96,6 +98,7 @@ impl RequestContext {
             info,
             query,
             created: OnceLock::new(),
+            would_replace: OnceLock::new(),
             annotations: Annotations::default(),
         }
     }

@@ -24,6 +24,8 @@ pub(crate) struct WriteOptions {
     pub manager_given: bool,
     /// Take fields from other managers (server-side apply).
     pub force: Option<bool>,
+    /// This is the dry run of a create, and the real one would first remove the existing object.
+    pub ignores_existing: bool,
 }
 
 impl WriteOptions {
@@ -68,6 +70,7 @@ impl WriteOptions {
             manager: given.map_or_else(|| manager_of(user_agent), str::to_owned),
             manager_given: given.is_some(),
             force: query.get("force").map(|_| query.flag("force")),
+            ignores_existing: false,
         })
     }
 }

@@ -2,11 +2,11 @@
 //!
 //! An autoscaler may access only the `scale` subresource, so that passes the annotation on in both directions.
 
-use caravel_api::ResourceType;
 use caravel_api::storage::annotation;
 use caravel_registry::{AUTOSCALED_TO_ZERO, Object};
 use serde_json::Value;
 
+use super::Target;
 use crate::encoding::scale;
 
 /// Sets or removes the annotation of `to`, so that it agrees with `from`.
@@ -23,9 +23,11 @@ pub(crate) fn copy(from: &Value, to: &mut Value) {
 }
 
 /// Removes the annotation from a workload that has replicas again, so that it cannot cover a person's later scale to zero.
-pub(super) fn expire(resource_type: &ResourceType, new: &mut dyn Object, old: &dyn Object) {
+pub(super) fn expire(target: &Target, new: &mut dyn Object, old: &dyn Object) {
+    let resource_type = &target.resource_type;
     let is_stale = |object: &dyn Object| {
         annotation(object.meta(), AUTOSCALED_TO_ZERO).is_some()
+            && matches!(target.subresource, "" | "scale")
             && resource_type.subresource("scale").is_some()
             && scale::of(resource_type, &object.to_value())
                 .is_ok_and(|scale| scale["spec"]["replicas"] != 0)

@@ -1,11 +1,10 @@
 //! Deleting an object: at once, after its grace, or when its finalizers are gone.
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
-use super::encode::Old;
-use super::retry::Retry;
+use super::retry::{Outcome, Retry};
 use super::stored::{self, Stored};
-use super::transaction::{Commit, Steps};
-use super::{Target, Writer, Written};
+use super::transaction::{Commit, Transaction};
+use super::{Target, Writer, Written, encode};
 use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -149,12 +148,12 @@ impl Writer<'_> {
         options: &DeleteOptions,
     ) -> Result<Written, ApiError> {
         let review = self.review(target, Operation::Delete, &|| options.to_json())?;
-        let mut retry = Retry::new(self, target, review.is_some());
+        let mut retry = Retry::new(self, target);
         loop {
             let attempt = self
                 .delete_on(&retry.snapshot, target, options, review.as_deref())
                 .await;
-            if let Some(written) = retry.after(attempt).await? {
+            if let Some(written) = retry.after(attempt, review.is_some()).await? {
                 return Ok(written);
             }
         }
@@ -166,7 +165,7 @@ impl Writer<'_> {
         target: &Target,
         options: &DeleteOptions,
         review: Option<&Review<'_>>,
-    ) -> Result<Result<Written, Revision>, ApiError> {
+    ) -> Result<Outcome, ApiError> {
         let (resource_type, resource) = (&target.resource_type, target.resource());
         let key = target.key();
         let entry = snapshot
@@ -176,18 +175,25 @@ impl Writer<'_> {
         offload::reserve(entry.json.len()).await;
         // Only metadata changes here, so a deletion does not depend on a conversion webhook.
         let mut found = if review.is_none() && stored::is_cacheable(target) {
-            Stored::cached(resource, &entry)?
+            Stored::cached(resource, entry.clone())?
         } else {
             let whole = match conversion::rules(resource_type) {
                 Some(rules) => rules.decode_verbatim(&entry.json),
                 None => resource.decode_stored(&entry.json),
             };
-            Stored::whole(whole.map_err(ApiError::internal)?)
+            Stored::whole(
+                entry.clone(),
+                entry.json.clone(),
+                whole.map_err(ApiError::internal)?,
+            )
         };
-        let mut new = found.current(&entry.json).copy();
-        let old = found.object;
+        let mut new = found.current().copy();
+        new.meta_mut().managed_fields = None;
+        let old = found.object.clone();
         let mut admission = self.admission(snapshot, target, Operation::Delete);
-        lists::admit(&mut admission, None, Some(&*old)).await?;
+        lists::mutate(&mut admission, None, Some(&*old)).await?;
+        lists::restrict_nodes(&mut admission, None, Some(&*old))?;
+        lists::validate(&mut admission, None, Some(&*old)).await?;
         if let Some(review) = review {
             if review.mutates(None, Some(&*old)) {
                 Box::pin(review.mutate(None, Some(&*old), &mut Rounds::default())).await?;
@@ -203,13 +209,15 @@ impl Writer<'_> {
         if options.propagation.is_none() && !resource.deletion_warning().is_empty() {
             warnings.push(resource.deletion_warning().to_owned());
         }
-        let written = |json, revision, deleted| Written {
-            json,
-            name: target.name.clone(),
-            revision,
-            created: false,
-            deleted,
-            warnings: warnings.clone(),
+        let written = |json, revision, deleted| {
+            Ok(Outcome::Written(Written {
+                json,
+                name: target.name.clone(),
+                revision,
+                created: false,
+                deleted,
+                warnings,
+            }))
         };
 
         let undecided = || {
@@ -228,58 +236,48 @@ impl Writer<'_> {
         {
             resource.begin_deletion(&mut *new);
         }
-        if target.subresource == "eviction"
-            && let Some(pod) = new.typed_mut()
-        {
-            *pod = caravel_pod::status::evicted(pod, time::now());
+        if let Some(strategy) = resource.subresource(target.subresource) {
+            strategy.prepare(&mut *new, &*old);
         }
-        let change = match step {
-            Disposition::Remove => Change::Delete {
-                key: key.clone(),
-                expect: Expect::At(entry.revision),
-            },
-            Disposition::Keep if new.meta() == old.meta() && resource.same(&*new, &*old) => {
-                return Ok(Ok(written(entry.json.clone(), entry.revision, false)));
+        let encoded = match step {
+            Disposition::Remove => None,
+            Disposition::Keep if resource.same(&*new, &*old) => {
+                return written(entry.json.clone(), entry.revision, false);
             }
-            Disposition::Keep => {
-                let old = Old {
-                    object: &*old,
-                    json: &entry.json,
-                };
-                let object = self.finish(target, &*new, Some(old), None)?.encoded;
+            Disposition::Keep => Some(encode::for_storage(
+                target,
+                &*new,
+                &found.managed_fields(),
+                Some(&found),
+            )?),
+        };
+        let mut cached = (encoded.is_some() && stored::is_cacheable(target)).then_some(new);
+        let mut transaction = Transaction::new(self, admission);
+        let revision = loop {
+            lists::reserve(&mut transaction.admission, None, Some(&*old))?;
+            let (key, expect) = (key.clone(), Expect::At(entry.revision));
+            let change = if let Some(object) = encoded.clone() {
                 Change::Put {
-                    key: key.clone(),
-                    expect: Expect::At(entry.revision),
+                    key,
+                    expect,
                     object,
                 }
+            } else {
+                allocate::release(&mut transaction.admission, &*old);
+                Change::Delete { key, expect }
+            };
+            match transaction.commit(change, cached.take()).await? {
+                Commit::At(revision) => break revision,
+                Commit::Overtaken(revision) => return Ok(Outcome::Overtaken(revision)),
+                Commit::Again => {}
             }
         };
-        let encoded = match &change {
-            Change::Put { object, .. } => Some(object.clone()),
-            _ => None,
+        let json = match encoded {
+            Some(encoded) if self.options.dry_run => encoded.json,
+            Some(encoded) => encoded.at(revision),
+            None => entry.encoded().at(revision),
         };
-        admission.candidate = Some(new);
-        let commit = self
-            .commit(&mut admission, Steps::default(), &mut |admission| {
-                lists::reserve(admission, None, Some(&*old))?;
-                if step == Disposition::Remove {
-                    admission.changes.extend(allocate::released(&*old));
-                }
-                Ok(Some(change.clone()))
-            })
-            .await?;
-        match commit {
-            Commit::At(revision) => {
-                let json = match encoded {
-                    Some(encoded) if !self.options.dry_run => encoded.at(revision),
-                    Some(encoded) => encoded.json,
-                    None => entry.encoded().at(revision),
-                };
-                Ok(Ok(written(json, revision, step == Disposition::Remove)))
-            }
-            Commit::Unchanged => Ok(Ok(written(entry.json.clone(), entry.revision, false))),
-            Commit::Overtaken(found) => Ok(Err(found)),
-        }
+        written(json, revision, step == Disposition::Remove)
     }
 }
 

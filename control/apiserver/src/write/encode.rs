@@ -1,102 +1,70 @@
-//! Turns the object that a write decided on into the bytes to store, with its managedFields. See `docs/adr/084-*`.
+//! Turns an object and its managedFields into the bytes to store. See `docs/adr/084-*`.
 //!
-//! [`text`] does this for built-in kinds. [`tree`] takes custom resources and every write that `text` declines.
+//! [`plain`] defines those bytes. For built-in kinds, [`text`] gives the same without decoding managedFields or parsing the result.
 
 mod document;
 #[cfg(test)]
 mod tests;
 mod text;
-mod tree;
 
-pub(crate) use tree::restore_managed_fields;
+use std::borrow::Cow;
 
-use super::{Target, Writer};
 use caravel_api::{ApiError, Encoded};
-use caravel_registry::Object;
-use caravel_schema::managed;
-use caravel_store::Entry;
-use jiff::Timestamp;
+use caravel_registry::{Object, members};
 
-/// The object that a write replaces.
-#[derive(Clone, Copy)]
-pub(crate) struct Old<'a> {
-    /// If it lacks managedFields, those of `json` count, and an untracked write keeps them.
-    pub object: &'a dyn Object,
-    /// The stored bytes.
-    pub json: &'a [u8],
+use super::Target;
+use super::stored::{NO_OWNERS, Stored};
+use crate::conversion;
+
+/// A custom resource that a webhook converts stays in its own version until the commit.
+pub(super) fn for_storage(
+    target: &Target,
+    new: &dyn Object,
+    managed_fields: &[u8],
+    old: Option<&Stored>,
+) -> Result<Encoded, ApiError> {
+    let shortcut = || {
+        let list =
+            Some(str::from_utf8(managed_fields).ok()?).filter(|_| NO_OWNERS != managed_fields);
+        let spliced =
+            old.and_then(|old| text::members(&old.entry, &changed_members(new, old)?, list));
+        spliced.or_else(|| text::object(target, new, list))
+    };
+    shortcut().map_or_else(|| plain(target, new, managed_fields), Ok)
 }
 
-pub(crate) struct Finished {
-    pub encoded: Encoded,
-    /// It equals the old object, except for the resourceVersion and the times in managedFields.
-    pub unchanged: bool,
+fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Encoded, ApiError> {
+    let mut new = new.clone_object();
+    set_managed_fields(&mut *new, managed_fields)?;
+    let json = match &target.resource_type.made {
+        Some(_) if conversion::applies(&target.resource_type) => new.to_vec(),
+        Some(_) => target.resource().encode_stored(&*new),
+        None => caravel_protobuf::complete_for_storage(target.resource().encode_stored(&*new)),
+    };
+    Encoded::new(json).map_err(ApiError::internal)
 }
 
-#[derive(Clone, Copy)]
-struct Write<'a> {
-    target: &'a Target,
-    manager: &'a str,
-    /// `None` if this write does not change who owns a field.
-    tracked_at: Option<Timestamp>,
-}
-
-impl<'a> Write<'a> {
-    fn owner(self, api_version: &'a str, now: Timestamp) -> managed::Writer<'a> {
-        managed::Writer {
-            manager: self.manager,
-            api_version,
-            subresource: self.target.subresource,
-            status_apart: self.target.resource_type.subresource("status").is_some(),
-            now,
-        }
+/// The JSON of the old and the new object. Both may omit top-level members that are equal.
+pub(super) fn for_comparison<'a>(
+    new: &dyn Object,
+    old: Option<&'a Stored>,
+) -> (Option<Cow<'a, [u8]>>, Vec<u8>) {
+    let Some(old) = old else {
+        return (None, new.to_vec());
+    };
+    match changed_members(new, old) {
+        Some(changed) => (Some(changed.select(&old.json).into()), changed.json),
+        None if old.is_verbatim => (Some(Cow::Borrowed(&old.json[..])), new.to_vec()),
+        None => (Some(old.object.to_vec().into()), new.to_vec()),
     }
 }
 
-impl Writer<'_> {
-    fn write_to<'a>(&'a self, target: &'a Target, tracked_at: Option<Timestamp>) -> Write<'a> {
-        Write {
-            target,
-            manager: &self.options.manager,
-            tracked_at,
-        }
-    }
+fn changed_members(new: &dyn Object, old: &Stored) -> Option<members::Changed> {
+    members::changed(new, &*Some(old).filter(|old| old.is_verbatim)?.object)
+}
 
-    /// Records the writer in the typed object's managedFields, before a mutation. `old` must have its own.
-    pub(super) fn track(
-        &self,
-        target: &Target,
-        object: &mut dyn Object,
-        old: Option<&dyn Object>,
-        now: Timestamp,
-    ) -> Result<(), ApiError> {
-        tree::track(self.write_to(target, Some(now)), object, old).map(drop)
-    }
-
-    /// Encodes `new` for storage, and records the writer in managedFields if there is a time `tracked_at`. A custom resource
-    /// that a webhook converts stays in its own version until the commit.
-    pub(crate) fn finish(
-        &self,
-        target: &Target,
-        new: &dyn Object,
-        old: Option<Old<'_>>,
-        tracked_at: Option<Timestamp>,
-    ) -> Result<Finished, ApiError> {
-        let write = self.write_to(target, tracked_at);
-        text::object(write, new, old).map_or_else(|| tree::object(write, new, old), Ok)
-    }
-
-    /// [`finish`](Self::finish) for some top-level members of a built-in kind in its storage version. `old` and `new` are JSON
-    /// objects of these members, as the codec writes them and without managedFields. Members in neither are copied from `entry`.
-    pub(crate) fn finish_members(
-        &self,
-        target: &Target,
-        entry: &Entry,
-        old: &[u8],
-        new: &[u8],
-        tracked_at: Option<Timestamp>,
-    ) -> Result<Finished, ApiError> {
-        let write = self.write_to(target, tracked_at);
-        text::members(write, &entry.json, &entry.meta, old, new)
-            .map_or_else(|| tree::members(write, &entry.json, old, new), Ok)
-    }
+pub(super) fn set_managed_fields(object: &mut dyn Object, json: &[u8]) -> Result<(), ApiError> {
+    let list: Vec<_> = serde_json::from_slice(json).map_err(ApiError::internal)?;
+    object.meta_mut().managed_fields = Some(list).filter(|list| !list.is_empty());
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! The verbs for callers in this process: controllers, scheduler, start-up. The same recipes as over HTTP (defaults, admission,
+//! The verbs for callers in this process: controllers, scheduler, start-up. They run the same stages as over HTTP (defaults, admission,
 //! validation, managed fields), without a socket, a body or authorization: who may call is decided by who holds the value.
 
 use crate::connection::body::{Body, empty, full};
@@ -10,7 +10,7 @@ use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
 use crate::server::ApiServer;
 use crate::write::input::Input;
-use crate::write::{Current, DeleteOptions, Part, Target, Writer, Written};
+use crate::write::{self, Current, DeleteOptions, Origin, Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, ObjectMetaExt, ResourceTypeRef};
 use caravel_auth::UserInfo;
@@ -189,7 +189,7 @@ impl Internal {
             offload::reserve(input.cost()).await;
             target.name = std::mem::take(&mut input.name);
             self.writer()
-                .create(&target, &mut || input.object(&target.resource_type), true)
+                .create(&target, || input.object(&target.resource_type))
                 .await
         }))
     }
@@ -237,7 +237,9 @@ impl Internal {
                 let object = target.resource().from_value(object);
                 object.map_err(|error| ApiError::bad_request(error.to_string()))
             };
-            self.writer().update(&target, Part::Raw, edit).await
+            self.writer()
+                .update(write::Request::update(&target), Origin::Server, edit)
+                .await
         }))
     }
 
@@ -246,9 +248,8 @@ impl Internal {
         Box::pin(offload::scope(async move {
             let _reservation = self.reserve(&target, input.cost()).await;
             offload::reserve(input.cost()).await;
-            let part = Part::at(&target);
             let object = input.object(&target.resource_type)?;
-            if part == Part::Main && conversion::applies(&target.resource_type) {
+            if target.subresource.is_empty() && conversion::applies(&target.resource_type) {
                 return Box::pin(self.replace_metadata(target, &*object)).await;
             }
             let mut first = Some(object);
@@ -257,7 +258,9 @@ impl Internal {
                     .take()
                     .map_or_else(|| input.object(&target.resource_type), Ok)
             };
-            self.writer().update(&target, part, edit).await
+            self.writer()
+                .update(write::Request::update(&target), Origin::Client, edit)
+                .await
         }))
     }
 
@@ -277,14 +280,19 @@ impl Internal {
             it.meta().finalizers != meta.finalizers
                 || it.meta().owner_references != meta.owner_references
         });
-        let part = if collects { Part::Raw } else { Part::Main };
+        let origin = if collects {
+            Origin::Server
+        } else {
+            Origin::Client
+        };
         let edit = |current: &Current<'_>| {
             let mut new = current.old.clone_object();
             *new.meta_mut() = meta.clone();
             Ok(new)
         };
+        let target = self.as_stored(target);
         self.writer()
-            .update(&self.as_stored(target), part, edit)
+            .update(write::Request::update(&target), origin, edit)
             .await
     }
 
@@ -341,9 +349,8 @@ impl Internal {
                     .map_err(|error| ApiError::bad_request(error.to_string()))
             };
             let _reservation = self.reserve(&target, 0).await;
-            self.writer()
-                .update_managed(&target, Part::at(&target), edit)
-                .await
+            let request = write::Request::update(&target).with_managed_fields();
+            self.writer().update(request, Origin::Client, edit).await
         }))
     }
 

@@ -98,7 +98,7 @@ impl OfflineServer {
                 ..WriteOptions::default()
             },
         };
-        offload::scope(writer.create(&target, &mut || Ok(object.clone_object()), false))
+        offload::scope(writer.create(&target, || Ok(object.clone_object())))
             .await
             .map(drop)
     }

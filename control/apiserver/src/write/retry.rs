@@ -1,12 +1,21 @@
-//! Decides whether an update or a deletion is tried again, and on which snapshot.
+//! Decides whether a write or a deletion is tried again, and on which snapshot.
 
-use super::{Target, Writer, Written, attempts};
-use crate::request::offload;
+use super::{Target, Writer, Written};
+use crate::request::{freshness, offload};
 use caravel_api::{ApiError, Revision};
 use caravel_store::Snapshot;
 
-/// What one attempt wrote, or the revision of the write that overtook it.
-pub(super) type Attempt = Result<Result<Written, Revision>, ApiError>;
+/// After this many attempts, the client gets the conflict.
+const ATTEMPTS: usize = 8;
+/// An attempt that waits for webhooks conflicts more often. The request's deadline still applies.
+const REVIEWED_ATTEMPTS: usize = 64;
+
+/// The result of one attempt.
+pub(super) enum Outcome {
+    Written(Written),
+    /// Another write has left the object at this revision, which is 0 if it is absent.
+    Overtaken(Revision),
+}
 
 pub(super) struct Retry<'a> {
     writer: &'a Writer<'a>,
@@ -14,39 +23,41 @@ pub(super) struct Retry<'a> {
     /// The snapshot for the next attempt.
     pub snapshot: Snapshot,
     has_refreshed: bool,
-    attempts_left: usize,
+    attempts: usize,
 }
 
 impl<'a> Retry<'a> {
-    pub(super) fn new(writer: &'a Writer<'a>, target: &'a Target, is_reviewed: bool) -> Self {
+    pub(super) fn new(writer: &'a Writer<'a>, target: &'a Target) -> Self {
         Self {
             writer,
             target,
             snapshot: writer.api.store.snapshot(),
             has_refreshed: false,
-            attempts_left: attempts(is_reviewed),
+            attempts: 0,
         }
     }
 
-    /// The result of the write, or `None` for another attempt.
-    pub(super) async fn after(&mut self, attempt: Attempt) -> Result<Option<Written>, ApiError> {
-        let decided = match &attempt {
-            Ok(done) => Ok(done.as_ref().ok().map(|written| written.revision)),
-            Err(refusal) => Err(refusal.clone()),
-        };
-        let revision = self.snapshot.revision();
-        let fresh = self
-            .writer
-            .second_look(&mut self.has_refreshed, &decided, revision);
-        self.snapshot = match fresh.await? {
+    /// Returns the result of the write, or `None` for another attempt.
+    pub(super) async fn after(
+        &mut self,
+        outcome: Result<Outcome, ApiError>,
+        is_reviewed: bool,
+    ) -> Result<Option<Written>, ApiError> {
+        self.snapshot = match self.refresh_if_doubtful(&outcome).await? {
             Some(fresh) => fresh,
-            None => match attempt? {
-                Ok(written) => return Ok(Some(written)),
-                Err(found) => self.writer.newer(found).await?,
+            None => match outcome? {
+                Outcome::Written(written) => return Ok(Some(written)),
+                Outcome::Overtaken(revision) => self.writer.newer(revision).await?,
             },
         };
-        self.attempts_left -= 1;
-        if self.attempts_left == 0 {
+        self.attempts += 1;
+        if self.attempts
+            >= if is_reviewed {
+                REVIEWED_ATTEMPTS
+            } else {
+                ATTEMPTS
+            }
+        {
             return Err(ApiError::stale(
                 &self.target.resource_type,
                 &self.target.name,
@@ -54,5 +65,24 @@ impl<'a> Retry<'a> {
         }
         offload::reserve_again().await;
         Ok(None)
+    }
+
+    /// The store has not checked a refusal, or that nothing needs to be written, and this replica may lag. Such a verdict is therefore
+    /// reached once more on a current snapshot. The second one stands, however much is written meanwhile.
+    async fn refresh_if_doubtful(
+        &mut self,
+        outcome: &Result<Outcome, ApiError>,
+    ) -> Result<Option<Snapshot>, ApiError> {
+        let revision = self.snapshot.revision();
+        let is_doubtful = match outcome {
+            Ok(Outcome::Written(written)) => !written.created && written.revision <= revision,
+            Ok(Outcome::Overtaken(_)) => false,
+            Err(refusal) => matches!(refusal.code, 403 | 404 | 409 | 422),
+        };
+        if !is_doubtful || std::mem::replace(&mut self.has_refreshed, true) {
+            return Ok(None);
+        }
+        let fresh = freshness::current(&self.writer.api.store).await?;
+        Ok((fresh.revision() > revision).then_some(fresh))
     }
 }

@@ -1,13 +1,10 @@
-//! Where the write recipes call dynamic admission.
+//! Finds the webhooks and policies for a write, and admits bodies that are not stored.
 
 use super::{Target, Writer};
-use crate::admission::dynamic::{Caller, Review, Rounds};
-use crate::admission::{Operation, lists};
+use crate::admission::Operation;
+use crate::admission::dynamic::{Caller, Review};
 use crate::request::options::Validation;
 use caravel_api::ApiError;
-
-use caravel_registry::Object;
-use caravel_store::Snapshot;
 use serde_json::{Value, json};
 
 impl<'a> Writer<'a> {
@@ -70,38 +67,5 @@ impl<'a> Writer<'a> {
         admitted
             .map(|body| caravel_codec::from_value(&body).map_err(ApiError::internal))
             .transpose()
-    }
-
-    /// Runs the built-in plugins that change an object, then mutating policies and webhooks; twice if those changed it.
-    ///
-    /// It comes before the kind's strategy prepares the object, so a mutation cannot set what a client cannot.
-    pub(super) async fn mutate(
-        &self,
-        review: &Review<'_>,
-        snapshot: &Snapshot,
-        target: &Target,
-        object: &mut Box<dyn Object>,
-        old: Option<&dyn Object>,
-    ) -> Result<(), ApiError> {
-        let operation = old.map_or(Operation::Create, |_| Operation::Update);
-        let mut rounds = Rounds::default();
-        for _ in 0..Rounds::COUNT {
-            let before = object.clone_object();
-            lists::change(
-                &mut self.admission(snapshot, target, operation),
-                Some(&mut **object),
-                old,
-            )
-            .await?;
-            target.resource().apply_defaults(&mut **object);
-            if !target.resource().same(&*before, &**object) {
-                rounds.changed();
-            }
-            match review.mutate(Some(&**object), old, &mut rounds).await? {
-                Some(mutated) => *object = mutated,
-                None => break,
-            }
-        }
-        Ok(())
     }
 }

@@ -5,6 +5,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_codec::splice;
 use caravel_registry::decoding::round_trip;
@@ -18,7 +19,13 @@ pub(super) fn is_cacheable(target: &Target) -> bool {
     target.version.made.is_none() && target.version.is_storage_version()
 }
 
+/// The managedFields of an object that has none.
+pub(super) const NO_OWNERS: Bytes = Bytes::from_static(b"[]");
+
 pub(super) struct Stored {
+    pub entry: Arc<Entry>,
+    /// The entry's JSON, unless a webhook has converted it to the request's version.
+    pub json: Bytes,
     /// Normalised.
     pub object: Arc<dyn Object>,
     /// Whether `object` is what the stored bytes say, apart from managedFields. Members that do not change can then be copied.
@@ -28,8 +35,10 @@ pub(super) struct Stored {
 
 impl Stored {
     /// An object that was decoded with its managedFields.
-    pub(super) fn whole(object: Box<dyn Object>) -> Self {
+    pub(super) fn whole(entry: Arc<Entry>, json: Bytes, object: Box<dyn Object>) -> Self {
         Self {
+            entry,
+            json,
             object: object.into(),
             is_verbatim: false,
             spare: None,
@@ -37,7 +46,7 @@ impl Stored {
     }
 
     /// The object without its managedFields.
-    pub(super) fn cached(resource: &dyn Resource, entry: &Entry) -> Result<Self, ApiError> {
+    pub(super) fn cached(resource: &dyn Resource, entry: Arc<Entry>) -> Result<Self, ApiError> {
         let object = resource
             .cached_or_decoded(entry.decoded(), &entry.json)
             .map_err(ApiError::internal)?;
@@ -51,16 +60,24 @@ impl Stored {
             (copy.into(), None)
         };
         Ok(Self {
+            json: entry.json.clone(),
+            entry,
             object,
             is_verbatim,
             spare,
         })
     }
 
-    pub(super) fn current<'a>(&'a mut self, json: &'a [u8]) -> Current<'a> {
+    pub(super) fn managed_fields(&self) -> Bytes {
+        let list = splice::find(&self.json, &["metadata", "managedFields"]);
+        let list = list.filter(|list| list.starts_with(b"["));
+        list.map_or(NO_OWNERS, |list| self.json.slice_ref(list))
+    }
+
+    pub(super) fn current(&mut self) -> Current<'_> {
         Current {
             old: &*self.object,
-            json,
+            json: &self.json,
             is_verbatim: self.is_verbatim,
             spare: Cell::new(self.spare.take()),
         }
@@ -82,15 +99,6 @@ impl Current<'_> {
     pub(crate) fn copy(&self) -> Box<dyn Object> {
         self.spare.take().unwrap_or_else(|| self.old.clone_object())
     }
-}
-
-/// Drops the managedFields that a client sent if they have no effect: a subresource ignores them, and most are the stored ones.
-pub(super) fn drop_idle_managed_fields(new: &mut dyn Object, target: &Target, json: &[u8]) {
-    new.meta_mut().managed_fields.take_if(|sent| {
-        !target.subresource.is_empty()
-            || splice::find(json, &["metadata", "managedFields"])
-                .is_some_and(|stored| serde_json::to_vec(sent).is_ok_and(|sent| sent == stored))
-    });
 }
 
 /// Has the commit cache `object`, whose encoding is the first change of `txn`, if decoding that would give the same.

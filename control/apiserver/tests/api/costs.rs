@@ -35,19 +35,19 @@ type Cost = [usize; COLUMNS.len()];
 /// Passes must match exactly. Allocations and their KiB may be a tenth off; they also reveal passes that bypass `caravel_codec`.
 #[rustfmt::skip]
 const EXPECTED: &[(&str, Cost)] = &[
-    ("create, protobuf",            [   1,    1,    0,    0,    1,  333,   97]),
-    ("create by a controller",      [   0,    2,    0,    0,    0,  254,   79]),
-    ("create, JSON",                [   1,    1,    0,    0,    0,  319,   92]),
+    ("create, protobuf",            [   1,    2,    0,    0,    1,  333,   97]),
+    ("create by a controller",      [   0,    3,    0,    0,    0,  254,   79]),
+    ("create, JSON",                [   1,    2,    0,    0,    0,  319,   92]),
     ("bind",                        [   0,    2,    0,    1,    0,  206,   72]),
     ("status patch, creating",      [   1,    2,    0,    1,    0,  607,  140]),
     ("status patch, running",       [   1,    2,    0,    1,    0,  692,  164]),
     ("status by a controller",      [   0,    3,    0,    1,    0,  312,  112]),
     ("get, JSON",                   [   0,    0,    0,    0,    0,   46,    8]),
     ("get again, protobuf",         [   0,    0,    0,    0,    0,   49,    8]),
-    ("list 27, JSON",               [   0,    0,    0,    0,    0,   74,  104]),
-    ("list 27 again, protobuf",     [   0,    0,    0,    0,    0,   91,  123]),
-    ("create, 10 JSON watches",     [   1,    1,    0,    0,    0,  323,   95]),
-    ("create, 10 protobuf watches", [   1,    1,    0,    0,    1,  328,   96]),
+    ("list 27, JSON",               [   0,    0,    0,    0,    0,   74,   95]),
+    ("list 27 again, protobuf",     [   0,    0,    0,    0,    0,   91,  103]),
+    ("create, 10 JSON watches",     [   1,    2,    0,    0,    0,  323,   95]),
+    ("create, 10 protobuf watches", [   1,    2,    0,    0,    1,  328,   96]),
     ("renew a Lease",               [   1,    2,    1,    1,    0,  245,   53]),
     ("delete",                      [   0,    0,    0,    1,    0,  201,   56]),
 ];

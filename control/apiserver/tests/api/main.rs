@@ -20,6 +20,7 @@ mod leases;
 mod loose_names;
 mod metrics;
 mod node_feed;
+mod ownership;
 mod policies;
 mod protobuf;
 mod requests;

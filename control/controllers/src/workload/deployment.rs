@@ -109,10 +109,14 @@ pub struct Rollout<'a> {
 
 impl<'a> Rollout<'a> {
     fn new(deployment: &'a Deployment, sets: &[Outline<ReplicaSet>]) -> Self {
-        // Should several have it, the oldest is the one that stays.
-        let same =
-            (0..sets.len()).filter(|at| history::has_template(&sets[*at].whole(), deployment));
-        let new = same.min_by_key(|at| (history::created(&sets[*at]), &sets[*at].metadata.name));
+        let ranked = sets.iter().enumerate().filter_map(|(at, set)| {
+            Some((
+                history::rank(&set.whole(), deployment)?,
+                &set.metadata.name,
+                at,
+            ))
+        });
+        let new = ranked.min().map(|(_, _, at)| at);
         let set = |(at, stored): (usize, &Outline<ReplicaSet>)| Set {
             object: if new == Some(at) {
                 Arc::unwrap_or_clone(stored.whole())

@@ -5,6 +5,7 @@
 use std::collections::BTreeMap;
 
 use caravel_api::{ObjectMetaExt, generate};
+use caravel_registry::apps::template;
 use jiff::Timestamp;
 use k8s_openapi::api::apps::v1::{Deployment, ReplicaSet};
 use k8s_openapi::api::core::v1::PodTemplateSpec;
@@ -51,9 +52,9 @@ pub fn created(set: &ReplicaSet) -> Timestamp {
         .map_or(Timestamp::MAX, |created| created.0)
 }
 
-/// Do both ask for the same pods, but for the hash label? Stored templates are normalised, so equality is upstream's.
+/// Whether both ask for the same pods, apart from the hash label.
 pub fn same_template(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
-    one.spec == other.spec && bare(one) == bare(other)
+    bare(one) == bare(other) && template::same_spec(one, other)
 }
 
 /// A template's metadata as it counts: without the hash, empty maps absent.
@@ -70,11 +71,12 @@ fn bare(template: &PodTemplateSpec) -> ObjectMeta {
     metadata
 }
 
-pub fn has_template(set: &ReplicaSet, deployment: &Deployment) -> bool {
-    set.spec
-        .template
-        .as_ref()
-        .is_some_and(|template| same_template(template, &deployment.spec.template))
+/// Ranks the ReplicaSets that have the Deployment's template. The lowest is its new one, and `None` has another template.
+///
+/// The same spelling comes first: releases up to 0.5.0 made a ReplicaSet for each spelling, and an upgrade must not return to an older one.
+pub fn rank(set: &ReplicaSet, deployment: &Deployment) -> Option<(bool, Timestamp)> {
+    let (own, wanted) = (set.spec.template.as_ref()?, &deployment.spec.template);
+    same_template(own, wanted).then(|| (own.spec != wanted.spec, created(set)))
 }
 
 /// The hash that names a new set: of the template and how often a name was taken.
@@ -203,6 +205,22 @@ pub fn expired<'a>(
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn another_unit_is_the_same_template_and_the_same_spelling_is_preferred() {
+        let object = |memory: &str, created: &str| {
+            let container = json!({"name": "c", "resources": {"limits": {"memory": memory}}});
+            json!({"metadata": {"creationTimestamp": created}, "spec": {"selector": {}, "template": {"spec": {"containers": [container]}}}})
+        };
+        let deployment = serde_json::from_value(object("1Gi", "2020-01-01T00:00:00Z")).unwrap();
+        let [same, older, other] =
+            [("1Gi", "2022"), ("1073741824", "2021"), ("1G", "2020")].map(|(memory, year)| {
+                let set = object(memory, &format!("{year}-01-01T00:00:00Z"));
+                rank(&serde_json::from_value(set).unwrap(), &deployment)
+            });
+        assert!(same.unwrap() < older.unwrap());
+        assert_eq!(other, None);
+    }
 
     #[test]
     fn the_hash_is_no_part_of_a_template() {

@@ -2,13 +2,33 @@
 //!
 //! Follows `ValidatePodTemplateSpecForReplicaSet` of `pkg/apis/apps/validation`.
 
-use k8s_openapi::api::core::v1::PodTemplateSpec;
+use caravel_codec::tape::Tape;
+use caravel_schema::Schema;
+use caravel_schema::equality::{Quantities, equal};
+use k8s_openapi::api::core::v1::{PodSpec, PodTemplateSpec};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use serde_json::json;
 
 use crate::core::pod::spec;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::labels;
+
+/// Whether the pods of two templates have semantically equal specs.
+pub fn same_spec(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
+    fn images(spec: &PodSpec) -> impl Iterator<Item = &Option<String>> {
+        spec.containers.iter().map(|container| &container.image)
+    }
+    match (&a.spec, &b.spec) {
+        // Most revisions differ in an image, which shows without encoding them.
+        (Some(a), Some(b)) if a != b && images(a).eq(images(b)) => {
+            let (a, b) = (caravel_codec::to_vec(a), caravel_codec::to_vec(b));
+            let ty = Schema::get().of("io.k8s.api.core.v1.PodSpec");
+            let tapes = Tape::new(&a).zip(Tape::new(&b));
+            tapes.is_some_and(|(a, b)| equal(a.root(), b.root(), ty, Quantities::ByValue))
+        }
+        (a, b) => a == b,
+    }
+}
 
 /// What is wrong with a selector and a template. `at` is where the specification stands.
 pub fn validate(

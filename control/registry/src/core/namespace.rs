@@ -6,7 +6,7 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
 use crate::meta::{self, NameRule};
-use crate::strategy::{Grace, Strategy, spec_and_status};
+use crate::strategy::{Grace, Strategy, Subresource, spec_and_status};
 use crate::validation::error_list::{At, ErrorList};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
@@ -15,6 +15,14 @@ const FINALIZER: &str = "kubernetes";
 impl Strategy for Namespace {
     const NAME: NameRule = NameRule::DnsLabel;
     const FIELDS: &'static [&'static str] = &["status.phase"];
+    const SUBRESOURCES: &'static [Subresource<Self>] = &[Subresource {
+        name: "finalize",
+        prepare: |new, old| {
+            meta::carry(&mut new.metadata, &old.metadata);
+            new.status.clone_from(&old.status);
+        },
+        validate: |new, old| meta::validate_update(&new.metadata, &old.metadata),
+    }];
 
     fn apply_defaults(&mut self) {
         if let Some(name) = self.metadata.name.clone().filter(|name| !name.is_empty()) {

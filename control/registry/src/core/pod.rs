@@ -27,7 +27,7 @@ use caravel_pod::qos;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
-use crate::strategy::{Grace, Strategy, spec_and_status};
+use crate::strategy::{Grace, Strategy, Subresource, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 
 impl Strategy for Pod {
@@ -42,6 +42,23 @@ impl Strategy for Pod {
         "status.phase",
         "status.podIP",
         "status.podIPs",
+    ];
+    const SUBRESOURCES: &'static [Subresource<Self>] = &[
+        Subresource {
+            name: "ephemeralcontainers",
+            prepare: ephemeral::prepare,
+            validate: ephemeral::validate,
+        },
+        Subresource {
+            name: "resize",
+            prepare: resize::prepare,
+            validate: resize::validate,
+        },
+        Subresource {
+            name: "eviction",
+            prepare: |pod, _| *pod = caravel_pod::status::evicted(pod, caravel_api::time::now()),
+            validate: |_, _| FieldErrors::new(),
+        },
     ];
 
     fn normalise(&mut self) {
@@ -102,6 +119,14 @@ impl Strategy for Pod {
             .owner_references
             .clone_from(&old.metadata.owner_references);
         let status = self.status.get_or_insert_default();
+        // A writer that does not know this field must not clear it.
+        if status
+            .observed_generation
+            .is_none_or(|generation| generation <= 0)
+        {
+            status.observed_generation =
+                old.status.as_ref().and_then(|old| old.observed_generation);
+        }
         if text(&status.qos_class).is_none() {
             status.qos_class = old
                 .status

@@ -151,6 +151,7 @@ impl<'a> Source<'a> for SchemaChecked<'_, 'a> {
             ensure(container.seen_fields & (1 << index) == 0)?;
             container.seen_fields |= 1 << index;
             let field = &fields[index];
+            ensure(&*key != "managedFields" || !matches!(self.source.peek(), Peeked::EmptyList))?;
             let ty = ty.field_type(field);
             let may_be_null = !field.required || !matches!(ty.shape(), Shape::Scalar(_));
             Position {

@@ -7,6 +7,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use crate::core::pod::placement;
 use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
+use crate::validation::node_labels;
 use crate::{validation::labels, validation::quantities};
 
 impl Strategy for RuntimeClass {
@@ -22,6 +23,19 @@ impl Strategy for RuntimeClass {
             .iter()
             .flat_map(|overhead| &overhead.pod_fixed);
         fixed.flat_map(|list| list.values()).collect()
+    }
+
+    fn warnings(&self, _: Option<&Self>) -> Vec<String> {
+        let selector = self
+            .scheduling
+            .iter()
+            .flat_map(|scheduling| &scheduling.node_selector);
+        let reasons = selector
+            .flatten()
+            .filter_map(|(key, _)| node_labels::deprecation(key));
+        reasons
+            .map(|why| format!("scheduling.nodeSelector: {why}"))
+            .collect()
     }
 
     fn validate(&self) -> FieldErrors {

@@ -5,11 +5,29 @@ use k8s_openapi::api::storage::v1::CSIStorageCapacity;
 
 use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
+use crate::validation::node_labels;
 use crate::{validation::labels, validation::names, validation::quantities};
 
 impl Strategy for CSIStorageCapacity {
     const UNCONDITIONAL: bool = false;
     const QUANTITIES_BY_SCHEMA: bool = true;
+
+    fn warnings(&self, _: Option<&Self>) -> Vec<String> {
+        let Some(selector) = &self.node_topology else {
+            return Vec::new();
+        };
+        let keys = selector
+            .match_expressions
+            .iter()
+            .flatten()
+            .map(|rule| &rule.key);
+        let mut warnings = node_labels::expression_warnings("nodeTopology", keys);
+        for (key, _) in selector.match_labels.iter().flatten() {
+            let why = node_labels::deprecation(key);
+            warnings.extend(why.map(|why| format!("nodeTopology.matchLabels.{key}: {why}")));
+        }
+        warnings
+    }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

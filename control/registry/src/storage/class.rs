@@ -12,6 +12,7 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList, default_text};
 use crate::validation::labels;
 use crate::validation::names;
+use crate::validation::node_labels;
 
 const POLICIES: &[&str] = &["Delete", "Retain"];
 const BINDING: &[&str] = &["Immediate", "WaitForFirstConsumer"];
@@ -22,6 +23,23 @@ impl Strategy for StorageClass {
     fn apply_defaults(&mut self) {
         default_text(&mut self.reclaim_policy, "Delete");
         default_text(&mut self.volume_binding_mode, "Immediate");
+    }
+
+    fn warnings(&self, _: Option<&Self>) -> Vec<String> {
+        let mut warnings = Vec::new();
+        for (term, topology) in self.allowed_topologies.iter().flatten().enumerate() {
+            for (index, rule) in topology
+                .match_label_expressions
+                .iter()
+                .flatten()
+                .enumerate()
+            {
+                warnings.extend(node_labels::deprecation(&rule.key).map(|why| {
+                    format!("allowedTopologies[{term}].matchLabelExpressions[{index}].key: {why}")
+                }));
+            }
+        }
+        warnings
     }
 
     fn validate(&self) -> FieldErrors {

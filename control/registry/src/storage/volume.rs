@@ -7,7 +7,9 @@ use std::path::Path as File;
 
 use caravel_api::FieldErrors;
 use caravel_api::storage::{OLD_CLASS, annotation};
-use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeSpec, PersistentVolumeStatus};
+use k8s_openapi::api::core::v1::{
+    NodeSelector, PersistentVolume, PersistentVolumeSpec, PersistentVolumeStatus,
+};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 use serde_json::json;
 
@@ -17,7 +19,7 @@ use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::difference::difference;
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text};
 use crate::validation::names;
-use crate::validation::quantities;
+use crate::validation::{node_labels, quantities};
 
 const POLICIES: &[&str] = &["Delete", "Recycle", "Retain"];
 
@@ -75,7 +77,7 @@ impl Strategy for PersistentVolume {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        let (new, old) = (spec_of(self), spec_of(old));
+        let (new, mut old) = (spec_of(self), spec_of(old));
         validate_spec(&mut errors, &new, &At::Root.child("spec"));
         let (source, before) = (source(&new), source(&old));
         if source != before {
@@ -91,7 +93,10 @@ impl Strategy for PersistentVolume {
             &new.volume_mode,
             &old.volume_mode,
         );
-        if old.node_affinity.is_some() {
+        if let Some(affinity) = &mut old.node_affinity {
+            if let Some((old, new)) = affinity.required.as_mut().zip(required_nodes(&new)) {
+                node_labels::follow_renames(old, new);
+            }
             errors.immutable(
                 &At::Root.child("nodeAffinity"),
                 &new.node_affinity,
@@ -109,8 +114,25 @@ impl Strategy for PersistentVolume {
         if spec_of(self).persistent_volume_reclaim_policy.as_deref() == Some("Recycle") {
             warnings.push("spec.persistentVolumeReclaimPolicy: The Recycle reclaim policy is deprecated. Instead, the recommended approach is to use dynamic provisioning.".to_owned());
         }
+        let terms = self.spec.as_ref().and_then(required_nodes).into_iter();
+        for (index, term) in terms
+            .flat_map(|nodes| &nodes.node_selector_terms)
+            .enumerate()
+        {
+            let path = format!("spec.nodeAffinity.required.nodeSelectorTerms[{index}]");
+            let keys = term
+                .match_expressions
+                .iter()
+                .flatten()
+                .map(|rule| &rule.key);
+            warnings.extend(node_labels::expression_warnings(&path, keys));
+        }
         warnings
     }
+}
+
+fn required_nodes(spec: &PersistentVolumeSpec) -> Option<&NodeSelector> {
+    spec.node_affinity.as_ref()?.required.as_ref()
 }
 
 fn spec_of(volume: &PersistentVolume) -> PersistentVolumeSpec {

@@ -3,7 +3,7 @@
 //! Ownership is computed from values and their types alone; nothing here reads a clock (the writer brings the time).
 //! Upstream: `k8s.io/apimachinery/pkg/util/managedfields`, `sigs.k8s.io/structured-merge-diff/v6`.
 
-use caravel_codec::tape::Node;
+use caravel_codec::tape::{Node, Tape};
 use jiff::Timestamp;
 use serde_json::Value;
 use thiserror::Error;
@@ -14,13 +14,16 @@ mod apply;
 mod changes;
 mod entries;
 mod last_applied;
-mod rewrite;
+mod scope;
 mod set;
-mod track;
+mod update;
 mod walk;
 
 #[cfg(test)]
 mod tests;
+
+use changes::Changes;
+pub use scope::Scope;
 
 /// Who writes, as it will stand in `managedFields`.
 #[derive(Clone, Copy, Debug)]
@@ -31,8 +34,8 @@ pub struct Writer<'a> {
     pub api_version: &'a str,
     /// `""` for the object itself, else `status`, `scale`...
     pub subresource: &'a str,
-    /// Is the status written only through its own URL?
-    pub status_apart: bool,
+    /// The fields that it can own.
+    pub scope: Scope,
     /// When.
     pub now: Timestamp,
 }
@@ -60,31 +63,61 @@ pub struct ConflictCause {
     pub field: String,
 }
 
-/// Notes in `new.metadata.managedFields` what the writer changed. For create (`old` absent), update, and every patch
-/// but apply. Call it on the object as it will be stored (after defaulting), before its resourceVersion is set.
-/// What the client sent as managedFields is still in `new`: an empty list asks to forget all ownership.
-pub fn track_update(old: Option<&Value>, new: &mut Value, ty: TypeRef<'_>, writer: &Writer<'_>) {
-    track::update(old, new, ty, writer);
+/// The JSON of two lists of managedFields.
+#[derive(Clone, Copy)]
+pub struct Lists<'a> {
+    /// That of the old object, or `[]`.
+    pub stored: &'a [u8],
+    /// The one that the writer sent. It replaces the stored one, except in a write to a subresource.
+    pub sent: Option<&'a [u8]>,
 }
 
-/// [`track_update`] for a built-in kind as the codec encodes it. `live` is the old object's managedFields; `old` and `new` may
-/// both omit top-level members that do not change. Returns the JSON of the new managedFields, which is `[]` if there are none.
+/// Returns the JSON of managedFields after a create, an update or any patch but an apply. It is `[]` if nobody owns anything.
 ///
-/// `None` leaves an unusual write to [`track_update`]: a reset, entries that it would normalise, or too many managers.
-pub fn track_encoded(
+/// `new` has its defaults, but nothing that admission or the strategy adds. Both objects may omit top-level members that do not change.
+pub fn track_update(
     old: Option<Node<'_>>,
     new: Node<'_>,
-    live: Option<Node<'_>>,
+    lists: Lists<'_>,
     ty: TypeRef<'_>,
     writer: &Writer<'_>,
-) -> Option<String> {
-    rewrite::update(old, new, live, ty, writer)
+) -> String {
+    let sent = lists.sent.filter(|_| writer.subresource.is_empty());
+    let replacement = update::starting_point(sent, lists.stored);
+    let list = replacement.as_deref().map_or(lists.stored, str::as_bytes);
+    if old.is_some() && list == b"[]" {
+        // An update does not begin to track an object.
+        return "[]".to_owned();
+    }
+    update::update(list, &Changes::between(old, new, ty, writer.scope), writer)
+}
+
+/// As [`track_update`], for trees that carry their managedFields. It sets those of `new`.
+pub fn track_values(old: Option<&Value>, new: &mut Value, ty: TypeRef<'_>, writer: &Writer<'_>) {
+    let stored = old
+        .and_then(entries::of)
+        .map_or("[]".into(), Value::to_string);
+    let sent = entries::of(new).map(Value::to_string);
+    let lists = Lists {
+        stored: stored.as_bytes(),
+        sent: sent.as_deref().map(str::as_bytes),
+    };
+    let (old, text) = (old.map(Value::to_string), new.to_string());
+    let old = old.as_ref().and_then(|old| Tape::new(old.as_bytes()));
+    if let Some(tape) = Tape::new(text.as_bytes()) {
+        let list = track_update(old.as_ref().map(Tape::root), tape.root(), lists, ty, writer);
+        entries::put(new, serde_json::from_str(&list).unwrap_or_default());
+    }
+}
+
+/// Whether the JSON of two lists of managedFields differs at most in its times. A write that changes only those is left out.
+pub fn same_owners(a: &[u8], b: &[u8]) -> bool {
+    entries::same_owners(a, b)
 }
 
 /// Server-side apply: merges `applied` into `live`, removes what the manager applied before and no longer does, and
-/// keeps ownership. `live` absent creates. The result is not yet defaulted or validated; one that changes nothing is
-/// `live` with the applied preconditions, so that the write can be left out. A new order of a list's items is a change,
-/// though never a conflict.
+/// keeps ownership. `live` absent creates. The result is not yet defaulted or validated. A new order of a list's items is
+/// never a conflict.
 pub fn apply(
     live: Option<&Value>,
     applied: &Value,

@@ -199,6 +199,17 @@ impl Schema {
         }
     }
 
+    /// The name of the definition at each index that has one.
+    pub(crate) fn definitions(&self) -> Vec<Option<&str>> {
+        let mut names = vec![None; self.nodes.len()];
+        for (name, id) in &self.by_definition {
+            names[*id as usize] = Some(&**name);
+        }
+        let unnamed = names.iter().rev().take_while(|name| name.is_none()).count();
+        names.truncate(names.len() - unnamed);
+        names
+    }
+
     /// A type that accepts anything, for custom resources without a schema.
     pub fn untyped() -> TypeRef<'static> {
         TypeRef {
@@ -365,9 +376,9 @@ impl<'a> TypeRef<'a> {
         &self.schema.nodes[self.id as usize]
     }
 
-    /// Is it one of `k8s-openapi`'s types?
-    pub(crate) fn is_built_in(self) -> bool {
-        std::ptr::eq(self.schema, Schema::get())
+    /// The type's index among those of `k8s-openapi`, if it is one of them.
+    pub(crate) fn built_in_index(self) -> Option<usize> {
+        std::ptr::eq(self.schema, Schema::get()).then_some(self.id as usize)
     }
 
     /// The type at an index found inside a [`Shape`].
@@ -408,6 +419,11 @@ impl<'a> TypeRef<'a> {
             Shape::Untyped { .. } => Some(self),
             Shape::List { .. } | Shape::Scalar(_) | Shape::BuiltIn(_) => None,
         }
+    }
+
+    /// As [`Self::child`], but a key that the type does not declare may hold anything.
+    pub(crate) fn child_or_untyped(self, key: &str) -> TypeRef<'a> {
+        self.child(key).unwrap_or_else(|| Schema::untyped())
     }
 
     /// The type of a list's items.

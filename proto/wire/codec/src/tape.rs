@@ -1,11 +1,12 @@
 //! A flat index over compact JSON, for walking and comparing values without building a tree.
 //!
-//! Made for JSON that this program wrote, in which equal values have equal text. It is not a validator, but it never panics.
+//! It is made for JSON that this program wrote. It is not a validator, but it never panics.
 
 use std::cmp::Ordering;
+use std::sync::LazyLock;
 
-/// Far enough below serde_json's 128 that the document still parses once its managedFields repeat its nesting.
-const MAX_DEPTH: usize = 100;
+/// serde_json parses no deeper either.
+const MAX_DEPTH: usize = 128;
 
 /// The values of a document, each before its children.
 pub struct Tape<'a> {
@@ -24,7 +25,7 @@ struct Token {
 }
 
 impl<'a> Tape<'a> {
-    /// `None` for white space, for deep nesting, and for floating-point numbers, since `1.0` equals `1`.
+    /// Returns `None` for white space and for deep nesting.
     pub fn new(json: &'a [u8]) -> Option<Self> {
         u32::try_from(json.len()).ok()?;
         let mut tape = Self {
@@ -57,7 +58,9 @@ impl<'a> Tape<'a> {
             [b'{', ..] if depth < MAX_DEPTH => self.children(start + 1, b'}', depth + 1)?,
             [b'[', ..] if depth < MAX_DEPTH => self.children(start + 1, b']', depth + 1)?,
             [b'-' | b'0'..=b'9', rest @ ..] => {
-                start + 1 + rest.iter().take_while(|byte| byte.is_ascii_digit()).count()
+                let is_part =
+                    |byte: &&u8| matches!(byte, b'0'..=b'9' | b'.' | b'e' | b'E' | b'+' | b'-');
+                start + 1 + rest.iter().take_while(is_part).count()
             }
             rest if rest.starts_with(b"true") || rest.starts_with(b"null") => start + 4,
             rest if rest.starts_with(b"false") => start + 5,
@@ -107,6 +110,13 @@ pub struct Node<'a> {
 }
 
 impl<'a> Node<'a> {
+    /// The value `{}`.
+    pub fn empty_object() -> Self {
+        static EMPTY: LazyLock<Tape<'static>> =
+            LazyLock::new(|| Tape::new(b"{}").expect("this is valid JSON"));
+        EMPTY.root()
+    }
+
     #[inline]
     fn token(self) -> Token {
         self.tape.tokens[self.index as usize]
@@ -143,6 +153,17 @@ impl<'a> Node<'a> {
     #[inline]
     pub fn is_array(self) -> bool {
         self.text().starts_with('[')
+    }
+
+    #[inline]
+    pub fn is_null(self) -> bool {
+        self.text() == "null"
+    }
+
+    /// The members of an object, with their keys.
+    #[inline]
+    pub fn members(self) -> impl Iterator<Item = (&'a str, Node<'a>)> {
+        self.children().map(|member| (member.key(), member))
     }
 
     /// The members of an object, or the items of an array.
@@ -184,12 +205,39 @@ pub fn begin_member(out: &mut String, key: &str) {
     out.push_str("\":");
 }
 
+/// Pairs up two sequences that are sorted by their escaped keys.
+pub fn outer_join<'a, A, B>(
+    left: impl Iterator<Item = (&'a str, A)>,
+    right: impl Iterator<Item = (&'a str, B)>,
+) -> impl Iterator<Item = (&'a str, (Option<A>, Option<B>))> {
+    let mut left = left.peekable();
+    let mut right = right.peekable();
+    std::iter::from_fn(move || {
+        let (key, ordering) = match (left.peek(), right.peek()) {
+            (Some((a, _)), Some((b, _))) => match order(a, b) {
+                Ordering::Greater => (*b, Ordering::Greater),
+                ordering => (*a, ordering),
+            },
+            (Some((a, _)), None) => (*a, Ordering::Less),
+            (None, Some((b, _))) => (*b, Ordering::Greater),
+            (None, None) => return None,
+        };
+        let a = left.next_if(|_| ordering.is_le()).map(|(_, a)| a);
+        let b = right.next_if(|_| ordering.is_ge()).map(|(_, b)| b);
+        Some((key, (a, b)))
+    })
+}
+
 /// Compares two strings that serde_json escaped, as a `BTreeMap` would compare the originals.
 pub fn order(a: &str, b: &str) -> Ordering {
     if a == b {
         return Ordering::Equal;
     }
-    unescaped(a).cmp(unescaped(b))
+    // Most keys differ in their first letter.
+    match (a.bytes().next(), b.bytes().next()) {
+        (Some(x), Some(y)) if x != y && x != b'\\' && y != b'\\' => x.cmp(&y),
+        _ => unescaped(a).cmp(unescaped(b)),
+    }
 }
 
 fn unescaped(text: &str) -> impl Iterator<Item = u32> {
@@ -219,7 +267,7 @@ mod tests {
 
     #[test]
     fn values_are_found_and_truncated_documents_are_refused() {
-        let json = r#"{"a\"":[-1,{},"]é\\"],"":null,"b":{"c":false}}"#.as_bytes();
+        let json = r#"{"a\"":[-1.5e+21,{},"]é\\"],"":null,"b":{"c":false}}"#.as_bytes();
         let tape = Tape::new(json).unwrap();
         let keys: Vec<_> = tape.root().children().map(Node::key).collect();
         assert_eq!(keys, [r#"a\""#, "", "b"]);
@@ -230,7 +278,7 @@ mod tests {
             .children()
             .map(Node::text)
             .collect();
-        assert_eq!(items, ["-1", "{}", r#""]é\\""#]);
+        assert_eq!(items, ["-1.5e+21", "{}", r#""]é\\""#]);
         assert!(tape.root().get("c").is_none());
         for end in 0..json.len() {
             assert!(Tape::new(&json[..end]).is_none(), "{end}");
@@ -238,17 +286,9 @@ mod tests {
     }
 
     #[test]
-    fn other_spellings_and_deep_nesting_are_refused() {
-        let deep = "[".repeat(110) + &"]".repeat(110);
-        for json in [
-            "[1.0]",
-            "[1e21]",
-            "[1, 2]",
-            "[1}",
-            "{}{}",
-            r#"{é":1}"#,
-            &deep,
-        ] {
+    fn invalid_json_and_deep_nesting_are_refused() {
+        let deep = "[".repeat(130) + &"]".repeat(130);
+        for json in ["[1, 2]", "[1}", "{}{}", r#"{é":1}"#, &deep] {
             assert!(Tape::new(json.as_bytes()).is_none(), "{json}");
         }
     }

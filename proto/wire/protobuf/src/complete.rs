@@ -31,6 +31,16 @@ pub fn complete_for_storage(json: Vec<u8>) -> Vec<u8> {
     }
 }
 
+/// The JSON that Go writes for the zero value of an OpenAPI definition, such as `io.k8s.api.core.v1.Container`.
+pub fn zero_value(definition: &str) -> Option<Vec<u8>> {
+    let mut output = Output {
+        json: Vec::new(),
+        added_zero: false,
+    };
+    output.zero(Type::Message(Message::defined_as(definition)?));
+    Some(output.json)
+}
+
 struct Output {
     json: Vec<u8>,
     added_zero: bool,

@@ -172,6 +172,12 @@ impl Message {
         }
     }
 
+    /// The message of an OpenAPI definition, whose name ends with the message's: `io.k8s.api.core.v1.Pod` is `core.v1.Pod`.
+    pub(crate) fn defined_as(definition: &str) -> Option<Message> {
+        let (dot, _) = definition.rmatch_indices('.').nth(2)?;
+        TABLE.names.get(&definition[dot + 1..]).copied()
+    }
+
     /// The schema of a CRD.
     pub(crate) fn schema() -> Message {
         *SCHEMA

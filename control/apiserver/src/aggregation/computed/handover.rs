@@ -66,7 +66,7 @@ async fn remove(
     entry: &APIService,
 ) -> Result<bool, ApiError> {
     if context.query.text("dryRun").is_some() {
-        return Ok(false);
+        return Ok(context.would_replace.set(()).is_ok());
     }
     let options = DeleteOptions {
         revision: entry.metadata.resource_version.clone(),

@@ -10,8 +10,9 @@ use crate::endpoints::verbs::writer;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
-use crate::write::{Current, Edited, Part, Target, autoscaled};
+use crate::write::{Current, Origin, Request, Target, Writer, autoscaled};
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
+use caravel_schema::managed;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
@@ -77,8 +78,9 @@ pub(crate) async fn scale(
         same_value(target, "Scale", &wanted)?;
         Box::new(move |_| Ok(wanted.clone()))
     };
+    let request = Request::update(target).with_managed_fields();
     let done = writer
-        .update_managed(target, Part::Main, |current: &Current<'_>| {
+        .update(request, Origin::Tracked, |current: &Current<'_>| {
             let mut value = current.old.to_value();
             let wanted =
                 change(&scale_of(&target.resource_type, &value).map_err(ApiError::internal)?)?;
@@ -109,9 +111,10 @@ pub(crate) async fn scale(
                 ));
             };
             if applies {
-                value = patch::merged(&writer, target, Some(&value), &applied(target, number))?;
+                let live = without_zero(target, value);
+                value = patch::merged(&writer, target, Some(&live), &applied(target, number))?;
             } else {
-                set_replicas(&target.resource_type, &mut value, number);
+                value = scaled(&writer, target, value, number);
             }
             autoscaled::copy(&wanted, &mut value);
             value["metadata"]["resourceVersion"] = wanted
@@ -119,15 +122,42 @@ pub(crate) async fn scale(
                 .cloned()
                 .unwrap_or(Value::Null);
             let object = target.resource().from_value(value);
-            Ok(Edited {
-                object: object.map_err(|error| ApiError::bad_request(error.to_string()))?,
-                tracked: applies,
-            })
+            object.map_err(|error| ApiError::bad_request(error.to_string()))
         })
         .await?;
     let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
     let scale = scale_of(&target.resource_type, &value).map_err(ApiError::bad_request)?;
     answer(context, &scale)
+}
+
+/// The object with these replicas, and with the writer as their owner.
+fn scaled(writer: &Writer<'_>, target: &Target, object: Value, replicas: i32) -> Value {
+    let resource_type = &target.resource_type;
+    let old = without_zero(target, object);
+    let mut new = old.clone();
+    set_replicas(resource_type, &mut new, replicas);
+    let mut new = without_zero(target, new);
+    let api_version = resource_type.api_version();
+    let manager = writer.manager(target, &api_version, time::now());
+    managed::track_values(
+        Some(&old),
+        &mut new,
+        caravel_registry::types(resource_type),
+        &manager,
+    );
+    set_replicas(resource_type, &mut new, replicas);
+    new
+}
+
+/// Upstream tracks ownership on the Scale, which omits a zero. So scaling to zero leaves the field without an owner.
+fn without_zero(target: &Target, mut object: Value) -> Value {
+    let replicas = caravel_registry::replicas(&target.resource_type);
+    let path = replicas.map_or(".spec.replicas", |replicas| replicas.path());
+    let (parent, name) = path.rsplit_once('.').unwrap_or_default();
+    if let Some(Value::Object(members)) = object.pointer_mut(&parent.replace('.', "/")) {
+        members.retain(|key, value| key != name || *value != 0);
+    }
+    object
 }
 
 /// kubectl sends the object's own kind.

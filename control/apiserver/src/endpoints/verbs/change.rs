@@ -1,4 +1,4 @@
-//! create, replace, delete and deletecollection: from the body to the recipe to the answer.
+//! create, replace, delete and deletecollection: each reads its body, calls the writer, and shapes the response.
 
 use super::object::RequestObject;
 use super::{protobuf_to_json, read, writer, written, yaml_to_json};
@@ -15,7 +15,7 @@ use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
 use crate::request::selection::Selection;
 use crate::server::ApiServer;
-use crate::write::{Current, DeleteOptions, Part, Target, Written};
+use crate::write::{Current, DeleteOptions, Origin, Request, Target, Verb, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceTypeRef};
 use caravel_registry::Object;
@@ -33,10 +33,12 @@ pub(crate) async fn create(
     target: Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, context, "CreateOptions")?;
+    let mut writer = writer(api, context, "CreateOptions")?;
+    writer.options.ignores_existing =
+        writer.options.dry_run && context.would_replace.get().is_some();
     let mut sent =
         RequestObject::read(context, &target.version, body, writer.options.validation).await?;
-    let done = writer.create(&target, &mut || sent.take(), true).await?;
+    let done = writer.create(&target, || sent.take()).await?;
     let _ = context.created.set(done.name.clone());
     written(context, &target, done, sent.warnings)
 }
@@ -57,35 +59,21 @@ pub(crate) async fn replace(
             target.name
         )));
     }
-    let part = Part::at(target);
     let resource = target.resource();
-    let creates = resource.created_by_put() && target.subresource.is_empty();
-    for _ in 0..2 {
-        let done = writer
-            .update(target, part, |_: &Current<'_>| {
-                let object = sent.take()?;
-                if resource.unconditional() || is_conditional(&*object) {
-                    Ok(object)
-                } else {
-                    Err(unconditional(target))
-                }
-            })
-            .await;
-        let done = match done {
-            Err(error) if error.is_not_found() && creates => {
-                authorization::also(api, context, "create")?;
-                Box::pin(writer.create(target, &mut || sent.take().map(without_version), true))
-                    .await
-            }
-            done => done,
-        };
-        match done {
-            // Somebody was faster: then it is there.
-            Err(error) if error.is_already_exists() && creates => {}
-            done => return written(context, target, done?, sent.warnings),
-        }
+    let authorize = || authorization::also(api, context, "create");
+    let mut request = Request::update(target);
+    if resource.created_by_put() && target.subresource.is_empty() {
+        request.verb = Verb::UpdateOrCreate(&authorize);
     }
-    Err(ApiError::stale(&target.resource_type, &target.name))
+    let mut edit = |current: Option<&Current<'_>>| {
+        let object = sent.take()?;
+        if current.is_some() && !resource.unconditional() && !is_conditional(&*object) {
+            return Err(unconditional(target));
+        }
+        Ok((object, Origin::Client))
+    };
+    let done = writer.write(request, &mut edit).await?;
+    written(context, target, done, sent.warnings)
 }
 
 fn is_conditional(object: &dyn Object) -> bool {
@@ -112,11 +100,6 @@ fn unconditional(target: &Target) -> ApiError {
         name,
         &FieldErrors(errors),
     )
-}
-
-fn without_version(mut object: Box<dyn Object>) -> Box<dyn Object> {
-    object.meta_mut().resource_version = None;
-    object
 }
 
 async fn delete_options(context: &RequestContext, body: Body) -> Result<DeleteOptions, ApiError> {

@@ -1,25 +1,23 @@
 //! patch in its four forms, one of which (apply) also creates. Upstream: apiserver/pkg/endpoints/handlers/patch.go.
 
+mod apply;
 mod status;
 
-use super::{check_depth, decode, read, writer, written, yaml_to_json};
+pub(crate) use apply::merged;
+
+use super::{check_depth, read, writer, written, yaml_to_json};
 use crate::connection::body::Body;
 use crate::encoding::version;
-use crate::filters::authorization;
 use crate::request::context::RequestContext;
-use crate::request::freshness;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions, refuse};
 use crate::server::ApiServer;
-use crate::write::{Current, Part, Target, Writer};
+use crate::write::{Current, Origin, Request, Target};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType};
-use caravel_registry::{Object, aggregation};
-use caravel_schema::managed::{self, ApplyError};
+use caravel_registry::Object;
 use caravel_schema::patch::{PatchError, merge, strategic};
-use caravel_schema::strict::Violation;
 use http::{Response, header};
-use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use serde_json::Value;
 
 /// The forms of a patch, by content type.
@@ -140,27 +138,6 @@ pub(super) fn check_keys(yaml: &[u8], validation: Validation) -> Result<Vec<Stri
     Ok([found.duplicate, found.converted].concat())
 }
 
-/// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.
-fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
-    let fields = unknown.iter().map(|violation| match violation {
-        Violation::Unknown(path) => format!(".{path}: field not declared in schema"),
-        Violation::Duplicate(_) => violation.to_string(),
-    });
-    let Target {
-        version,
-        namespace,
-        name,
-        ..
-    } = target;
-    ApiError::bad_request(format!(
-        "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): {}",
-        version.group,
-        version.version,
-        version.kind,
-        fields.collect::<Vec<_>>().join(", ")
-    ))
-}
-
 fn refused(error: PatchError) -> ApiError {
     let text = error.to_string();
     match error.code() {
@@ -185,7 +162,7 @@ pub(crate) async fn patch(
     let patch = Patch::read(context, &target.resource_type, body).await?;
     check_options(&writer.options, patch.form)?;
     if patch.form == Form::Apply {
-        return apply(&writer, context, target, &patch).await;
+        return apply::apply(&writer, context, target, &patch).await;
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
@@ -209,11 +186,11 @@ pub(crate) async fn patch(
         warnings = unknown;
         Ok(object)
     };
-    let done = if patch.may_use_managed_fields() {
-        writer.update_managed(target, Part::at(target), edit).await
-    } else {
-        writer.update(target, Part::at(target), edit).await
+    let request = Request {
+        reads_managed_fields: patch.may_use_managed_fields(),
+        ..Request::update(target)
     };
+    let done = writer.update(request, Origin::Client, edit).await;
     written(context, target, done?, warnings)
 }
 
@@ -291,12 +268,6 @@ fn strict(
     Ok(unknown)
 }
 
-fn from_patched(resource_type: &ResourceType, patched: Value) -> Result<Box<dyn Object>, ApiError> {
-    caravel_registry::resource(resource_type)
-        .from_value(patched.clone())
-        .map_err(|error| invalid_patch(&patched, error.to_string()))
-}
-
 pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), ApiError> {
     let mut errors = Vec::new();
     if form == Form::Apply {
@@ -313,133 +284,4 @@ pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), Ap
         ));
     }
     refuse("PatchOptions", errors)
-}
-
-/// Server-side apply: changes the object, or makes it.
-async fn apply(
-    writer: &Writer<'_>,
-    context: &RequestContext,
-    target: &Target,
-    patch: &Patch,
-) -> Result<Response<Body>, ApiError> {
-    let resource_type = &target.resource_type;
-    check_applied(&patch.value, target)?;
-    let unknown = caravel_registry::strict_violations(&target.version, &patch.bytes);
-    if writer.options.validation == Validation::Strict && !unknown.is_empty() {
-        return Err(undeclared(target, &unknown));
-    }
-    let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
-    // Whoever applies in an older version owns the same fields under today's names.
-    let applied = &version::typed(&target.version, patch.value.clone())
-        .map_err(|error| ApiError::bad_request(error.to_string()))?;
-    let warnings = if writer.options.validation == Validation::Warn {
-        unknown
-    } else {
-        Vec::new()
-    };
-    for _ in 0..2 {
-        let exists = writer.api.store.snapshot().entry(&target.key()).is_some();
-        let done = if exists {
-            writer
-                .update_managed(target, Part::at(target), |current: &Current<'_>| {
-                    let mut live = current.old.to_value();
-                    if current.old.typed::<APIService>().is_some() {
-                        aggregation::yield_fields(&mut live, applied);
-                    }
-                    let merged = merged(writer, target, Some(&live), applied)?;
-                    Ok(crate::write::Edited {
-                        object: from_patched(resource_type, merged)?,
-                        tracked: true,
-                    })
-                })
-                .await
-        } else if target.subresource.is_empty() {
-            if let Err(refusal) = authorization::also(writer.api, context, "create") {
-                // A replica that lags may only not know the object yet.
-                let fresh = freshness::current(&writer.api.store).await?;
-                if fresh.entry(&target.key()).is_none() {
-                    return Err(refusal);
-                }
-                continue;
-            }
-            let merged = merged(writer, target, None, applied)?;
-            let json = serde_json::to_vec(&merged).map_err(ApiError::internal)?;
-            let mut decoded = || {
-                let (mut object, _) = decode(resource_type, &json, Validation::Ignore)?;
-                object.meta_mut().name = Some(target.name.clone());
-                Ok(object)
-            };
-            Box::pin(writer.create(target, &mut decoded, false)).await
-        } else {
-            Err(ApiError::not_found(resource_type, &target.name))
-        };
-        match done {
-            // Somebody created or deleted it in between: once more.
-            Err(error) if error.is_already_exists() || (error.is_not_found() && exists) => {}
-            done => return written(context, target, done?, warnings),
-        }
-    }
-    Err(ApiError::stale(resource_type, &target.name))
-}
-
-pub(crate) fn merged(
-    writer: &Writer<'_>,
-    target: &Target,
-    live: Option<&Value>,
-    applied: &Value,
-) -> Result<Value, ApiError> {
-    let resource_type = &target.resource_type;
-    let who = managed::Writer {
-        manager: &writer.options.manager,
-        api_version: &resource_type.api_version(),
-        subresource: target.subresource,
-        status_apart: resource_type.subresource("status").is_some(),
-        now: caravel_api::time::now(),
-    };
-    let force = writer.options.force.unwrap_or(false);
-    managed::apply(
-        live,
-        applied,
-        caravel_registry::types(resource_type),
-        &who,
-        force,
-    )
-    .map_err(|error| match error {
-        ApplyError::Conflict { message, causes } => ApiError::apply_conflict(
-            message,
-            causes.into_iter().map(|cause| (cause.message, cause.field)),
-        ),
-        ApplyError::Malformed(why) => ApiError::bad_request(why),
-    })
-}
-
-fn check_applied(applied: &Value, target: &Target) -> Result<(), ApiError> {
-    let text = |pointer: &str| {
-        applied
-            .pointer(pointer)
-            .and_then(Value::as_str)
-            .unwrap_or_default()
-    };
-    let version = &target.version;
-    if text("/apiVersion") != version.api_version() || text("/kind") != version.kind {
-        return Err(ApiError::bad_request(format!(
-            "Incorrect version specified in apply patch. Specified patch version: {}, expected: {}",
-            text("/apiVersion"),
-            version.api_version()
-        )));
-    }
-    let name = text("/metadata/name");
-    if !name.is_empty() && name != target.name {
-        return Err(ApiError::bad_request(format!(
-            "metadata.name: Invalid value: {name:?}: the name of the object ({name}) does not match the name on the URL ({})",
-            target.name
-        )));
-    }
-    if applied
-        .pointer("/metadata/managedFields")
-        .is_some_and(|fields| !fields.is_null())
-    {
-        return Err(ApiError::bad_request("metadata.managedFields must be nil"));
-    }
-    Ok(())
 }

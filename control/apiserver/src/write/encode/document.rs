@@ -36,7 +36,7 @@ impl Json {
 }
 
 /// Whether this member of `metadata` is rewritten by every write.
-pub(super) fn is_bookkeeping(key: &str) -> bool {
+fn is_bookkeeping(key: &str) -> bool {
     matches!(key, "managedFields" | "resourceVersion")
 }
 
@@ -90,14 +90,13 @@ impl<'a> Document<'a> {
         Some(json)
     }
 
-    /// The form without added keys. Unless `is_sorted`, it begins with `apiVersion` and `kind`.
-    pub(super) fn incomplete(&self, is_sorted: bool) -> Json {
-        let type_meta = [self.api_version, self.kind];
-        let mut json = self.begin(if is_sorted { &[] } else { &type_meta });
+    /// The form without added keys, which begins with `apiVersion`.
+    pub(super) fn incomplete(&self) -> Json {
+        let mut json = self.begin(&[self.api_version, self.kind]);
         for &member in &self.members {
             if member.key() == "metadata" {
                 json.slot = self.write_metadata(&mut json.text);
-            } else if is_sorted || !is_type_meta(member) {
+            } else if !is_type_meta(member) {
                 member.copy_member(&mut json.text);
             }
         }

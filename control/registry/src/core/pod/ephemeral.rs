@@ -12,9 +12,7 @@ use crate::validation::error_list::{At, ErrorList};
 /// Makes `new` the old pod with the new list.
 pub fn prepare(new: &mut Pod, old: &Pod) {
     let list = new.spec.take().and_then(|spec| spec.ephemeral_containers);
-    let owners = new.metadata.managed_fields.take();
     new.clone_from(old);
-    new.metadata.managed_fields = owners;
     if list != spec_of(old).ephemeral_containers {
         new.spec.get_or_insert_default().ephemeral_containers = list;
         new.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);

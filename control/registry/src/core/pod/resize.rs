@@ -21,9 +21,7 @@ fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
 /// Makes `new` the old pod with the new resources. Other lists of containers are kept, for `validate` to refuse.
 pub fn prepare(new: &mut Pod, old: &Pod) {
     let wanted = new.spec.take().unwrap_or_default();
-    let owners = new.metadata.managed_fields.take();
     new.clone_from(old);
-    new.metadata.managed_fields = owners;
     let spec = new.spec.get_or_insert_default();
     let mut errors = ErrorList::new();
     order(&mut errors, &wanted, spec);

@@ -7,24 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 
 use crate::validation::error_list::{At, text};
-
-/// Labels of nodes that have a newer name.
-const OLD_LABELS: &[(&str, &str)] = &[
-    ("beta.kubernetes.io/arch", "kubernetes.io/arch"),
-    ("beta.kubernetes.io/os", "kubernetes.io/os"),
-    (
-        "failure-domain.beta.kubernetes.io/region",
-        "topology.kubernetes.io/region",
-    ),
-    (
-        "failure-domain.beta.kubernetes.io/zone",
-        "topology.kubernetes.io/zone",
-    ),
-    (
-        "beta.kubernetes.io/instance-type",
-        "node.kubernetes.io/instance-type",
-    ),
-];
+use crate::validation::node_labels;
 
 pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
     let mut warnings = Vec::new();
@@ -45,9 +28,9 @@ pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
         }
     }
     for key in spec.node_selector.iter().flatten().map(|(key, _)| key) {
-        if let Some((_, newer)) = OLD_LABELS.iter().find(|(old, _)| old == key) {
+        if let Some(why) = node_labels::deprecation(key) {
             warnings.push(format!(
-                "{}: deprecated since v1.14; use \"{newer}\" instead",
+                "{}: {why}",
                 at.child("nodeSelector").key(key).path()
             ));
         }

@@ -62,6 +62,7 @@ impl Identity {
                     .map_err(|cause| self.refuse(format!("metadata: {cause}")))?
             }
         };
+        members.values_mut().for_each(normalise_numbers);
         Ok(Custom {
             meta,
             members,
@@ -97,6 +98,7 @@ impl Identity {
         };
         // Upstream counts from one, also what was stored before it counted.
         meta.generation.get_or_insert(1);
+        members.values_mut().for_each(normalise_numbers);
         Ok(Custom {
             meta,
             members,
@@ -125,6 +127,25 @@ impl Custom {
             members.remove("metadata");
             self.members = members;
         }
+    }
+}
+
+/// Go writes the number `1.0` as `1`.
+fn normalise_numbers(value: &mut Value) {
+    /// Every integer up to this has an exact float.
+    const EXACT: f64 = (1_u64 << f64::MANTISSA_DIGITS) as f64;
+    match value {
+        Value::Array(items) => items.iter_mut().for_each(normalise_numbers),
+        Value::Object(members) => members.values_mut().for_each(normalise_numbers),
+        Value::Number(number) if number.is_f64() => {
+            let float = number
+                .as_f64()
+                .filter(|float| float.fract() == 0.0 && float.abs() <= EXACT);
+            if let Some(float) = float {
+                *value = (float as i64).into();
+            }
+        }
+        _ => {}
     }
 }
 

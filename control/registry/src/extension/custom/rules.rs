@@ -343,12 +343,10 @@ impl Resource for Rules {
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object) {
         let (new, old) = (of_mut(new), of(old));
         let status = new.members.remove("status");
-        let fields = new.meta.managed_fields.take();
         *new = Custom {
             overfull: new.overfull,
             ..old.clone()
         };
-        new.meta.managed_fields = fields;
         match status {
             Some(status) => new.members.insert("status".to_owned(), status),
             None => new.members.remove("status"),

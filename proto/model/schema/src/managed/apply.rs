@@ -3,13 +3,15 @@
 //!
 //! Upstream: `structured-merge-diff/v6/merge/update.go` (`Apply`, `prune`), `managedfields/internal/conflict.go`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
+use super::changes::Changes;
 use super::entries::{self, Entry};
+use super::scope::SERVERS_OWN;
 use super::set::Set;
-use super::{ApplyError, ConflictCause, Writer, last_applied, track, walk};
+use super::{ApplyError, ConflictCause, Writer, last_applied, walk};
 use crate::tree::TypeRef;
 
 /// Upstream's name of the owner of everything that was there before ownership was kept.
@@ -33,15 +35,15 @@ pub(super) fn apply(
     }
     let empty = json!({});
     let base = live.unwrap_or(&empty);
-    let before = managers(live, ty, writer);
+    let mut others = managers(live, ty, writer);
 
     let mut fields = walk::field_set(applied, ty);
-    track::strip(&mut fields, writer);
+    fields.restrict_to(writer.scope);
     let mine = Entry::new(writer, true, fields);
-    let mut others = before.clone();
+    let identity = mine.identity();
     let last = others
         .iter()
-        .position(|entry| entry.belongs_to(&mine))
+        .position(|entry| entry.identity() == identity)
         .map(|index| others.remove(index));
 
     let mut result = walk::merge(base, applied, ty);
@@ -51,11 +53,11 @@ pub(super) fn apply(
         result = prune(result, &last.fields, &mine.fields, &others, ty);
         keep_identity(&mut result, &merged);
     }
-    entries::put(&mut result, None);
+    entries::put(&mut result, Vec::new());
 
-    let difference = track::difference(live, &result, ty, writer);
-    let mut changed = difference.added.clone();
-    changed.union(&difference.modified);
+    let changes = Changes::of_values(live, &result, ty, writer.scope)
+        .ok_or_else(|| ApplyError::Malformed("the object is nested too deeply".into()))?;
+    let changed = changes.written();
     let conflicts: Vec<(usize, Set)> = others
         .iter()
         .enumerate()
@@ -75,20 +77,12 @@ pub(super) fn apply(
     for (index, taken) in &conflicts {
         others[*index].fields.subtract(taken);
     }
+    let removed = changes.removed();
     for other in &mut others {
-        other.fields.subtract(&difference.removed);
-    }
-    if live.is_some()
-        && last.as_ref().is_some_and(|last| unchanged(last, &mine))
-        && same_content(base, &result, writer)
-    {
-        // The managedFields keep their times. An applied resourceVersion or UID is still a precondition of the write.
-        let mut kept = base.clone();
-        keep_identity(&mut kept, &result);
-        return Ok(kept);
+        other.fields.subtract(&removed);
     }
     others.push(mine);
-    entries::store(&mut result, others);
+    entries::put(&mut result, entries::encode(others));
     Ok(result)
 }
 
@@ -97,7 +91,7 @@ fn keep_servers_own(result: &mut Value, base: &Value, applied: &Value) {
     let Some(metadata) = result.get_mut("metadata").and_then(Value::as_object_mut) else {
         return;
     };
-    for key in track::SERVERS_OWN {
+    for key in SERVERS_OWN {
         if applied["metadata"].get(key).is_some_and(Value::is_null) {
             match base["metadata"].get(key) {
                 Some(live) => metadata.insert((*key).to_owned(), live.clone()),
@@ -109,34 +103,11 @@ fn keep_servers_own(result: &mut Value, base: &Value, applied: &Value) {
 
 /// Nobody owns what the server says of an object, so nobody takes it away either.
 fn keep_identity(result: &mut Value, merged: &Value) {
-    for key in track::SERVERS_OWN {
+    for key in SERVERS_OWN {
         if let Some(value) = merged["metadata"].get(key) {
             result["metadata"][*key] = value.clone();
         }
     }
-}
-
-fn unchanged(last: &Entry, mine: &Entry) -> bool {
-    last.fields == mine.fields && last.api_version == mine.api_version
-}
-
-/// Whether the values that the writer can change are equal. An empty difference does not show that: it ignores the order of lists.
-fn same_content(old: &Value, new: &Value, writer: &Writer<'_>) -> bool {
-    let is_skipped = |key: &str| {
-        matches!(key, "apiVersion" | "kind" | "metadata") || track::is_reset(key, writer)
-    };
-    let is_servers_own = |key: &str| track::SERVERS_OWN.contains(&key);
-    same_members(old, new, is_skipped)
-        && same_members(&old["metadata"], &new["metadata"], is_servers_own)
-}
-
-fn same_members(old: &Value, new: &Value, is_skipped: impl Fn(&str) -> bool) -> bool {
-    let objects = old.as_object().into_iter().chain(new.as_object());
-    let keys: BTreeSet<&str> = objects.flat_map(Map::keys).map(String::as_str).collect();
-    keys.into_iter().all(|key| {
-        let values = old.get(key).zip(new.get(key));
-        is_skipped(key) || values.is_some_and(|(old, new)| walk::same(old, new))
-    })
 }
 
 /// The entries of the live object; one that was never tracked belongs to "before-first-apply".
@@ -146,8 +117,8 @@ fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<E
     if !managers.is_empty() {
         return managers;
     }
-    let mut fields = walk::field_set(live, ty);
-    track::strip(&mut fields, writer);
+    let changes = Changes::of_values(None, live, ty, writer.scope);
+    let fields = changes.unwrap_or_default().written();
     vec![Entry::new(
         &Writer {
             manager: BEFORE_FIRST_APPLY,

@@ -1,37 +1,39 @@
-//! The fields that differ between two encoded objects: `track::difference` without trees. Values with equal text are skipped.
+//! The fields that differ between two objects. Updates and applies both derive ownership from them.
 //!
-//! The members of every object must be sorted by key, as the codec writes them, except for a top-level `apiVersion` and `kind`.
+//! The order of a list's items is not a field, so objects without changes can still differ. Upstream: `structured-merge-diff/v6/typed/compare.go`.
 
-use std::cmp::Ordering;
 use std::fmt::Write;
 use std::ops::Range;
 
-use caravel_codec::tape::{Node, order};
+use caravel_codec::tape::{Node, Tape, order};
+use serde_json::Value;
 
-use super::Writer;
-use super::track::{ALWAYS_THERE, SERVERS_OWN, is_reset};
-use super::walk::child;
+use super::scope::{Position, SERVERS_OWN, Scope, TYPE_META};
+use super::set::Set;
+use crate::equality::{Pair, Quantities, differing_members, equal};
 use crate::tree::{ListKind, Shape, TypeRef};
 
-/// A tree of fields in one vector: each before its children, which are sorted by key. The object itself has index 0.
+/// A tree of fields, in a few allocations.
+#[derive(Default)]
 pub(super) struct Changes {
     /// The FieldsV1 keys, escaped for JSON.
     keys: String,
-    pub fields: Vec<Change>,
+    /// The children of each field are adjacent, and sorted by key.
+    fields: Vec<Change>,
+    /// The fields whose parent is still being compared.
+    pending: Vec<Change>,
+    pub root: Change,
 }
 
 /// A field that changed, or that leads to one.
 #[derive(Default)]
 pub(super) struct Change {
     key: Range<usize>,
-    descendants: usize,
+    children: Range<usize>,
     /// Added or modified.
     pub is_written: bool,
     pub is_removed: bool,
 }
-
-/// The old and the new value of a field.
-type Pair<'a> = (Option<Node<'a>>, Option<Node<'a>>);
 
 struct Item<'a> {
     key: Range<usize>,
@@ -40,37 +42,56 @@ struct Item<'a> {
 }
 
 impl Changes {
+    /// A new object is compared with the zero value of its type.
     pub(super) fn between(
         old: Option<Node<'_>>,
         new: Node<'_>,
         ty: TypeRef<'_>,
-        writer: &Writer<'_>,
+        scope: Scope,
     ) -> Self {
         let mut changes = Self {
             keys: String::with_capacity(1024),
             fields: Vec::with_capacity(64),
+            pending: Vec::with_capacity(24),
+            root: Change::default(),
         };
-        changes.open(0..0);
-        let is_owned =
-            |name: &str| name != "apiVersion" && name != "kind" && !is_reset(name, writer);
-        for (name, pair) in differing_members((old, Some(new)), is_owned) {
-            let below = child(ty, name);
-            let at = changes.open_member(name);
-            if name == "metadata" {
-                changes.compare_members(pair, below, SERVERS_OWN);
+        let pair = (Some(old.unwrap_or(Node::empty_object())), Some(new));
+        for (name, pair) in differing_members(pair, ty, TYPE_META) {
+            let Some(position) = scope.root().enter(name) else {
+                continue;
+            };
+            let (key, ty) = (changes.member_key(name), ty.child_or_untyped(name));
+            let change = if name == "metadata" {
+                let first = changes.pending.len();
+                changes.compare_members(pair, ty, position, SERVERS_OWN);
+                changes.parent_of(first)
             } else {
-                changes.compare(at, pair, below);
-            }
-            if changes.close(at) && old.is_none() {
-                changes.disown_structs(at, name, below);
-            }
+                changes.compare(pair, ty, position)
+            };
+            changes.add(key, change);
         }
-        changes.fields[0].descendants = changes.fields.len() - 1;
+        changes.root = changes.parent_of(0);
         changes
     }
 
+    /// As [`Self::between`], for trees. Returns `None` if one is nested too deeply.
+    pub(super) fn of_values(
+        old: Option<&Value>,
+        new: &Value,
+        ty: TypeRef<'_>,
+        scope: Scope,
+    ) -> Option<Self> {
+        let (old, new) = (old.map_or("{}".into(), Value::to_string), new.to_string());
+        let (old, new) = (Tape::new(old.as_bytes())?, Tape::new(new.as_bytes())?);
+        Some(Self::between(Some(old.root()), new.root(), ty, scope))
+    }
+
     pub(super) fn is_empty(&self) -> bool {
-        self.fields.len() == 1
+        self.fields.is_empty()
+    }
+
+    pub(super) fn has_written(&self) -> bool {
+        self.fields.iter().any(|field| field.is_written)
     }
 
     /// An upper bound for the size of these fields in FieldsV1.
@@ -78,80 +99,119 @@ impl Changes {
         self.keys.len() + self.fields.len() * r#","":{".":{}}"#.len()
     }
 
-    /// The key and the index of each child.
-    pub(super) fn children(&self, at: usize) -> impl Iterator<Item = (&str, usize)> {
-        let end = self.after(at);
-        let inside = move |index| (index < end).then_some(index);
-        std::iter::successors(inside(at + 1), move |index| inside(self.after(*index)))
-            .map(|index| (self.key(&self.fields[index].key), index))
+    pub(super) fn children(&self, parent: &Change) -> impl Iterator<Item = (&str, &Change)> {
+        let children = self.fields[parent.children.clone()].iter();
+        children.map(|child| (self.key(&child.key), child))
+    }
+
+    pub(super) fn child(&self, parent: &Change, key: &str) -> Option<&Change> {
+        let children = &self.fields[parent.children.clone()];
+        let found = children.binary_search_by(|child| order(self.key(&child.key), key));
+        children.get(found.ok()?)
+    }
+
+    pub(super) fn written(&self) -> Set {
+        self.set(&self.root, |change| change.is_written)
+    }
+
+    pub(super) fn removed(&self) -> Set {
+        self.set(&self.root, |change| change.is_removed)
+    }
+
+    fn set(&self, change: &Change, is_member: fn(&Change) -> bool) -> Set {
+        let mut set = Set {
+            member: is_member(change),
+            ..Set::default()
+        };
+        for (key, child) in self.children(change) {
+            let key = serde_json::from_str(&format!("\"{key}\"")).unwrap_or_default();
+            set.put(key, self.set(child, is_member));
+        }
+        set
     }
 
     fn key(&self, range: &Range<usize>) -> &str {
         &self.keys[range.clone()]
     }
 
-    fn after(&self, at: usize) -> usize {
-        at + 1 + self.fields[at].descendants
-    }
-
-    fn open(&mut self, key: Range<usize>) -> usize {
-        self.fields.push(Change {
-            key,
-            ..Change::default()
-        });
-        self.fields.len() - 1
-    }
-
-    fn open_member(&mut self, name: &str) -> usize {
+    fn member_key(&mut self, name: &str) -> Range<usize> {
         let start = self.keys.len();
         self.keys.extend(["f:", name]);
-        self.open(start..self.keys.len())
+        start..self.keys.len()
     }
 
-    /// Keeps the field, and returns true, if anything in it changed.
-    fn close(&mut self, at: usize) -> bool {
-        let descendants = self.fields.len() - at - 1;
-        let field = &mut self.fields[at];
-        field.descendants = descendants;
-        let has_changed = descendants > 0 || field.is_written || field.is_removed;
-        if !has_changed {
-            self.fields.pop();
+    /// Keeps a field if anything in it changed.
+    fn add(&mut self, key: Range<usize>, change: Change) {
+        if !change.children.is_empty() || change.is_written || change.is_removed {
+            self.pending.push(Change { key, ..change });
         }
-        has_changed
     }
 
-    /// Records the changes between two values whose texts differ.
-    fn compare(&mut self, at: usize, pair: Pair<'_>, ty: TypeRef<'_>) {
+    /// Makes the pending fields from `first` on the children of a new one.
+    fn parent_of(&mut self, first: usize) -> Change {
+        let start = self.fields.len();
+        self.fields.extend(self.pending.drain(first..));
+        Change {
+            children: start..self.fields.len(),
+            ..Change::default()
+        }
+    }
+
+    fn compare(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, position: Position) -> Change {
         let (old, new) = pair;
-        self.fields[at].is_written = old.is_none();
-        self.fields[at].is_removed = new.is_none();
+        let values = || old.into_iter().chain(new).filter(|value| !value.is_null());
+        let first = self.pending.len();
         match ty.shape() {
             Shape::Struct { atomic: false, .. }
             | Shape::Map { atomic: false, .. }
             | Shape::Untyped { atomic: false }
-                if old.into_iter().chain(new).all(Node::is_object) =>
+                if values().all(Node::is_object) =>
             {
-                self.compare_members(pair, ty, &[]);
+                self.compare_members(pair, ty, position, &[]);
             }
             Shape::List {
                 kind: ListKind::Set | ListKind::Map(_),
                 ..
-            } if old.into_iter().chain(new).all(Node::is_array) => {
-                self.compare_items(pair, ty);
+            } if values().all(Node::is_array) => self.compare_items(pair, ty, position),
+            _ => {
+                let is_same = |new| old.is_some_and(|old| equal(old, new, ty, Quantities::AsText));
+                return Change {
+                    is_written: new.is_some_and(|new| !is_same(new)),
+                    is_removed: new.is_none(),
+                    ..Change::default()
+                };
             }
-            _ => self.fields[at].is_written = new.is_some(),
+        }
+        let parent = self.parent_of(first);
+        // A null and an empty collection differ only as a whole.
+        let is_replaced = parent.children.is_empty()
+            && old
+                .zip(new)
+                .is_some_and(|(old, new)| old.is_null() != new.is_null());
+        Change {
+            is_written: is_replaced || old.is_none() && new.is_some(),
+            is_removed: old.is_some() && new.is_none(),
+            ..parent
         }
     }
 
-    fn compare_members(&mut self, pair: Pair<'_>, ty: TypeRef<'_>, ignored: &[&str]) {
-        for (name, pair) in differing_members(pair, |name| !ignored.contains(&name)) {
-            let at = self.open_member(name);
-            self.compare(at, pair, child(ty, name));
-            self.close(at);
+    fn compare_members(
+        &mut self,
+        pair: Pair<'_>,
+        ty: TypeRef<'_>,
+        position: Position,
+        ignored: &'static [&'static str],
+    ) {
+        for (name, pair) in differing_members(pair, ty, ignored) {
+            if let Some(position) = position.enter(name) {
+                let key = self.member_key(name);
+                let change = self.compare(pair, ty.child_or_untyped(name), position);
+                self.add(key, change);
+            }
         }
     }
 
-    fn compare_items(&mut self, (old, new): Pair<'_>, ty: TypeRef<'_>) {
+    fn compare_items(&mut self, (old, new): Pair<'_>, ty: TypeRef<'_>, position: Position) {
         let mut items = Vec::new();
         for (is_new, list) in [(false, old), (true, new)] {
             for (index, value) in list.into_iter().flat_map(Node::children).enumerate() {
@@ -174,43 +234,20 @@ impl Changes {
             let group = &rest[..count];
             rest = &rest[count..];
             let (old, new) = group.split_at(group.partition_point(|item| !item.is_new));
-            if old
-                .iter()
-                .map(|item| item.value.text())
-                .eq(new.iter().map(|item| item.value.text()))
-            {
+            let is_same = |(old, new): (&Item<'_>, &Item<'_>)| {
+                equal(old.value, new.value, ty.item(), Quantities::AsText)
+            };
+            if old.len() == new.len() && old.iter().zip(new).all(is_same) {
                 continue;
             }
             // Items that share a key cannot be told apart: they are one field, without fields below it.
-            let at = self.open(key.clone());
-            if old.len() == 1 || new.len() == 1 {
-                self.compare(at, (only(old), only(new)), ty.item());
-            }
-            self.fields[at].is_removed |= old.len() > 1;
-            self.fields[at].is_written |= new.len() > 1;
-            self.close(at);
-        }
-    }
-
-    /// A create does not own the structs that every Go object has, nor their required lists, but only their content.
-    fn disown_structs(&mut self, at: usize, name: &str, ty: TypeRef<'_>) {
-        let is_struct = matches!(ty.shape(), Shape::Struct { .. });
-        if !is_struct || !ALWAYS_THERE.contains(&name) || self.fields[at].descendants == 0 {
-            return;
-        }
-        self.fields[at].is_written = false;
-        let mut inner = at + 1;
-        while inner < self.after(at) {
-            if self.fields[inner].descendants > 0
-                && let Some(field) = ty.field(&self.key(&self.fields[inner].key)["f:".len()..])
-            {
-                let below = ty.field_type(field);
-                if field.required && matches!(below.shape(), Shape::List { .. }) {
-                    self.fields[inner].is_written = false;
-                }
-                self.disown_structs(inner, &field.name, below);
-            }
-            inner = self.after(inner);
+            let mut change = match (only(old), only(new)) {
+                (None, None) => Change::default(),
+                pair => self.compare(pair, ty.item(), position),
+            };
+            change.is_removed |= old.len() > 1 && new.len() <= 1;
+            change.is_written |= new.len() > 1;
+            self.add(key.clone(), change);
         }
     }
 }
@@ -220,45 +257,6 @@ fn only<'a>(items: &[Item<'a>]) -> Option<Node<'a>> {
         [item] => Some(item.value),
         _ => None,
     }
-}
-
-/// The members of an object, if there is one, with their keys.
-pub(super) fn members(object: Option<Node<'_>>) -> impl Iterator<Item = (&str, Node<'_>)> {
-    object
-        .into_iter()
-        .flat_map(Node::children)
-        .map(|member| (member.key(), member))
-}
-
-fn differing_members(
-    (old, new): Pair<'_>,
-    is_wanted: impl Fn(&str) -> bool + Copy,
-) -> impl Iterator<Item = (&str, Pair<'_>)> {
-    let [old, new] = [old, new].map(|side| members(side).filter(move |(name, _)| is_wanted(name)));
-    outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
-}
-
-/// Pairs up two sequences that are sorted by their escaped keys.
-pub(super) fn outer_join<'a, A, B>(
-    left: impl Iterator<Item = (&'a str, A)>,
-    right: impl Iterator<Item = (&'a str, B)>,
-) -> impl Iterator<Item = (&'a str, (Option<A>, Option<B>))> {
-    let mut left = left.peekable();
-    let mut right = right.peekable();
-    std::iter::from_fn(move || {
-        let (key, ordering) = match (left.peek(), right.peek()) {
-            (Some((a, _)), Some((b, _))) => match order(a, b) {
-                Ordering::Greater => (*b, Ordering::Greater),
-                ordering => (*a, ordering),
-            },
-            (Some((a, _)), None) => (*a, Ordering::Less),
-            (None, Some((b, _))) => (*b, Ordering::Greater),
-            (None, None) => return None,
-        };
-        let a = left.next_if(|_| ordering.is_le()).map(|(_, a)| a);
-        let b = right.next_if(|_| ordering.is_ge()).map(|(_, b)| b);
-        Some((key, (a, b)))
-    })
 }
 
 /// Appends the escaped FieldsV1 key of a list's item.

@@ -38,12 +38,10 @@ impl Entry {
         }
     }
 
-    /// Is this the same manager doing the same thing? One who applies stays the same across versions.
-    pub(crate) fn belongs_to(&self, other: &Entry) -> bool {
-        self.manager == other.manager
-            && self.apply == other.apply
-            && self.subresource == other.subresource
-            && (self.apply || self.api_version == other.api_version)
+    /// What tells one manager from another. One that applies stays the same across versions.
+    pub(crate) fn identity(&self) -> (String, String, Option<String>) {
+        let version = (!self.apply).then(|| self.api_version.clone());
+        (self.manager.clone(), self.subresource.clone(), version)
     }
 
     fn decode(value: &Value) -> Option<Entry> {
@@ -63,8 +61,14 @@ impl Entry {
             apply: operation == "Apply",
             api_version: text("apiVersion"),
             subresource: text("subresource"),
-            time: text("time"),
-            fields: Set::decode(value.get("fieldsV1").unwrap_or(&Value::Null)),
+            // A negative year is written in a form that cannot be read back.
+            time: Some(text("time"))
+                .filter(|time| !time.starts_with('-'))
+                .unwrap_or_default(),
+            fields: Set {
+                member: false,
+                ..Set::decode(&value["fieldsV1"])
+            },
         })
     }
 
@@ -105,51 +109,67 @@ pub(crate) fn decode(list: Option<&Value>) -> Option<Vec<Entry>> {
     }
 }
 
-/// Did the writer ask to forget who owns what? (`managedFields: []` or `[{}]`)
-pub(crate) fn is_reset(list: Option<&Value>) -> bool {
-    list.is_some_and(|list| *list == json!([]) || *list == json!([{}]))
+/// The entries that a client has sent, if they replace the stored ones. `[{}]` and `[]` stand for no owners.
+pub(super) fn sent(list: &Value) -> Option<Vec<Entry>> {
+    if *list == json!([]) || *list == json!([{}]) {
+        return Some(Vec::new());
+    }
+    let is_complete = |entry: &Value| {
+        entry["fieldsType"] == "FieldsV1"
+            && entry["apiVersion"]
+                .as_str()
+                .is_some_and(|text| !text.is_empty())
+    };
+    decode(Some(list)).filter(|_| {
+        list.as_array()
+            .is_some_and(|all| all.iter().all(is_complete))
+    })
 }
 
-/// Writes the entries into the object, in upstream's order; none leave no field.
-pub(crate) fn store(object: &mut Value, mut entries: Vec<Entry>) {
-    entries.retain(|entry| !entry.fields.is_empty());
+/// The list of these entries, in upstream's order. Of several for one manager, the last counts.
+pub(super) fn encode(mut entries: Vec<Entry>) -> Vec<Value> {
+    let mut seen = HashSet::new();
+    entries.reverse();
+    entries.retain(|entry| seen.insert(entry.identity()) && !entry.fields.is_empty());
+    entries.reverse();
     cap(&mut entries);
-    entries.sort_by(|a, b| {
-        let key = |entry: &Entry| {
-            (
-                !entry.apply,
-                entry.time.clone(),
-                entry.manager.clone(),
-                entry.api_version.clone(),
-                entry.subresource.clone(),
-            )
-        };
-        key(a).cmp(&key(b))
+    entries.sort_by_cached_key(|entry| {
+        let Entry {
+            time,
+            manager,
+            api_version,
+            subresource,
+            ..
+        } = entry;
+        (
+            !entry.apply,
+            [time, manager, api_version, subresource].map(String::clone),
+        )
     });
-    let list: Vec<Value> = entries.iter().map(Entry::encode).collect();
-    put(object, (!list.is_empty()).then_some(Value::Array(list)));
+    entries.iter().map(Entry::encode).collect()
 }
 
-/// Sets or removes `metadata.managedFields`.
-pub(crate) fn put(object: &mut Value, list: Option<Value>) {
+/// Whether two lists differ at most in their times, and so in their order.
+pub(super) fn same_owners(a: &[u8], b: &[u8]) -> bool {
+    let owners = |json: &[u8]| {
+        let mut entries = decode(Some(&serde_json::from_slice(json).ok()?))?;
+        entries.iter_mut().for_each(|entry| entry.time.clear());
+        entries.sort_by_cached_key(Entry::identity);
+        Some(entries)
+    };
+    a == b || owners(a).is_some_and(|a| Some(a) == owners(b))
+}
+
+/// Sets `metadata.managedFields`, or removes it if there are no entries.
+pub(crate) fn put(object: &mut Value, entries: Vec<Value>) {
     let Some(object) = object.as_object_mut() else {
         return;
     };
-    match list {
-        Some(list) => {
-            if let Some(metadata) = object
-                .entry("metadata")
-                .or_insert_with(|| json!({}))
-                .as_object_mut()
-            {
-                metadata.insert("managedFields".into(), list);
-            }
-        }
-        None => {
-            if let Some(metadata) = object.get_mut("metadata").and_then(Value::as_object_mut) {
-                metadata.remove("managedFields");
-            }
-        }
+    let metadata = object.entry("metadata").or_insert_with(|| json!({}));
+    match metadata.as_object_mut() {
+        Some(metadata) if entries.is_empty() => drop(metadata.remove("managedFields")),
+        Some(metadata) => drop(metadata.insert("managedFields".into(), entries.into())),
+        None => {}
     }
 }
 

@@ -5,8 +5,9 @@
 
 use serde_json::Value;
 
+use super::changes::Changes;
 use super::set::Set;
-use super::{Writer, track, walk};
+use super::{Writer, walk};
 use crate::tree::TypeRef;
 
 const ANNOTATION: &str = "kubectl.kubernetes.io/last-applied-configuration";
@@ -34,11 +35,12 @@ pub(super) fn owned(live: &Value, ty: TypeRef<'_>, writer: &Writer<'_>) -> Set {
     let Some(last) = last else {
         return Set::default();
     };
-    let changed = track::difference(Some(&last), live, ty, writer);
+    let Some(changes) = Changes::of_values(Some(&last), live, ty, writer.scope) else {
+        return Set::default();
+    };
     walk::field_set(&last, ty)
-        .minus(&changed.modified)
-        .minus(&changed.added)
-        .minus(&changed.removed)
+        .minus(&changes.written())
+        .minus(&changes.removed())
 }
 
 /// Writes `applied` into the annotation of an object that has one.

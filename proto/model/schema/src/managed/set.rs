@@ -8,6 +8,9 @@ use std::collections::BTreeMap;
 use caravel_api::field::abbreviated;
 use serde_json::{Map, Value};
 
+use super::scope::{Position, SERVERS_OWN, Scope, TYPE_META};
+use super::walk::field_key;
+
 /// Conflicts that are named for one manager.
 const MAX_PATHS: usize = 1000;
 
@@ -39,6 +42,9 @@ impl Set {
         for (key, below) in map {
             if key == "." {
                 set.member = true;
+                continue;
+            }
+            if !matches!(key.as_bytes(), [b'f' | b'i' | b'k' | b'v', b':', ..]) {
                 continue;
             }
             let mut child = Set::decode(below);
@@ -111,6 +117,29 @@ impl Set {
             }
         }
         both
+    }
+
+    /// Takes out the fields that nobody owns, and those outside the writer's scope.
+    pub(super) fn restrict_to(&mut self, scope: Scope) {
+        let remove = |set: &mut Set, names: &[&str]| {
+            for name in names {
+                set.children.remove(&field_key(name));
+            }
+        };
+        remove(self, TYPE_META);
+        if let Some(metadata) = self.children.get_mut("f:metadata") {
+            metadata.member = false;
+            remove(metadata, SERVERS_OWN);
+        }
+        self.restrict(scope.root());
+    }
+
+    fn restrict(&mut self, position: Position) {
+        self.children.retain(|key, child| {
+            let name = key.strip_prefix("f:");
+            let inner = name.map_or(Some(position), |name| position.enter(name));
+            inner.inspect(|inner| child.restrict(*inner)).is_some() && !child.is_empty()
+        });
     }
 
     /// The first members as people read them: `.spec.containers[name="web"].image`.

@@ -13,7 +13,7 @@ fn writer(manager: &'static str) -> Writer<'static> {
         manager,
         api_version: "v1",
         subresource: "",
-        status_apart: true,
+        scope: Scope::Except(&["status"]),
         now: "2026-01-02T03:04:05.6Z".parse().unwrap(),
     }
 }
@@ -33,7 +33,7 @@ fn owners(object: &Value) -> Value {
 }
 
 fn tracked(old: Option<&Value>, mut new: Value, definition: &str, writer: &Writer<'_>) -> Value {
-    track_update(old, &mut new, Schema::get().of(definition), writer);
+    track_values(old, &mut new, Schema::get().of(definition), writer);
     new
 }
 
@@ -143,6 +143,7 @@ fn status_belongs_to_who_writes_the_subresource() {
     next["status"] = json!({"conditions": [{"type": "Available", "status": "True"}]});
     let status = Writer {
         subresource: "status",
+        scope: Scope::Except(&["spec"]),
         ..writer("controller")
     };
     let updated = tracked(Some(&created), next, DEPLOYMENT, &status);
@@ -309,17 +310,17 @@ fn a_new_order_is_applied_without_a_conflict_and_only_once() {
     let (forward, backward) = (config(["a", "b"]), config(["b", "a"]));
     let one = apply(None, &forward, ty, &at("one", 1), false).unwrap();
     let both = apply(Some(&one), &forward, ty, &at("two", 2), false).unwrap();
-    let mut live = apply(Some(&both), &backward, ty, &at("two", 3), false).unwrap();
+    let live = apply(Some(&both), &backward, ty, &at("two", 3), false).unwrap();
     assert_eq!(live["metadata"]["finalizers"], json!(["b", "a"]));
     assert_eq!(owners(&live), owners(&both));
     let entries = &live["metadata"]["managedFields"];
     assert_eq!(entries[0]["time"], "1970-01-01T00:00:01Z");
     assert_eq!(entries[1]["time"], "1970-01-01T00:00:03Z");
 
-    // This writer cannot change the status, so a different one is not a change.
-    live["status"]["replicas"] = json!(1);
     let repeated = apply(Some(&live), &backward, ty, &at("two", 4), false).unwrap();
-    assert_eq!(repeated, live);
+    let [a, b] = [entries, &repeated["metadata"]["managedFields"]].map(Value::to_string);
+    assert_ne!(a, b);
+    assert!(same_owners(a.as_bytes(), b.as_bytes()));
 }
 
 #[test]
@@ -393,4 +394,66 @@ fn items_that_share_a_key_conflict_only_when_they_are_applied() {
     let once = deployment(json!({}), json!([{"name": "A", "value": "3"}]));
     let forced = apply(Some(&live), &once, ty, &writer("other"), true).unwrap();
     assert_eq!(forced["spec"], once["spec"]);
+}
+
+#[test]
+fn a_writer_owns_the_fields_that_go_always_writes_and_only_those_in_its_scope() {
+    const POD: &str = "io.k8s.api.core.v1.Pod";
+    let pod = |container: Value| json!({"spec": {"containers": [container]}});
+    let container = |object: &Value, entry: usize| {
+        owners(object)[entry][2]["f:spec"]["f:containers"]["k:{\"name\":\"c\"}"].clone()
+    };
+    let created = tracked(None, pod(json!({"name": "c"})), POD, &writer("one"));
+    assert_eq!(
+        container(&created, 0),
+        json!({".": {}, "f:name": {}, "f:resources": {}})
+    );
+    let resize = Writer {
+        scope: Scope::Only(&["spec.containers.resources"]),
+        ..writer("two")
+    };
+    let changed = pod(json!({"name": "c", "image": "i", "resources": {"limits": {"cpu": "1"}}}));
+    assert_eq!(
+        container(&tracked(Some(&created), changed, POD, &resize), 1),
+        json!({"f:resources": {"f:limits": {".": {}, "f:cpu": {}}}})
+    );
+}
+
+#[test]
+fn a_sent_list_is_normalised_or_ignored() {
+    let entry = |key: &str, value: Value| {
+        let mut entry = json!({"manager": "m", "operation": "Update", "apiVersion": "v1", "fieldsType": "FieldsV1",
+            "fieldsV1": {"f:data": {"f:a": {}}}});
+        entry[key] = value;
+        entry
+    };
+    let created = tracked(None, map(json!({"a": "1"})), MAP, &writer("one"));
+    let owning = |fields: Value| json!([["m", "Update", fields]]);
+    for (list, expected) in [
+        (
+            json!([entry("operation", json!("Other"))]),
+            owners(&created),
+        ),
+        (json!([entry("fieldsType", Value::Null)]), owners(&created)),
+        (json!([entry("fieldsV1", json!({}))]), json!([])),
+        (
+            json!([entry(
+                "fieldsV1",
+                json!({"!": {}, "f:x": {".": {}}, "f:y": [1]})
+            )]),
+            owning(json!({"f:x": {}, "f:y": {}})),
+        ),
+        (
+            json!([
+                entry("time", Value::Null),
+                entry("fieldsV1", json!({"f:x": {}}))
+            ]),
+            owning(json!({"f:x": {}})),
+        ),
+    ] {
+        let mut next = created.clone();
+        next["metadata"]["managedFields"] = list.clone();
+        let updated = tracked(Some(&created), next, MAP, &writer("two"));
+        assert_eq!(owners(&updated), expected, "{list}");
+    }
 }

@@ -1,7 +1,7 @@
-//! Walks over values with their types beside them: which fields there are, which differ, what merging makes of two,
+//! Walks over values with their types beside them: which fields there are, what merging makes of two,
 //! and what is left when some are removed.
 //!
-//! Upstream: `structured-merge-diff/v6/typed` (`tofieldset.go`, `compare.go`, `merge.go`, `remove.go`). A value whose
+//! Upstream: `structured-merge-diff/v6/typed` (`tofieldset.go`, `merge.go`, `remove.go`). A value whose
 //! form is not what its type says counts as a leaf; nothing here fails.
 
 use std::collections::{HashMap, HashSet};
@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use serde_json::{Map, Value};
 
 use super::set::Set;
-use crate::tree::{ListKind, Schema, Shape, TypeRef};
+use crate::tree::{ListKind, Shape, TypeRef};
 
 /// What a value is to ownership.
 enum Form<'v> {
@@ -39,10 +39,6 @@ fn form<'v>(value: &'v Value, ty: TypeRef<'_>) -> Form<'v> {
         ) => Form::List(items),
         _ => Form::Leaf,
     }
-}
-
-pub(super) fn child<'a>(ty: TypeRef<'a>, key: &str) -> TypeRef<'a> {
-    ty.child(key).unwrap_or_else(|| Schema::untyped())
 }
 
 fn is_named(ty: TypeRef<'_>, key: &str) -> bool {
@@ -92,7 +88,7 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
         Form::Leaf => set.member = true,
         Form::Map(map) => {
             for (key, value) in map {
-                let below = child(ty, key);
+                let below = ty.child_or_untyped(key);
                 let mut inner = field_set(value, below);
                 let empty = value.is_null() || value.as_object().is_some_and(Map::is_empty);
                 inner.member |= empty || !is_named(ty, key);
@@ -110,150 +106,6 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
     set
 }
 
-/// What became of each field. The order of a list's items is not a field, so values with an empty difference can still differ.
-#[derive(Debug, Default)]
-pub(crate) struct Difference {
-    pub added: Set,
-    pub modified: Set,
-    pub removed: Set,
-}
-
-impl Difference {
-    pub(crate) fn is_empty(&self) -> bool {
-        self.added.is_empty() && self.modified.is_empty() && self.removed.is_empty()
-    }
-
-    pub(crate) fn put(&mut self, key: &str, inner: Difference) {
-        if !inner.added.is_empty() {
-            self.added.children.insert(key.to_owned(), inner.added);
-        }
-        if !inner.modified.is_empty() {
-            self.modified
-                .children
-                .insert(key.to_owned(), inner.modified);
-        }
-        if !inner.removed.is_empty() {
-            self.removed.children.insert(key.to_owned(), inner.removed);
-        }
-    }
-
-    fn leaf(old: Option<&Value>, new: Option<&Value>) -> Difference {
-        let mut difference = Difference::default();
-        match (old, new) {
-            (None, Some(_)) => difference.added.member = true,
-            (Some(_), None) => difference.removed.member = true,
-            (Some(old), Some(new)) if !same(old, new) => difference.modified.member = true,
-            _ => {}
-        }
-        difference
-    }
-}
-
-/// Equality in which a number is its value, not its spelling.
-pub(super) fn same(a: &Value, b: &Value) -> bool {
-    match (a, b) {
-        (Value::Number(a), Value::Number(b)) => {
-            a == b || (a.as_f64() == b.as_f64() && a.is_f64() != b.is_f64())
-        }
-        (Value::Array(a), Value::Array(b)) => {
-            a.len() == b.len() && a.iter().zip(b).all(|(a, b)| same(a, b))
-        }
-        (Value::Object(a), Value::Object(b)) => {
-            a.len() == b.len()
-                && a.iter()
-                    .all(|(key, a)| b.get(key).is_some_and(|b| same(a, b)))
-        }
-        _ => a == b,
-    }
-}
-
-/// What differs between two values of one type (upstream's `Compare`).
-pub(crate) fn compare(old: Option<&Value>, new: Option<&Value>, ty: TypeRef<'_>) -> Difference {
-    let forms = (old.map(|old| form(old, ty)), new.map(|new| form(new, ty)));
-    let mut difference = match forms {
-        (None, None) => return Difference::default(),
-        (None | Some(Form::Map(_)), None | Some(Form::Map(_))) => {
-            let old_map = old.and_then(Value::as_object).filter(|map| !map.is_empty());
-            let new_map = new.and_then(Value::as_object).filter(|map| !map.is_empty());
-            if old_map.is_none() && new_map.is_none() {
-                return Difference::leaf(old, new);
-            }
-            compare_maps(old_map, new_map, ty)
-        }
-        (None | Some(Form::List(_)), None | Some(Form::List(_))) => {
-            let old_list = old
-                .and_then(Value::as_array)
-                .filter(|list| !list.is_empty());
-            let new_list = new
-                .and_then(Value::as_array)
-                .filter(|list| !list.is_empty());
-            if old_list.is_none() && new_list.is_none() {
-                return Difference::leaf(old, new);
-            }
-            compare_lists(old_list, new_list, ty)
-        }
-        _ => return Difference::leaf(old, new),
-    };
-    difference.added.member |= old.is_none();
-    difference.removed.member |= new.is_none();
-    difference
-}
-
-pub(crate) fn compare_maps(
-    old: Option<&Map<String, Value>>,
-    new: Option<&Map<String, Value>>,
-    ty: TypeRef<'_>,
-) -> Difference {
-    let mut difference = Difference::default();
-    for (key, new_value) in new.into_iter().flatten() {
-        let old_value = old.and_then(|old| old.get(key));
-        let inner = compare(old_value, Some(new_value), child(ty, key));
-        if !inner.is_empty() {
-            difference.put(&field_key(key), inner);
-        }
-    }
-    for (key, old_value) in old.into_iter().flatten() {
-        if new.is_none_or(|new| !new.contains_key(key)) {
-            difference.put(
-                &field_key(key),
-                compare(Some(old_value), None, child(ty, key)),
-            );
-        }
-    }
-    difference
-}
-
-fn compare_lists<'v>(
-    old: Option<&'v Vec<Value>>,
-    new: Option<&'v Vec<Value>>,
-    ty: TypeRef<'_>,
-) -> Difference {
-    let mut by_key: HashMap<String, [Vec<&Value>; 2]> = HashMap::new();
-    for (side, list) in [old, new].into_iter().enumerate() {
-        for (index, item) in list.into_iter().flatten().enumerate() {
-            let key = item_key(item, index, ty.list_kind());
-            by_key.entry(key).or_default()[side].push(item);
-        }
-    }
-    let mut difference = Difference::default();
-    for (key, [old, new]) in by_key {
-        let one = |items: &[&'v Value]| items.first().copied().filter(|_| items.len() == 1);
-        // Items that share a key cannot be told apart: they are one field, without fields below it.
-        let (old_shared, new_shared) = (old.len() > 1, new.len() > 1);
-        let mut inner = Difference::default();
-        if old_shared && new_shared {
-            inner.modified.member =
-                old.len() != new.len() || !old.iter().zip(&new).all(|(a, b)| same(a, b));
-        } else {
-            inner = compare(one(&old), one(&new), ty.item());
-            inner.removed.member |= old_shared;
-            inner.added.member |= new_shared;
-        }
-        difference.put(&key, inner);
-    }
-    difference
-}
-
 /// `live` with `applied` merged in (upstream's `Merge`): what is applied wins, what is not stays.
 pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
     match (form(live, ty), form(applied, ty)) {
@@ -264,7 +116,7 @@ pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
                 .collect();
             for (key, value) in applied {
                 let value = match live.get(key) {
-                    Some(live) => merge(live, value, child(ty, key)),
+                    Some(live) => merge(live, value, ty.child_or_untyped(key)),
                     None => value.clone(),
                 };
                 merged.insert(key.clone(), value);
@@ -272,6 +124,8 @@ pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
             Value::Object(merged)
         }
         (Form::List(live), Form::List(applied)) => Value::Array(merge_lists(live, applied, ty)),
+        // A null names no item, so it takes none away.
+        (Form::Map(_) | Form::List(_), _) if applied.is_null() => live.clone(),
         _ => applied.clone(),
     }
 }
@@ -352,7 +206,7 @@ pub(crate) fn remove(value: &Value, gone: &Set, ty: TypeRef<'_>) -> Option<Value
                     }
                     Some(gone) if gone.member => {}
                     Some(gone) => {
-                        if let Some(value) = remove(value, gone, child(ty, key)) {
+                        if let Some(value) = remove(value, gone, ty.child_or_untyped(key)) {
                             left.insert(key.clone(), value);
                         }
                     }
@@ -382,7 +236,7 @@ pub(crate) fn with_named(set: &Set, ty: TypeRef<'_>) -> Set {
     };
     for (key, inner) in &set.children {
         let (named, below) = match key.strip_prefix("f:") {
-            Some(name) => (is_named(ty, name), child(ty, name)),
+            Some(name) => (is_named(ty, name), ty.child_or_untyped(name)),
             None => (false, ty.item()),
         };
         let mut inner = with_named(inner, below);
@@ -395,6 +249,7 @@ pub(crate) fn with_named(set: &Set, ty: TypeRef<'_>) -> Set {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Schema;
     use serde_json::json;
 
     fn ty(name: &str) -> TypeRef<'static> {
@@ -451,26 +306,5 @@ mod tests {
                 "{live:?} + {applied:?}"
             );
         }
-    }
-
-    #[test]
-    fn differences() {
-        let old = json!({"data": {"a": "1", "b": "2"}});
-        let new = json!({"data": {"a": "1", "b": "3", "c": "4"}, "immutable": true});
-        let difference = compare(Some(&old), Some(&new), ty("io.k8s.api.core.v1.ConfigMap"));
-        assert_eq!(
-            difference.added.encode(),
-            json!({"f:data": {"f:c": {}}, "f:immutable": {}})
-        );
-        assert_eq!(difference.modified.encode(), json!({"f:data": {"f:b": {}}}));
-        let back = compare(
-            Some(&new),
-            Some(&json!({})),
-            ty("io.k8s.api.core.v1.ConfigMap"),
-        );
-        assert_eq!(
-            back.removed.encode(),
-            json!({"f:data": {".": {}, "f:a": {}, "f:b": {}, "f:c": {}}, "f:immutable": {}})
-        );
     }
 }

@@ -108,7 +108,7 @@ fn merge(object: &Value, patch: &Value, ty: TypeRef<'_>) -> Result<Value, String
         manager: "mutating-admission-policy",
         api_version: object["apiVersion"].as_str().unwrap_or_default(),
         subresource: "",
-        status_apart: false,
+        scope: managed::Scope::ALL,
         now: caravel_api::time::now(),
     };
     let mut merged = managed::apply(Some(object), patch, ty, &writer, true)

@@ -1,17 +1,17 @@
-//! Rewrites the JSON of managedFields after a write: `track::update` without trees. Untouched fields are copied as text.
+//! Ownership after a create, an update or a patch: whoever changes a field owns it, alone.
+//!
+//! It rewrites the JSON of managedFields, and copies the untouched fields as text. Upstream: `structured-merge-diff/v6/merge/update.go` (`Update`).
 
 use std::cmp::Ordering;
 use std::ops::Range;
 
-use caravel_codec::tape::{Node, begin_member, order, separate};
+use caravel_codec::tape::{Node, Tape, begin_member, order, outer_join, separate};
+use serde_json::Value;
 
 use super::Writer;
-use super::changes::{Changes, members, outer_join};
-use super::entries::{MAX_UPDATE_MANAGERS, seconds};
-use crate::tree::TypeRef;
+use super::changes::{Change, Changes};
+use super::entries::{self, MAX_UPDATE_MANAGERS, seconds};
 
-/// Each entry costs a pass over the changes.
-const MAX_ENTRIES: usize = 32;
 /// Marks a field that is owned itself, besides fields in it.
 const ITSELF: &str = r#"".":{}"#;
 
@@ -29,33 +29,44 @@ struct Entry<'a> {
     is_writer: bool,
 }
 
-/// See [`super::track_encoded`].
-pub(super) fn update(
-    old: Option<Node<'_>>,
-    new: Node<'_>,
-    live: Option<Node<'_>>,
-    ty: TypeRef<'_>,
-    writer: &Writer<'_>,
-) -> Option<String> {
-    let sent = new
-        .get("metadata")
-        .and_then(|metadata| metadata.get("managedFields"));
-    let list = sent.filter(|_| writer.subresource.is_empty()).or(live);
-    let mut entries = match list {
-        Some(list) => read_entries(list)?,
-        // An update does not begin to track an object.
-        None if old.is_some() => return Some("[]".to_owned()),
-        None => Vec::new(),
-    };
-    let list = list.map_or("", Node::text);
-    let changes = Changes::between(old, new, ty, writer);
-    if changes.is_empty() && live.is_some_and(|live| live.text() == list) {
+/// The list that an update builds on: the one that the writer sent if it is valid, and otherwise the stored one.
+pub(super) fn starting_point(sent: Option<&[u8]>, stored: &[u8]) -> Option<String> {
+    let sent = serde_json::from_slice(sent.filter(|sent| *sent != stored)?).ok()?;
+    entries::sent(&sent).map(normal_text)
+}
+
+/// Returns `list` after the writer's changes.
+pub(super) fn update(list: &[u8], changes: &Changes, writer: &Writer<'_>) -> String {
+    let rewritten = |list: &[u8]| rewrite(Tape::new(list)?.root(), changes, writer);
+    rewritten(list)
+        .or_else(|| rewritten(normalised(list).as_bytes()))
+        .unwrap_or_else(|| "[]".to_owned())
+}
+
+/// A list that cannot be decoded has no entries.
+fn normalised(list: &[u8]) -> String {
+    let list = serde_json::from_slice(list).ok();
+    normal_text(entries::decode(list.as_ref()).unwrap_or_default())
+}
+
+fn normal_text(entries: Vec<entries::Entry>) -> String {
+    Value::from(entries::encode(entries)).to_string()
+}
+
+/// Returns `None` if the list must first be normalised.
+fn rewrite(list: Node<'_>, changes: &Changes, writer: &Writer<'_>) -> Option<String> {
+    let mut entries = list
+        .children()
+        .map(Entry::read)
+        .collect::<Option<Vec<_>>>()?;
+    let list = list.text();
+    if changes.is_empty() {
         return Some(list.to_owned());
     }
 
     let now = seconds(writer.now);
     let quoted_manager = serde_json::to_string(writer.manager).ok()?;
-    if changes.fields.iter().any(|field| field.is_written) {
+    if changes.has_written() {
         let mut own = Entry {
             operation: "Update",
             time: &now,
@@ -67,9 +78,6 @@ pub(super) fn update(
         };
         let identity = own.identity();
         for earlier in entries.extract_if(.., |entry| entry.identity() == identity) {
-            if own.old_fields.is_some() {
-                return None;
-            }
             own.old_fields = earlier.old_fields;
         }
         entries.push(own);
@@ -78,18 +86,16 @@ pub(super) fn update(
     let mut fields = String::with_capacity(list.len() + changes.encoded_size());
     entries.retain_mut(|entry| {
         let start = fields.len();
-        let owns_any = write_fields(&mut fields, entry.old_fields, &changes, 0, entry.is_writer);
+        let owns_any = write_fields(
+            &mut fields,
+            entry.old_fields,
+            changes,
+            &changes.root,
+            entry.is_writer,
+        );
         entry.new_fields = start..fields.len();
         owns_any
     });
-    if entries
-        .iter()
-        .filter(|entry| entry.operation == "Update")
-        .count()
-        > MAX_UPDATE_MANAGERS
-    {
-        return None;
-    }
     entries.sort_by(Entry::order);
 
     let mut out = String::with_capacity(fields.len() + 256 * entries.len());
@@ -98,14 +104,11 @@ pub(super) fn update(
         entry.write(&fields, &mut out);
     }
     out.push(']');
-    Some(out)
-}
-
-fn read_entries(list: Node<'_>) -> Option<Vec<Entry<'_>>> {
-    if !(1..=MAX_ENTRIES).contains(&list.children().count()) {
-        return None;
+    let updates = entries.iter().filter(|entry| entry.operation == "Update");
+    if updates.count() > MAX_UPDATE_MANAGERS {
+        return Some(normalised(out.as_bytes()));
     }
-    list.children().map(Entry::read).collect()
+    Some(out)
 }
 
 impl<'a> Entry<'a> {
@@ -121,7 +124,6 @@ impl<'a> Entry<'a> {
             old_fields: Some(fields),
             ..Self::default()
         };
-        // A negative year is written in a form that cannot be read back, and must not be stored.
         let is_usual = matches!(entry.operation, "Apply" | "Update")
             && string("fieldsType") == "FieldsV1"
             && !entry.time.starts_with('-')
@@ -185,15 +187,14 @@ fn is_owned(field: Node<'_>) -> bool {
         .is_none_or(|first| first.key() == ".")
 }
 
-/// Appends what a manager owns of the field at index `at` after the changes. Returns false if that is nothing.
+/// Appends what a manager owns of a field after the changes. Returns false if that is nothing.
 fn write_fields(
     out: &mut String,
     owned: Option<Node<'_>>,
     changes: &Changes,
-    at: usize,
+    change: &Change,
     is_writer: bool,
 ) -> bool {
-    let change = &changes.fields[at];
     let owns_itself = if change.is_written {
         is_writer
     } else {
@@ -205,18 +206,19 @@ fn write_fields(
         out.push_str(ITSELF);
     }
     let children_start = out.len();
-    let children = members(owned).filter(|(key, _)| *key != ".");
-    for (key, pair) in outer_join(children, changes.children(at)) {
-        match pair {
-            (Some(untouched), None) => untouched.copy_member(out),
-            (owned, Some(inner)) if is_writer || owned.is_some() => {
-                let before = out.len();
-                begin_member(out, key);
-                if !write_fields(out, owned, changes, inner, is_writer) {
-                    out.truncate(before);
-                }
+    let children = owned.into_iter().flat_map(Node::members);
+    let children = children.filter(|(key, _)| *key != ".");
+    // Only the writer visits every change, so that many small entries stay cheap.
+    let written = is_writer.then(|| changes.children(change));
+    for (key, (owned, inner)) in outer_join(children, written.into_iter().flatten()) {
+        if let Some(inner) = inner.or_else(|| changes.child(change, key)) {
+            let before = out.len();
+            begin_member(out, key);
+            if !write_fields(out, owned, changes, inner, is_writer) {
+                out.truncate(before);
             }
-            _ => {}
+        } else if let Some(untouched) = owned {
+            untouched.copy_member(out);
         }
     }
     let owns_children = out.len() > children_start;

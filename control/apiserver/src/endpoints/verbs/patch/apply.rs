@@ -1,0 +1,139 @@
+//! Server-side apply, which changes an object or creates it.
+
+use caravel_api::{ApiError, ResourceType};
+use caravel_registry::{Object, ownership};
+use caravel_schema::managed::{self, ApplyError};
+use caravel_schema::strict::Violation;
+use http::Response;
+use serde_json::Value;
+
+use super::{Patch, invalid_patch};
+use crate::connection::body::Body;
+use crate::encoding::version;
+use crate::endpoints::verbs::{decode, written};
+use crate::filters::authorization;
+use crate::request::context::RequestContext;
+use crate::request::options::Validation;
+use crate::write::{Current, Origin, Request, Target, Verb, Writer};
+
+pub(super) async fn apply(
+    writer: &Writer<'_>,
+    context: &RequestContext,
+    target: &Target,
+    patch: &Patch,
+) -> Result<Response<Body>, ApiError> {
+    let resource_type = &target.resource_type;
+    check_applied(&patch.value, target)?;
+    // Upstream always refuses these. Earlier releases did not, so they get a warning, even with `fieldValidation=Ignore`.
+    let unknown = caravel_registry::strict_violations(&target.version, &patch.bytes);
+    if writer.options.validation == Validation::Strict && !unknown.is_empty() {
+        return Err(undeclared(target, &unknown));
+    }
+    // Whoever applies in an older version owns the same fields under today's names.
+    let applied = &version::typed(&target.version, patch.value.clone())
+        .map_err(|error| ApiError::bad_request(error.to_string()))?;
+
+    let authorize = || authorization::also(writer.api, context, "create");
+    let mut request = Request::update(target).with_managed_fields();
+    if target.subresource.is_empty() {
+        request.verb = Verb::UpdateOrCreate(&authorize);
+    }
+    let mut edit = |current: Option<&Current<'_>>| {
+        let object = if let Some(current) = current {
+            let mut live = current.old.to_value();
+            ownership::before_apply(resource_type, &mut live, applied);
+            from_patched(resource_type, merged(writer, target, Some(&live), applied)?)?
+        } else {
+            let json = merged(writer, target, None, applied)?.to_string();
+            decode(resource_type, json.as_bytes(), Validation::Ignore)?.0
+        };
+        Ok((object, Origin::Tracked))
+    };
+    let done = writer.write(request, &mut edit).await?;
+    let warnings = unknown.iter().map(ToString::to_string).collect();
+    written(context, target, done, warnings)
+}
+
+fn from_patched(resource_type: &ResourceType, patched: Value) -> Result<Box<dyn Object>, ApiError> {
+    caravel_registry::resource(resource_type)
+        .from_value(patched.clone())
+        .map_err(|error| invalid_patch(&patched, error.to_string()))
+}
+
+/// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.
+fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
+    let fields = unknown.iter().map(|violation| match violation {
+        Violation::Unknown(path) => format!(".{path}: field not declared in schema"),
+        Violation::Duplicate(_) => violation.to_string(),
+    });
+    let Target {
+        version,
+        namespace,
+        name,
+        ..
+    } = target;
+    ApiError::bad_request(format!(
+        "failed to create typed patch object ({namespace}/{name}; {}/{}, Kind={}): {}",
+        version.group,
+        version.version,
+        version.kind,
+        fields.collect::<Vec<_>>().join(", ")
+    ))
+}
+
+pub(crate) fn merged(
+    writer: &Writer<'_>,
+    target: &Target,
+    live: Option<&Value>,
+    applied: &Value,
+) -> Result<Value, ApiError> {
+    let resource_type = &target.resource_type;
+    let api_version = resource_type.api_version();
+    let who = writer.manager(target, &api_version, caravel_api::time::now());
+    let force = writer.options.force.unwrap_or(false);
+    managed::apply(
+        live,
+        applied,
+        caravel_registry::types(resource_type),
+        &who,
+        force,
+    )
+    .map_err(|error| match error {
+        ApplyError::Conflict { message, causes } => ApiError::apply_conflict(
+            message,
+            causes.into_iter().map(|cause| (cause.message, cause.field)),
+        ),
+        ApplyError::Malformed(why) => ApiError::bad_request(why),
+    })
+}
+
+fn check_applied(applied: &Value, target: &Target) -> Result<(), ApiError> {
+    let text = |pointer: &str| {
+        applied
+            .pointer(pointer)
+            .and_then(Value::as_str)
+            .unwrap_or_default()
+    };
+    let version = &target.version;
+    if text("/apiVersion") != version.api_version() || text("/kind") != version.kind {
+        return Err(ApiError::bad_request(format!(
+            "Incorrect version specified in apply patch. Specified patch version: {}, expected: {}",
+            text("/apiVersion"),
+            version.api_version()
+        )));
+    }
+    let name = text("/metadata/name");
+    if !name.is_empty() && name != target.name {
+        return Err(ApiError::bad_request(format!(
+            "metadata.name: Invalid value: {name:?}: the name of the object ({name}) does not match the name on the URL ({})",
+            target.name
+        )));
+    }
+    if applied
+        .pointer("/metadata/managedFields")
+        .is_some_and(|fields| !fields.is_null())
+    {
+        return Err(ApiError::bad_request("metadata.managedFields must be nil"));
+    }
+    Ok(())
+}

@@ -1,0 +1,145 @@
+//! The stages of a create, an update, a patch and an apply. Each stage has a file in `stages/`.
+//!
+//! Upstream has the first half in `endpoints/handlers/{create,update,patch}.go`, and the second in `registry/generic/registry/store.go`.
+
+mod commit;
+mod encode;
+mod load;
+mod mutate;
+mod patch;
+mod prepare;
+mod track_fields;
+mod validate;
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use caravel_api::{ApiError, Revision};
+use caravel_registry::Object;
+use caravel_store::Snapshot;
+use jiff::Timestamp;
+
+use super::request::{Edit, Origin, Request, Verb};
+use super::retry::{Outcome, Retry};
+use super::stored::Stored;
+use super::transaction::Transaction;
+use super::{Target, Writer, Written};
+use crate::admission::dynamic::Review;
+use crate::admission::{Admission, Operation};
+
+/// After this many, the client gets `AlreadyExists`.
+const MAX_COLLISIONS: usize = 6;
+
+/// One attempt to write an object, on one version of the old object.
+struct Write<'a> {
+    writer: &'a Writer<'a>,
+    /// A new object's name may be generated, or be set by a webhook.
+    target: Cow<'a, Target>,
+    /// The webhooks and policies, if any has a rule for this write.
+    review: Option<&'a Review<'a>>,
+    snapshot: Snapshot,
+    /// It is `None` in a create.
+    stored: Option<Stored>,
+    /// The old object with the new one's spelling of equal quantities, if that differs.
+    respelled: Option<Box<dyn Object>>,
+    origin: Origin,
+    /// The new object's managedFields. They are kept as JSON, because only webhooks need them decoded.
+    managed_fields: Bytes,
+    /// A create carried a resourceVersion. Upstream refuses that last, after admission.
+    has_stray_version: bool,
+    warnings: Vec<String>,
+    now: Timestamp,
+}
+
+/// What the attempts of one write share, so that webhooks are asked about one object, and only once.
+#[derive(Default)]
+struct Shared<'a> {
+    review: Option<(Operation, Option<Box<Review<'a>>>)>,
+    identity: prepare::Identity,
+}
+
+impl<'w> Writer<'w> {
+    /// Stores the object that `edit` returns. If another write overtakes it, `edit` runs again on the newer object.
+    pub(crate) async fn write(
+        &self,
+        request: Request<'_>,
+        edit: &mut Edit<'_>,
+    ) -> Result<Written, ApiError> {
+        let mut shared = Shared::default();
+        let mut collisions = 0;
+        let mut retry = Retry::new(self, request.target);
+        loop {
+            let outcome = match self
+                .attempt(request, edit, &mut shared, &retry.snapshot)
+                .await
+            {
+                // The next attempt generates another name, or updates the object that has just appeared.
+                Err(error)
+                    if error.is_already_exists()
+                        && matches!(shared.review, Some((Operation::Create, _)))
+                        && collisions < MAX_COLLISIONS
+                        && (shared.identity.forget_generated_name()
+                            || !matches!(request.verb, Verb::Create)) =>
+                {
+                    collisions += 1;
+                    Ok(Outcome::Overtaken(Revision(0)))
+                }
+                Err(error) if error.is_already_exists() => return Err(error),
+                outcome => outcome,
+            };
+            let is_reviewed = matches!(shared.review, Some((_, Some(_))));
+            if let Some(written) = retry.after(outcome, is_reviewed).await? {
+                return Ok(written);
+            }
+        }
+    }
+
+    async fn attempt(
+        &self,
+        request: Request<'_>,
+        edit: &mut Edit<'_>,
+        shared: &mut Shared<'w>,
+        snapshot: &Snapshot,
+    ) -> Result<Outcome, ApiError> {
+        let mut write = Write::load(self, request, &mut shared.review, snapshot).await?;
+        let mut new = write.patch(request.verb, edit)?;
+        write.default(&mut *new);
+        let respellings = write.track_fields(&mut *new)?;
+        write.agree_on_spelling(respellings, &mut new)?;
+        write.mutate(&mut new, &mut shared.identity).await?;
+        write.prepare(&mut *new, &mut shared.identity);
+
+        // These stages run again if something changes that the write only relies on, such as a free address or a quota.
+        let mut transaction = Transaction::new(self, write.admission());
+        let mut results = commit::WebhookResults::default();
+        loop {
+            let unallocated = write.allocate(&mut transaction, &mut *new)?;
+            write
+                .validate(&mut transaction, &mut *new, &mut results)
+                .await?;
+            write.reserve(&mut transaction, &mut *new)?;
+            let encoded = write.encode(&transaction, &*new)?;
+            new = match write
+                .commit(&mut transaction, new, encoded, &mut results)
+                .await?
+            {
+                commit::Step::Done(outcome) => return Ok(outcome),
+                commit::Step::Again(new) => unallocated.unwrap_or(new),
+            };
+        }
+    }
+}
+
+impl Write<'_> {
+    /// The old object, as the strategy and the plugins compare it.
+    fn old(&self) -> Option<&dyn Object> {
+        let stored = self.stored.as_ref().map(|stored| &*stored.object);
+        self.respelled.as_deref().or(stored)
+    }
+
+    fn admission(&self) -> Admission<'_> {
+        let operation = self.old().map_or(Operation::Create, |_| Operation::Update);
+        self.writer
+            .admission(&self.snapshot, &self.target, operation)
+    }
+}

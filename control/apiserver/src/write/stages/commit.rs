@@ -1,0 +1,141 @@
+//! Proposes the object to the store, together with everything that the write allocates, charges or relies on.
+
+use bytes::Bytes;
+use caravel_api::{ApiError, Encoded, Revision};
+use caravel_registry::Object;
+use caravel_store::{Change, Expect};
+
+use super::Write;
+use crate::admission::allocate;
+use crate::conversion;
+use crate::write::retry::Outcome;
+use crate::write::transaction::{Commit, Transaction};
+use crate::write::{Written, stored};
+
+/// What webhooks have said, so that another attempt with the same object does not call them again.
+#[derive(Default)]
+pub(super) struct WebhookResults {
+    pub validated: Option<Box<dyn Object>>,
+    /// An object's JSON, and that object in the storage version.
+    converted: Option<(Bytes, Encoded)>,
+}
+
+pub(super) enum Step {
+    Done(Outcome),
+    /// Something that the write relies on has changed. This returns the new object.
+    Again(Box<dyn Object>),
+}
+
+impl Write<'_> {
+    pub(super) async fn commit(
+        &self,
+        transaction: &mut Transaction<'_>,
+        new: Box<dyn Object>,
+        encoded: Option<Encoded>,
+        results: &mut WebhookResults,
+    ) -> Result<Step, ApiError> {
+        let (target, resource) = (&self.target, self.target.resource());
+        let mut warnings = resource.warnings(&*new, self.old());
+        warnings.extend_from_slice(&self.warnings);
+        warnings.append(&mut transaction.admission.warnings);
+        let done = |json, revision, deleted| {
+            Ok(Step::Done(Outcome::Written(Written {
+                json,
+                name: target.name.clone(),
+                revision,
+                created: self.stored.is_none(),
+                deleted,
+                warnings,
+            })))
+        };
+        let encoded = match (encoded, &self.stored) {
+            (None, Some(old)) => return done(old.json.clone(), old.entry.revision, false),
+            (Some(encoded), _) if !self.has_stray_version => encoded,
+            _ => {
+                let why = "resourceVersion should not be set on objects to be created";
+                return Err(ApiError::new(500, "", why));
+            }
+        };
+
+        let change = self.change(transaction, &*new, &encoded, results).await?;
+        let is_deleted = matches!(change, Change::Delete { .. });
+        let (cached, kept) = match stored::is_cacheable(target) && !is_deleted {
+            true => (Some(new), None),
+            false => (None, Some(new)),
+        };
+        match transaction.commit(change, cached).await? {
+            Commit::At(revision) => done(self.as_returned(encoded, revision), revision, is_deleted),
+            Commit::Overtaken(revision) if self.stored.is_some() => {
+                Ok(Step::Done(Outcome::Overtaken(revision)))
+            }
+            Commit::Overtaken(_) => Err(ApiError::already_exists(
+                &target.resource_type,
+                &target.name,
+            )),
+            Commit::Again => kept
+                .map_or_else(|| self.decode(&encoded), Ok)
+                .map(Step::Again),
+        }
+    }
+
+    /// An update that removes the last finalizer of a deleted object deletes it. Upstream: `ShouldDeleteDuringUpdate`.
+    async fn change(
+        &self,
+        transaction: &mut Transaction<'_>,
+        new: &dyn Object,
+        encoded: &Encoded,
+        results: &mut WebhookResults,
+    ) -> Result<Change, ApiError> {
+        let (key, meta) = (self.target.key(), new.meta());
+        let expect = match &self.stored {
+            Some(old) => Expect::At(old.entry.revision),
+            None if self.writer.options.ignores_existing => Expect::Any,
+            None => Expect::Absent,
+        };
+        if let Some(old) = self.old()
+            && meta.deletion_timestamp.is_some()
+            && meta.deletion_grace_period_seconds.unwrap_or(0) == 0
+            && !self.target.resource().held(new)
+        {
+            allocate::release(&mut transaction.admission, old);
+            return Ok(Change::Delete { key, expect });
+        }
+        let resource_type = &self.target.resource_type;
+        let object = match &results.converted {
+            _ if !conversion::applies(resource_type) || self.keeps_stored_version() => {
+                encoded.clone()
+            }
+            Some((json, converted)) if *json == encoded.json => converted.clone(),
+            _ => {
+                transaction.end_turn();
+                let converted =
+                    conversion::for_storage(self.writer.api, resource_type, encoded.clone());
+                let converted = Box::pin(converted).await?;
+                results.converted = Some((encoded.json.clone(), converted.clone()));
+                converted
+            }
+        };
+        Ok(Change::Put {
+            key,
+            expect,
+            object,
+        })
+    }
+
+    fn as_returned(&self, encoded: Encoded, revision: Revision) -> Bytes {
+        match self.writer.options.dry_run {
+            true => encoded.json,
+            false => encoded.at(revision),
+        }
+    }
+
+    /// Recovers the object that was given to the store's cache. That is cheaper than a copy in every write.
+    fn decode(&self, encoded: &Encoded) -> Result<Box<dyn Object>, ApiError> {
+        let new = self.target.resource().decode_stored(&encoded.json);
+        let mut new = new.map_err(ApiError::internal)?;
+        let meta = new.meta_mut();
+        meta.managed_fields = None;
+        meta.resource_version.take_if(|_| self.stored.is_none());
+        Ok(new)
+    }
+}

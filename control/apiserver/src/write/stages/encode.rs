@@ -1,0 +1,58 @@
+//! Decides whether there is anything to store, and encodes it.
+
+use caravel_api::{ApiError, Encoded};
+use caravel_registry::Object;
+use caravel_schema::managed;
+use caravel_store::Change;
+
+use super::Write;
+use crate::conversion;
+use crate::write::encode;
+use crate::write::request::Origin;
+use crate::write::stored::Stored;
+use crate::write::transaction::Transaction;
+
+impl Write<'_> {
+    /// Returns `None` if the write changes nothing.
+    pub(super) fn encode(
+        &self,
+        transaction: &Transaction<'_>,
+        new: &dyn Object,
+    ) -> Result<Option<Encoded>, ApiError> {
+        let mut others = transaction.admission.changes.iter();
+        if let Some(stored) = &self.stored
+            && self.target.resource().same(new, &*stored.object)
+            && managed::same_owners(&self.managed_fields, &stored.managed_fields())
+            && others.all(|change| matches!(change, Change::Check { .. }))
+            && !self.changes_storage_version(stored)
+        {
+            return Ok(None);
+        }
+        encode::for_storage(
+            &self.target,
+            new,
+            &self.managed_fields,
+            self.stored.as_ref(),
+        )
+        .map(Some)
+    }
+
+    /// Any write of a client moves a custom resource to the current storage version.
+    fn changes_storage_version(&self, stored: &Stored) -> bool {
+        let definition = self.target.resource_type.made.as_ref();
+        !self.keeps_stored_version()
+            && definition.is_some_and(|definition| {
+                conversion::version_of(&stored.entry.json) != definition.storage_version()
+            })
+    }
+
+    /// The server's own changes of a custom resource do not depend on a conversion webhook.
+    pub(super) fn keeps_stored_version(&self) -> bool {
+        let resource_type = &self.target.resource_type;
+        self.origin == Origin::Server
+            && resource_type.made.is_some()
+            && self.stored.as_ref().is_some_and(|stored| {
+                resource_type.version == conversion::version_of(&stored.entry.json).as_str()
+            })
+    }
+}

@@ -1,0 +1,74 @@
+//! Finds the old object, and the webhooks and policies for the write.
+
+use std::borrow::Cow;
+
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_store::Snapshot;
+
+use super::Write;
+use crate::admission::Operation;
+use crate::admission::dynamic::Review;
+use crate::conversion;
+use crate::request::offload;
+use crate::write::Writer;
+use crate::write::request::{Origin, Request, Verb};
+use crate::write::stored::{self, Stored};
+
+impl<'a> Write<'a> {
+    pub(super) async fn load<'w: 'a>(
+        writer: &'a Writer<'w>,
+        request: Request<'a>,
+        review: &'a mut Option<(Operation, Option<Box<Review<'w>>>)>,
+        snapshot: &Snapshot,
+    ) -> Result<Self, ApiError> {
+        let target = request.target;
+        let entry = match request.verb {
+            Verb::Create => None,
+            Verb::Update | Verb::UpdateOrCreate(_) => snapshot.entry(&target.key()),
+        };
+        let operation = match (&entry, request.verb) {
+            (Some(_), _) => Operation::Update,
+            (None, Verb::Create) => Operation::Create,
+            (None, Verb::UpdateOrCreate(authorize)) => authorize().map(|()| Operation::Create)?,
+            (None, Verb::Update) => {
+                return Err(ApiError::not_found(&target.resource_type, &target.name));
+            }
+        };
+        if review.as_ref().is_none_or(|(known, _)| *known != operation) {
+            *review = Some((
+                operation,
+                writer.review(target, operation, &Default::default)?,
+            ));
+        }
+        let review = review.as_ref().and_then(|(_, review)| review.as_deref());
+
+        let mut stored = None;
+        if let Some(entry) = entry {
+            offload::reserve(entry.json.len()).await;
+            // Webhooks and policies see managedFields, which the cache lacks.
+            let is_whole = request.reads_managed_fields || review.is_some();
+            stored = Some(if is_whole || !stored::is_cacheable(target) {
+                let json = entry.json.clone();
+                let json = conversion::read(writer.api, &target.resource_type, json).await?;
+                let object = target.resource().decode_stored(&json);
+                Stored::whole(entry, json, object.map_err(ApiError::internal)?)
+            } else {
+                Stored::cached(target.resource(), entry)?
+            });
+        }
+        Ok(Self {
+            writer,
+            target: Cow::Borrowed(target),
+            review,
+            snapshot: snapshot.clone(),
+            stored,
+            respelled: None,
+            origin: Origin::Client,
+            managed_fields: Bytes::new(),
+            has_stray_version: false,
+            warnings: Vec::new(),
+            now: caravel_api::time::now(),
+        })
+    }
+}

@@ -1,0 +1,89 @@
+//! Mutating admission: the built-in plugins, then policies and webhooks, and both again if those changed the object.
+//!
+//! It comes before the strategy prepares the object, so a mutation cannot set what a client cannot.
+
+use caravel_api::ApiError;
+use caravel_registry::Object;
+
+use super::Write;
+use super::prepare::Identity;
+use super::track_fields::take_managed_fields;
+use crate::admission::dynamic::{Review, Rounds};
+use crate::admission::{Admission, lists};
+use crate::write::encode::set_managed_fields;
+use crate::write::request::Origin;
+use crate::write::stored::NO_OWNERS;
+
+impl Write<'_> {
+    pub(super) async fn mutate(
+        &mut self,
+        new: &mut Box<dyn Object>,
+        identity: &mut Identity,
+    ) -> Result<(), ApiError> {
+        if self.stored.is_none() {
+            // The plugins' messages name the object.
+            self.target.to_mut().name = identity.name(new.meta());
+        }
+        match self
+            .review
+            .filter(|review| review.mutates(Some(&**new), self.old()))
+        {
+            Some(review) => Box::pin(self.mutate_in_rounds(review, new)).await,
+            None => self.run_plugins(&mut **new).await,
+        }
+    }
+
+    async fn run_plugins(&mut self, new: &mut dyn Object) -> Result<(), ApiError> {
+        let mut admission = self.admission();
+        lists::mutate(&mut admission, Some(&mut *new), self.old()).await?;
+        let Admission {
+            snapshot,
+            warnings,
+            needs_defaults,
+            ..
+        } = admission;
+        // A plugin may have waited for a newer snapshot.
+        (self.snapshot, self.warnings) = (snapshot, warnings);
+        if needs_defaults {
+            self.default(new);
+        }
+        Ok(())
+    }
+
+    async fn mutate_in_rounds(
+        &mut self,
+        review: &Review<'_>,
+        new: &mut Box<dyn Object>,
+    ) -> Result<(), ApiError> {
+        let old = self.stored.as_ref().map(|stored| stored.object.clone());
+        let mut rounds = Rounds::default();
+        set_managed_fields(&mut **new, &self.managed_fields)?;
+        // The plugins come last too, so that they see every change of a webhook.
+        for round in 0..=Rounds::COUNT {
+            let before = new.clone_object();
+            self.run_plugins(&mut **new).await?;
+            let resource = self.target.resource();
+            if round == Rounds::COUNT {
+                break;
+            } else if !resource.same(&*before, &**new) {
+                rounds.changed();
+            }
+            let Some(mutated) = review
+                .mutate(Some(&**new), old.as_deref(), &mut rounds)
+                .await?
+            else {
+                break;
+            };
+            // The server's own change is trusted, but a mutation of it is not.
+            if self.origin == Origin::Server && !resource.same(&*mutated, &**new) {
+                self.origin = Origin::Client;
+            }
+            *new = mutated;
+        }
+        // An empty list is decoded as one empty entry.
+        let list = take_managed_fields(&mut **new)?.filter(|list| **list != *b"[{}]");
+        self.managed_fields = list.unwrap_or(NO_OWNERS);
+        self.default(&mut **new);
+        self.identify(new.meta_mut())
+    }
+}

@@ -1,0 +1,108 @@
+//! Produces the new object with the caller's edit, checks that it is the one that the request names, and gives it its defaults.
+
+use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, Path, Revision};
+use caravel_registry::Object;
+use caravel_store::Entry;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::Write;
+use crate::write::Target;
+use crate::write::request::{Edit, Origin, Verb};
+use crate::write::stored::Stored;
+
+impl Write<'_> {
+    pub(super) fn patch(
+        &mut self,
+        verb: Verb<'_>,
+        edit: &mut Edit<'_>,
+    ) -> Result<Box<dyn Object>, ApiError> {
+        let (mut new, origin) = edit(self.stored.as_mut().map(Stored::current).as_ref())?;
+        self.origin = origin;
+        let meta = new.meta_mut();
+        if matches!(verb, Verb::Create) {
+            self.has_stray_version = given(&meta.resource_version).is_some();
+        } else if self.stored.is_none() {
+            take_name(meta, &self.target)?;
+        }
+        self.identify(meta)?;
+        Ok(new)
+    }
+
+    pub(super) fn default(&self, new: &mut dyn Object) {
+        if self.origin != Origin::Server {
+            self.target.resource().apply_defaults(new);
+        }
+    }
+
+    /// Checks the preconditions of an update. From a new object, it removes what only the server may set.
+    pub(super) fn identify(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
+        if let Some(stored) = &self.stored {
+            take_name(meta, &self.target)?;
+            check_preconditions(meta, &stored.entry, &self.target)?;
+            meta.resource_version
+                .clone_from(&stored.object.meta().resource_version);
+        } else {
+            (meta.uid, meta.resource_version, meta.self_link) = (None, None, None);
+            (meta.creation_timestamp, meta.deletion_timestamp) = (None, None);
+            meta.deletion_grace_period_seconds = None;
+        }
+        take_namespace(meta, &self.target)
+    }
+}
+
+fn given(text: &Option<String>) -> Option<&str> {
+    text.as_deref().filter(|text| !text.is_empty())
+}
+
+fn take_name(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
+    match given(&meta.name) {
+        Some(name) if name != target.name => {
+            return Err(ApiError::bad_request(format!(
+                "the name of the object ({name}) does not match the name on the URL ({})",
+                target.name
+            )));
+        }
+        Some(_) => {}
+        None => meta.name = Some(target.name.clone()),
+    }
+    Ok(())
+}
+
+/// A cluster-scoped object loses the namespace that a chart has given it. Upstream: `EnsureObjectNamespaceMatchesRequestNamespace`.
+fn take_namespace(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError> {
+    let given = meta.namespace();
+    if !given.is_empty() && !target.namespace.is_empty() && given != target.namespace {
+        return Err(ApiError::bad_request(
+            "the namespace of the provided object does not match the namespace sent on the request",
+        ));
+    }
+    meta.namespace = (!target.namespace.is_empty()).then(|| target.namespace.clone());
+    Ok(())
+}
+
+fn check_preconditions(meta: &ObjectMeta, entry: &Entry, target: &Target) -> Result<(), ApiError> {
+    let (resource_type, name) = (&target.resource_type, &target.name);
+    if let Some(uid) = given(&meta.uid).filter(|uid| **uid != *entry.meta.uid) {
+        let why = format!(
+            "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
+            entry.meta.uid
+        );
+        return Err(ApiError::conflict(resource_type, name, why));
+    }
+    let Some(version) = given(&meta.resource_version) else {
+        return Ok(());
+    };
+    match version.parse().map(Revision) {
+        Ok(revision) if [Revision(0), entry.revision].contains(&revision) => Ok(()),
+        Ok(_) => Err(ApiError::stale(resource_type, name)),
+        Err(_) => {
+            let path = Path::new("metadata").child("resourceVersion");
+            let error = FieldError::invalid(&path, version, "must be an unsigned integer");
+            Err(ApiError::invalid(
+                resource_type,
+                name,
+                &FieldErrors(vec![error]),
+            ))
+        }
+    }
+}

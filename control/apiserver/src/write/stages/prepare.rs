@@ -1,0 +1,76 @@
+//! The strategy resets what this writer may not change, and fills in what the server decides.
+//!
+//! Upstream: `PrepareForCreate` and `PrepareForUpdate`, with `BeginCreate` and `BeginUpdate` for allocations.
+
+use caravel_api::{ApiError, ObjectMetaExt, generate, time};
+use caravel_registry::Object;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+
+use super::Write;
+use crate::admission::lists;
+use crate::write::autoscaled;
+use crate::write::request::Origin;
+use crate::write::transaction::Transaction;
+
+/// What the server chooses for a new object. It stays the same in every attempt.
+#[derive(Default)]
+pub(super) struct Identity {
+    uid_and_time: Option<(String, Time)>,
+    /// A `generateName`, and the name that was generated from it.
+    generated: Option<(String, String)>,
+}
+
+impl Identity {
+    pub(super) fn name(&mut self, meta: &ObjectMeta) -> String {
+        let prefix = meta.generate_name.as_deref().unwrap_or_default();
+        self.generated
+            .take_if(|(known, _)| known != prefix || !meta.name().is_empty());
+        if prefix.is_empty() || !meta.name().is_empty() {
+            return meta.name().to_owned();
+        }
+        let generate = || (prefix.to_owned(), generate::name(prefix));
+        self.generated.get_or_insert_with(generate).1.clone()
+    }
+
+    /// Returns whether there was one.
+    pub(super) fn forget_generated_name(&mut self) -> bool {
+        self.generated.take().is_some()
+    }
+
+    fn fill(&mut self, meta: &mut ObjectMeta) {
+        let choose = || (generate::uid().to_string(), time::time(time::now()));
+        let (uid, created) = self.uid_and_time.get_or_insert_with(choose).clone();
+        (meta.uid, meta.creation_timestamp) = (Some(uid), Some(created));
+        meta.name = Some(self.name(meta)).filter(|name| !name.is_empty());
+    }
+}
+
+impl Write<'_> {
+    pub(super) fn prepare(&mut self, new: &mut dyn Object, identity: &mut Identity) {
+        let Some(old) = self.old() else {
+            identity.fill(new.meta_mut());
+            new.meta().name().clone_into(&mut self.target.to_mut().name);
+            return self.target.resource().prepare_create(new);
+        };
+        if self.origin != Origin::Server {
+            autoscaled::expire(&self.target, new, old);
+            let resource = self.target.resource();
+            resource.prepare_update_of(self.target.subresource, new, old);
+        }
+    }
+
+    /// Runs the hooks that need the cluster's state. Returns the object as it was, if another attempt must start from that.
+    pub(super) fn allocate(
+        &self,
+        transaction: &mut Transaction<'_>,
+        new: &mut dyn Object,
+    ) -> Result<Option<Box<dyn Object>>, ApiError> {
+        let unallocated = lists::allocates_for(new).then(|| new.clone_object());
+        lists::allocate(&mut transaction.admission, Some(&mut *new), self.old())?;
+        if self.stored.is_none() {
+            // Upstream defaults what the strategy has added when it reads the object again.
+            self.default(new);
+        }
+        Ok(unallocated)
+    }
+}

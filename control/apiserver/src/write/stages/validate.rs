@@ -1,0 +1,73 @@
+//! Validation by the strategy, the built-in plugins, policies and webhooks. A valid write then reserves its share of the quotas.
+
+use caravel_api::{ApiError, FieldErrors};
+use caravel_registry::Object;
+
+use super::Write;
+use super::commit::WebhookResults;
+use crate::admission::lists;
+use crate::write::encode::set_managed_fields;
+use crate::write::request::Origin;
+use crate::write::transaction::Transaction;
+
+impl Write<'_> {
+    pub(super) async fn validate(
+        &self,
+        transaction: &mut Transaction<'_>,
+        new: &mut dyn Object,
+        results: &mut WebhookResults,
+    ) -> Result<(), ApiError> {
+        let (target, resource) = (&self.target, self.target.resource());
+        lists::restrict_nodes(&mut transaction.admission, Some(&mut *new), self.old())?;
+        let errors = self.errors(new);
+        if !errors.is_empty() {
+            return Err(ApiError::invalid(
+                &target.resource_type,
+                &target.name,
+                &errors,
+            ));
+        }
+        lists::validate(&mut transaction.admission, Some(&mut *new), self.old()).await?;
+
+        // Another attempt is reviewed again only if it stores something else, such as another cluster IP.
+        let is_known = |known: &dyn Object| resource.same(known, new);
+        if let Some(review) = self.review
+            && !results.validated.as_deref().is_some_and(is_known)
+        {
+            let mut whole = new.clone_object();
+            set_managed_fields(&mut *whole, &self.managed_fields)?;
+            let old = self.stored.as_ref().map(|stored| &*stored.object);
+            transaction.end_turn();
+            Box::pin(review.validate(Some(&*whole), old)).await?;
+            results.validated = Some(whole);
+        }
+        Ok(())
+    }
+
+    fn errors(&self, new: &dyn Object) -> FieldErrors {
+        let resource = self.target.resource();
+        let Some(old) = self.old() else {
+            return resource.validate(new);
+        };
+        if self.origin == Origin::Server {
+            return resource.validate_meta_update(new, old);
+        }
+        let errors = resource.validate_update_of(self.target.subresource, new, old);
+        if errors.is_empty() || self.target.resource_type.made.is_some() {
+            return errors;
+        }
+        // A default that the stored object lacks is not a change. The object may be from an earlier release, or from a CRD of a kind
+        // that is now built in.
+        let mut old = old.clone_object();
+        resource.apply_defaults(&mut *old);
+        resource.validate_update_of(self.target.subresource, new, &*old)
+    }
+
+    pub(super) fn reserve(
+        &self,
+        transaction: &mut Transaction<'_>,
+        new: &mut dyn Object,
+    ) -> Result<(), ApiError> {
+        lists::reserve(&mut transaction.admission, Some(new), self.old())
+    }
+}

@@ -1,0 +1,173 @@
+//! The rules of field ownership that depend on the kind. The general ones are in `caravel_schema::managed`.
+
+use caravel_api::ResourceType;
+use caravel_schema::managed::Scope;
+use serde_json::Value;
+
+use crate::aggregation;
+
+/// The fields that a write to a subresource, or to the object itself, can own. Upstream: each strategy's `GetResetFields`.
+pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
+    let kind = built_in_kind(resource_type);
+    Scope::Except(match (kind, subresource) {
+        (_, "ephemeralcontainers") => return Scope::Only(&["spec.ephemeralContainers"]),
+        (_, "resize") => return Scope::Only(RESIZED),
+        (_, "approval") => &["spec", "status.certificate"],
+        ("CertificateSigningRequest", "status") => &["spec", "status.conditions"],
+        ("CertificateSigningRequest", _) => &["spec", "status"],
+        ("Deployment", "status") => &["spec", "metadata.labels"],
+        ("Pod", "status") => &[
+            "spec",
+            "metadata.deletionTimestamp",
+            "metadata.ownerReferences",
+        ],
+        (_, "status") if KEEP_METADATA.contains(&kind) => &["spec", "metadata"],
+        (_, "status") => &["spec"],
+        _ if resource_type.subresource("status").is_some() => &["status"],
+        _ => &[],
+    })
+}
+
+/// It is empty for a custom resource, which may have the name of a built-in kind.
+fn built_in_kind(resource_type: &ResourceType) -> &str {
+    match resource_type.made {
+        Some(_) => "",
+        None => resource_type.kind.as_str(),
+    }
+}
+
+const RESIZED: &[&str] = &[
+    "spec.containers.resources",
+    "spec.containers.resizePolicy",
+    "spec.initContainers.resources",
+    "spec.initContainers.resizePolicy",
+    "spec.resources",
+];
+
+/// A write of these kinds' status changes no metadata.
+const KEEP_METADATA: &[&str] = &[
+    "",
+    "APIService",
+    "DeviceTaintRule",
+    "FlowSchema",
+    "PriorityLevelConfiguration",
+    "ResourceClaim",
+    "ServiceCIDR",
+    "ValidatingAdmissionPolicy",
+    "VolumeAttachment",
+];
+
+/// Releases up to 0.5.0 recorded the creator of an object as the owner of what the server added.
+struct ServerSet {
+    kind: &'static str,
+    /// A manager that owns all of these was recorded in that way. A path has the keys of FieldsV1, separated by spaces.
+    evidence: &'static [&'static str],
+    /// It gives up the evidence and these. `*` stands for every item of a list.
+    others: &'static [&'static str],
+}
+
+const SERVER_SET: &[ServerSet] = &[
+    ServerSet {
+        kind: "Pod",
+        evidence: &[
+            "f:spec f:preemptionPolicy",
+            "f:spec f:priority",
+            "f:spec f:serviceAccount",
+            "f:spec f:serviceAccountName",
+            "f:spec f:tolerations",
+        ],
+        others: &[
+            "f:spec f:affinity",
+            "f:spec f:containers * f:env",
+            "f:spec f:containers * f:envFrom",
+            "f:spec f:containers * f:resources",
+            "f:spec f:containers * f:volumeMounts",
+            "f:spec f:imagePullSecrets",
+            "f:spec f:initContainers * f:env",
+            "f:spec f:initContainers * f:envFrom",
+            "f:spec f:initContainers * f:resources",
+            "f:spec f:initContainers * f:volumeMounts",
+            "f:spec f:nodeSelector",
+            "f:spec f:overhead",
+            "f:spec f:priorityClassName",
+            "f:spec f:resources",
+            "f:spec f:topologySpreadConstraints",
+            "f:spec f:volumes",
+        ],
+    },
+    ServerSet {
+        kind: "Ingress",
+        evidence: &["f:metadata f:annotations f:caravel.io/ingress-claims"],
+        others: &["f:spec f:ingressClassName"],
+    },
+    ServerSet {
+        kind: "Job",
+        evidence: &[
+            "f:spec f:selector",
+            "f:spec f:template f:metadata f:labels f:batch.kubernetes.io/controller-uid",
+        ],
+        others: &["f:spec f:template f:metadata f:labels"],
+    },
+    ServerSet {
+        kind: "PersistentVolumeClaim",
+        evidence: &[r#"f:metadata f:finalizers v:"kubernetes.io/pvc-protection""#],
+        others: &["f:metadata f:finalizers .", "f:spec f:storageClassName"],
+    },
+    ServerSet {
+        kind: "PersistentVolume",
+        evidence: &[r#"f:metadata f:finalizers v:"kubernetes.io/pv-protection""#],
+        others: &["f:metadata f:finalizers ."],
+    },
+    ServerSet {
+        kind: "Service",
+        evidence: &[
+            "f:spec f:clusterIP",
+            "f:spec f:clusterIPs",
+            "f:spec f:ipFamilies",
+            "f:spec f:ipFamilyPolicy",
+        ],
+        others: &["f:spec f:healthCheckNodePort"],
+    },
+];
+
+/// Takes from the managers of `live` the fields that an apply must neither remove nor conflict with.
+pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Value) {
+    let kind = built_in_kind(resource_type);
+    if kind == "APIService" {
+        aggregation::yield_fields(live, applied);
+    }
+    let Some(set) = SERVER_SET.iter().find(|set| set.kind == kind) else {
+        return;
+    };
+    let entries = live.pointer_mut("/metadata/managedFields");
+    for entry in entries.and_then(Value::as_array_mut).into_iter().flatten() {
+        let Some(fields) = entry.get_mut("fieldsV1") else {
+            continue;
+        };
+        let owns = |path: &&str| path.split(' ').try_fold(&*fields, Value::get).is_some();
+        if set.evidence.iter().all(owns) {
+            for path in set.evidence.iter().chain(set.others) {
+                disown(fields, path);
+            }
+        }
+    }
+}
+
+/// It also removes the parents that become empty, since FieldsV1 would take them for owned leaves.
+fn disown(fields: &mut Value, path: &str) {
+    let Some(members) = fields.as_object_mut() else {
+        return;
+    };
+    let Some((key, rest)) = path.split_once(' ') else {
+        members.remove(path);
+        return;
+    };
+    let is_empty = |child: &Value| child.as_object().is_some_and(serde_json::Map::is_empty);
+    members.retain(|name, child| {
+        if key != "*" && key != name || is_empty(child) {
+            return true;
+        }
+        disown(child, rest);
+        !is_empty(child)
+    });
+}

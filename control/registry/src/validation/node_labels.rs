@@ -1,0 +1,78 @@
+//! The beta labels of nodes, which stable ones have replaced. Follows `pkg/api/node/util.go`.
+
+use k8s_openapi::api::core::v1::NodeSelector;
+
+/// A beta label, the stable one, and the release that deprecated it.
+#[rustfmt::skip] // a table
+const REPLACED: &[(&str, &str, &str)] = &[
+    ("beta.kubernetes.io/arch", "kubernetes.io/arch", "1.14"),
+    ("beta.kubernetes.io/os", "kubernetes.io/os", "1.14"),
+    ("beta.kubernetes.io/instance-type", "node.kubernetes.io/instance-type", "1.17"),
+    ("failure-domain.beta.kubernetes.io/region", "topology.kubernetes.io/region", "1.17"),
+    ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone", "1.17"),
+];
+
+/// The end of the warning about a beta label.
+pub fn deprecation(key: &str) -> Option<String> {
+    let (_, stable, since) = REPLACED.iter().find(|(beta, ..)| *beta == key)?;
+    Some(format!("deprecated since v{since}; use {stable:?} instead"))
+}
+
+/// The warnings about the keys of `matchExpressions` at `path`.
+pub fn expression_warnings<'a>(path: &str, keys: impl Iterator<Item = &'a String>) -> Vec<String> {
+    let warning = |(index, key): (usize, &String)| {
+        Some(format!(
+            "{path}.matchExpressions[{index}].key: {key} is {}",
+            deprecation(key)?
+        ))
+    };
+    keys.enumerate().filter_map(warning).collect()
+}
+
+/// Gives `old` the stable labels with which `new` replaces its beta labels.
+pub fn follow_renames(old: &mut NodeSelector, new: &NodeSelector) {
+    for (old, new) in old
+        .node_selector_terms
+        .iter_mut()
+        .zip(&new.node_selector_terms)
+    {
+        let old = old.match_expressions.iter_mut().flatten();
+        for (old, new) in old.zip(new.match_expressions.iter().flatten()) {
+            if REPLACED
+                .iter()
+                .any(|(beta, stable, _)| old.key == *beta && new.key == *stable)
+            {
+                old.key.clone_from(&new.key);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::PersistentVolume;
+    use serde_json::json;
+
+    use crate::strategy::Strategy as _;
+
+    #[test]
+    fn a_volumes_affinity_may_only_move_to_the_stable_label() {
+        let (beta, stable) = ("beta.kubernetes.io/os", "kubernetes.io/os");
+        let volume = |(key, value): (&str, &str)| -> PersistentVolume {
+            let term =
+                json!({"matchExpressions": [{"key": key, "operator": "In", "values": [value]}]});
+            let affinity = json!({"required": {"nodeSelectorTerms": [term]}});
+            serde_json::from_value(json!({"spec": {"nodeAffinity": affinity}})).unwrap()
+        };
+        for (old, new, is_allowed) in [
+            ((beta, "a"), (stable, "a"), true),
+            ((beta, "a"), (stable, "b"), false),
+            ((beta, "a"), ("kubernetes.io/arch", "a"), false),
+            ((stable, "a"), (beta, "a"), false),
+        ] {
+            let errors = volume(new).validate_update(&volume(old)).message();
+            assert_eq!(!errors.contains("immutable"), is_allowed, "{old:?} {new:?}");
+            assert_eq!(volume(old).warnings(None).len(), usize::from(old.0 == beta));
+        }
+    }
+}

@@ -1,0 +1,111 @@
+//! Decides whether two values are equal, as kube-apiserver does after it has decoded them.
+//!
+//! The order of a list's items counts, and the spelling of a value does not. `1.0` equals `1`, and the quantity `1Gi` equals `1073741824`.
+//! A field that Go cannot omit, such as a container's `resources`, equals its zero value when it is absent (ADR 37).
+//!
+//! The JSON must be compact, with sorted keys, as the codec writes it. The nulls that storage appends to an object may be out of order.
+
+mod respelling;
+#[cfg(test)]
+mod tests;
+
+use std::sync::LazyLock;
+
+use caravel_api::Quantity;
+use caravel_codec::tape::{Node, Tape, outer_join};
+use serde_json::Number;
+
+use crate::tree::{Scalar, Schema, Shape, TypeRef};
+
+pub use respelling::{Respelling, respellings};
+
+/// The old and the new value of a field.
+pub(crate) type Pair<'a> = (Option<Node<'a>>, Option<Node<'a>>);
+
+/// How two quantities are compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Quantities {
+    ByValue,
+    /// Field ownership treats another unit as a change.
+    AsText,
+}
+
+/// The JSON that Go writes for the zero value of each built-in struct, by the index of its type. It is `None` if that is `{}`.
+static ZERO_VALUES: LazyLock<Vec<Option<Tape<'static>>>> = LazyLock::new(|| {
+    let definitions = Schema::get().definitions();
+    let tape = |definition: Option<&str>| {
+        let json = caravel_protobuf::zero_value(definition?)?;
+        let sorted: serde_json::Value = serde_json::from_slice(&json).ok()?;
+        let sorted = Some(sorted.to_string()).filter(|json| json != "{}")?;
+        Tape::new(sorted.leak().as_bytes())
+    };
+    definitions.into_iter().map(tape).collect()
+});
+
+fn zero_value(ty: TypeRef<'_>) -> Option<Node<'static>> {
+    let tape = ZERO_VALUES.get(ty.built_in_index()?)?;
+    tape.as_ref().map(Tape::root)
+}
+
+/// Whether two values of the type `ty` are equal.
+pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) -> bool {
+    if a.text() == b.text() {
+        return true;
+    }
+    if a.is_object() && b.is_object() {
+        return differing_members((Some(a), Some(b)), ty, &[]).all(|(name, pair)| match pair {
+            (Some(a), Some(b)) => equal(a, b, ty.child_or_untyped(name), quantities),
+            _ => false,
+        });
+    }
+    if a.is_array() && b.is_array() {
+        let mut items = a.children().zip(b.children());
+        return a.children().count() == b.children().count()
+            && items.all(|(a, b)| equal(a, b, ty.item(), quantities));
+    }
+    if quantities == Quantities::ByValue && matches!(ty.shape(), Shape::Scalar(Scalar::Quantity)) {
+        let value = |node: Node<'_>| Some(Quantity::parse(node.string()?).ok()?.nanos());
+        return value(a).is_some_and(|a| Some(a) == value(b));
+    }
+    let number = |node: Node<'_>| {
+        let is_number = node
+            .text()
+            .starts_with(|first: char| first == '-' || first.is_ascii_digit());
+        is_number.then(|| node.text().parse::<Number>().ok())?
+    };
+    match (number(a), number(b)) {
+        // Two large integers can differ although their nearest floats are equal.
+        (Some(a), Some(b)) => a.as_f64() == b.as_f64() && (a.is_f64() || b.is_f64()),
+        _ => false,
+    }
+}
+
+/// The members whose text differs between two objects, apart from the `ignored` ones. An absent member has its zero value, if Go writes one.
+pub(crate) fn differing_members<'a>(
+    (old, new): Pair<'a>,
+    ty: TypeRef<'_>,
+    ignored: &'static [&'static str],
+) -> impl Iterator<Item = (&'a str, Pair<'a>)> + use<'a> {
+    let zero: Option<Node<'a>> = zero_value(ty);
+    let [old, new] = [old, new].map(|object| {
+        let zeros = zero.filter(|_| object.is_some_and(Node::is_object));
+        let zeros = zeros.into_iter().flat_map(Node::members);
+        let members = outer_join(written_members(object, zero, ignored), zeros);
+        members.filter_map(|(name, (written, zero))| Some((name, written.or(zero)?)))
+    });
+    outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
+}
+
+/// The members of an object in the order of their keys, without those that only spell out a null of `zero`.
+fn written_members<'a>(
+    object: Option<Node<'a>>,
+    zero: Option<Node<'a>>,
+    ignored: &'static [&'static str],
+) -> impl Iterator<Item = (&'a str, Node<'a>)> {
+    let members = object.into_iter().flat_map(Node::members);
+    members.filter(move |(name, value)| {
+        let is_unset = matches!(value.text(), "null" | "[]")
+            && zero.is_some_and(|zero| zero.get(name).is_some_and(Node::is_null));
+        !is_unset && !ignored.contains(name)
+    })
+}

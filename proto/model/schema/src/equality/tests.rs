@@ -1,0 +1,81 @@
+use serde_json::{Value, json};
+
+use super::*;
+
+fn pod(container: Value) -> Value {
+    json!({"spec": {"containers": [container]}})
+}
+
+fn memory(amount: &str) -> Value {
+    pod(json!({"name": "a", "resources": {"limits": {"memory": amount}}}))
+}
+
+fn with_tapes<T>(a: &Value, b: &Value, run: impl Fn(Node<'_>, Node<'_>, TypeRef<'_>) -> T) -> T {
+    let texts = [a, b].map(Value::to_string);
+    let [a, b] = texts
+        .each_ref()
+        .map(|text| Tape::new(text.as_bytes()).unwrap());
+    run(
+        a.root(),
+        b.root(),
+        Schema::get().of("io.k8s.api.core.v1.Pod"),
+    )
+}
+
+#[test]
+fn order_counts_and_spelling_does_not() {
+    let plain = pod(json!({"name": "a"}));
+    let args = |list: Value| pod(json!({"name": "a", "args": list}));
+    for (a, b, expected) in [
+        (memory("1Gi"), memory("1073741824"), true),
+        (memory("1Gi"), memory("1G"), false),
+        (memory("bad"), memory("worse"), false),
+        (args(json!(["1Gi"])), args(json!(["1073741824"])), false),
+        (args(json!(["x", "y"])), args(json!(["y", "x"])), false),
+        (args(json!(["x"])), args(json!(["x", "x"])), false),
+        (
+            plain.clone(),
+            pod(json!({"name": "a", "resources": {}})),
+            true,
+        ),
+        (
+            plain,
+            pod(json!({"name": "a", "securityContext": {}})),
+            false,
+        ),
+        (
+            json!({}),
+            json!({"spec": {"containers": []}, "status": {}}),
+            true,
+        ),
+        (json!({"x": 1}), json!({"x": 1.0}), true),
+        (
+            json!({"x": 1_i64 << 60}),
+            json!({"x": (1_i64 << 60) + 1}),
+            false,
+        ),
+        (json!({"x": null}), json!({}), false),
+    ] {
+        for (a, b) in [(&a, &b), (&b, &a)] {
+            let found = with_tapes(a, b, |a, b, ty| equal(a, b, ty, Quantities::ByValue));
+            assert_eq!(found, expected, "{a} {b}");
+        }
+    }
+}
+
+#[test]
+fn a_zero_keeps_its_old_spelling_and_a_quantity_gets_its_new_one() {
+    let plain = pod(json!({"name": "a"}));
+    let zero = pod(json!({"name": "a", "resources": {}}));
+    for (mut old, mut new, expected) in [
+        (plain.clone(), zero.clone(), plain.clone()),
+        (zero.clone(), plain, zero),
+        (memory("1Gi"), memory("1073741824"), memory("1073741824")),
+    ] {
+        for respelling in with_tapes(&old, &new, respellings) {
+            respelling.resolve(&mut old, &mut new);
+        }
+        assert_eq!([&old, &new], [&expected; 2]);
+    }
+    assert!(with_tapes(&memory("1Gi"), &memory("2Gi"), respellings).is_empty());
+}
