@@ -14,6 +14,7 @@ mod apply;
 mod changes;
 mod entries;
 mod last_applied;
+pub mod scale;
 mod scope;
 mod set;
 mod update;
@@ -22,8 +23,11 @@ mod walk;
 #[cfg(test)]
 mod tests;
 
+pub use apply::BEFORE_FIRST_APPLY;
 use changes::Changes;
+pub(crate) use scope::SERVERS_OWN;
 pub use scope::Scope;
+pub use walk::ambiguous_list;
 
 /// Who writes, as it will stand in `managedFields`.
 #[derive(Clone, Copy, Debug)]

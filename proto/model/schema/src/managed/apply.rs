@@ -15,7 +15,7 @@ use super::{ApplyError, ConflictCause, Writer, last_applied, walk};
 use crate::tree::TypeRef;
 
 /// Upstream's name of the owner of everything that was there before ownership was kept.
-const BEFORE_FIRST_APPLY: &str = "before-first-apply";
+pub const BEFORE_FIRST_APPLY: &str = "before-first-apply";
 
 /// Managers that a refusal names.
 const MAX_NAMED_MANAGERS: usize = 20;

@@ -10,7 +10,7 @@ pub enum Scope {
 /// Nobody owns these members of an object.
 pub(super) const TYPE_META: &[&str] = &["apiVersion", "kind"];
 /// Nobody owns these members of its metadata.
-pub(super) const SERVERS_OWN: &[&str] = &[
+pub(crate) const SERVERS_OWN: &[&str] = &[
     "name",
     "namespace",
     "creationTimestamp",

@@ -457,3 +457,17 @@ fn a_sent_list_is_normalised_or_ignored() {
         assert_eq!(owners(&updated), expected, "{list}");
     }
 }
+
+#[test]
+fn an_empty_struct_that_is_applied_again_keeps_its_defaults() {
+    let apply = |live: Option<&Value>, strategy: Value| {
+        let config = json!({"spec": {"strategy": strategy}});
+        let ty = Schema::get().of(DEPLOYMENT);
+        apply(live, &config, ty, &writer("one"), false).unwrap()
+    };
+    let mut live = apply(None, json!({"type": "RollingUpdate", "rollingUpdate": {}}));
+    live["spec"]["strategy"]["rollingUpdate"]["maxSurge"] = 1.into();
+    let again = apply(Some(&live), json!({"rollingUpdate": {}}));
+    let expected = json!({"rollingUpdate": {"maxSurge": 1}});
+    assert_eq!(again["spec"]["strategy"], expected);
+}

@@ -106,6 +106,27 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
     set
 }
 
+/// The path of a list in which an item lacks a key or repeats one. Its items then have no names in FieldsV1.
+pub fn ambiguous_list(value: &Value, ty: TypeRef<'_>) -> Option<String> {
+    match form(value, ty) {
+        Form::Leaf => None,
+        Form::Map(map) => map.iter().find_map(|(key, value)| {
+            let rest = ambiguous_list(value, ty.child_or_untyped(key))?;
+            Some(format!(".{key}{rest}"))
+        }),
+        Form::List(items) => {
+            let mut seen = HashSet::new();
+            items.iter().enumerate().find_map(|(index, item)| {
+                let key = item_key(item, index, ty.list_kind());
+                if key.starts_with("i:") || !seen.insert(key) {
+                    return Some(String::new());
+                }
+                Some(format!("[{index}]{}", ambiguous_list(item, ty.item())?))
+            })
+        }
+    }
+}
+
 /// `live` with `applied` merged in (upstream's `Merge`): what is applied wins, what is not stays.
 pub(crate) fn merge(live: &Value, applied: &Value, ty: TypeRef<'_>) -> Value {
     match (form(live, ty), form(applied, ty)) {
@@ -194,6 +215,7 @@ fn merge_lists(live: &[Value], applied: &[Value], ty: TypeRef<'_>) -> Vec<Value>
 }
 
 /// `value` without the members of `gone` (upstream's `RemoveItems`); `None` when nothing is left of an object or list.
+/// A member that loses all its content becomes null, so that it still counts as a field.
 pub(crate) fn remove(value: &Value, gone: &Set, ty: TypeRef<'_>) -> Option<Value> {
     match form(value, ty) {
         Form::Leaf => Some(value.clone()),
@@ -206,9 +228,8 @@ pub(crate) fn remove(value: &Value, gone: &Set, ty: TypeRef<'_>) -> Option<Value
                     }
                     Some(gone) if gone.member => {}
                     Some(gone) => {
-                        if let Some(value) = remove(value, gone, ty.child_or_untyped(key)) {
-                            left.insert(key.clone(), value);
-                        }
+                        let value = remove(value, gone, ty.child_or_untyped(key));
+                        left.insert(key.clone(), value.unwrap_or_default());
                     }
                 }
             }
