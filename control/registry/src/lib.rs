@@ -38,7 +38,9 @@ pub mod rbac;
 pub mod storage;
 
 pub use decoding::decode::{DecodeError, stored_api_version};
-pub use decoding::fields::{is_string, replicas, strict_violations, types, unknown_fields};
+pub use decoding::fields::{
+    drops_nulls, is_string, replicas, strict_violations, types, unknown_fields,
+};
 pub use meta::AUTOSCALED_TO_ZERO;
 pub use object::Object;
 pub use resource::{Resource, Typed, UpdateStrategy};

@@ -96,6 +96,10 @@ pub trait Resource: Send + Sync {
     fn orphans(&self) -> bool;
     /// What whoever deletes without saying so should know; mostly nothing.
     fn deletion_warning(&self) -> &'static str;
+    /// See [`Strategy::RETURN_DELETED_OBJECT`].
+    fn returns_deleted_object(&self) -> bool {
+        false
+    }
     /// Called when the deletion time is set on an object that stays for now.
     fn begin_deletion(&self, object: &mut dyn Object);
     /// Does anything (a finalizer) keep this object in place once it is deleted?
@@ -248,7 +252,8 @@ impl<K: Strategy> Resource for Typed<K> {
         meta.deletion_timestamp = None;
         meta.deletion_grace_period_seconds = None;
         meta.self_link = None;
-        meta.generation = K::GENERATION.then_some(1);
+        // A kind without generations keeps the one that its creator sent.
+        meta.generation = (K::GENERATION.then_some(1)).or(meta.generation.filter(|sent| *sent > 0));
         object.prepare_create();
     }
 
@@ -256,7 +261,7 @@ impl<K: Strategy> Resource for Typed<K> {
         let (new, old) = (of_mut::<K>(new), of::<K>(old));
         meta::carry(new.metadata_mut(), old.metadata());
         new.prepare_update(old);
-        if K::GENERATION && new.desired_changed(old) {
+        if new.desired_changed(old) {
             new.metadata_mut().generation = Some(old.metadata().generation.unwrap_or(0) + 1);
         }
     }
@@ -319,6 +324,10 @@ impl<K: Strategy> Resource for Typed<K> {
 
     fn deletion_warning(&self) -> &'static str {
         K::DELETION_WARNING
+    }
+
+    fn returns_deleted_object(&self) -> bool {
+        K::RETURN_DELETED_OBJECT
     }
 
     fn begin_deletion(&self, object: &mut dyn Object) {

@@ -34,7 +34,7 @@ pub trait Strategy: Kind {
     /// What `metadata.name` must be.
     const NAME: NameRule = NameRule::DnsSubdomain;
 
-    /// Does this kind count changes of its specification in `metadata.generation`?
+    /// Whether a new object starts with the `metadata.generation` 1.
     const GENERATION: bool = false;
 
     /// Do dependents outlive an object whose deletion does not say what becomes of them? Upstream's oldest kinds have it so.
@@ -42,6 +42,9 @@ pub trait Strategy: Kind {
 
     /// What whoever deletes without saying so should know.
     const DELETION_WARNING: &'static str = "";
+
+    /// Whether the response to a deletion is the object even if it is gone at once. Otherwise it is a Status.
+    const RETURN_DELETED_OBJECT: bool = false;
 
     /// Does a PUT of an object that is not there create it? Upstream: `AllowCreateOnUpdate`.
     const CREATED_BY_PUT: bool = false;
@@ -87,7 +90,7 @@ pub trait Strategy: Kind {
         let _ = old;
     }
 
-    /// Did what the user wants change? Bumps the generation where the kind counts one.
+    /// Whether an update increments the generation.
     fn desired_changed(&self, old: &Self) -> bool {
         let _ = old;
         false

@@ -13,6 +13,7 @@ const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";
 
 impl Strategy for Namespace {
+    const RETURN_DELETED_OBJECT: bool = true;
     const NAME: NameRule = NameRule::DnsLabel;
     const FIELDS: &'static [&'static str] = &["status.phase"];
     const SUBRESOURCES: &'static [Subresource<Self>] = &[Subresource {

@@ -31,6 +31,7 @@ use crate::strategy::{Grace, Strategy, Subresource, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, text};
 
 impl Strategy for Pod {
+    const RETURN_DELETED_OBJECT: bool = true;
     const GENERATION: bool = true;
     const FIELDS: &'static [&'static str] = &[
         "spec.hostNetwork",

@@ -11,6 +11,7 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
 
 impl Strategy for PodTemplate {
+    const RETURN_DELETED_OBJECT: bool = true;
     const GENERATION: bool = true;
 
     fn amounts(&self) -> Vec<&Amount> {

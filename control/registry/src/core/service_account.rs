@@ -8,6 +8,8 @@ use k8s_openapi::api::core::v1::ServiceAccount;
 use crate::strategy::Strategy;
 
 impl Strategy for ServiceAccount {
+    const RETURN_DELETED_OBJECT: bool = true;
+
     fn prepare_create(&mut self) {
         self.secrets = self.secrets.take().filter(|secrets| !secrets.is_empty());
     }

@@ -119,11 +119,8 @@ pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
             }
         })?;
     }
-    // An empty list resets the ownership, as one empty entry does. Only that survives the next step.
-    if let Some(Value::Array(entries)) = value.pointer_mut("/metadata/managedFields")
-        && entries.is_empty()
-    {
-        entries.push(Value::Object(Default::default()));
+    if let Some(meta) = value.get_mut("metadata") {
+        lenient::keep_ownership_reset(meta);
     }
     if !K::KEEPS_EMPTIES {
         lenient::drop_empties(&mut value, ty);

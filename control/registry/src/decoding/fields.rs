@@ -4,6 +4,7 @@ use caravel_api::ResourceType;
 use caravel_schema::strict::Violation;
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use caravel_yaml::Step;
+use serde_json::Value;
 
 use crate::extension::custom::{self, Replicas};
 
@@ -42,4 +43,9 @@ pub fn strict_violations(resource_type: &ResourceType, json: &[u8]) -> Vec<Viola
 /// Where a custom resource that can be scaled keeps its replicas.
 pub fn replicas(resource_type: &ResourceType) -> Option<&Replicas> {
     custom::rules(resource_type)?.replicas()
+}
+
+/// Whether a custom resource has nulls that its schema does not allow.
+pub fn drops_nulls(resource_type: &ResourceType, object: &Value) -> bool {
+    custom::rules(resource_type).is_some_and(|rules| rules.drops_nulls(object))
 }

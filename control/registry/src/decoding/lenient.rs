@@ -94,8 +94,19 @@ pub(crate) fn metadata(mut meta: Value) -> Value {
     if let Value::Object(members) = &mut meta {
         members.retain(|_, value| !value.is_null());
     }
-    fill(&mut meta, Schema::get().of(OBJECT_META));
+    let ty = Schema::get().of(OBJECT_META);
+    fill(&mut meta, ty);
+    drop_empties(&mut meta, ty);
     meta
+}
+
+/// Empty managedFields reset the ownership. This writes them as one empty entry, which means the same and survives [`drop_empties`].
+pub(crate) fn keep_ownership_reset(meta: &mut Value) {
+    if let Some(Value::Array(entries)) = meta.get_mut("managedFields")
+        && entries.is_empty()
+    {
+        entries.push(json!({}));
+    }
 }
 
 /// Go skips CR and LF, and ignores the unused bits before the padding. Invalid text is left for the decoder to report.

@@ -17,6 +17,7 @@ use crate::{meta, validation::labels, validation::names};
 const ONE_FORM: &str = "exactly one of `exactly` or `firstAvailable` is required";
 
 impl Strategy for ResourceClaim {
+    const RETURN_DELETED_OBJECT: bool = true;
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn apply_defaults(&mut self) {
@@ -53,6 +54,7 @@ impl Strategy for ResourceClaim {
 }
 
 impl Strategy for ResourceClaimTemplate {
+    const RETURN_DELETED_OBJECT: bool = true;
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn apply_defaults(&mut self) {

@@ -9,6 +9,7 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::quantities;
 
 impl Strategy for DeviceClass {
+    const RETURN_DELETED_OBJECT: bool = true;
     const GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {

@@ -14,6 +14,7 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ResourceSlice {
+    const RETURN_DELETED_OBJECT: bool = true;
     const GENERATION: bool = true;
     const QUANTITIES_BY_SCHEMA: bool = true;
     const FIELDS: &'static [&'static str] = &["spec.driver", "spec.nodeName", "spec.pool.name"];

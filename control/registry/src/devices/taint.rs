@@ -11,6 +11,7 @@ use crate::{validation::conditions, validation::labels, validation::names};
 const EFFECTS: &[&str] = &["NoExecute", "NoSchedule", "None"];
 
 impl Strategy for DeviceTaintRule {
+    const RETURN_DELETED_OBJECT: bool = true;
     const GENERATION: bool = true;
 
     fn apply_defaults(&mut self) {

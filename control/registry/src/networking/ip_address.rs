@@ -6,17 +6,12 @@ use caravel_api::FieldErrors;
 use k8s_openapi::api::networking::v1::IPAddress;
 
 use crate::meta::NameRule;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
 impl Strategy for IPAddress {
     const NAME: NameRule = NameRule::Ip;
-    const GENERATION: bool = true;
-    const FIELDS: &'static [&'static str] = &[];
-
-    spec_and_status!(desired_changed);
-
     fn validate(&self) -> FieldErrors {
         let mut found = ErrorList::new();
         let parent = &self.spec.parent_ref;

@@ -11,14 +11,7 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
-    const GENERATION: bool = true;
-
-    spec_and_status!(
-        prepare_create,
-        prepare_update,
-        prepare_status,
-        desired_changed
-    );
+    spec_and_status!(prepare_create, prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

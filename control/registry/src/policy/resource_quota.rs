@@ -29,6 +29,8 @@ const OTHERS: &[&str] = &[
 ];
 
 impl Strategy for ResourceQuota {
+    const RETURN_DELETED_OBJECT: bool = true;
+
     fn normalise(&mut self) {
         if let Some(spec) = &mut self.spec {
             quantities::normalise(&mut spec.hard);

@@ -13,6 +13,7 @@ const ONE_SOURCE: &str = "must specify exactly one of inlineVolumeSpec and persi
 const METADATA_MAX: usize = 256 * 1024;
 
 impl Strategy for VolumeAttachment {
+    const RETURN_DELETED_OBJECT: bool = true;
     const UNCONDITIONAL: bool = false;
     const QUANTITIES_BY_SCHEMA: bool = true;
 

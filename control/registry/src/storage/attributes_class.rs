@@ -8,6 +8,8 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
 
 impl Strategy for VolumeAttributesClass {
+    const RETURN_DELETED_OBJECT: bool = true;
+
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         class::provisioner(

@@ -28,6 +28,8 @@ pub const ACCESS_MODES: &[&str] = &[
 pub const VOLUME_MODES: &[&str] = &["Block", "Filesystem"];
 
 impl Strategy for PersistentVolumeClaim {
+    const RETURN_DELETED_OBJECT: bool = true;
+
     fn normalise(&mut self) {
         normalise(self);
     }

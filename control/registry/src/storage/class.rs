@@ -20,6 +20,8 @@ const PARAMETERS: usize = 512;
 const PARAMETERS_SIZE: usize = 256 * 1024;
 
 impl Strategy for StorageClass {
+    const RETURN_DELETED_OBJECT: bool = true;
+
     fn apply_defaults(&mut self) {
         default_text(&mut self.reclaim_policy, "Delete");
         default_text(&mut self.volume_binding_mode, "Immediate");

@@ -9,7 +9,7 @@ use crate::validation::error_list::{At, ErrorList, default_text};
 const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
 
 impl Strategy for CSIDriver {
-    const GENERATION: bool = true;
+    const RETURN_DELETED_OBJECT: bool = true;
     const UNCONDITIONAL: bool = false;
 
     fn apply_defaults(&mut self) {

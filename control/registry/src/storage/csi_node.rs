@@ -10,6 +10,7 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for CSINode {
+    const RETURN_DELETED_OBJECT: bool = true;
     const UNCONDITIONAL: bool = false;
 
     /// The status is an alpha feature.

@@ -24,6 +24,8 @@ use crate::validation::{node_labels, quantities};
 const POLICIES: &[&str] = &["Delete", "Recycle", "Retain"];
 
 impl Strategy for PersistentVolume {
+    const RETURN_DELETED_OBJECT: bool = true;
+
     fn normalise(&mut self) {
         if let Some(spec) = &mut self.spec {
             normalise(spec);

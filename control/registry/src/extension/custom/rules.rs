@@ -117,6 +117,13 @@ impl Rules {
         found
     }
 
+    /// Whether the object has nulls that its schema does not allow.
+    pub fn drops_nulls(&self, object: &Value) -> bool {
+        let mut kept = object.clone();
+        self.schema.drop_nulls(&mut kept);
+        kept != *object
+    }
+
     /// A stored object as this version shows it.
     pub fn shown(&self, json: &[u8]) -> Result<Vec<u8>, DecodeError> {
         Ok(self.read_stored(json)?.to_vec())
@@ -343,10 +350,13 @@ impl Resource for Rules {
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object) {
         let (new, old) = (of_mut(new), of(old));
         let status = new.members.remove("status");
+        let uid = new.meta.uid.take().filter(|uid| !uid.is_empty());
         *new = Custom {
             overfull: new.overfull,
             ..old.clone()
         };
+        // Validation refuses another UID: the status was meant for an earlier object of this name.
+        new.meta.uid = uid.or_else(|| old.meta.uid.clone());
         match status {
             Some(status) => new.members.insert("status".to_owned(), status),
             None => new.members.remove("status"),
