@@ -18,6 +18,7 @@ mod stored;
 mod transaction;
 
 pub(crate) use request::{Origin, Request, Verb};
+pub(crate) use stages::check_uid;
 pub(crate) use stored::Current;
 
 use crate::datastore_quota::Author;

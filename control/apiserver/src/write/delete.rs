@@ -4,7 +4,7 @@
 use super::retry::{Outcome, Retry};
 use super::stored::{self, Stored};
 use super::transaction::{Commit, Transaction};
-use super::{Target, Writer, Written, encode};
+use super::{Target, Writer, Written, check_uid, encode};
 use crate::admission::dynamic::{Review, Rounds};
 use crate::admission::{Operation, allocate, lists};
 use crate::conversion;
@@ -366,12 +366,7 @@ fn preconditions(
     uid: &str,
     revision: Revision,
 ) -> Result<(), ApiError> {
-    if let Some(wanted) = options.uid.as_deref().filter(|wanted| *wanted != uid) {
-        let why = format!(
-            "Precondition failed: UID in precondition: {wanted}, UID in object meta: {uid}"
-        );
-        return Err(ApiError::conflict(&target.resource_type, &target.name, why));
-    }
+    check_uid(target, options.uid.as_deref(), uid)?;
     if let Some(wanted) = options
         .revision
         .as_deref()

@@ -350,7 +350,7 @@ impl Internal {
             };
             let _reservation = self.reserve(&target, 0).await;
             let request = write::Request::update(&target).with_managed_fields();
-            self.writer().update(request, Origin::Client, edit).await
+            self.writer().update(request, Origin::Patch, edit).await
         }))
     }
 

@@ -29,8 +29,10 @@ pub(crate) type Edit<'a> =
 /// Where a new object comes from.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// A client sent or patched it, and will own what it changes.
+    /// A client sent it, and will own what it changes. Its UID is a precondition.
     Client,
+    /// As [`Self::Client`], but it is the result of a patch. Another UID is then a change of an immutable field.
+    Patch,
     /// Its managedFields are already updated, as by server-side apply.
     Tracked,
     /// The server changed what no client may, as in a binding. It gets no defaults and no owner, and only its metadata is validated.

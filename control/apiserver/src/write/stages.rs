@@ -19,6 +19,7 @@ use caravel_registry::Object;
 use caravel_store::Snapshot;
 use jiff::Timestamp;
 
+pub(crate) use self::patch::check_uid;
 use super::request::{Edit, Origin, Request, Verb};
 use super::retry::{Outcome, Retry};
 use super::stored::Stored;
@@ -104,8 +105,7 @@ impl<'w> Writer<'w> {
         let mut write = Write::load(self, request, &mut shared.review, snapshot).await?;
         let mut new = write.patch(request.verb, edit)?;
         write.default(&mut *new);
-        let respellings = write.track_fields(&mut *new)?;
-        write.agree_on_spelling(respellings, &mut new)?;
+        write.track_fields(&mut new)?;
         write.mutate(&mut new, &mut shared.identity).await?;
         write.prepare(&mut *new, &mut shared.identity);
 

@@ -31,4 +31,5 @@ mod samples;
 mod served;
 mod server;
 mod shares;
+mod verbs;
 mod writes;

@@ -1,7 +1,8 @@
 //! Decides whether two values are equal, as kube-apiserver does after it has decoded them.
 //!
 //! The order of a list's items counts, and the spelling of a value does not. `1.0` equals `1`, and the quantity `1Gi` equals `1073741824`.
-//! A field that Go cannot omit, such as a container's `resources`, equals its zero value when it is absent (ADR 37).
+//! A field that Go cannot omit, such as a container's `resources`, equals its zero value when it is absent (ADR 37). So does a
+//! field that Go omits when it is zero, such as a mount's `subPath`. A pointer, such as `replicas`, does not.
 //!
 //! The JSON must be compact, with sorted keys, as the codec writes it. The nulls that storage appends to an object may be out of order.
 
@@ -30,21 +31,38 @@ pub enum Quantities {
     AsText,
 }
 
-/// The JSON that Go writes for the zero value of each built-in struct, by the index of its type. It is `None` if that is `{}`.
-static ZERO_VALUES: LazyLock<Vec<Option<Tape<'static>>>> = LazyLock::new(|| {
-    let definitions = Schema::get().definitions();
-    let tape = |definition: Option<&str>| {
-        let json = caravel_protobuf::zero_value(definition?)?;
+/// How Go writes the zero values of a struct's fields.
+struct Zeros {
+    /// The JSON of the struct's own zero value, unless that is `{}`.
+    written: Option<Tape<'static>>,
+    omitted: Vec<&'static str>,
+}
+
+/// They are ordered by the index of the built-in type.
+static ZEROS: LazyLock<Vec<Zeros>> = LazyLock::new(|| {
+    let written = |definition: &str| {
+        let json = caravel_protobuf::zero_value(definition)?;
         let sorted: serde_json::Value = serde_json::from_slice(&json).ok()?;
         let sorted = Some(sorted.to_string()).filter(|json| json != "{}")?;
         Tape::new(sorted.leak().as_bytes())
     };
-    definitions.into_iter().map(tape).collect()
+    let zeros = |definition: Option<&str>| Zeros {
+        written: definition.and_then(written),
+        omitted: definition.map_or_else(Vec::new, caravel_protobuf::omitted_if_zero),
+    };
+    Schema::get().definitions().into_iter().map(zeros).collect()
 });
 
 fn zero_value(ty: TypeRef<'_>) -> Option<Node<'static>> {
-    let tape = ZERO_VALUES.get(ty.built_in_index()?)?;
-    tape.as_ref().map(Tape::root)
+    let zeros = ZEROS.get(ty.built_in_index()?)?;
+    zeros.written.as_ref().map(Tape::root)
+}
+
+/// Whether Go would omit this member from a struct of the type `ty`.
+fn is_omitted(member: Node<'_>, ty: TypeRef<'_>) -> bool {
+    let zeros = || ZEROS.get(ty.built_in_index()?);
+    matches!(member.text(), r#""""# | "0" | "false" | "[]" | "{}")
+        && zeros().is_some_and(|zeros| zeros.omitted.contains(&member.key()))
 }
 
 /// Whether two values of the type `ty` are equal.
@@ -55,7 +73,7 @@ pub fn equal(a: Node<'_>, b: Node<'_>, ty: TypeRef<'_>, quantities: Quantities) 
     if a.is_object() && b.is_object() {
         return differing_members((Some(a), Some(b)), ty, &[]).all(|(name, pair)| match pair {
             (Some(a), Some(b)) => equal(a, b, ty.child_or_untyped(name), quantities),
-            _ => false,
+            (a, b) => a.or(b).is_some_and(|member| is_omitted(member, ty)),
         });
     }
     if a.is_array() && b.is_array() {

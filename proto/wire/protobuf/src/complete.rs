@@ -41,6 +41,19 @@ pub fn zero_value(definition: &str) -> Option<Vec<u8>> {
     Some(output.json)
 }
 
+/// The fields of an OpenAPI definition that Go omits if they are `""`, 0, false or empty.
+pub fn omitted_if_zero(definition: &str) -> Vec<&'static str> {
+    fn of(message: Message) -> Vec<&'static str> {
+        let names = |field: &Field| match (field.form, field.ty, field.unset) {
+            (Form::Inline, Type::Message(inner), _) => of(inner),
+            (Form::OmitEmpty | Form::Repeated | Form::Map, _, Unset::Omitted) => vec![field.name],
+            _ => Vec::new(),
+        };
+        message.fields().iter().flat_map(names).collect()
+    }
+    Message::defined_as(definition).map_or_else(Vec::new, of)
+}
+
 struct Output {
     json: Vec<u8>,
     added_zero: bool,

@@ -13,7 +13,7 @@ mod nulls;
 mod source;
 mod wire;
 
-pub use complete::{complete, complete_for_storage, is_complete, zero_value};
+pub use complete::{complete, complete_for_storage, is_complete, omitted_if_zero, zero_value};
 pub use envelope::{List, from_json, is_known, to_json, tokens, watch_frame, watch_frame_of};
 pub use error::Error;
 pub use nulls::NullWriter;

@@ -1,28 +1,30 @@
 //! The scale of a workload or a custom resource. Upstream: pkg/registry/apps/deployment/storage.
 
+use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
+use caravel_schema::managed::{self, BEFORE_FIRST_APPLY};
+use caravel_schema::{Schema, TypeRef};
+use http::{Response, StatusCode};
+use serde_json::{Value, json};
+
 use super::{same_value, shown, untyped};
 use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::scale::{of as scale_of, set_replicas};
 use crate::endpoints::verbs::patch::{self, Form, Patch};
-use crate::endpoints::verbs::writer;
+use crate::endpoints::verbs::{read, writer};
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::server::ApiServer;
-use crate::write::{Current, Origin, Request, Target, Writer, autoscaled};
-use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
-use caravel_schema::managed;
-use http::{Response, StatusCode};
-use serde_json::{Value, json};
+use crate::write::{Current, Origin, Request, Target, Writer, autoscaled, check_uid};
 
-/// The path at which a custom resource should say how many replicas it wants.
-fn replicas_path(resource_type: &ResourceType) -> &str {
-    caravel_registry::replicas(resource_type).map_or("", |replicas| replicas.path())
+const API_VERSION: &str = "autoscaling/v1";
+
+/// What a client sent to the subresource.
+enum Change {
+    Replace(Value),
+    Patch(Patch),
 }
-
-/// From the scale there is to the one that is wanted.
-type Change = Box<dyn Fn(&Value) -> Result<Value, ApiError> + Send + Sync>;
 
 /// Reads, replaces or patches a scale.
 pub(crate) async fn scale(
@@ -32,152 +34,165 @@ pub(crate) async fn scale(
     verb: &str,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    if verb == "get" {
-        let entry = crate::endpoints::verbs::read::snapshot(api, context)
-            .await?
-            .entry(&target.key())
-            .ok_or_else(|| {
-                let scale = format!("{}/scale", target.resource_type.plural);
-                ApiError::not_found_in(&target.resource_type.group, &scale, &target.name)
-            })?;
-        let json = conversion::read(api, &target.resource_type, entry.json.clone()).await?;
-        let value: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
-        let mut scale = scale_of(&target.resource_type, &value).map_err(ApiError::internal)?;
-        autoscaled::copy(&value, &mut scale);
-        if scale["spec"]["replicas"].is_null() {
-            let path = replicas_path(&target.resource_type);
-            return Err(ApiError::internal(format!(
-                "the spec replicas field {path:?} does not exist"
-            )));
+    let resource_type = &target.resource_type;
+    let (writer, change) = match verb {
+        "get" => return answer(context, &get(api, context, target).await?),
+        "patch" => {
+            let writer = writer(api, context, "PatchOptions")?;
+            let patch = Patch::read(context, resource_type, body).await?;
+            patch::check_options(&writer.options, patch.form)?;
+            if patch.form == Form::Apply {
+                check_applied(target, &patch.value)?;
+            }
+            (writer, Change::Patch(patch))
         }
-        return answer(context, &scale);
-    }
-    let writer = writer(
-        api,
-        context,
-        if verb == "patch" {
-            "PatchOptions"
-        } else {
-            "UpdateOptions"
-        },
-    )?;
-    let mut applies = false;
-    let change: Change = if verb == "patch" {
-        let mut patch = Patch::read(context, &target.resource_type, body).await?;
-        patch::check_options(&writer.options, patch.form)?;
-        applies = patch.form == Form::Apply;
-        if applies {
-            check_applied(target, &patch.value)?;
-            // A scale has one field to say, so what it becomes is what a merge makes of it.
-            patch.form = Form::Merge;
+        _ => {
+            let writer = writer(api, context, "UpdateOptions")?;
+            let scale = untyped(context, body, "Scale", "").await?;
+            same_value(target, "Scale", &scale)?;
+            (writer, Change::Replace(scale))
         }
-        let ty = api.schema.of("io.k8s.api.autoscaling.v1.Scale");
-        Box::new(move |old| patch.apply(old.clone(), ty))
-    } else {
-        let wanted = untyped(context, body, "Scale", "").await?;
-        same_value(target, "Scale", &wanted)?;
-        Box::new(move |_| Ok(wanted.clone()))
+    };
+    let edit = |current: &Current<'_>| {
+        let mut object = current.old.to_value();
+        change.apply_to(&mut object, &writer, target)?;
+        let object = target.resource().from_value(object);
+        object.map_err(|error| ApiError::bad_request(error.to_string()))
     };
     let request = Request::update(target).with_managed_fields();
-    let done = writer
-        .update(request, Origin::Tracked, |current: &Current<'_>| {
-            let mut value = current.old.to_value();
-            let wanted =
-                change(&scale_of(&target.resource_type, &value).map_err(ApiError::internal)?)?;
-            let replicas = match wanted.pointer("/spec/replicas") {
-                Some(Value::Null) if verb == "patch" => {
-                    let path = replicas_path(&target.resource_type);
-                    return Err(ApiError::bad_request(format!(
-                        "the spec replicas field {path:?} cannot be empty"
-                    )));
-                }
-                None | Some(Value::Null) => Value::from(0),
-                Some(replicas) => replicas.clone(),
-            };
-            let number = replicas
-                .as_i64()
-                .and_then(|number| i32::try_from(number).ok());
-            let Some(number) = number.filter(|number| *number >= 0) else {
-                let errors = vec![FieldError::invalid(
-                    &Path::new("spec").child("replicas"),
-                    replicas,
-                    "must be greater than or equal to 0",
-                )];
-                return Err(ApiError::invalid_kind(
-                    "autoscaling",
-                    "Scale",
-                    &target.name,
-                    &FieldErrors(errors),
-                ));
-            };
-            if applies {
-                let live = without_zero(target, value);
-                value = patch::merged(&writer, target, Some(&live), &applied(target, number))?;
-            } else {
-                value = scaled(&writer, target, value, number);
-            }
-            autoscaled::copy(&wanted, &mut value);
-            value["metadata"]["resourceVersion"] = wanted
-                .pointer("/metadata/resourceVersion")
-                .cloned()
-                .unwrap_or(Value::Null);
-            let object = target.resource().from_value(value);
-            object.map_err(|error| ApiError::bad_request(error.to_string()))
-        })
-        .await?;
-    let value: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
-    let scale = scale_of(&target.resource_type, &value).map_err(ApiError::bad_request)?;
+    let done = writer.update(request, Origin::Tracked, edit).await?;
+    let object: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
+    let scale = scale_of(resource_type, &object).map_err(ApiError::bad_request)?;
     answer(context, &scale)
 }
 
-/// The object with these replicas, and with the writer as their owner.
-fn scaled(writer: &Writer<'_>, target: &Target, object: Value, replicas: i32) -> Value {
+async fn get(
+    api: &ApiServer,
+    context: &RequestContext,
+    target: &Target,
+) -> Result<Value, ApiError> {
     let resource_type = &target.resource_type;
-    let old = without_zero(target, object);
-    let mut new = old.clone();
-    set_replicas(resource_type, &mut new, replicas);
-    let mut new = without_zero(target, new);
-    let api_version = resource_type.api_version();
-    let manager = writer.manager(target, &api_version, time::now());
-    managed::track_values(
-        Some(&old),
-        &mut new,
-        caravel_registry::types(resource_type),
-        &manager,
-    );
-    set_replicas(resource_type, &mut new, replicas);
-    new
+    let entry = read::snapshot(api, context).await?.entry(&target.key());
+    let entry = entry.ok_or_else(|| {
+        let scale = format!("{}/scale", resource_type.plural);
+        ApiError::not_found_in(&resource_type.group, &scale, &target.name)
+    })?;
+    let json = conversion::read(api, resource_type, entry.json.clone()).await?;
+    let object: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
+    let mut scale = scale_of(resource_type, &object).map_err(ApiError::internal)?;
+    autoscaled::copy(&object, &mut scale);
+    if scale["spec"]["replicas"].is_null() {
+        let path = replicas_path(resource_type);
+        let message = format!("the spec replicas field {path:?} does not exist");
+        return Err(ApiError::internal(message));
+    }
+    Ok(scale)
 }
 
-/// Upstream tracks ownership on the Scale, which omits a zero. So scaling to zero leaves the field without an owner.
-fn without_zero(target: &Target, mut object: Value) -> Value {
-    let replicas = caravel_registry::replicas(&target.resource_type);
-    let path = replicas.map_or(".spec.replicas", |replicas| replicas.path());
-    let (parent, name) = path.rsplit_once('.').unwrap_or_default();
-    if let Some(Value::Object(members)) = object.pointer_mut(&parent.replace('.', "/")) {
-        members.retain(|key, value| key != name || *value != 0);
+impl Change {
+    /// Changes the object's Scale, and copies the replicas, their owners and the precondition back.
+    fn apply_to(
+        &self,
+        object: &mut Value,
+        writer: &Writer<'_>,
+        target: &Target,
+    ) -> Result<(), ApiError> {
+        let (resource_type, path) = (&target.resource_type, replicas_path(&target.resource_type));
+        let mut old = scale_of(resource_type, object).map_err(ApiError::internal)?;
+        managed::scale::to_subresource(object, path, &mut old);
+        let manager = writer.manager(target, API_VERSION, time::now());
+        let (new, is_tracked) = match self {
+            Self::Replace(scale) => (scale.clone(), false),
+            Self::Patch(patch) if patch.form == Form::Apply => {
+                (apply(writer, &manager, &old, &patch.value)?, true)
+            }
+            Self::Patch(patch) => (patch.apply(old.clone(), scale_type())?, false),
+        };
+        let is_unset = |scale: &Value| scale.pointer("/spec/replicas") == Some(&Value::Null);
+        if matches!(self, Self::Patch(_)) && is_unset(&old) && is_unset(&new) {
+            let message = format!("the spec replicas field {path:?} cannot be empty");
+            return Err(ApiError::bad_request(message));
+        }
+        let replicas = replicas(target, &new)?;
+        let uid = |scale: &Value| scale["metadata"]["uid"].as_str().map(str::to_owned);
+        check_uid(target, uid(&new).as_deref(), &uid(&old).unwrap_or_default())?;
+
+        set_replicas(resource_type, object, replicas);
+        autoscaled::copy(&new, object);
+        object["metadata"]["resourceVersion"] = new["metadata"]["resourceVersion"].clone();
+        let mut tracked = new;
+        if !is_tracked {
+            tracked = without_zero(json!({"spec": {"replicas": replicas}}));
+            let old = without_zero(old);
+            managed::track_values(Some(&old), &mut tracked, scale_type(), &manager);
+        }
+        managed::scale::to_parent(&tracked, path, object);
+        Ok(())
     }
-    object
+}
+
+fn apply(
+    writer: &Writer<'_>,
+    manager: &managed::Writer<'_>,
+    old: &Value,
+    applied: &Value,
+) -> Result<Value, ApiError> {
+    let old = without_zero(old.clone());
+    let merge = |force| managed::apply(Some(&old), applied, scale_type(), manager, force);
+    let mut result = merge(writer.options.force.unwrap_or(false));
+    // Earlier releases let an apply change replicas that nobody owned.
+    let mut owners = old["metadata"]["managedFields"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    if result.is_err() && owners.all(|owner| owner["manager"] == BEFORE_FIRST_APPLY) {
+        result = merge(true);
+        if let Some(annotations) = writer.annotations {
+            annotations
+                .warn("spec.replicas had no manager; Kubernetes refuses this apply without force");
+        }
+    }
+    result.map_err(patch::apply_error)
+}
+
+fn replicas(target: &Target, scale: &Value) -> Result<i32, ApiError> {
+    let replicas = &scale["spec"]["replicas"];
+    let number = replicas.as_u64().or(replicas.is_null().then_some(0));
+    let number = number.and_then(|number| i32::try_from(number).ok());
+    number.ok_or_else(|| {
+        let path = Path::new("spec").child("replicas");
+        let why = "must be greater than or equal to 0";
+        let errors = FieldErrors(vec![FieldError::invalid(&path, replicas.clone(), why)]);
+        ApiError::invalid_kind("autoscaling", "Scale", &target.name, &errors)
+    })
+}
+
+/// Go's Scale omits zero replicas, so an update to zero leaves the field without an owner.
+fn without_zero(mut scale: Value) -> Value {
+    if let Some(Value::Object(spec)) = scale.get_mut("spec") {
+        spec.retain(|_, value| *value != 0);
+    }
+    scale
+}
+
+fn scale_type() -> TypeRef<'static> {
+    Schema::get().of("io.k8s.api.autoscaling.v1.Scale")
+}
+
+fn replicas_path(resource_type: &ResourceType) -> &str {
+    let custom = caravel_registry::replicas(resource_type);
+    custom.map_or(managed::scale::REPLICAS, |replicas| replicas.path())
 }
 
 /// kubectl sends the object's own kind.
 fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     same_value(target, "Scale", scale)?;
-    let is_scale = scale["kind"] == "Scale" || scale["kind"] == target.resource_type.kind.as_str();
-    if is_scale && !scale["spec"]["replicas"].is_null() {
+    if scale["kind"] == "Scale" || scale["kind"] == target.resource_type.kind.as_str() {
         return Ok(());
     }
     Err(ApiError::bad_request(
-        "an applied scale must be of the kind Scale and have spec.replicas",
+        "an applied scale must be of the kind Scale",
     ))
-}
-
-/// What a manager applies to the whole object when it applies a scale: so it owns the replicas, and meets their other owners.
-fn applied(target: &Target, replicas: i32) -> Value {
-    let resource_type = &target.resource_type;
-    let mut object = json!({"apiVersion": resource_type.api_version(), "kind": resource_type.kind.as_str(), "metadata": {"name": target.name}});
-    set_replicas(resource_type, &mut object, replicas);
-    object
 }
 
 fn answer(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {

@@ -117,9 +117,6 @@ async fn delete_options(context: &RequestContext, body: Body) -> Result<DeleteOp
     DeleteOptions::parse(&json, &context.query)
 }
 
-/// Kinds whose deletion is answered with the object even when it is gone at once, as upstream.
-const SHOWN: &[&str] = &["pods", "services", "serviceaccounts"];
-
 /// Answers a DELETE of one object.
 pub(crate) async fn delete(
     api: &ApiServer,
@@ -157,7 +154,7 @@ pub(crate) fn answer_deleted(
     target: &Target,
     done: Written,
 ) -> Result<Response<Body>, ApiError> {
-    if !done.deleted || SHOWN.contains(&target.resource_type.plural.as_str()) {
+    if !done.deleted || target.resource().returns_deleted_object() {
         return written(context, target, done, Vec::new());
     }
     let uid = uid_of(&done.json);

@@ -3,11 +3,12 @@
 mod apply;
 mod status;
 
-pub(crate) use apply::merged;
+pub(crate) use apply::apply_error;
 
 use super::{check_depth, read, writer, written, yaml_to_json};
 use crate::connection::body::Body;
 use crate::encoding::version;
+use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions, refuse};
@@ -36,7 +37,7 @@ const FORMS: &[(&str, Form)] = &[
     ("application/apply-patch+yaml", Form::Apply),
 ];
 
-/// The forms that a kind takes: for what a definition made nobody says how lists merge.
+/// The forms that a kind accepts. A custom resource has no merge keys for a strategic patch.
 fn forms(resource_type: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
     let made = resource_type.made.is_some();
     FORMS
@@ -166,23 +167,17 @@ pub(crate) async fn patch(
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
+    // A node may patch the status of any pod, as far as authorization knows, but may read only its own pods.
+    let quote = |result: &Value| match authorization::also(api, context, "get") {
+        Ok(()) => result.to_string(),
+        Err(_) => patch.value.to_string(),
+    };
     let edit = |current: &Current<'_>| {
         warnings.clear();
         if let Some(object) = patch.apply_to_status(target, current, validation) {
             return Ok(object);
         }
-        let mut result = patched(target, &patch, current.old, validation);
-        // A refusal quotes the object, with its managedFields.
-        if result.is_err() && current.old.meta().managed_fields.is_none() {
-            let whole = target.resource().decode_stored(current.json);
-            result = patched(
-                target,
-                &patch,
-                &*whole.map_err(ApiError::internal)?,
-                validation,
-            );
-        }
-        let (object, unknown) = result?;
+        let (object, unknown) = patched(target, &patch, current.old, validation, &quote)?;
         warnings = unknown;
         Ok(object)
     };
@@ -190,16 +185,17 @@ pub(crate) async fn patch(
         reads_managed_fields: patch.may_use_managed_fields(),
         ..Request::update(target)
     };
-    let done = writer.update(request, Origin::Client, edit).await;
+    let done = writer.update(request, Origin::Patch, edit).await;
     written(context, target, done?, warnings)
 }
 
-/// The patched object, and the warnings about its fields.
+/// The patched object, and the warnings about its fields. A refusal shows what `quote` makes of the result.
 fn patched(
     target: &Target,
     patch: &Patch,
     old: &dyn Object,
     validation: Validation,
+    quote: &dyn Fn(&Value) -> String,
 ) -> Result<(Box<dyn Object>, Vec<String>), ApiError> {
     let version = &target.version;
     let apply = || {
@@ -209,22 +205,26 @@ fn patched(
         )
     };
     let value = apply()?;
-    let warnings = strict(version, &value, validation)?;
+    let mut unknown = Vec::new();
+    if validation != Validation::Ignore {
+        let json = serde_json::to_vec(&value).map_err(ApiError::internal)?;
+        unknown = caravel_registry::unknown_fields(version, &json);
+    }
+    if validation == Validation::Strict && !unknown.is_empty() {
+        let why = format!("strict decoding error: {}", unknown.join(", "));
+        return Err(invalid_patch(quote(&value), why));
+    }
     match version::from_value(version, value) {
-        Ok(object) => Ok((object, warnings)),
+        Ok(object) => Ok((object, unknown)),
         // Upstream shows what it decoded last, which is the patch itself here.
         Err(error) if patch.form == Form::Strategic => {
-            Err(invalid_text(go(&patch.value), error.to_string()))
+            Err(invalid_patch(go(&patch.value), error.to_string()))
         }
-        Err(error) => Err(invalid_patch(&apply()?, error.to_string())),
+        Err(error) => Err(invalid_patch(quote(&apply()?), error.to_string())),
     }
 }
 
-fn invalid_patch(value: &Value, why: impl Into<String>) -> ApiError {
-    invalid_text(value.to_string(), why)
-}
-
-fn invalid_text(text: String, why: impl Into<String>) -> ApiError {
+fn invalid_patch(text: String, why: impl Into<String>) -> ApiError {
     let errors = FieldErrors(vec![FieldError::invalid(&Path::new("patch"), text, why)]);
     ApiError::invalid_kind("", "", "", &errors)
 }
@@ -246,26 +246,6 @@ fn go(value: &Value) -> String {
         }
         other => other.to_string(),
     }
-}
-
-/// Unknown fields of a patch's result: an error, or what to warn about.
-fn strict(
-    resource_type: &ResourceType,
-    patched: &Value,
-    validation: Validation,
-) -> Result<Vec<String>, ApiError> {
-    if validation == Validation::Ignore {
-        return Ok(Vec::new());
-    }
-    let bytes = serde_json::to_vec(patched).map_err(ApiError::internal)?;
-    let unknown = caravel_registry::unknown_fields(resource_type, &bytes);
-    if validation == Validation::Strict && !unknown.is_empty() {
-        return Err(invalid_patch(
-            patched,
-            format!("strict decoding error: {}", unknown.join(", ")),
-        ));
-    }
-    Ok(unknown)
 }
 
 pub(crate) fn check_options(options: &WriteOptions, form: Form) -> Result<(), ApiError> {

@@ -43,7 +43,9 @@ impl Write<'_> {
             ..
         } = admission;
         // A plugin may have waited for a newer snapshot.
-        (self.snapshot, self.warnings) = (snapshot, warnings);
+        self.snapshot = snapshot;
+        self.warnings.retain(|known| !warnings.contains(known));
+        self.warnings.extend(warnings);
         if needs_defaults {
             self.default(new);
         }

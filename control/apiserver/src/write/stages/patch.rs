@@ -24,8 +24,29 @@ impl Write<'_> {
         } else if self.stored.is_none() {
             take_name(meta, &self.target)?;
         }
+        if !matches!(verb, Verb::Create) && origin != Origin::Server {
+            self.warnings = self.tolerated(meta);
+        }
         self.identify(meta)?;
         Ok(new)
+    }
+
+    /// Warns of metadata that earlier releases accepted in an update, although Kubernetes does not.
+    fn tolerated(&self, meta: &ObjectMeta) -> Vec<String> {
+        let old = self.old().map(Object::meta);
+        let is_live = old.is_some_and(|old| old.deletion_timestamp.is_none());
+        let needs_version = self.origin == Origin::Patch && !self.target.resource().unconditional();
+        #[rustfmt::skip]
+        let cases = [
+            (old.is_none() && given(&meta.uid).is_some(), "uid: ignored, because no object has it"),
+            (is_live && meta.deletion_timestamp.is_some(), "deletionTimestamp: ignored, because only a deletion sets it"),
+            (is_live && meta.deletion_grace_period_seconds.is_some(), "deletionGracePeriodSeconds: ignored, because only a deletion sets it"),
+            (needs_version && given(&meta.resource_version).is_none(), "resourceVersion: the patch removes it"),
+        ];
+        let found = cases.into_iter().filter(|(applies, _)| *applies);
+        found
+            .map(|(_, text)| format!("metadata.{text}; Kubernetes refuses this"))
+            .collect()
     }
 
     pub(super) fn default(&self, new: &mut dyn Object) {
@@ -38,7 +59,10 @@ impl Write<'_> {
     pub(super) fn identify(&self, meta: &mut ObjectMeta) -> Result<(), ApiError> {
         if let Some(stored) = &self.stored {
             take_name(meta, &self.target)?;
-            check_preconditions(meta, &stored.entry, &self.target)?;
+            if matches!(self.origin, Origin::Client | Origin::Server) {
+                check_uid(&self.target, meta.uid.as_deref(), &stored.entry.meta.uid)?;
+            }
+            check_version(meta, &stored.entry, &self.target)?;
             meta.resource_version
                 .clone_from(&stored.object.meta().resource_version);
         } else {
@@ -80,15 +104,22 @@ fn take_namespace(meta: &mut ObjectMeta, target: &Target) -> Result<(), ApiError
     Ok(())
 }
 
-fn check_preconditions(meta: &ObjectMeta, entry: &Entry, target: &Target) -> Result<(), ApiError> {
+/// An empty UID is no precondition.
+pub(crate) fn check_uid(
+    target: &Target,
+    wanted: Option<&str>,
+    actual: &str,
+) -> Result<(), ApiError> {
+    let Some(wanted) = wanted.filter(|uid| !uid.is_empty() && *uid != actual) else {
+        return Ok(());
+    };
+    let why =
+        format!("Precondition failed: UID in precondition: {wanted}, UID in object meta: {actual}");
+    Err(ApiError::conflict(&target.resource_type, &target.name, why))
+}
+
+fn check_version(meta: &ObjectMeta, entry: &Entry, target: &Target) -> Result<(), ApiError> {
     let (resource_type, name) = (&target.resource_type, &target.name);
-    if let Some(uid) = given(&meta.uid).filter(|uid| **uid != *entry.meta.uid) {
-        let why = format!(
-            "Precondition failed: UID in precondition: {uid}, UID in object meta: {}",
-            entry.meta.uid
-        );
-        return Err(ApiError::conflict(resource_type, name, why));
-    }
     let Some(version) = given(&meta.resource_version) else {
         return Ok(());
     };

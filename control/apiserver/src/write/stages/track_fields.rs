@@ -1,9 +1,11 @@
 //! Records in managedFields what the writer changed. It owns what it sent and the defaults, and nothing that a later stage adds.
+//!
+//! The same comparison finds equal values that the two objects spell differently, such as `1Gi` and `1073741824`.
 
 use bytes::Bytes;
 use caravel_api::ApiError;
-use caravel_codec::tape::Tape;
-use caravel_registry::{Object, ownership};
+use caravel_codec::tape::{Node, Tape};
+use caravel_registry::{Object, Resource, ownership};
 use caravel_schema::equality::{self, Respelling};
 use caravel_schema::managed::{self, Lists};
 
@@ -31,66 +33,73 @@ impl Writer<'_> {
 }
 
 impl Write<'_> {
-    /// Its comparison of the two objects also finds the equal values that they spell differently, which it returns.
-    pub(super) fn track_fields(
-        &mut self,
-        new: &mut dyn Object,
-    ) -> Result<Vec<Respelling>, ApiError> {
+    pub(super) fn track_fields(&mut self, new: &mut Box<dyn Object>) -> Result<(), ApiError> {
         let stored = self.stored.as_ref();
         let stored_list = stored.map_or(NO_OWNERS, Stored::managed_fields);
-        let sent = take_managed_fields(new)?;
+        let sent = take_managed_fields(&mut **new)?;
         if self.origin == Origin::Server {
             self.managed_fields = sent.unwrap_or(stored_list);
-            return Ok(Vec::new());
+            return Ok(());
         }
 
         let resource_type = &self.target.resource_type;
-        let (ty, api_version) = (
-            caravel_registry::types(resource_type),
-            resource_type.api_version(),
-        );
+        let ty = caravel_registry::types(resource_type);
+        let api_version = resource_type.api_version();
         let manager = self.writer.manager(&self.target, &api_version, self.now);
-        let (old_json, new_json) = encode::for_comparison(new, stored);
-        let old_tape = old_json.as_deref().map(index).transpose()?;
-        let (old, new_tape) = (old_tape.as_ref().map(Tape::root), index(&new_json)?);
-        let list = if self.origin == Origin::Tracked {
-            sent.unwrap_or(NO_OWNERS)
-        } else {
-            let lists = Lists {
-                stored: &stored_list,
-                sent: sent.as_deref(),
-            };
-            managed::track_update(old, new_tape.root(), lists, ty, &manager).into()
+        let lists = Lists {
+            stored: &stored_list,
+            sent: sent.as_deref(),
         };
-
-        let old = old.filter(|_| resource_type.made.is_none());
-        let mut found = old.map_or_else(Vec::new, |old| {
-            equality::respellings(old, new_tape.root(), ty)
-        });
-        found.retain(|respelling| manager.scope.contains(respelling.keys()));
-        self.managed_fields = list;
-        Ok(found)
-    }
-
-    /// Strategies compare with `==`. That is semantic equality once both objects spell equal values alike.
-    pub(super) fn agree_on_spelling(
-        &mut self,
-        respellings: Vec<Respelling>,
-        new: &mut Box<dyn Object>,
-    ) -> Result<(), ApiError> {
-        let Some(old) = self.old().filter(|_| !respellings.is_empty()) else {
-            return Ok(());
+        let track = |old: Option<Node<'_>>, new: Node<'_>| match self.origin {
+            Origin::Tracked => sent.clone().unwrap_or(NO_OWNERS),
+            _ => managed::track_update(old, new, lists, ty, &manager).into(),
         };
-        let changes_old = respellings.iter().any(Respelling::changes_old);
-        let (mut old, mut value) = (old.to_value(), new.to_value());
-        for respelling in respellings {
-            respelling.resolve(&mut old, &mut value);
+        let (mut list, mut respellings) = compare(stored, &**new, |old, new| {
+            let is_built_in = resource_type.made.is_none();
+            let respellings = is_built_in.then(|| equality::respellings(old, new, ty));
+            (track(old, new), respellings.unwrap_or_default())
+        })?;
+        respellings.retain(|respelling| manager.scope.contains(respelling.keys()));
+        if !respellings.is_empty() {
+            let old = stored.map(|stored| &*stored.object);
+            self.respelled = respell(self.target.resource(), respellings, old, new)?;
+            list = compare(stored, &**new, track)?;
         }
-        let resource = self.target.resource();
-        *new = resource.from_value(value).map_err(ApiError::internal)?;
-        self.respelled = changes_old.then(|| resource.from_value(old).ok()).flatten();
+        self.managed_fields = list;
         Ok(())
     }
+}
+
+fn compare<T>(
+    old: Option<&Stored>,
+    new: &dyn Object,
+    comparison: impl Fn(Option<Node<'_>>, Node<'_>) -> T,
+) -> Result<T, ApiError> {
+    let (old, new) = encode::for_comparison(new, old);
+    let old = old.as_deref().map(index).transpose()?;
+    Ok(comparison(
+        old.as_ref().map(Tape::root),
+        index(&new)?.root(),
+    ))
+}
+
+/// Gives equal values one spelling, so that the strategies' `==` is semantic equality. Returns the old object if that has changed.
+fn respell(
+    resource: &dyn Resource,
+    respellings: Vec<Respelling>,
+    old: Option<&dyn Object>,
+    new: &mut Box<dyn Object>,
+) -> Result<Option<Box<dyn Object>>, ApiError> {
+    let old = old.filter(|_| respellings.iter().any(Respelling::changes_old));
+    let (mut old_value, mut value) = (
+        old.map(Object::to_value).unwrap_or_default(),
+        new.to_value(),
+    );
+    for respelling in respellings {
+        respelling.resolve(&mut old_value, &mut value);
+    }
+    *new = resource.from_value(value).map_err(ApiError::internal)?;
+    Ok(old.and_then(|_| resource.from_value(old_value).ok()))
 }
 
 fn index(json: &[u8]) -> Result<Tape<'_>, ApiError> {

@@ -1,9 +1,12 @@
 //! Finds the values that two objects spell differently, so that typed code can compare the objects with `==` once they agree.
+//!
+//! A new zero that Go would omit, such as `subPath: ""`, is found too, also where there is no old object. It is not stored.
 
 use caravel_codec::tape::{Node, outer_join};
 use serde_json::Value;
 
-use super::{Quantities, equal, written_members, zero_value};
+use super::{Quantities, equal, is_omitted, written_members, zero_value};
+use crate::managed::SERVERS_OWN;
 use crate::tree::TypeRef;
 
 /// One value that is equal in an old and a new object, but is written differently.
@@ -22,12 +25,12 @@ impl Respelling {
 
     /// Whether [`Self::resolve`] changes the old object instead of the new one.
     pub fn changes_old(&self) -> bool {
-        self.old.is_some() && self.new.is_some()
+        self.old.is_some() && self.new.as_ref().is_some_and(Value::is_string)
     }
 
     /// Makes both objects use one spelling.
     ///
-    /// A zero value keeps its old spelling: clients see no difference, and a new one would change the hash of a pod template.
+    /// A zero value or a number keeps its old spelling: clients see no difference, and a new one would change the hash of a pod template.
     /// A quantity gets its new spelling, which its writer expects to read back.
     pub fn resolve(self, old: &mut Value, new: &mut Value) {
         let (object, value) = if self.changes_old() {
@@ -61,8 +64,8 @@ fn step<'a>(value: &'a mut Value, step: &Value) -> Option<&'a mut Value> {
     }
 }
 
-/// The respelled values outside `metadata`. The items of lists are paired by their position.
-pub fn respellings(old: Node<'_>, new: Node<'_>, ty: TypeRef<'_>) -> Vec<Respelling> {
+/// The respelled values of a built-in kind. The items of lists are paired by their position.
+pub fn respellings(old: Option<Node<'_>>, new: Node<'_>, ty: TypeRef<'_>) -> Vec<Respelling> {
     let mut found = Vec::new();
     compare(old, new, ty, None, &mut found);
     found
@@ -76,43 +79,76 @@ struct Path<'a> {
 }
 
 fn compare(
-    old: Node<'_>,
+    old: Option<Node<'_>>,
     new: Node<'_>,
     ty: TypeRef<'_>,
     parent: Option<&Path<'_>>,
     found: &mut Vec<Respelling>,
 ) {
-    if old.text() == new.text() {
+    if old.is_some_and(|old| old.text() == new.text()) {
         return;
     }
-    if old.is_object() && new.is_object() {
-        let zero = zero_value(ty);
-        let ignored: &[&str] = match parent {
-            None => &["apiVersion", "kind", "metadata"],
-            Some(_) => &[],
-        };
-        let [old, new] = [old, new].map(|object| written_members(Some(object), zero, ignored));
-        for (name, pair) in outer_join(old, new) {
-            let (step, ty) = (Ok(name), ty.child_or_untyped(name));
-            let path = Path { parent, step };
-            match pair {
-                (Some(old), Some(new)) => compare(old, new, ty, Some(&path), found),
-                (old, new) => {
-                    let pair = old.or(new).zip(zero.and_then(|zero| zero.get(name)));
-                    if pair.is_some_and(|(value, zero)| equal(value, zero, ty, Quantities::AsText))
-                    {
-                        found.push(respelling(Some(&path), old, new));
-                    }
-                }
-            }
-        }
-    } else if old.is_array() && new.is_array() {
-        for (index, (old, new)) in old.children().zip(new.children()).enumerate() {
+    if new.is_object() {
+        compare_members(old.filter(|old| old.is_object()), new, ty, parent, found);
+    } else if new.is_array() {
+        let old = old.filter(|old| old.is_array());
+        let mut old = old.into_iter().flat_map(Node::children);
+        for (index, new) in new.children().enumerate() {
             let step = Err(index);
-            compare(old, new, ty.item(), Some(&Path { parent, step }), found);
+            compare(
+                old.next(),
+                new,
+                ty.item(),
+                Some(&Path { parent, step }),
+                found,
+            );
         }
-    } else if equal(old, new, ty, Quantities::ByValue) {
-        found.push(respelling(parent, Some(old), Some(new)));
+    } else if old.is_some_and(|old| equal(old, new, ty, Quantities::ByValue)) {
+        found.push(respelling(parent, old, Some(new)));
+    }
+}
+
+fn compare_members(
+    old: Option<Node<'_>>,
+    new: Node<'_>,
+    ty: TypeRef<'_>,
+    parent: Option<&Path<'_>>,
+    found: &mut Vec<Respelling>,
+) {
+    let zero = old.and_then(|_| zero_value(ty));
+    let ignored = match parent {
+        None => &["apiVersion", "kind"],
+        Some(Path {
+            parent: None,
+            step: Ok("metadata"),
+        }) => SERVERS_OWN,
+        Some(_) => &[],
+    };
+    let is_zero = |member: Node<'_>| {
+        let written = zero.and_then(|zero| zero.get(member.key()));
+        let is_equal = |zero| {
+            equal(
+                member,
+                zero,
+                ty.child_or_untyped(member.key()),
+                Quantities::AsText,
+            )
+        };
+        is_omitted(member, ty) || written.is_some_and(is_equal)
+    };
+    let [old, new] = [old, Some(new)].map(|object| written_members(object, zero, ignored));
+    for (name, pair) in outer_join(old, new) {
+        let step = Ok(name);
+        let path = Some(&Path { parent, step });
+        match pair {
+            (Some(old), Some(new)) if old.text() == new.text() => {}
+            (Some(old), None) if is_zero(old) => found.push(respelling(path, Some(old), None)),
+            (None, Some(new)) if is_zero(new) => found.push(respelling(path, None, Some(new))),
+            (_, Some(new)) if is_omitted(new, ty) => found.push(respelling(path, None, Some(new))),
+            (None, Some(new)) if !new.is_object() && !new.is_array() => {}
+            (old, Some(new)) => compare(old, new, ty.child_or_untyped(name), path, found),
+            (_, None) => {}
+        }
     }
 }
 

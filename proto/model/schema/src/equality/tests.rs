@@ -55,6 +55,12 @@ fn order_counts_and_spelling_does_not() {
             false,
         ),
         (json!({"x": null}), json!({}), false),
+        (
+            pod(json!({"tty": false, "workingDir": ""})),
+            pod(json!({})),
+            true,
+        ),
+        (json!({"spec": {"priority": 0}}), json!({"spec": {}}), false),
     ] {
         for (a, b) in [(&a, &b), (&b, &a)] {
             let found = with_tapes(a, b, |a, b, ty| equal(a, b, ty, Quantities::ByValue));
@@ -67,7 +73,12 @@ fn order_counts_and_spelling_does_not() {
 fn a_zero_keeps_its_old_spelling_and_a_quantity_gets_its_new_one() {
     let plain = pod(json!({"name": "a"}));
     let zero = pod(json!({"name": "a", "resources": {}}));
+    let omitted = pod(json!({"name": "a", "workingDir": ""}));
+    let respellings =
+        |old: Node<'_>, new: Node<'_>, ty: TypeRef<'_>| respellings(Some(old), new, ty);
     for (mut old, mut new, expected) in [
+        (plain.clone(), omitted.clone(), plain.clone()),
+        (omitted.clone(), plain.clone(), omitted),
         (plain.clone(), zero.clone(), plain.clone()),
         (zero.clone(), plain, zero),
         (memory("1Gi"), memory("1073741824"), memory("1073741824")),
@@ -78,4 +89,20 @@ fn a_zero_keeps_its_old_spelling_and_a_quantity_gets_its_new_one() {
         assert_eq!([&old, &new], [&expected; 2]);
     }
     assert!(with_tapes(&memory("1Gi"), &memory("2Gi"), respellings).is_empty());
+}
+
+#[test]
+fn a_new_zero_that_go_omits_is_dropped() {
+    let container = |directory| json!({"name": "a", "workingDir": directory});
+    for mut old in [json!({}), pod(container("/"))] {
+        let mut new = pod(container(""));
+        new["spec"]["priority"] = 0.into();
+        for found in with_tapes(&old, &new, |old, new, ty| respellings(Some(old), new, ty)) {
+            found.resolve(&mut old, &mut new);
+        }
+        assert_eq!(
+            new["spec"],
+            json!({"containers": [{"name": "a"}], "priority": 0})
+        );
+    }
 }

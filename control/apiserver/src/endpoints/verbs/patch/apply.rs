@@ -1,7 +1,7 @@
 //! Server-side apply, which changes an object or creates it.
 
 use caravel_api::{ApiError, ResourceType};
-use caravel_registry::{Object, ownership};
+use caravel_registry::ownership;
 use caravel_schema::managed::{self, ApplyError};
 use caravel_schema::strict::Violation;
 use http::Response;
@@ -42,7 +42,11 @@ pub(super) async fn apply(
         let object = if let Some(current) = current {
             let mut live = current.old.to_value();
             ownership::before_apply(resource_type, &mut live, applied);
-            from_patched(resource_type, merged(writer, target, Some(&live), applied)?)?
+            let object =
+                target
+                    .resource()
+                    .from_value(merged(writer, target, Some(&live), applied)?);
+            object.map_err(|error| invalid_patch(applied.to_string(), error.to_string()))?
         } else {
             let json = merged(writer, target, None, applied)?.to_string();
             decode(resource_type, json.as_bytes(), Validation::Ignore)?.0
@@ -50,14 +54,21 @@ pub(super) async fn apply(
         Ok((object, Origin::Tracked))
     };
     let done = writer.write(request, &mut edit).await?;
-    let warnings = unknown.iter().map(ToString::to_string).collect();
+    let mut warnings: Vec<_> = unknown.iter().map(ToString::to_string).collect();
+    warnings.extend(tolerated(resource_type, applied));
     written(context, target, done, warnings)
 }
 
-fn from_patched(resource_type: &ResourceType, patched: Value) -> Result<Box<dyn Object>, ApiError> {
-    caravel_registry::resource(resource_type)
-        .from_value(patched.clone())
-        .map_err(|error| invalid_patch(&patched, error.to_string()))
+/// A warning about a configuration that earlier releases accepted, although Kubernetes does not.
+fn tolerated(resource_type: &ResourceType, applied: &Value) -> Option<String> {
+    let problem = match managed::ambiguous_list(applied, caravel_registry::types(resource_type)) {
+        Some(path) => format!("{path}: an item lacks its key or repeats another's"),
+        None if caravel_registry::drops_nulls(resource_type, applied) => {
+            "a field that is not nullable is null, and was ignored".to_owned()
+        }
+        None => return None,
+    };
+    Some(format!("{problem}; Kubernetes refuses this in an apply"))
 }
 
 /// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.
@@ -81,30 +92,27 @@ fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
     ))
 }
 
-pub(crate) fn merged(
+fn merged(
     writer: &Writer<'_>,
     target: &Target,
     live: Option<&Value>,
     applied: &Value,
 ) -> Result<Value, ApiError> {
-    let resource_type = &target.resource_type;
-    let api_version = resource_type.api_version();
-    let who = writer.manager(target, &api_version, caravel_api::time::now());
+    let ty = caravel_registry::types(&target.resource_type);
+    let api_version = target.resource_type.api_version();
+    let manager = writer.manager(target, &api_version, caravel_api::time::now());
     let force = writer.options.force.unwrap_or(false);
-    managed::apply(
-        live,
-        applied,
-        caravel_registry::types(resource_type),
-        &who,
-        force,
-    )
-    .map_err(|error| match error {
-        ApplyError::Conflict { message, causes } => ApiError::apply_conflict(
-            message,
-            causes.into_iter().map(|cause| (cause.message, cause.field)),
-        ),
+    managed::apply(live, applied, ty, &manager, force).map_err(apply_error)
+}
+
+pub(crate) fn apply_error(error: ApplyError) -> ApiError {
+    match error {
+        ApplyError::Conflict { message, causes } => {
+            let causes = causes.into_iter().map(|cause| (cause.message, cause.field));
+            ApiError::apply_conflict(message, causes)
+        }
         ApplyError::Malformed(why) => ApiError::bad_request(why),
-    })
+    }
 }
 
 fn check_applied(applied: &Value, target: &Target) -> Result<(), ApiError> {
@@ -128,12 +136,6 @@ fn check_applied(applied: &Value, target: &Target) -> Result<(), ApiError> {
             "metadata.name: Invalid value: {name:?}: the name of the object ({name}) does not match the name on the URL ({})",
             target.name
         )));
-    }
-    if applied
-        .pointer("/metadata/managedFields")
-        .is_some_and(|fields| !fields.is_null())
-    {
-        return Err(ApiError::bad_request("metadata.managedFields must be nil"));
     }
     Ok(())
 }

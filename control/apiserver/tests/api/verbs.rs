@@ -1,0 +1,161 @@
+//! Rules that hold for the writes of every kind, as kube-apiserver 1.34 has them.
+
+use std::sync::Arc;
+
+use caravel_apiserver::{ApiServer, full_body};
+use caravel_auth::UserInfo;
+use http::Request;
+use http_body_util::BodyExt as _;
+use serde_json::{Value, json};
+
+use crate::ask::{ask, prepared, read};
+use crate::server::{authority, server};
+
+const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
+
+async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Value {
+    object["metadata"]["name"] = "one".into();
+    let (status, created) = ask(api, "POST", collection, &object.to_string()).await;
+    assert_eq!(status, 201, "{created}");
+    created
+}
+
+/// Returns the status code, the warnings and the body.
+async fn patch(
+    api: &Arc<ApiServer>,
+    user: UserInfo,
+    (form, path): (&str, &str),
+    body: &Value,
+) -> (u16, String, Value) {
+    let request = Request::patch(format!("{path}?fieldManager=m"))
+        .header("content-type", format!("application/{form}"))
+        .extension(user)
+        .body(full_body(body.to_string()));
+    let (head, body) = api.handle(request.unwrap()).await.into_parts();
+    let warnings = Vec::from_iter(head.headers.get_all("warning"));
+    let body = read(&body.collect().await.unwrap().to_bytes());
+    (head.status.as_u16(), format!("{warnings:?}"), body)
+}
+
+fn admin() -> UserInfo {
+    UserInfo::new("admin", &["system:masters"])
+}
+
+fn replica_set() -> Value {
+    let labels = json!({"app": "a"});
+    let pod = json!({"containers": [{"name": "a", "image": "b"}]});
+    let template = json!({"metadata": {"labels": labels}, "spec": pod});
+    json!({"apiVersion": "apps/v1", "kind": "ReplicaSet", "spec": {"selector": {"matchLabels": labels}, "template": template}})
+}
+
+#[tokio::test]
+async fn another_uid_fails_a_precondition_in_a_put_and_validation_in_a_patch() {
+    let api = prepared(server(authority(), None).await).await;
+    create(&api, SETS, replica_set()).await;
+    let mut body = replica_set();
+    body["metadata"] = json!({"name": "one", "uid": "other"});
+    for (method, form, subresource, expected) in [
+        ("PUT", "", "", 409),
+        ("PATCH", "merge:", "", 422),
+        ("PATCH", "strategic:", "/status", 422),
+        ("PATCH", "apply:", "", 422),
+        ("PATCH", "merge:", "/scale", 409),
+    ] {
+        let path = format!("{form}{SETS}/one{subresource}?fieldManager=m");
+        let (status, _) = ask(&api, method, &path, &body.to_string()).await;
+        assert_eq!(status, expected, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn what_only_kubernetes_refuses_gets_a_warning() {
+    let api = prepared(server(authority(), None).await).await;
+    let map = |metadata| json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata});
+    for (metadata, expected) in [
+        (json!({"uid": "exported"}), "metadata.uid"),
+        (json!({"deletionGracePeriodSeconds": 3}), "deletionGrace"),
+        (
+            json!({"deletionTimestamp": "2020-01-01T00:00:00Z"}),
+            "deletionTimestamp",
+        ),
+        (
+            json!({"finalizers": ["a.b/c", "a.b/c"]}),
+            ".metadata.finalizers",
+        ),
+    ] {
+        let target = ("apply-patch+yaml", &*format!("{MAPS}/one"));
+        let (status, warnings, _) = patch(&api, admin(), target, &map(metadata)).await;
+        assert!(status < 300, "{expected}: {status}");
+        assert!(
+            warnings.contains(expected) && warnings.contains("Kubernetes refuses"),
+            "{warnings}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn an_applied_scale_takes_replicas_that_nobody_owns_and_may_omit_them() {
+    let api = prepared(server(authority(), None).await).await;
+    let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
+    patch(&api, admin(), (form, &path), &replica_set()).await;
+    for (spec, replicas, has_warning) in [
+        (json!({}), 1, false),
+        (json!({"replicas": 2}), 2, true),
+        (json!({}), 0, false),
+    ] {
+        let scale = json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});
+        let (_, warnings, scale) =
+            patch(&api, admin(), (form, &format!("{path}/scale")), &scale).await;
+        assert_eq!(scale["spec"]["replicas"], replicas, "{scale}");
+        assert_eq!(warnings.contains("Kubernetes refuses"), has_warning);
+    }
+}
+
+#[tokio::test]
+async fn a_zero_that_go_omits_is_not_stored_and_has_no_owner() {
+    let api = prepared(server(authority(), None).await).await;
+    let created = create(
+        &api,
+        MAPS,
+        json!({"metadata": {"generateName": ""}, "immutable": false}),
+    )
+    .await;
+    assert!(!created.to_string().contains("generateName"), "{created}");
+    assert_eq!(created["immutable"], false);
+}
+
+#[tokio::test]
+async fn the_kind_decides_on_the_first_generation_and_on_the_response_to_a_deletion() {
+    let api = prepared(server(authority(), None).await).await;
+    for (collection, sent, generation, kind) in [
+        (MAPS, 7, json!(7), "Status"),
+        (
+            "/apis/storage.k8s.io/v1/csidrivers",
+            0,
+            Value::Null,
+            "CSIDriver",
+        ),
+    ] {
+        let created = create(&api, collection, json!({"metadata": {"generation": sent}})).await;
+        assert_eq!(created["metadata"]["generation"], generation);
+        let (_, deleted) = ask(&api, "DELETE", &format!("{collection}/one"), "").await;
+        assert_eq!(deleted["kind"], kind);
+    }
+}
+
+#[tokio::test]
+async fn a_refused_patch_quotes_the_object_only_to_its_readers() {
+    let api = prepared(server(authority(), None).await).await;
+    let pods = "/api/v1/namespaces/default/pods";
+    let spec = json!({"nodeName": "other", "containers": [{"name": "a", "image": "private"}]});
+    create(&api, pods, json!({"spec": spec})).await;
+    for (user, is_quoted) in [(admin(), true), (UserInfo::node("n1"), false)] {
+        let target = ("merge-patch+json", &*format!("{pods}/one/status"));
+        let (status, _, body) = patch(&api, user, target, &json!({"status": 5})).await;
+        assert_eq!(
+            (status, body.to_string().contains("private")),
+            (422, is_quoted)
+        );
+    }
+}
