@@ -18,6 +18,7 @@ pub mod support;
 mod table;
 #[cfg(test)]
 mod testing;
+pub mod tolerated;
 mod validation;
 
 pub mod apps;

@@ -13,7 +13,7 @@ pub mod extended_usage;
 mod limit_range;
 mod pod_preset;
 pub mod priority_class;
-mod resource_quota;
+pub(crate) mod resource_quota;
 mod runtime_class;
 pub mod usage;
 

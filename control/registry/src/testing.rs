@@ -22,11 +22,21 @@ fn rules(kind: &str) -> &'static dyn Resource {
     )
 }
 
+pub fn decoded(kind: &str, object: &Value) -> Box<dyn Object> {
+    rules(kind).decode(object.to_string().as_bytes()).unwrap()
+}
+
 /// The object, decoded and defaulted.
 pub fn defaulted(kind: &str, object: &Value) -> Box<dyn Object> {
-    let mut object = rules(kind).decode(object.to_string().as_bytes()).unwrap();
+    let mut object = decoded(kind, object);
     rules(kind).apply_defaults(&mut *object);
     object
+}
+
+pub fn patched(base: &Value, patch: &Value) -> Value {
+    let mut patched = base.clone();
+    merge(&mut patched, patch);
+    patched
 }
 
 fn merge(into: &mut Value, patch: &Value) {

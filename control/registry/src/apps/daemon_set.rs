@@ -17,7 +17,7 @@ use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::validation::labels;
 
 /// Counts the changes of the template, for readers that know nothing of revisions.
-const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
+pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 impl Strategy for DaemonSet {
     const GENERATION: bool = true;

@@ -55,22 +55,10 @@ impl Strategy for ResourceQuota {
 
     fn validate(&self) -> FieldErrors {
         let (mut found, at) = (ErrorList::new(), At::Root.child("spec"));
-        let hard = at.child("hard");
-        let mut standard = Vec::new();
-        for (name, amount) in self.spec.iter().flat_map(|spec| spec.hard.iter().flatten()) {
-            let at = hard.key(name);
-            found.faults(&at, name, names::qualified_name(name));
-            quantities::validate_amount(&mut found, name, amount, &at);
-            if [COMPUTE, COUNTED, OTHERS].concat().contains(&name.as_str()) {
-                standard.push(name.as_str());
-            } else if !name.contains('/')
-                && !name
-                    .trim_start_matches("requests.")
-                    .starts_with("hugepages-")
-            {
-                found.invalid(&at, name.as_str(), "must be a standard resource for quota");
-            }
-        }
+        let hard = self.spec.iter().map(|spec| &spec.hard);
+        let standard: Vec<&str> = hard
+            .flat_map(|hard| validate_amounts(&mut found, hard, &at.child("hard")))
+            .collect();
         let scopes = scopes(self);
         let plain = self
             .spec
@@ -111,6 +99,33 @@ impl Strategy for ResourceQuota {
         errors.extend(found.into_errors());
         errors
     }
+}
+
+/// Returns the names of the standard resources.
+pub(crate) fn validate_amounts<'a>(
+    found: &mut ErrorList,
+    list: &'a Option<quantities::Amounts>,
+    at: &At,
+) -> Vec<&'a str> {
+    let mut standard = Vec::new();
+    for (name, amount) in list.iter().flatten() {
+        let (at, name) = (at.key(name), name.as_str());
+        found.faults(&at, name, names::qualified_name(name));
+        quantities::validate_amount(found, name, amount, &at);
+        if [COMPUTE, COUNTED, OTHERS]
+            .iter()
+            .any(|names| names.contains(&name))
+        {
+            standard.push(name);
+        } else if !name.contains('/')
+            && !name
+                .trim_start_matches("requests.")
+                .starts_with("hugepages-")
+        {
+            found.invalid(&at, name, "must be a standard resource for quota");
+        }
+    }
+    standard
 }
 
 fn validate_scope(

@@ -211,7 +211,7 @@ pub(super) fn access_modes(
     }
 }
 
-pub(super) fn not_negative(errors: &mut ErrorList, amount: &Amount, at: &At) {
+pub(crate) fn not_negative(errors: &mut ErrorList, amount: &Amount, at: &At) {
     if quantities::parsed(amount).is_negative() {
         errors.invalid(
             at,

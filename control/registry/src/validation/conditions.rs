@@ -6,7 +6,7 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 /// Go's zero time, which the decoder puts in place of a missing one.
-const ZERO_TIME: i64 = -62_135_596_800;
+pub const ZERO_TIME: i64 = -62_135_596_800;
 const REASON: &str = "a condition reason must start with alphabetic character, optionally followed by a string of alphanumeric characters or '_,:', and must end with an alphanumeric character or '_'";
 
 pub fn validate(errors: &mut ErrorList, conditions: &Option<Vec<Condition>>, max: usize, at: &At) {

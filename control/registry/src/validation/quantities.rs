@@ -102,7 +102,7 @@ pub fn is_extended(resource: &str) -> bool {
     resource.contains('/') && !is_native(resource) && !resource.starts_with("requests.")
 }
 
-fn is_native(resource: &str) -> bool {
+pub fn is_native(resource: &str) -> bool {
     !resource.contains('/') || resource.contains("kubernetes.io/")
 }
 
@@ -111,12 +111,12 @@ fn is_huge_page(resource: &str) -> bool {
 }
 
 /// May the limit be more than what is requested?
-fn may_overcommit(resource: &str) -> bool {
+pub fn may_overcommit(resource: &str) -> bool {
     is_native(resource) && !is_huge_page(resource)
 }
 
 /// What is wrong with the name of a resource that a container asks for.
-fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &At) {
+pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &At) {
     let faults = names::qualified_name(resource);
     if !faults.is_empty() {
         return errors.faults(at, resource, faults);

@@ -6,27 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
 
-use crate::validation::error_list::{At, text};
+use crate::validation::error_list::At;
 use crate::validation::node_labels;
 
 pub fn of_spec(spec: &PodSpec, at: &At) -> Vec<String> {
     let mut warnings = Vec::new();
-    // Release 0.2.0 accepted these.
-    for (name, value, ignored) in [
-        ("hostNetwork", spec.host_network, "hostnameOverride"),
-        (
-            "setHostnameAsFQDN",
-            spec.set_hostname_as_fqdn,
-            "setHostnameAsFQDN",
-        ),
-    ] {
-        if value == Some(true) && text(&spec.hostname_override).is_some() {
-            let path = at.child(ignored).path();
-            warnings.push(format!(
-                "{path}: ignored; Kubernetes refuses hostnameOverride when {name} is true"
-            ));
-        }
-    }
     for key in spec.node_selector.iter().flatten().map(|(key, _)| key) {
         if let Some(why) = node_labels::deprecation(key) {
             warnings.push(format!(

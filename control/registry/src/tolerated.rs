@@ -1,0 +1,122 @@
+//! Warnings about writes that Kubernetes refuses, and that Caravel accepts because one of its releases did.
+//!
+//! A check belongs here instead of in the kind's validation unless the write is a security hole or loses data. The checks see the
+//! object as it was sent, before the defaults replace an empty string and the strategy resets a field.
+//! `docs/reference/differences.md` lists them.
+
+mod admission;
+mod network;
+mod others;
+mod pod_spec;
+mod pod_status;
+mod pod_update;
+mod storage;
+#[cfg(test)]
+mod tests;
+mod workloads;
+
+use std::fmt::Display;
+
+use caravel_api::FieldError;
+use caravel_api::field::FieldErrorKind;
+
+use crate::Object;
+use crate::validation::error_list::{At, ErrorList};
+
+const SPEC: At = At::Member(&At::Root, "spec");
+const STATUS: At = At::Member(&At::Root, "status");
+/// A response's headers must stay small.
+const MAX_WARNINGS: usize = 10;
+
+/// The warning about one such write. `fault` names the field and says what is wrong with it.
+pub fn warning(fault: impl Display) -> String {
+    format!("{fault}; Kubernetes refuses this")
+}
+
+/// The warnings about a write of `new`, which has no defaults yet. `subresource` is empty for the object itself.
+pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -> Vec<String> {
+    let mut errors = ErrorList::new();
+    // Each function's type selects its kind.
+    macro_rules! check {
+        ($($check:path),* $(,)?) => {{
+            $(if let Some(new) = new.typed() {
+                $check(&mut errors, new, old.and_then(|old| old.typed()));
+            })*
+        }};
+    }
+    match subresource {
+        "" => check!(
+            admission::mutating_binding,
+            admission::mutating_policy,
+            admission::mutating_webhooks,
+            admission::validating_binding,
+            admission::validating_policy,
+            admission::validating_webhooks,
+            network::endpoint_slice,
+            network::ingress_class,
+            network::service,
+            others::event,
+            others::limit_range,
+            others::priority_class,
+            pod_update::pod,
+            storage::claim,
+            storage::class,
+            storage::driver,
+            storage::volume,
+            workloads::cron_job,
+            workloads::daemon_set,
+            workloads::deployment,
+            workloads::job,
+            workloads::pod_template,
+            workloads::replica_set,
+            workloads::replication_controller,
+            workloads::stateful_set,
+        ),
+        "status" => check!(
+            admission::policy_status,
+            network::service_status,
+            others::budget_status,
+            others::quota_status,
+            pod_status::status,
+            storage::claim_status,
+            workloads::daemon_set_status,
+            workloads::deployment_status,
+            workloads::replica_set_status,
+            workloads::replication_controller_status,
+            workloads::stateful_set_status,
+        ),
+        "resize" => check!(pod_update::resize),
+        _ => {}
+    }
+    let errors = errors.into_errors();
+    errors.iter().take(MAX_WARNINGS).map(describe).collect()
+}
+
+fn describe(error: &FieldError) -> String {
+    match error.kind {
+        FieldErrorKind::Forbidden => warning(format_args!("{}: {}", error.path, error.detail)),
+        _ => warning(error),
+    }
+}
+
+/// For a field that Go holds by pointer: Kubernetes does not take an empty string there for an absent one.
+fn not_empty(errors: &mut ErrorList, at: &At, value: &Option<String>) {
+    if value.as_deref() == Some("") {
+        errors.invalid(at, "", "must be omitted instead of empty");
+    }
+}
+
+/// Calls `check` with each item of the list at `at`, and the item's path.
+fn each<'a, T: 'a>(
+    at: &At,
+    list: impl IntoIterator<Item = &'a Vec<T>>,
+    mut check: impl FnMut(&'a T, &At),
+) {
+    for (index, item) in list.into_iter().flatten().enumerate() {
+        check(item, &at.index(index));
+    }
+}
+
+fn not_negative(errors: &mut ErrorList, at: &At, value: Option<impl Into<i64>>) {
+    errors.not_negative(at, value.map_or(0, Into::into));
+}

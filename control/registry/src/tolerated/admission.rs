@@ -1,0 +1,117 @@
+//! Webhook configurations and admission policies. Follows `pkg/apis/admissionregistration/validation`.
+
+use k8s_openapi::api::admissionregistration::v1::{
+    MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhook,
+    MutatingWebhookConfiguration, ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
+    ValidatingWebhookConfiguration,
+};
+
+use super::{SPEC, STATUS, each, not_empty};
+use crate::admissionregistration::webhook;
+use crate::validation::conditions;
+use crate::validation::error_list::{At, ErrorList};
+
+pub(super) fn mutating_webhooks(
+    errors: &mut ErrorList,
+    new: &MutatingWebhookConfiguration,
+    _: Option<&MutatingWebhookConfiguration>,
+) {
+    webhooks(errors, new.webhooks.as_ref());
+}
+
+pub(super) fn validating_webhooks(
+    errors: &mut ErrorList,
+    new: &ValidatingWebhookConfiguration,
+    _: Option<&ValidatingWebhookConfiguration>,
+) {
+    webhooks(errors, Some(&webhook::validating(new)));
+}
+
+fn webhooks(errors: &mut ErrorList, hooks: Option<&Vec<MutatingWebhook>>) {
+    each(&At::Root.child("webhooks"), hooks, |hook, at| {
+        for (name, policy) in [
+            ("failurePolicy", &hook.failure_policy),
+            ("matchPolicy", &hook.match_policy),
+            ("reinvocationPolicy", &hook.reinvocation_policy),
+        ] {
+            not_empty(errors, &at.child(name), policy);
+        }
+        each(&at.child("rules"), &hook.rules, |rule, at| {
+            not_empty(errors, &at.child("scope"), &rule.scope);
+        });
+    });
+}
+
+pub(super) fn mutating_policy(
+    errors: &mut ErrorList,
+    new: &MutatingAdmissionPolicy,
+    _: Option<&MutatingAdmissionPolicy>,
+) {
+    if let Some(spec) = &new.spec {
+        not_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
+        matching(errors, "matchConstraints", &spec.match_constraints);
+    }
+}
+
+pub(super) fn validating_policy(
+    errors: &mut ErrorList,
+    new: &ValidatingAdmissionPolicy,
+    _: Option<&ValidatingAdmissionPolicy>,
+) {
+    if let Some(spec) = &new.spec {
+        not_empty(errors, &SPEC.child("failurePolicy"), &spec.failure_policy);
+        matching(errors, "matchConstraints", &spec.match_constraints);
+    }
+}
+
+pub(super) fn mutating_binding(
+    errors: &mut ErrorList,
+    new: &MutatingAdmissionPolicyBinding,
+    _: Option<&MutatingAdmissionPolicyBinding>,
+) {
+    if let Some(spec) = &new.spec {
+        matching(errors, "matchResources", &spec.match_resources);
+    }
+}
+
+pub(super) fn validating_binding(
+    errors: &mut ErrorList,
+    new: &ValidatingAdmissionPolicyBinding,
+    _: Option<&ValidatingAdmissionPolicyBinding>,
+) {
+    matching(errors, "matchResources", &new.spec.match_resources);
+}
+
+fn matching(errors: &mut ErrorList, field: &str, resources: &Option<MatchResources>) {
+    let Some(resources) = resources else { return };
+    let at = SPEC.child(field);
+    not_empty(errors, &at.child("matchPolicy"), &resources.match_policy);
+    for (name, rules) in [
+        ("resourceRules", &resources.resource_rules),
+        ("excludeResourceRules", &resources.exclude_resource_rules),
+    ] {
+        each(&at.child(name), rules, |rule, at| {
+            not_empty(errors, &at.child("scope"), &rule.scope);
+        });
+    }
+}
+
+pub(super) fn policy_status(
+    errors: &mut ErrorList,
+    new: &ValidatingAdmissionPolicy,
+    _: Option<&ValidatingAdmissionPolicy>,
+) {
+    let Some(status) = &new.status else { return };
+    let at = STATUS.child("conditions");
+    conditions::validate(errors, &status.conditions, usize::MAX, &at);
+    if let Some(checking) = &status.type_checking {
+        let at = STATUS.child("typeChecking.expressionWarnings");
+        each(&at, &checking.expression_warnings, |found, at| {
+            for (name, text) in [("fieldRef", &found.field_ref), ("warning", &found.warning)] {
+                if text.trim().is_empty() {
+                    errors.required(&at.child(name), "");
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,92 @@
+//! Services, EndpointSlices and IngressClasses.
+
+use std::net::IpAddr;
+
+use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
+use k8s_openapi::api::networking::v1::IngressClass;
+
+use super::{SPEC, STATUS, each, not_empty};
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
+
+pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Service>) {
+    let Some(spec) = &new.spec else { return };
+    let at = SPEC.child("internalTrafficPolicy");
+    not_empty(errors, &at, &spec.internal_traffic_policy);
+    let old = old.and_then(|old| old.spec.as_ref());
+    let had_address = old.is_some_and(|old| old.cluster_ip.is_some());
+    if spec.type_.as_deref() == Some("ExternalName") {
+        // A change of the type drops the old values.
+        macro_rules! is_new {
+            ($field:ident) => {
+                spec.$field.is_some() && old.is_none_or(|old| old.$field != spec.$field)
+            };
+        }
+        for (name, is_set) in [
+            ("clusterIP", is_new!(cluster_ip)),
+            ("clusterIPs", is_new!(cluster_ips)),
+            ("ipFamilies", is_new!(ip_families)),
+            ("ipFamilyPolicy", is_new!(ip_family_policy)),
+        ] {
+            if is_set {
+                errors.forbidden(&SPEC.child(name), "ignored for ExternalName services");
+            }
+        }
+    } else if spec.cluster_ip.is_none() && spec.cluster_ips.is_some() && !had_address {
+        errors.required(&SPEC.child("clusterIP"), "when `clusterIPs` is set");
+    }
+}
+
+pub(super) fn service_status(errors: &mut ErrorList, new: &Service, _: Option<&Service>) {
+    let balancer = new.status.iter().flat_map(|status| &status.load_balancer);
+    let ingress = balancer.flat_map(|balancer| &balancer.ingress);
+    each(&STATUS.child("loadBalancer.ingress"), ingress, |one, at| {
+        not_empty(errors, &at.child("ipMode"), &one.ip_mode);
+        if text(&one.ip_mode).is_some() && text(&one.ip).is_none() {
+            errors.required(&at.child("ip"), "when `ipMode` is set");
+        }
+        if let Some(name) = text(&one.hostname).filter(|name| name.parse::<IpAddr>().is_ok()) {
+            let why = "must be a DNS name, not an IP address";
+            errors.invalid(&at.child("hostname"), name, why);
+        }
+    });
+}
+
+pub(super) fn endpoint_slice(
+    errors: &mut ErrorList,
+    new: &EndpointSlice,
+    _: Option<&EndpointSlice>,
+) {
+    each(&At::Root.child("ports"), &new.ports, |port, at| {
+        not_empty(errors, &at.child("protocol"), &port.protocol);
+    });
+    each(&At::Root.child("endpoints"), &new.endpoints, |one, at| {
+        let Some(nodes) = one
+            .hints
+            .as_ref()
+            .and_then(|hints| hints.for_nodes.as_ref())
+        else {
+            return;
+        };
+        let at = at.child("hints.forNodes");
+        errors.no_duplicates(&at, nodes.iter().map(|node| &node.name));
+        each(&at, Some(nodes), |node, at| {
+            errors.required_name(&at.child("name"), &node.name, names::dns_subdomain);
+        });
+    });
+}
+
+pub(super) fn ingress_class(errors: &mut ErrorList, new: &IngressClass, _: Option<&IngressClass>) {
+    let Some(parameters) = new.spec.as_ref().and_then(|spec| spec.parameters.as_ref()) else {
+        return;
+    };
+    let at = SPEC.child("parameters");
+    not_empty(errors, &at.child("scope"), &parameters.scope);
+    if let Some(group) = &parameters.api_group {
+        errors.required_name(&at.child("apiGroup"), group, names::dns_subdomain);
+    }
+    if let Some(namespace) = &parameters.namespace {
+        errors.required_name(&at.child("namespace"), namespace, names::dns_label);
+    }
+}

@@ -1,0 +1,131 @@
+//! Events, LimitRanges, PriorityClasses, and the statuses of quotas and disruption budgets.
+
+use caravel_pod::resources::read;
+use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, ResourceQuota};
+use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::api::policy::v1::PodDisruptionBudget;
+use k8s_openapi::api::scheduling::v1::PriorityClass;
+
+use super::{SPEC, STATUS, each, not_empty, not_negative};
+use crate::policy::resource_quota;
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::{conditions, names, quantities};
+
+/// Follows `ValidateEventUpdate`.
+pub(super) fn event(errors: &mut ErrorList, new: &Event, old: Option<&Event>) {
+    if let Some(series) = &new.series
+        && old.is_none_or(|old| old.series != new.series)
+    {
+        if series.count < 2 {
+            let at = At::Root.child("series.count");
+            errors.invalid(&at, series.count, "should be at least 2");
+        }
+        if series.last_observed_time.0.as_second() == conditions::ZERO_TIME {
+            errors.required(&At::Root.child("series.lastObservedTime"), "");
+        }
+    }
+    let Some(old) = old else { return };
+    fn source(event: &Event) -> [Option<&str>; 2] {
+        let source = event.deprecated_source.as_ref();
+        source.map_or([None; 2], |it| [text(&it.component), text(&it.host)])
+    }
+    let at = At::Root.child("deprecatedSource");
+    errors.immutable(&at, &source(new), &source(old));
+    let at = At::Root.child("deprecatedCount");
+    errors.immutable(&at, &new.deprecated_count, &old.deprecated_count);
+    errors.immutable(
+        &At::Root.child("deprecatedFirstTimestamp"),
+        &new.deprecated_first_timestamp,
+        &old.deprecated_first_timestamp,
+    );
+    errors.immutable(
+        &At::Root.child("deprecatedLastTimestamp"),
+        &new.deprecated_last_timestamp,
+        &old.deprecated_last_timestamp,
+    );
+}
+
+/// Follows `ValidateLimitRange`.
+pub(super) fn limit_range(errors: &mut ErrorList, new: &LimitRange, _: Option<&LimitRange>) {
+    let limits = new.spec.iter().map(|spec| &spec.limits);
+    each(&SPEC.child("limits"), limits, |item, at| {
+        for (field, list) in [
+            ("min", &item.min),
+            ("max", &item.max),
+            ("default", &item.default),
+            ("defaultRequest", &item.default_request),
+            ("maxLimitRequestRatio", &item.max_limit_request_ratio),
+        ] {
+            let at = at.child(field);
+            for (name, _) in list.iter().flatten() {
+                if matches!(item.type_.as_str(), "Container" | "Pod") {
+                    quantities::validate_container_resource(errors, name, &at.key(name));
+                } else {
+                    errors.faults(&at.key(name), name, names::qualified_name(name));
+                }
+            }
+        }
+        limit_amounts(errors, item, at);
+    });
+}
+
+fn limit_amounts(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
+    let [min, max, default, request, ratios] = [
+        &item.min,
+        &item.max,
+        &item.default,
+        &item.default_request,
+        &item.max_limit_request_ratio,
+    ]
+    .map(|list| read(list.as_ref()));
+    for (name, ratio) in &ratios {
+        if let (Some(min), Some(max)) = (min.get(name), max.get(name))
+            && ratio.nanos() as f64 / 1e9 > max.nanos() as f64 / min.nanos() as f64
+        {
+            let why = "must not be greater than max/min";
+            let at = at.child("maxLimitRequestRatio");
+            errors.invalid(&at.key(name), ratio.to_string(), why);
+        }
+    }
+    for (name, request) in &request {
+        let limit = default.get(name).or(max.get(name));
+        if !quantities::may_overcommit(name) && limit.is_some_and(|limit| limit != request) {
+            let at = at.child("defaultRequest");
+            errors.invalid(&at.key(name), request.to_string(), "must equal the default");
+        }
+    }
+}
+
+pub(super) fn priority_class(
+    errors: &mut ErrorList,
+    new: &PriorityClass,
+    _: Option<&PriorityClass>,
+) {
+    let at = At::Root.child("preemptionPolicy");
+    not_empty(errors, &at, &new.preemption_policy);
+}
+
+pub(super) fn quota_status(errors: &mut ErrorList, new: &ResourceQuota, _: Option<&ResourceQuota>) {
+    let Some(status) = &new.status else { return };
+    for (field, list) in [("hard", &status.hard), ("used", &status.used)] {
+        resource_quota::validate_amounts(errors, list, &STATUS.child(field));
+    }
+}
+
+pub(super) fn budget_status(
+    errors: &mut ErrorList,
+    new: &PodDisruptionBudget,
+    _: Option<&PodDisruptionBudget>,
+) {
+    let Some(status) = &new.status else { return };
+    let at = STATUS.child("conditions");
+    conditions::validate(errors, &status.conditions, usize::MAX, &at);
+    for (name, count) in [
+        ("currentHealthy", status.current_healthy),
+        ("desiredHealthy", status.desired_healthy),
+        ("disruptionsAllowed", status.disruptions_allowed),
+        ("expectedPods", status.expected_pods),
+    ] {
+        not_negative(errors, &STATUS.child(name), count);
+    }
+}

@@ -1,0 +1,148 @@
+//! A pod's status. Follows `ValidatePodStatusUpdate`.
+
+use caravel_pod::spec::containers;
+use k8s_openapi::api::core::v1::{
+    Container, ContainerStatus, Pod, PodExtendedResourceClaimStatus, PodSpec,
+};
+
+use super::{STATUS, each};
+use crate::validation::error_list::{At, ErrorList, text};
+use crate::validation::names;
+
+pub(super) fn status(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
+    let (Some(status), Some(old)) = (&new.status, old) else {
+        return;
+    };
+    let Some(spec) = &old.spec else { return };
+    observed_generation(errors, status.observed_generation, &STATUS);
+    each(
+        &STATUS.child("conditions"),
+        &status.conditions,
+        |one, at| {
+            observed_generation(errors, one.observed_generation, at);
+        },
+    );
+    let nominated = text(&status.nominated_node_name);
+    if text(&spec.node_name).is_some()
+        && nominated.is_some()
+        && nominated
+            != old
+                .status
+                .as_ref()
+                .and_then(|old| text(&old.nominated_node_name))
+    {
+        let at = STATUS.child("nominatedNodeName");
+        errors.forbidden(&at, "the pod is already bound to a node");
+    }
+    let (at, claims) = (
+        STATUS.child("resourceClaimStatuses"),
+        &status.resource_claim_statuses,
+    );
+    errors.no_duplicates(&at, claims.iter().flatten().map(|claim| &claim.name));
+    each(&at, claims, |claim, at| {
+        if !spec
+            .resource_claims
+            .iter()
+            .flatten()
+            .any(|known| known.name == claim.name)
+        {
+            errors.not_found(&at.child("name"), claim.name.as_str());
+        }
+        if let Some(name) = &claim.resource_claim_name {
+            errors.required_name(&at.child("resourceClaimName"), name, names::dns_subdomain);
+        }
+    });
+    if let Some(claim) = &status.extended_resource_claim_status {
+        extended_claim(errors, claim, spec);
+    }
+    for (name, list) in [
+        ("containerStatuses", &status.container_statuses),
+        ("initContainerStatuses", &status.init_container_statuses),
+        (
+            "ephemeralContainerStatuses",
+            &status.ephemeral_container_statuses,
+        ),
+    ] {
+        each(&STATUS.child(name), list, |one, at| {
+            container(errors, one, spec, at)
+        });
+    }
+    let at = STATUS.child("ephemeralContainerStatuses");
+    each(&at, &status.ephemeral_container_statuses, |one, at| {
+        if one.allocated_resources_status.is_some() {
+            let why = "an ephemeral container has no resources";
+            errors.forbidden(&at.child("allocatedResourcesStatus"), why);
+        }
+    });
+}
+
+fn observed_generation(errors: &mut ErrorList, generation: Option<i64>, at: &At) {
+    if generation.is_some_and(i64::is_negative) {
+        errors.forbidden(&at.child("observedGeneration"), "ignored when negative");
+    }
+}
+
+fn named<'a>(spec: &'a PodSpec, name: &str) -> Option<&'a Container> {
+    containers(spec).find(|container| container.name == name)
+}
+
+/// `resource` is a request's name, or `claim:NAME` with an optional `/REQUEST`.
+fn uses(container: &Container, resource: &str) -> bool {
+    let Some(resources) = &container.resources else {
+        return false;
+    };
+    let Some(claim) = resource.strip_prefix("claim:") else {
+        return resources
+            .requests
+            .iter()
+            .any(|list| list.contains_key(resource));
+    };
+    let (name, request) = claim.split_once('/').unwrap_or((claim, ""));
+    let mut claims = resources.claims.iter().flatten();
+    claims.any(|claim| claim.name == name && text(&claim.request).unwrap_or_default() == request)
+}
+
+fn extended_claim(errors: &mut ErrorList, claim: &PodExtendedResourceClaimStatus, spec: &PodSpec) {
+    let at = STATUS.child("extendedResourceClaimStatus");
+    let name = &claim.resource_claim_name;
+    errors.required_name(&at.child("resourceClaimName"), name, names::dns_subdomain);
+    let at = at.child("requestMappings");
+    if claim.request_mappings.is_empty() {
+        errors.required(&at, "");
+    }
+    each(&at, Some(&claim.request_mappings), |mapping, at| {
+        let (container, resource) = (&mapping.container_name, &mapping.resource_name);
+        if !named(spec, container).is_some_and(|container| uses(container, resource)) {
+            errors.not_found(at, format!("{resource} in the container {container}"));
+        }
+        errors.required_name(
+            &at.child("requestName"),
+            &mapping.request_name,
+            names::dns_label,
+        );
+    });
+}
+
+fn container(errors: &mut ErrorList, status: &ContainerStatus, spec: &PodSpec, at: &At) {
+    if let Some(user) = status.user.as_ref().and_then(|user| user.linux.as_ref()) {
+        let groups = user.supplemental_groups.iter().flatten();
+        for id in [user.uid, user.gid].into_iter().chain(groups.copied()) {
+            errors.number_faults(&at.child("user.linux"), id, names::unix_id(id));
+        }
+    }
+    let at = at.child("allocatedResourcesStatus");
+    each(&at, &status.allocated_resources_status, |resource, at| {
+        if named(spec, &status.name).is_some_and(|container| !uses(container, &resource.name)) {
+            errors.not_found(&at.child("name"), resource.name.as_str());
+        }
+        let (at, devices) = (at.child("resources"), &resource.resources);
+        errors.no_duplicates(
+            &at,
+            devices.iter().flatten().map(|device| &device.resource_id),
+        );
+        each(&at, devices, |device, at| {
+            let states = ["Healthy", "Unhealthy", "Unknown"];
+            errors.one_of(&at.child("health"), device.health.as_deref(), &states);
+        });
+    });
+}

@@ -1,0 +1,151 @@
+//! Each case is a JSON merge patch of a base object, and a part of its only warning. An empty part means no warning.
+
+use serde_json::{Value, json};
+
+use crate::testing::{decoded, defaulted, patched};
+
+/// `write` is `create`, `update` or the name of a subresource.
+fn assert_warnings(kind: &str, base: &Value, cases: &[(&str, Value, &str)]) {
+    let old = defaulted(kind, base);
+    for (write, patch, expected) in cases {
+        let new = decoded(kind, &patched(base, patch));
+        let warnings = match *write {
+            "create" => super::warnings(&*new, None, ""),
+            "update" => super::warnings(&*new, Some(&*old), ""),
+            subresource => super::warnings(&*new, Some(&*old), subresource),
+        };
+        let fits = |warning: &String| {
+            warning.contains(expected) && warning.ends_with("; Kubernetes refuses this")
+        };
+        assert!(
+            warnings.len() == usize::from(!expected.is_empty()) && warnings.iter().all(fits),
+            "{kind} with {patch}: {warnings:?}"
+        );
+    }
+}
+
+fn container(fields: Value) -> Value {
+    json!({"spec": {"containers": [patched(&json!({"name": "a"}), &fields)]}})
+}
+
+#[test]
+#[rustfmt::skip]
+fn pod_specs() {
+    let rule = |action| json!([{"action": action, "exitCodes": {"operator": "In", "values": [1]}}]);
+    let base = container(json!({"resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "4"}}}));
+    assert_warnings("Pod", &base, &[
+        ("create", json!({}), ""),
+        ("create", json!({"spec": {"hostnameOverride": ""}}), "spec.hostnameOverride: Invalid value: \"\""),
+        ("create", json!({"spec": {"hostnameOverride": "a", "hostNetwork": true}}), "spec.hostnameOverride: ignored"),
+        ("create", json!({"spec": {"resourceClaims": [{"name": "a", "resourceClaimName": ""}]}}), "resourceClaimName: Required"),
+        ("create", json!({"spec": {"securityContext": {"windowsOptions": {"hostProcess": true}}}}), "spec.hostNetwork: Required"),
+        ("create", json!({"spec": {"resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "4"}}}}), ""),
+        ("create", json!({"spec": {"resources": {"requests": {"cpu": "1"}}}}), "less than the containers' requests of 2"),
+        ("create", json!({"spec": {"resources": {"limits": {"cpu": "3"}}}}), "less than a container's limit"),
+        ("create", container(json!({"lifecycle": {"stopSignal": "SIGINT"}})), "needs `spec.os.name`"),
+        ("create", container(json!({"securityContext": {"procMount": ""}})), "procMount"),
+        ("create", container(json!({"restartPolicy": "Never", "restartPolicyRules": rule("RestartAllContainers")})), ""),
+        ("create", container(json!({"restartPolicy": "Never", "restartPolicyRules": rule("Stop")})), "action: Unsupported"),
+        ("create", container(json!({"restartPolicyRules": rule("Restart")})), "restartPolicy: Required"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn pod_updates() {
+    let affinity = |keys: &[&str]| {
+        let rules = Vec::from_iter(keys.iter().map(|key| json!({"key": key, "operator": "Exists"})));
+        let terms = json!({"nodeSelectorTerms": [{"matchExpressions": rules}]});
+        json!({"spec": {"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": terms}}}})
+    };
+    let gated = patched(&container(json!({})), &json!({"spec": {"schedulingGates": [{"name": "a"}]}}));
+    assert_warnings("Pod", &patched(&gated, &affinity(&["a"])), &[
+        ("update", affinity(&["a", "b"]), ""),
+        ("update", affinity(&["b", "a"]), "may only be appended"),
+    ]);
+    assert_warnings("Pod", &patched(&gated, &affinity(&[])), &[("update", affinity(&["a"]), "may only be appended")]);
+    assert_warnings("Pod", &gated, &[
+        ("update", json!({"spec": {"affinity": {}}}), "spec.affinity"),
+        ("resize", container(json!({"resizePolicy": [{"resourceName": "cpu", "restartPolicy": "NotRequired"}]})), "resizePolicy"),
+    ]);
+    let running = json!({
+        "spec": {"nodeName": "n", "ephemeralContainers": [{"name": "e", "image": "e"}]},
+        "status": {"containerStatuses": [{"name": "a", "state": {"running": {}}}]},
+    });
+    let devices = |name| json!({"status": {"containerStatuses": [{"name": "a", "allocatedResourcesStatus": [{"name": name}]}]}});
+    assert_warnings("Pod", &patched(&container(json!({"resources": {"claims": [{"name": "c"}]}})), &running), &[
+        ("update", json!({}), ""),
+        ("update", json!({"spec": {"ephemeralContainers": null}}), "spec.ephemeralContainers: a change is ignored"),
+        ("update", json!({"status": {"observedGeneration": -1}}), ""),
+        ("resize", json!({}), "does not report"),
+        ("status", json!({}), ""),
+        ("status", json!({"status": {"observedGeneration": -1}}), "status.observedGeneration: ignored"),
+        ("status", json!({"status": {"nominatedNodeName": "m"}}), "already bound"),
+        ("status", json!({"status": {"resourceClaimStatuses": [{"name": "a"}]}}), "name: Not found"),
+        ("status", devices("claim:c"), ""),
+        ("status", devices("claim:c/r"), "name: Not found"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn every_template_is_checked() {
+    let template = json!({"template": {"spec": {"runtimeClassName": ""}}});
+    let mut cases = vec![("PodTemplate", template.clone()), ("CronJob", json!({"spec": {"jobTemplate": {"spec": template}}}))];
+    let kinds = ["DaemonSet", "Deployment", "Job", "ReplicaSet", "ReplicationController", "StatefulSet"];
+    cases.extend(kinds.map(|kind| (kind, json!({"spec": template}))));
+    for (kind, object) in cases {
+        assert_warnings(kind, &object, &[("create", json!({}), "template.spec.runtimeClassName")]);
+    }
+}
+
+#[test]
+#[rustfmt::skip]
+fn storage() {
+    let secret = |name| json!({"spec": {"csi": {"controllerExpandSecretRef": {"name": name, "namespace": "n"}}}});
+    let class = |name: Value| json!({"spec": {"volumeAttributesClassName": name}});
+    assert_warnings("PersistentVolume", &patched(&secret("a"), &class(json!("a"))), &[
+        ("update", class(json!("b")), ""),
+        ("update", class(Value::Null), "may not be removed"),
+        ("update", secret("b"), "may not be changed once it is set"),
+        ("create", secret(""), "controllerExpandSecretRef.name: Required"),
+        ("create", json!({"spec": {"csi": null}}), "spec.csi: Required"),
+    ]);
+    assert_warnings("PersistentVolumeClaim", &patched(&class(json!("a")), &json!({"status": {"currentVolumeAttributesClassName": "a"}})), &[
+        ("update", class(json!("b")), ""),
+        ("update", class(json!("")), "may not be removed"),
+        ("status", json!({"status": {"allocatedResources": {"storage": "1", "e.com/a": "1"}}}), ""),
+        ("status", json!({"status": {"allocatedResources": {"cpu": "1"}}}), "Unsupported value: \"cpu\""),
+        ("status", json!({"status": {"allocatedResourceStatuses": {"storage": "Done"}}}), "Unsupported value: \"Done\""),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn single_fields() {
+    let limit = |item: Value| json!({"spec": {"limits": [item]}});
+    let ingress = json!({"status": {"loadBalancer": {"ingress": [{"ipMode": "VIP"}]}}});
+    for (kind, write, patch, expected) in [
+        ("CSIDriver", "create", json!({"spec": {"fsGroupPolicy": ""}}), "spec.fsGroupPolicy"),
+        ("DaemonSet", "status", json!({"status": {"collisionCount": -1}}), "status.collisionCount"),
+        ("Deployment", "status", json!({"status": {"terminatingReplicas": -1}}), "status.terminatingReplicas"),
+        ("EndpointSlice", "create", json!({"ports": [{"protocol": ""}]}), "ports[0].protocol"),
+        ("IngressClass", "create", json!({"spec": {"parameters": {"apiGroup": ""}}}), "apiGroup"),
+        ("LimitRange", "create", limit(json!({"type": "Pod", "min": {"storage": "1"}})), "min[storage]"),
+        ("LimitRange", "create", limit(json!({"type": "PersistentVolumeClaim", "min": {"storage": "1"}})), ""),
+        ("LimitRange", "create", limit(json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "3"}})), "max/min"),
+        ("PodDisruptionBudget", "status", json!({"status": {"expectedPods": -1}}), "status.expectedPods"),
+        ("PriorityClass", "create", json!({"preemptionPolicy": ""}), "preemptionPolicy"),
+        ("ReplicationController", "status", json!({"status": {"availableReplicas": 1}}), "status.availableReplicas"),
+        ("ResourceQuota", "status", json!({"status": {"used": {"storage": "1"}}}), "status.used[storage]"),
+        ("Service", "create", json!({"spec": {"clusterIPs": ["10.43.0.2"]}}), "spec.clusterIP: Required"),
+        ("Service", "create", json!({"spec": {"type": "ExternalName", "ipFamilyPolicy": "SingleStack"}}), "ignored"),
+        ("Service", "status", ingress, "ingress[0].ip: Required"),
+        ("StatefulSet", "create", json!({"spec": {"volumeClaimTemplates": [{}]}}), "metadata.name"),
+        ("StorageClass", "create", json!({"volumeBindingMode": ""}), "volumeBindingMode"),
+        ("ValidatingAdmissionPolicy", "create", json!({"spec": {"matchConstraints": {"matchPolicy": ""}}}), "matchPolicy"),
+        ("ValidatingWebhookConfiguration", "create", json!({"webhooks": [{"rules": [{"scope": ""}]}]}), "rules[0].scope"),
+    ] {
+        assert_warnings(kind, &json!({"metadata": {}}), &[(write, patch, expected), (write, json!({}), "")]);
+    }
+}

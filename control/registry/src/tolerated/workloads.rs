@@ -1,0 +1,127 @@
+//! The kinds with a pod template, and their statuses. Follows `pkg/apis/apps/validation`.
+
+use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
+use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::core::v1::{PodTemplate, PodTemplateSpec, ReplicationController};
+
+use super::{SPEC, STATUS, each, not_empty, not_negative, pod_spec};
+use crate::apps::daemon_set::TEMPLATE_GENERATION;
+use crate::validation::error_list::{At, ErrorList, text};
+
+const TEMPLATE: At = At::Member(&SPEC, "template");
+const COLLISIONS: At = At::Member(&STATUS, "collisionCount");
+const OBSERVED: At = At::Member(&STATUS, "observedGeneration");
+const TERMINATING: At = At::Member(&STATUS, "terminatingReplicas");
+
+fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &At) {
+    if let Some(spec) = template.and_then(|template| template.spec.as_ref()) {
+        pod_spec::check(errors, spec, &at.child("spec"));
+    }
+}
+
+pub(super) fn pod_template(errors: &mut ErrorList, new: &PodTemplate, _: Option<&PodTemplate>) {
+    template(errors, new.template.as_ref(), &At::Root.child("template"));
+}
+
+pub(super) fn job(errors: &mut ErrorList, new: &Job, _: Option<&Job>) {
+    template(
+        errors,
+        new.spec.as_ref().map(|spec| &spec.template),
+        &TEMPLATE,
+    );
+}
+
+pub(super) fn cron_job(errors: &mut ErrorList, new: &CronJob, _: Option<&CronJob>) {
+    let job = new.spec.job_template.spec.as_ref();
+    let at = SPEC.child("jobTemplate.spec.template");
+    template(errors, job.map(|job| &job.template), &at);
+}
+
+pub(super) fn deployment(errors: &mut ErrorList, new: &Deployment, _: Option<&Deployment>) {
+    template(errors, Some(&new.spec.template), &TEMPLATE);
+}
+
+pub(super) fn replica_set(errors: &mut ErrorList, new: &ReplicaSet, _: Option<&ReplicaSet>) {
+    template(errors, new.spec.template.as_ref(), &TEMPLATE);
+}
+
+pub(super) fn replication_controller(
+    errors: &mut ErrorList,
+    new: &ReplicationController,
+    _: Option<&ReplicationController>,
+) {
+    template(
+        errors,
+        new.spec.as_ref().and_then(|spec| spec.template.as_ref()),
+        &TEMPLATE,
+    );
+}
+
+pub(super) fn daemon_set(errors: &mut ErrorList, new: &DaemonSet, _: Option<&DaemonSet>) {
+    template(errors, Some(&new.spec.template), &TEMPLATE);
+    let generation = caravel_api::storage::annotation(&new.metadata, TEMPLATE_GENERATION);
+    if generation.is_some_and(|text| text.parse::<i64>().is_err()) {
+        let at = At::Root.child("metadata.annotations");
+        errors.forbidden(&at.key(TEMPLATE_GENERATION), "ignored when not a number");
+    }
+}
+
+pub(super) fn stateful_set(errors: &mut ErrorList, new: &StatefulSet, old: Option<&StatefulSet>) {
+    template(errors, Some(&new.spec.template), &TEMPLATE);
+    let at = SPEC.child("volumeClaimTemplates");
+    each(&at, &new.spec.volume_claim_templates, |claim, at| {
+        if old.is_none() && text(&claim.metadata.name).is_none() {
+            errors.required(&at.child("metadata.name"), "");
+        }
+        if let Some(spec) = &claim.spec {
+            not_empty(errors, &at.child("spec.volumeMode"), &spec.volume_mode);
+        }
+    });
+}
+
+pub(super) fn deployment_status(errors: &mut ErrorList, new: &Deployment, _: Option<&Deployment>) {
+    if let Some(status) = &new.status {
+        not_negative(errors, &COLLISIONS, status.collision_count);
+        not_negative(errors, &TERMINATING, status.terminating_replicas);
+    }
+}
+
+pub(super) fn replica_set_status(errors: &mut ErrorList, new: &ReplicaSet, _: Option<&ReplicaSet>) {
+    if let Some(status) = &new.status {
+        not_negative(errors, &OBSERVED, status.observed_generation);
+        not_negative(errors, &TERMINATING, status.terminating_replicas);
+    }
+}
+
+pub(super) fn replication_controller_status(
+    errors: &mut ErrorList,
+    new: &ReplicationController,
+    _: Option<&ReplicationController>,
+) {
+    let Some(status) = &new.status else { return };
+    not_negative(errors, &OBSERVED, status.observed_generation);
+    if status.available_replicas > status.ready_replicas {
+        let why = "cannot be greater than readyReplicas";
+        errors.invalid(
+            &STATUS.child("availableReplicas"),
+            status.available_replicas,
+            why,
+        );
+    }
+}
+
+pub(super) fn daemon_set_status(errors: &mut ErrorList, new: &DaemonSet, _: Option<&DaemonSet>) {
+    if let Some(status) = &new.status {
+        not_negative(errors, &COLLISIONS, status.collision_count);
+    }
+}
+
+pub(super) fn stateful_set_status(
+    errors: &mut ErrorList,
+    new: &StatefulSet,
+    _: Option<&StatefulSet>,
+) {
+    if let Some(status) = &new.status {
+        not_negative(errors, &COLLISIONS, status.collision_count);
+    }
+}
