@@ -18,6 +18,8 @@ pub mod support;
 mod table;
 #[cfg(test)]
 mod testing;
+#[cfg(test)]
+mod tests;
 pub mod tolerated;
 mod validation;
 

@@ -50,15 +50,15 @@ fn merge(into: &mut Value, patch: &Value) {
     }
 }
 
-fn errors(kind: &str, base: &Value, write: Write, patch: &Value) -> FieldErrors {
-    let mut patched = base.clone();
-    merge(&mut patched, patch);
-    let (rules, old, mut new) = (
-        rules(kind),
-        defaulted(kind, base),
-        defaulted(kind, &patched),
-    );
-    match write {
+fn written(
+    kind: &str,
+    base: &Value,
+    write: Write,
+    patch: &Value,
+) -> (Box<dyn Object>, FieldErrors) {
+    let (rules, old) = (rules(kind), defaulted(kind, base));
+    let mut new = defaulted(kind, &patched(base, patch));
+    let errors = match write {
         Write::Create => {
             rules.prepare_create(&mut *new);
             rules.validate(&*new)
@@ -71,15 +71,31 @@ fn errors(kind: &str, base: &Value, write: Write, patch: &Value) -> FieldErrors 
             rules.prepare_status(&mut *new, &*old);
             rules.validate_status(&*new, &*old)
         }
-    }
+    };
+    (new, errors)
 }
 
 /// Each case's error message contains its text; an empty text means that the write is valid.
 pub fn assert_errors(kind: &str, base: &Value, cases: &[(Write, Value, &str)]) {
     for (write, patch, expected) in cases {
-        let errors = errors(kind, base, *write, patch);
+        let (_, errors) = written(kind, base, *write, patch);
         let message = errors.message();
         let fits = errors.is_empty() == expected.is_empty() && message.contains(expected);
         assert!(fits, "{kind} with {patch}: {message}");
+    }
+}
+
+/// For each case, the prepared object has this value at this JSON pointer. `null` means that it has none.
+pub fn assert_stored(kind: &str, base: &Value, cases: &[(Write, Value, &str, Value)]) {
+    for (write, patch, pointer, expected) in cases {
+        let (new, errors) = written(kind, base, *write, patch);
+        assert!(
+            errors.is_empty(),
+            "{kind} with {patch}: {}",
+            errors.message()
+        );
+        let new = new.to_value();
+        let found = new.pointer(pointer).unwrap_or(&Value::Null);
+        assert_eq!(found, expected, "{kind} with {patch}");
     }
 }

@@ -3,6 +3,7 @@
 use super::{Admission, New, Old, Operation};
 use caravel_api::{ApiError, ObjectName};
 use caravel_registry::policy::priority_class::SYSTEM;
+use caravel_registry::tolerated;
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use std::sync::Arc;
@@ -61,6 +62,14 @@ pub(super) fn resolve(
                 format!("string value of PreemptionPolicy ({given})"),
                 policy,
             );
+        }
+        (Some(given), None) if given == "Never" => {
+            let fault = "spec.preemptionPolicy: is Never without a PriorityClass";
+            write.warnings.push(tolerated::warning(fault));
+        }
+        (Some(given), None) if given != "PreemptLowerPriority" => {
+            let what = format!("string value of PreemptionPolicy ({given})");
+            return refuse(what, "PreemptLowerPriority");
         }
         (None, policy) => {
             spec.preemption_policy = Some(

@@ -124,10 +124,12 @@ pub(super) fn phase_time(
         .and_then(|old| old.status.clone())
         .unwrap_or_default();
     let status = volume.status.get_or_insert_default();
-    if status.phase != before.phase
-        && status.last_phase_transition_time == before.last_phase_transition_time
-    {
-        status.last_phase_transition_time = Some(time::time(time::now()));
+    let time = &mut status.last_phase_transition_time;
+    if time.is_none() || *time == before.last_phase_transition_time {
+        *time = match status.phase == before.phase {
+            true => before.last_phase_transition_time,
+            false => Some(time::time(time::now())),
+        };
     }
     Ok(())
 }

@@ -58,6 +58,11 @@ impl Strategy for HorizontalPodAutoscaler {
         }
         if let Some(status) = &mut self.status {
             drop_zero(&mut status.current_replicas);
+            status
+                .current_metrics
+                .iter_mut()
+                .flatten()
+                .for_each(metric::normalise_status);
             for condition in status.conditions.iter_mut().flatten() {
                 drop_zero(&mut condition.reason);
                 drop_zero(&mut condition.message);

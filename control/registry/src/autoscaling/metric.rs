@@ -3,7 +3,7 @@
 //! Follows `pkg/apis/autoscaling/validation/validation.go` (`validateMetricSpec`).
 
 use caravel_api::names;
-use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricTarget};
+use k8s_openapi::api::autoscaling::v2::{MetricIdentifier, MetricSpec, MetricStatus, MetricTarget};
 
 use super::horizontal_pod_autoscaler::{Group, reference};
 use crate::validation::error_list::{At, ErrorList};
@@ -30,6 +30,22 @@ pub(super) fn targets(spec: &MetricSpec) -> impl Iterator<Item = &MetricTarget> 
     ]
     .into_iter()
     .flatten()
+}
+
+pub(super) fn normalise_status(status: &mut MetricStatus) {
+    let values = [
+        status.object.as_mut().map(|source| &mut source.current),
+        status.external.as_mut().map(|source| &mut source.current),
+        status.pods.as_mut().map(|source| &mut source.current),
+        status.resource.as_mut().map(|source| &mut source.current),
+        status
+            .container_resource
+            .as_mut()
+            .map(|source| &mut source.current),
+    ];
+    let amounts = values.into_iter().flatten();
+    let amounts = amounts.flat_map(|current| [&mut current.value, &mut current.average_value]);
+    amounts.flatten().for_each(quantities::normalise_one);
 }
 
 pub(super) fn normalise(spec: &mut MetricSpec) {

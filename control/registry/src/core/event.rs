@@ -119,7 +119,7 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
         if !matches!(namespace, "default" | "kube-system") {
             errors.invalid(&at, about, "does not match event.namespace");
         }
-    } else if about != namespace {
+    } else if about != namespace && event.event_time.is_none() {
         errors.invalid(&at, about, "does not match event.namespace");
     }
     if event.event_time.is_none() {

@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::{Namespace, NamespaceStatus};
 
 use crate::meta::{self, NameRule};
 use crate::strategy::{Grace, Strategy, Subresource, spec_and_status};
-use crate::validation::error_list::{At, ErrorList};
+use crate::validation::error_list::{At, ErrorList, default_text};
 
 const NAME_LABEL: &str = "kubernetes.io/metadata.name";
 const FINALIZER: &str = "kubernetes";
@@ -33,7 +33,7 @@ impl Strategy for Namespace {
                 .insert(NAME_LABEL.to_owned(), name);
         }
         let status = self.status.get_or_insert_with(NamespaceStatus::default);
-        status.phase.get_or_insert_with(|| "Active".to_owned());
+        default_text(&mut status.phase, "Active");
     }
 
     fn prepare_create(&mut self) {

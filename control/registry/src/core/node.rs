@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::{Node, NodeSpec, NodeStatus, Taint};
 use serde_json::json;
 
 use super::pod::placement::EFFECTS;
-use crate::strategy::{Strategy, spec_and_status};
+use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 use crate::validation::labels;
 use crate::validation::names;
@@ -60,10 +60,32 @@ impl Strategy for Node {
 
     fn prepare_create(&mut self) {
         // A node registers itself with its status.
-        self.status.get_or_insert_with(NodeStatus::default);
+        self.status.get_or_insert_with(NodeStatus::default).config = None;
+        self.spec.get_or_insert_default().config_source = None;
     }
 
-    spec_and_status!(prepare_update, prepare_status);
+    /// Dynamic kubelet configuration was removed, so only a Node that has its fields keeps them.
+    fn prepare_update(&mut self, old: &Self) {
+        self.status.clone_from(&old.status);
+        if old
+            .spec
+            .as_ref()
+            .is_none_or(|spec| spec.config_source.is_none())
+        {
+            self.spec.get_or_insert_default().config_source = None;
+        }
+    }
+
+    fn prepare_status(&mut self, old: &Self) {
+        if self.spec != old.spec {
+            self.spec.clone_from(&old.spec);
+        }
+        if let Some(status) = &mut self.status
+            && old.status.as_ref().is_none_or(|old| old.config.is_none())
+        {
+            status.config = None;
+        }
+    }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -120,14 +120,7 @@ impl Strategy for Pod {
             .owner_references
             .clone_from(&old.metadata.owner_references);
         let status = self.status.get_or_insert_default();
-        // A writer that does not know this field must not clear it.
-        if status
-            .observed_generation
-            .is_none_or(|generation| generation <= 0)
-        {
-            status.observed_generation =
-                old.status.as_ref().and_then(|old| old.observed_generation);
-        }
+        status::keep_observed_generations(status, old);
         if text(&status.qos_class).is_none() {
             status.qos_class = old
                 .status

@@ -108,7 +108,9 @@ impl Strategy for Service {
             load_balancer: Some(LoadBalancerStatus::default()),
             ..ServiceStatus::default()
         });
-        addresses::pair(self.spec.get_or_insert_default());
+        let spec = self.spec.get_or_insert_default();
+        addresses::pair(spec);
+        drop_internal_policy(spec);
     }
 
     fn prepare_update(&mut self, old: &Self) {
@@ -116,6 +118,7 @@ impl Strategy for Service {
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
             addresses::carry(new, old);
             drop_what_the_type_lost(new, old);
+            drop_internal_policy(new);
             if !is_balancer(new) {
                 self.status.get_or_insert_default().load_balancer = Some(Default::default());
             }
@@ -237,6 +240,14 @@ fn needs_health_check(spec: &ServiceSpec) -> bool {
     is_balancer(spec) && spec.external_traffic_policy.as_deref() == Some("Local")
 }
 
+/// An ExternalName Service has no traffic to route. An invalid value is left for validation.
+fn drop_internal_policy(spec: &mut ServiceSpec) {
+    if spec.type_.as_deref() == Some("ExternalName") {
+        let policy = &mut spec.internal_traffic_policy;
+        policy.take_if(|policy| policy.is_empty() || POLICIES.contains(&policy.as_str()));
+    }
+}
+
 /// A change of type takes along what only the old type had, unless the writer says something new there.
 fn drop_what_the_type_lost(new: &mut ServiceSpec, old: &ServiceSpec) {
     if externally_accessible(old)
@@ -258,12 +269,6 @@ fn drop_what_the_type_lost(new: &mut ServiceSpec, old: &ServiceSpec) {
         if new.load_balancer_class == old.load_balancer_class {
             new.load_balancer_class = None;
         }
-    }
-    if old.type_.as_deref() == Some("ExternalName")
-        && new.type_.as_deref() != Some("ExternalName")
-        && new.external_name == old.external_name
-    {
-        new.external_name = None;
     }
 }
 

@@ -1,16 +1,24 @@
-//! ServiceAccounts.
-//!
-//! Follows `ValidateServiceAccount` of `pkg/apis/core/validation`: metadata is all there is to check. Secrets of a new
-//! account are the cluster's to make.
+//! ServiceAccounts. Only their metadata is validated. Follows `pkg/registry/core/serviceaccount/strategy.go`.
 
-use k8s_openapi::api::core::v1::ServiceAccount;
+use k8s_openapi::api::core::v1::{ObjectReference, ServiceAccount};
 
 use crate::strategy::Strategy;
 
 impl Strategy for ServiceAccount {
     const RETURN_DELETED_OBJECT: bool = true;
 
+    /// A Secret is in the account's namespace, so its reference has only a name.
     fn prepare_create(&mut self) {
-        self.secrets = self.secrets.take().filter(|secrets| !secrets.is_empty());
+        self.secrets.take_if(|secrets| secrets.is_empty());
+        for secret in self.secrets.iter_mut().flatten() {
+            *secret = ObjectReference {
+                name: secret.name.take(),
+                ..ObjectReference::default()
+            };
+        }
+    }
+
+    fn prepare_update(&mut self, _: &Self) {
+        self.prepare_create();
     }
 }

@@ -23,7 +23,15 @@ impl Strategy for ResourceClaim {
     fn apply_defaults(&mut self) {
         defaults(self.spec.get_or_insert_default());
         if let Some(allocation) = &mut self.status.get_or_insert_default().allocation {
-            allocation.devices.get_or_insert_default();
+            let results = allocation
+                .devices
+                .get_or_insert_default()
+                .results
+                .iter_mut();
+            let tolerations = results.flatten().flat_map(|result| &mut result.tolerations);
+            for toleration in tolerations.flatten() {
+                default_text(&mut toleration.operator, "Equal");
+            }
         }
     }
 

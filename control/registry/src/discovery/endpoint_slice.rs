@@ -28,6 +28,20 @@ impl Strategy for EndpointSlice {
         }
     }
 
+    fn prepare_create(&mut self) {
+        for endpoint in self.endpoints.iter_mut().flatten() {
+            endpoint.deprecated_topology = None;
+        }
+    }
+
+    /// `deprecatedTopology` cannot be written. Kubernetes counts the generation before it drops the field.
+    fn prepare_update(&mut self, old: &Self) {
+        if self.endpoints != old.endpoints {
+            self.metadata.generation = Some(old.metadata.generation.unwrap_or(0) + 1);
+            self.prepare_create();
+        }
+    }
+
     fn desired_changed(&self, old: &Self) -> bool {
         self.endpoints != old.endpoints
             || self.ports != old.ports
@@ -132,13 +146,6 @@ fn validate_ports(found: &mut ErrorList, ports: &[EndpointPort], at: &At) {
         }
         if !seen.insert(name) {
             found.duplicate(&at.child("name"), name);
-        }
-        if let Some(number) = port.port {
-            found.number_faults(
-                &at.child("port"),
-                i64::from(number),
-                names::port_number(number),
-            );
         }
         found.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
         if let Some(protocol) = &port.app_protocol {

@@ -11,7 +11,12 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for ServiceCIDR {
-    spec_and_status!(prepare_create, prepare_update, prepare_status);
+    spec_and_status!(prepare_create, prepare_update);
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -9,6 +9,7 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
+use crate::validation::names;
 use crate::validation::quantities::{self, Amounts};
 
 impl Strategy for LimitRange {
@@ -69,11 +70,16 @@ impl Strategy for LimitRange {
         let limits = spec.child("limits");
         for (index, item) in self.spec.iter().flat_map(|spec| &spec.limits).enumerate() {
             let at = limits.index(index);
-            errors.one_of(
-                &at.child("type"),
-                Some(&item.type_),
-                &["Container", "PersistentVolumeClaim", "Pod"],
-            );
+            if item.type_.contains('/') {
+                errors.faults(
+                    &at.child("type"),
+                    &item.type_,
+                    names::qualified_name(&item.type_),
+                );
+            } else {
+                let standard = ["Container", "PersistentVolumeClaim", "Pod"];
+                errors.one_of(&at.child("type"), Some(&item.type_), &standard);
+            }
             if !types.insert(&item.type_) {
                 errors.duplicate(&at.child("type"), item.type_.as_str());
             }
@@ -97,7 +103,6 @@ fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
             errors.forbidden(&at, "may not be specified when `type` is 'Pod'");
         }
         for (name, amount) in list.iter().flatten() {
-            quantities::validate_amount(errors, name, amount, &at.key(name));
             let low = quantities::parsed(amount);
             for (_, other, later) in &lists[index + 1..] {
                 if let Some(high) = later

@@ -1,5 +1,7 @@
 //! ResourceQuotas. Follows `ValidateResourceQuota`.
 
+use std::collections::BTreeSet;
+
 use caravel_api::FieldErrors;
 use k8s_openapi::api::core::v1::{ResourceQuota, ScopedResourceSelectorRequirement};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
@@ -35,6 +37,10 @@ impl Strategy for ResourceQuota {
         if let Some(spec) = &mut self.spec {
             quantities::normalise(&mut spec.hard);
         }
+        if let Some(status) = &mut self.status {
+            quantities::normalise(&mut status.hard);
+            quantities::normalise(&mut status.used);
+        }
     }
 
     fn amounts(&self) -> Vec<&Amount> {
@@ -65,7 +71,7 @@ impl Strategy for ResourceQuota {
             .iter()
             .flat_map(|spec| spec.scopes.iter().flatten())
             .count();
-        let named: std::collections::BTreeSet<&str> = scopes
+        let named: BTreeSet<&str> = scopes
             .iter()
             .map(|scope| scope.scope_name.as_str())
             .collect();
@@ -89,7 +95,10 @@ impl Strategy for ResourceQuota {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut found = ErrorList::new();
-        let scopes = |quota: &Self| quota.spec.as_ref()?.scopes.clone();
+        let scopes = |quota: &Self| -> BTreeSet<String> {
+            let lists = quota.spec.iter().flat_map(|spec| &spec.scopes);
+            lists.flatten().cloned().collect()
+        };
         found.immutable(
             &At::Root.child("spec").child("scopes"),
             &scopes(self),

@@ -48,6 +48,7 @@ impl Strategy for PersistentVolumeClaim {
             ..PersistentVolumeClaimStatus::default()
         });
         if let Some(spec) = &mut self.spec {
+            drop_unknown_source(spec);
             same_source(spec);
         }
     }
@@ -55,6 +56,12 @@ impl Strategy for PersistentVolumeClaim {
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
         if let Some(spec) = &mut self.spec {
+            let had_source = |old: &PersistentVolumeClaimSpec| {
+                old.data_source.is_some() || old.data_source_ref.is_some()
+            };
+            if !old.spec.as_ref().is_some_and(had_source) {
+                drop_unknown_source(spec);
+            }
             same_source(spec);
         }
     }
@@ -160,6 +167,18 @@ pub fn default_spec(spec: &mut PersistentVolumeClaimSpec) {
     default_text(&mut spec.volume_mode, "Filesystem");
 }
 
+/// Kubernetes drops a `dataSource` that is neither a claim nor a snapshot. One with an API group is kept here, because a populator
+/// fills the volume from it.
+fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
+    if spec.data_source_ref.is_none() {
+        spec.data_source
+            .take_if(|source| match text(&source.api_group) {
+                None => source.kind != "PersistentVolumeClaim",
+                Some(_) => source.kind.is_empty(),
+            });
+    }
+}
+
 /// Both fields that name what a volume begins with say the same; the older one cannot name another namespace.
 fn same_source(spec: &mut PersistentVolumeClaimSpec) {
     if let Some(old) = &spec.data_source {
@@ -173,12 +192,7 @@ fn same_source(spec: &mut PersistentVolumeClaimSpec) {
     } else if let Some(new) = &spec.data_source_ref
         && text(&new.namespace).is_none()
     {
-        let group = new.api_group.as_deref().unwrap_or_default();
-        let known = matches!(
-            (group, new.kind.as_str()),
-            ("", "PersistentVolumeClaim") | ("snapshot.storage.k8s.io", "VolumeSnapshot")
-        );
-        spec.data_source = known.then(|| TypedLocalObjectReference {
+        spec.data_source = Some(TypedLocalObjectReference {
             api_group: new.api_group.clone(),
             kind: new.kind.clone(),
             name: new.name.clone(),
@@ -313,7 +327,8 @@ fn validate_change(
     new: &PersistentVolumeClaim,
     old: &PersistentVolumeClaim,
 ) {
-    let (wanted, before) = (spec_of(new), spec_of(old));
+    let (wanted, mut before) = (spec_of(new), spec_of(old));
+    same_source(&mut before);
     let bound = old
         .status
         .as_ref()
@@ -323,7 +338,10 @@ fn validate_change(
         allowed.volume_name.clone_from(&before.volume_name);
     }
     let class = annotation(&old.metadata, OLD_CLASS);
-    if annotation(&new.metadata, OLD_CLASS) != class {
+    let is_moved_to_field = annotation(&new.metadata, OLD_CLASS).is_none()
+        && before.storage_class_name.is_none()
+        && wanted.storage_class_name.as_deref() == class;
+    if annotation(&new.metadata, OLD_CLASS) != class && !is_moved_to_field {
         errors.invalid(
             &At::Root
                 .child("metadata")

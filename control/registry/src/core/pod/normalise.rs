@@ -315,6 +315,8 @@ fn status(status: &mut PodStatus) {
     {
         container.state.get_or_insert_default();
         container.last_state.get_or_insert_default();
+        quantities::normalise(&mut container.allocated_resources);
+        container.resources.iter_mut().for_each(resources);
     }
     let first = status
         .pod_ips

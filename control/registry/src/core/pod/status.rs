@@ -7,11 +7,35 @@ use std::collections::{BTreeMap, BTreeSet};
 use caravel_pod::resize::may_be_resized;
 use caravel_pod::restart::{may_restart_all, should_restart};
 use caravel_pod::spec::containers;
-use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod};
+use k8s_openapi::api::core::v1::{Container, ContainerStatus, Pod, PodStatus};
 use serde_json::json;
 
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
+
+/// Bounds the time that a status with very many conditions takes.
+const MAX_SEARCHED: usize = 100;
+
+/// A writer that does not know `observedGeneration` must not clear it, in the status or in a condition.
+pub(super) fn keep_observed_generations(status: &mut PodStatus, old: &Pod) {
+    let keep = |new: &mut Option<i64>, old: Option<i64>| *new = new.filter(|new| *new > 0).or(old);
+    let old = old.status.as_ref();
+    keep(
+        &mut status.observed_generation,
+        old.and_then(|old| old.observed_generation),
+    );
+    for condition in status.conditions.iter_mut().flatten() {
+        let earlier = old.into_iter().flat_map(|old| &old.conditions);
+        let earlier = earlier
+            .flatten()
+            .take(MAX_SEARCHED)
+            .find(|earlier| earlier.type_ == condition.type_);
+        keep(
+            &mut condition.observed_generation,
+            earlier.and_then(|earlier| earlier.observed_generation),
+        );
+    }
+}
 
 pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     let at = At::Root.child("status");

@@ -1,0 +1,105 @@
+//! What the strategies store, in cases where `make twin` shows that Kubernetes stores the same.
+
+use serde_json::{Value, json};
+
+use crate::testing::Write::{Create, Status, Update};
+use crate::testing::{assert_errors, assert_stored, patched};
+
+const NONE: Value = Value::Null;
+
+fn namespaced(object: Value) -> Value {
+    patched(
+        &json!({"metadata": {"name": "a", "namespace": "n"}}),
+        &object,
+    )
+}
+
+#[test]
+#[rustfmt::skip]
+fn claims() {
+    let claim = namespaced(json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}}));
+    let (unknown, foreign) = (json!({"kind": "A", "name": "a"}), json!({"apiGroup": "e.com", "kind": "A", "name": "a"}));
+    assert_stored("PersistentVolumeClaim", &claim, &[
+        (Create, json!({"spec": {"dataSource": unknown}}), "/spec/dataSource", NONE),
+        (Update, json!({"spec": {"dataSource": unknown}}), "/spec/dataSource", NONE),
+        (Create, json!({"spec": {"dataSource": foreign}}), "/spec/dataSourceRef", foreign.clone()),
+        (Create, json!({"spec": {"dataSourceRef": foreign}}), "/spec/dataSource", foreign.clone()),
+    ]);
+    // Earlier releases stored such a claim without `dataSource`.
+    assert_errors("PersistentVolumeClaim", &patched(&claim, &json!({"spec": {"dataSourceRef": foreign}})), &[(Update, json!({}), "")]);
+    let annotated = patched(&claim, &json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": "a"}}}));
+    let moved = |class: Value| json!({"metadata": {"annotations": null}, "spec": {"storageClassName": class}});
+    assert_errors("PersistentVolumeClaim", &annotated, &[
+        (Update, moved(json!("a")), ""),
+        (Update, moved(json!("b")), "immutable"),
+        (Update, moved(NONE), "immutable"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn quotas_and_limits() {
+    let scopes = |scopes: &[&str]| json!({"spec": {"scopes": scopes}});
+    let quota = namespaced(scopes(&["Terminating", "BestEffort"]));
+    assert_errors("ResourceQuota", &quota, &[
+        (Update, scopes(&["BestEffort", "Terminating", "BestEffort"]), ""),
+        (Update, scopes(&["BestEffort"]), "immutable"),
+    ]);
+    assert_stored("ResourceQuota", &quota, &[(Status, json!({"status": {"used": {"memory": "1024Mi"}}}), "/status/used/memory", json!("1Gi"))]);
+    assert_errors("LimitRange", &namespaced(json!({})), &[
+        (Create, json!({"spec": {"limits": [{"type": "e.com/Image", "max": {"pods": "0.5"}}]}}), ""),
+        (Create, json!({"spec": {"limits": [{"type": "Image"}]}}), "Unsupported value"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn statuses() {
+    let ready = |generation: Value| json!({"status": {"conditions": [{"type": "Ready", "observedGeneration": generation}]}});
+    let observed = "/status/conditions/0/observedGeneration";
+    let allocated = json!({"status": {"containerStatuses": [{"allocatedResources": {"cpu": "1000m"}}]}});
+    assert_stored("Pod", &namespaced(ready(json!(2))), &[
+        (Status, ready(NONE), observed, json!(2)),
+        (Status, ready(json!(-1)), observed, json!(2)),
+        (Status, ready(json!(1)), observed, json!(1)),
+        (Status, allocated, "/status/containerStatuses/0/allocatedResources/cpu", json!("1")),
+    ]);
+    let metrics = json!({"status": {"currentMetrics": [{"pods": {"current": {"value": "1000m"}}}]}});
+    assert_stored("HorizontalPodAutoscaler", &namespaced(json!({})), &[(Status, metrics, "/status/currentMetrics/0/pods/current/value", json!("1"))]);
+    let named = json!({"metadata": {"name": "a"}});
+    assert_stored("Namespace", &named, &[(Status, json!({"status": {"phase": ""}}), "/status/phase", json!("Active"))]);
+    assert_stored("ServiceCIDR", &named, &[(Status, json!({"metadata": {"labels": {"a": "a"}}}), "/metadata/labels", NONE)]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn dropped_fields() {
+    let config = json!({"spec": {"configSource": {}}, "status": {"config": {"error": "a"}}});
+    assert_stored("Node", &json!({"metadata": {"name": "a"}}), &[
+        (Create, config.clone(), "/status/config", NONE),
+        (Update, config.clone(), "/spec/configSource", NONE),
+        (Status, config, "/status/config", NONE),
+    ]);
+    let secrets = json!({"secrets": [{"name": "a", "uid": "b"}]});
+    assert_stored("ServiceAccount", &namespaced(json!({})), &[(Update, secrets, "/secrets", json!([{"name": "a"}]))]);
+    let topology = json!({"endpoints": [{"addresses": ["10.0.0.1"], "deprecatedTopology": {"a": "a"}}]});
+    assert_stored("EndpointSlice", &namespaced(json!({"addressType": "IPv4"})), &[
+        (Update, topology, "/endpoints/0/deprecatedTopology", NONE),
+        (Create, json!({"ports": [{"port": 0}]}), "/ports/0/port", json!(0)),
+    ]);
+    let alias = json!({"spec": {"type": "ExternalName", "externalName": "e.com", "ports": [{"port": 80}]}});
+    assert_stored("Service", &namespaced(alias), &[
+        (Update, json!({"spec": {"internalTrafficPolicy": "Local"}}), "/spec/internalTrafficPolicy", NONE),
+        (Update, json!({"spec": {"type": "ClusterIP"}}), "/spec/externalName", json!("e.com")),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn an_event_with_an_event_time_may_be_about_another_namespace() {
+    let event = json!({"involvedObject": {"namespace": "m"}, "reportingComponent": "a", "reportingInstance": "a", "action": "A", "reason": "A"});
+    assert_errors("Event", &namespaced(event), &[
+        (Create, json!({"eventTime": "2020-01-01T00:00:00.000000Z"}), ""),
+        (Create, json!({}), "does not match event.namespace"),
+    ]);
+}
