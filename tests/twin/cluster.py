@@ -122,6 +122,7 @@ class Cluster:
         self.local.connection.request(method, url, body, {"Content-Type": media})
         response = self.local.connection.getresponse()
         answer = json.load(response)
+        self.local.warnings = response.getheader("Warning", "")
         self.local.stale = time.monotonic() + 8
         return response.status, answer
 

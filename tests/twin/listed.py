@@ -111,7 +111,22 @@ WRITES = [
     Rule("ingress-claims", "Ingress" + ONLY_ANNOTATION.replace("NAME", "caravel.io/ingress-claims")),
     Rule("autoscaler-generation", r"HorizontalPodAutoscaler \S+ (answer-)?generation metadata.generation: \d+ <> -"),
     Rule("csi-node-status", r"CSINode \S+ (answer-)?object status: {} <> -"),
+    Rule("tolerated", r"\S+ \S+ verdict \S+: 20\d warned <> [45]\d\d .*"),
+    Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
+    Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
+    Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
+    Rule("empty-reclaim-policy", r'StorageClass \S+ (answer-)?object reclaimPolicy: "Delete" <> ""'),
+    Rule("empty-parameters", r"StorageClass \S+ verdict parameters: 200 <> 422 .*"),
+    Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?object status\.conditions.*"),
+    Rule("headless-families", r"Service \S+ (answer-)?object spec.ipFamilies\[order\]: .*"),
+    Rule("headless-families", r"Service \S+ verdict spec.ipFamil\S+: 200 <> 422 .*not configured.*"),
+    Rule("empty-pod-resources", r'Pod \S+ (answer-)?object status.qosClass: "\w+" <> "BestEffort"'),
+    Rule("overhead-refusal", r"Pod \S+ verdict spec.overhead\S+: 403 .* <> 422 .*"),
+    Rule("later-resize", r"Pod \w+/resize verdict \S+: 200 <> 422 .*(non-sidecar init containers|pods with pod-level resources).*"),
+    Rule("slice-counters", r"ResourceSlice \S+ verdict \S+: (422 .*only one of `sharedCounters`.* <> 20\d|20\d <> 422 .*must reference a counter.*)"),
 ]
+# After these, the servers have different objects, so the sequence ends.
+ENDING = {"populated-claim", "empty-reclaim-policy", "service-cidr-status", "headless-families", "empty-pod-resources"}
 
 
 def explain_write(difference: str) -> str | None:

@@ -77,7 +77,7 @@ def of_objects(kind: Kind, ours: Json | None, theirs: Json | None) -> list[Diffe
 
 
 def verdict(outcome: Outcome) -> str:
-    return f"{outcome.code} {outcome.answer.get('message', '')[:400]!r}" if outcome.code >= 400 else str(outcome.code)
+    return f"{outcome.code} {outcome.answer.get('message', '')[:400]!r}" if outcome.code >= 400 else f"{outcome.code}{' warned' * outcome.is_tolerated}"
 
 
 def of_write(kind: Kind, ours: Outcome, theirs: Outcome) -> list[Difference]:

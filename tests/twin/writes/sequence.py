@@ -59,6 +59,8 @@ class Sequence:
                 found = compare.of_write(self.kind, outcome, self.outcomes[-1])
                 new = [each for each in found if (each.aspect.removeprefix("answer-"), each.path) not in known]
                 unlisted = self.report(write, new)
+                if self.rules & listed.ENDING:
+                    break
                 if found and found[0].aspect == "verdict":
                     if min(outcome.code, self.outcomes[-1].code) < 400 and not write.is_dry_run:
                         break
@@ -76,6 +78,8 @@ class Sequence:
         """Returns those that are not listed."""
         rules = {each: listed.explain_write(f"{self.kind.name} {write.action} {each}") for each in differences}
         self.rules.update(filter(None, rules.values()))
+        if self.rules & listed.ENDING:
+            return []
         if unlisted := [each for each in differences if not rules[each]]:
             self.findings.append(Finding(self.name, self.kind, list(self.writes), [outcome.code for outcome in self.outcomes], unlisted))
         return unlisted

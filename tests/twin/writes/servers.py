@@ -15,7 +15,7 @@ from .samples import SAMPLES
 GATES = planes.GATES + """
     ClusterTrustBundle ClusterTrustBundleProjection ContainerRestartRules ContainerStopSignals DRAConsumableCapacity DRADeviceBindingConditions
     DRADeviceTaints DRAExtendedResource DRAPartitionableDevices EnvFiles HostnameOverride HPAScaleToZero ImageVolume MutableCSINodeAllocatableCount
-    RelaxedServiceNameValidation ResourceHealthStatus
+    RelaxedServiceNameValidation ResourceHealthStatus CoordinatedLeaderElection CrossNamespaceVolumeDataSource
 """.split()
 HOOK = "CARAVEL_TEST_FAULTS"  # See proto/runtime/supervisor/src/faults.rs.
 WRITERS = ["controllers", "scheduler", "autoscaler", "metrics-gathering", "acme", "volume-operations"]
@@ -27,6 +27,7 @@ def start(stack: ExitStack, logs: Path, is_self_check: bool) -> tuple[Cluster, C
         raise SystemExit(f"{os.environ['CARAVEL']} cannot stop its controllers: build it with --features test-hooks")
     work = stack.enter_context(planes.scratch())
     flags = f"--feature-gates={','.join(f'{gate}=true' for gate in GATES)} --enable-priority-and-fairness=false"
+    flags += " --runtime-config=coordination.k8s.io/v1beta1=true"  # CoordinatedLeaderElection needs it.
     reference = stack.enter_context(planes.kubernetes(work / "kubernetes", logs, API_ONLY="1", APISERVER_FLAGS=flags))
     if is_self_check:
         (logs / "second").mkdir(exist_ok=True)

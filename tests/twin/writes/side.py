@@ -14,6 +14,7 @@ from .write import CURRENT, PATCHES, STALE, Write
 
 METHODS = {"create": "POST", "replace": "PUT", "update": "PUT", "delete": "DELETE"}
 TYPES = {"scale": ("autoscaling/v1", "Scale"), "binding": ("v1", "Binding"), "eviction": ("policy/v1", "Eviction")}
+CLASS_PROTECTION = "kubernetes.io/vac-protection"
 PATIENCE = 5  # Seconds.
 
 
@@ -23,6 +24,7 @@ class Outcome:
     answer: Json
     stored: Json | None
     is_new_version: bool
+    is_tolerated: bool  # A warning says that Kubernetes refuses the write.
 
 
 @dataclass
@@ -40,12 +42,14 @@ class Side:
     def play(self, write: Write) -> Outcome:
         before = self.version
         code, answer = self.send(write)
+        is_tolerated = "Kubernetes refuses" in self.cluster.local.warnings
         self.read()
+        self.unprotect()
         if before and self.version != before:
             self.stale_version = before
         stored = self.aliases.hide(self.stored)
         # The values that a dry run allocates must not use up numbers.
-        return Outcome(code, Aliases(dict(self.aliases.names)).hide(answer), stored, self.version != before)
+        return Outcome(code, Aliases(dict(self.aliases.names)).hide(answer), stored, self.version != before, is_tolerated)
 
     def send(self, write: Write) -> tuple[int, Json]:
         url = self.kind.url(write.api_version, write.subresource)
@@ -80,6 +84,12 @@ class Side:
             if not self.stored or not self.kind.is_reconciled or self.kind.is_reconciled(self.stored) or time.monotonic() > deadline:
                 return
             time.sleep(0.02)
+
+    def unprotect(self) -> None:
+        """Only Kubernetes adds this finalizer. With it, every later write of the class would differ."""
+        if CLASS_PROTECTION in (finalizers := at(self.stored, ("metadata", "finalizers")) or []):
+            self.cluster.call("PATCH", self.kind.url(), {"metadata": {"finalizers": [name for name in finalizers if name != CLASS_PROTECTION]}})
+            self.read()
 
     def remove(self) -> None:
         url = self.kind.url()
