@@ -66,6 +66,10 @@ fn statuses() {
     ]);
     let metrics = json!({"status": {"currentMetrics": [{"pods": {"current": {"value": "1000m"}}}]}});
     assert_stored("HorizontalPodAutoscaler", &namespaced(json!({})), &[(Status, metrics, "/status/currentMetrics/0/pods/current/value", json!("1"))]);
+    let generation = |text: Value| json!({"metadata": {"annotations": {"deprecated.daemonset.template.generation": text}}});
+    assert_stored("DaemonSet", &namespaced(generation(json!("2"))), &[
+        (Status, json!({"metadata": {"annotations": null}}), "/metadata/annotations/deprecated.daemonset.template.generation", json!("2")),
+    ]);
     let named = json!({"metadata": {"name": "a"}});
     assert_stored("Namespace", &named, &[(Status, json!({"status": {"phase": ""}}), "/status/phase", json!("Active"))]);
     assert_stored("ServiceCIDR", &named, &[(Status, json!({"metadata": {"labels": {"a": "a"}}}), "/metadata/labels", NONE)]);

@@ -3,6 +3,7 @@
 //! Follows `pkg/registry/apps/daemonset/strategy.go`, `pkg/apis/apps/v1/defaults.go` and `pkg/apis/apps/validation`.
 
 use caravel_api::FieldErrors;
+use caravel_api::storage::annotation;
 use k8s_openapi::api::apps::v1::{
     DaemonSet, DaemonSetSpec, DaemonSetStatus, DaemonSetUpdateStrategy, RollingUpdateDaemonSet,
 };
@@ -55,20 +56,34 @@ impl Strategy for DaemonSet {
         }
         spec.revision_history_limit.get_or_insert(10);
         pod::defaults::template(&mut spec.template);
+        // Kubernetes adds it when it converts the object, so the writer owns it like a default.
+        if annotation(&self.metadata, TEMPLATE_GENERATION).is_none() {
+            set_template_generation(self, 0);
+        }
     }
 
     fn prepare_create(&mut self) {
         self.status = Some(DaemonSetStatus::default());
-        set_template_generation(self, 1);
+        set_template_generation(self, template_generation(self));
     }
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
         let changed = self.spec.template != old.spec.template;
-        set_template_generation(self, template_generation(old) + i64::from(changed));
+        set_template_generation(
+            self,
+            template_generation(old).saturating_add(changed.into()),
+        );
     }
 
-    spec_and_status!(prepare_status, desired_changed);
+    fn prepare_status(&mut self, old: &Self) {
+        if self.spec != old.spec {
+            self.spec.clone_from(&old.spec);
+        }
+        set_template_generation(self, template_generation(old));
+    }
+
+    spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -134,9 +149,8 @@ impl Strategy for DaemonSet {
 }
 
 fn template_generation(set: &DaemonSet) -> i64 {
-    let annotations = set.metadata.annotations.as_ref();
-    let written = annotations.and_then(|all| all.get(TEMPLATE_GENERATION)?.parse().ok());
-    written.unwrap_or(1)
+    let written = annotation(&set.metadata, TEMPLATE_GENERATION).and_then(|text| text.parse().ok());
+    written.unwrap_or(1).max(1)
 }
 
 fn set_template_generation(set: &mut DaemonSet, generation: i64) {

@@ -11,6 +11,8 @@ use crate::validation::node_labels;
 use crate::{validation::labels, validation::quantities};
 
 impl Strategy for RuntimeClass {
+    const CREATED_BY_PUT: bool = true;
+
     fn normalise(&mut self) {
         if let Some(overhead) = &mut self.overhead {
             quantities::normalise(&mut overhead.pod_fixed);
