@@ -21,6 +21,9 @@ const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
 const OLD_JOB_NAME: &str = "job-name";
 const OLD_CONTROLLER_UID: &str = "controller-uid";
 
+pub(crate) const GENERATED_LABELS: [&str; 4] =
+    [JOB_NAME, CONTROLLER_UID, OLD_JOB_NAME, OLD_CONTROLLER_UID];
+
 fn spec_of(job: &Job) -> &JobSpec {
     static NONE: std::sync::LazyLock<JobSpec> = std::sync::LazyLock::new(JobSpec::default);
     job.spec.as_ref().unwrap_or(&NONE)

@@ -131,6 +131,8 @@ fn single_fields() {
         ("Deployment", "status", json!({"status": {"terminatingReplicas": -1}}), "status.terminatingReplicas"),
         ("EndpointSlice", "create", json!({"ports": [{"protocol": ""}]}), "ports[0].protocol"),
         ("IngressClass", "create", json!({"spec": {"parameters": {"apiGroup": ""}}}), "apiGroup"),
+        ("Job", "create", json!({"spec": {"template": {"metadata": {"labels": {"job-name": "a"}}}}}), ""),
+        ("Job", "update", json!({"spec": {"template": {"metadata": {"labels": {"job-name": "a"}}}}}), "labels[job-name]"),
         ("LimitRange", "create", limit(json!({"type": "Pod", "min": {"storage": "1"}})), "min[storage]"),
         ("LimitRange", "create", limit(json!({"type": "PersistentVolumeClaim", "min": {"storage": "1"}})), ""),
         ("LimitRange", "create", limit(json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "3"}})), "max/min"),

@@ -1,11 +1,12 @@
 //! The kinds with a pod template, and their statuses. Follows `pkg/apis/apps/validation`.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
-use k8s_openapi::api::batch::v1::{CronJob, Job};
+use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};
 use k8s_openapi::api::core::v1::{PodTemplate, PodTemplateSpec, ReplicationController};
 
 use super::{SPEC, STATUS, each, not_empty, not_negative, pod_spec};
 use crate::apps::daemon_set::TEMPLATE_GENERATION;
+use crate::batch::job::GENERATED_LABELS;
 use crate::validation::error_list::{At, ErrorList, text};
 
 const TEMPLATE: At = At::Member(&SPEC, "template");
@@ -23,12 +24,30 @@ pub(super) fn pod_template(errors: &mut ErrorList, new: &PodTemplate, _: Option<
     template(errors, new.template.as_ref(), &At::Root.child("template"));
 }
 
-pub(super) fn job(errors: &mut ErrorList, new: &Job, _: Option<&Job>) {
-    template(
-        errors,
-        new.spec.as_ref().map(|spec| &spec.template),
-        &TEMPLATE,
-    );
+pub(super) fn job(errors: &mut ErrorList, new: &Job, old: Option<&Job>) {
+    let Some(spec) = &new.spec else { return };
+    template(errors, Some(&spec.template), &TEMPLATE);
+    let old = old.and_then(|old| old.spec.as_ref());
+    let Some(old) = old.filter(|_| spec.manual_selector != Some(true)) else {
+        return;
+    };
+    fn label<'a>(spec: &'a JobSpec, key: &str) -> Option<&'a String> {
+        spec.template.metadata.as_ref()?.labels.as_ref()?.get(key)
+    }
+    if old.manual_selector == Some(true)
+        && GENERATED_LABELS.iter().any(|key| label(old, key).is_none())
+    {
+        errors.forbidden(
+            &SPEC.child("manualSelector"),
+            "the selector was not generated",
+        );
+    }
+    for key in GENERATED_LABELS {
+        if label(spec, key) != label(old, key) {
+            let at = TEMPLATE.child("metadata.labels");
+            errors.forbidden(&at.key(key), "a generated label may not be changed");
+        }
+    }
 }
 
 pub(super) fn cron_job(errors: &mut ErrorList, new: &CronJob, _: Option<&CronJob>) {
