@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from . import situations
+from .cluster import Json
 from .situations import Situation
 from .view import Difference
 
@@ -19,6 +20,7 @@ class Rule:
     pattern: str  # For the whole of `Kind/name [state] field: caravel <> kubernetes`.
     applies: Callable[[Situation, str], bool] = lambda _situation, _name: True
     effects: str = ""  # For the start of each difference that follows from it.
+    when: Callable[[Json], bool] = lambda _stored: True  # For a write: it gets the object that Kubernetes has after it.
 
     def matches(self, difference: Difference, situation: Situation) -> bool:
         return bool(re.fullmatch(self.pattern, str(difference))) and self.applies(situation, difference.object_name)
@@ -111,6 +113,13 @@ WRITES = [
     Rule("ingress-claims", "Ingress" + ONLY_ANNOTATION.replace("NAME", "caravel.io/ingress-claims")),
     Rule("autoscaler-generation", r"HorizontalPodAutoscaler \S+ (answer-)?generation metadata.generation: \d+ <> -"),
     Rule("csi-node-status", r"CSINode \S+ (answer-)?object status: {} <> -"),
+    Rule("ingress-claims", r"Ingress \S+ version metadata.resourceVersion: changed <> kept"),
+    Rule("job-label-owner", r"Job \S+ (answer-)?ownership metadata.labels(\.\S+)?: - <> \w+/Update"),
+    Rule("suspended-job-template", r"Job \w+ verdict spec.template: 200 <> 422 .*", when=lambda job: bool(job["spec"]["suspend"])),
+    Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ (answer-)?object metadata.annotations.autoscaling.alpha.kubernetes.io/\S+: \".* <> \".*"),
+    Rule("ordinary-deletion", r"CustomResourceDefinition delete answer-(object metadata.(deletionGracePeriodSeconds|finalizers\S*)|generation \S+): .*"),
+    Rule("deletion-finalizer", r'(CustomResourceDefinition|Event) delete (answer-)?object \S+: .*"(orphan|foregroundDeletion)".* <> .*'),
+    Rule("empty-list", r"\S+ \S+ (answer-)?object \S+\.(drivers|limits|rules|devices): (\[\]|-) <> null"),
     Rule("tolerated", r"\S+ \S+ verdict \S+: 20\d warned <> [45]\d\d .*"),
     Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
@@ -126,11 +135,11 @@ WRITES = [
     Rule("slice-counters", r"ResourceSlice \S+ verdict \S+: (422 .*only one of `sharedCounters`.* <> 20\d|20\d <> 422 .*must reference a counter.*)"),
 ]
 # After these, the servers have different objects, so the sequence ends.
-ENDING = {"populated-claim", "empty-reclaim-policy", "service-cidr-status", "headless-families", "empty-pod-resources"}
+ENDING = {"deletion-finalizer", "populated-claim", "empty-reclaim-policy", "service-cidr-status", "headless-families", "empty-pod-resources"}
 
 
-def explain_write(difference: str) -> str | None:
-    return next((rule.name for rule in WRITES if re.fullmatch(rule.pattern, difference)), None)
+def explain_write(difference: str, stored: Json) -> str | None:
+    return next((rule.name for rule in WRITES if re.fullmatch(rule.pattern, difference) and rule.when(stored)), None)
 
 
 def is_ignored(difference: Difference, situation: Situation) -> bool:

@@ -76,7 +76,7 @@ class Sequence:
 
     def report(self, write: Write, differences: list[Difference]) -> list[Difference]:
         """Returns those that are not listed."""
-        rules = {each: listed.explain_write(f"{self.kind.name} {write.action} {each}") for each in differences}
+        rules = {each: listed.explain_write(f"{self.kind.name} {write.action} {each}", self.outcomes[-1].stored or {}) for each in differences}
         self.rules.update(filter(None, rules.values()))
         if self.rules & listed.ENDING:
             return []
