@@ -58,6 +58,7 @@ pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -
             others::event,
             others::limit_range,
             others::priority_class,
+            others::runtime_class,
             pod_update::pod,
             storage::claim,
             storage::class,

@@ -1,8 +1,9 @@
-//! Events, LimitRanges, PriorityClasses, and the statuses of quotas and disruption budgets.
+//! Events, LimitRanges, PriorityClasses, RuntimeClasses, and the statuses of quotas and disruption budgets.
 
 use caravel_pod::resources::read;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, ResourceQuota};
 use k8s_openapi::api::events::v1::Event;
+use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
@@ -103,6 +104,16 @@ pub(super) fn priority_class(
 ) {
     let at = At::Root.child("preemptionPolicy");
     not_empty(errors, &at, &new.preemption_policy);
+}
+
+pub(super) fn runtime_class(
+    errors: &mut ErrorList,
+    new: &RuntimeClass,
+    old: Option<&RuntimeClass>,
+) {
+    if old.is_some() && text(&new.metadata.resource_version).is_none() {
+        errors.required(&At::Root.child("metadata.resourceVersion"), "in an update");
+    }
 }
 
 pub(super) fn quota_status(errors: &mut ErrorList, new: &ResourceQuota, _: Option<&ResourceQuota>) {

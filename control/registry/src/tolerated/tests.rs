@@ -122,6 +122,16 @@ fn storage() {
 
 #[test]
 #[rustfmt::skip]
+fn a_runtime_class_is_updated_with_its_version() {
+    assert_warnings("RuntimeClass", &json!({}), &[
+        ("create", json!({}), ""),
+        ("update", json!({}), "metadata.resourceVersion: Required"),
+        ("update", json!({"metadata": {"resourceVersion": "1"}}), ""),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
 fn single_fields() {
     let limit = |item: Value| json!({"spec": {"limits": [item]}});
     let ingress = json!({"status": {"loadBalancer": {"ingress": [{"ipMode": "VIP"}]}}});

@@ -1,7 +1,7 @@
 //! Produces the new object with the caller's edit, checks that it is the one that the request names, and gives it its defaults.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, Path, Revision};
-use caravel_registry::Object;
+use caravel_registry::{Object, tolerated};
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
@@ -27,7 +27,11 @@ impl Write<'_> {
         if !matches!(verb, Verb::Create) && origin != Origin::Server {
             self.warnings = self.tolerated(meta);
         }
-        self.identify(meta)?;
+        if origin != Origin::Server {
+            let warnings = tolerated::warnings(&*new, self.old(), self.target.subresource);
+            self.warnings.extend(warnings);
+        }
+        self.identify(new.meta_mut())?;
         Ok(new)
     }
 
