@@ -10,6 +10,7 @@ from . import situations
 from .cluster import Json
 from .situations import Situation
 from .view import Difference
+from .writes import accidents
 
 MANUAL = Path(__file__).parents[2] / "docs/reference/differences.md"
 
@@ -119,8 +120,19 @@ WRITES = [
     Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ (answer-)?object metadata.annotations.autoscaling.alpha.kubernetes.io/\S+: \".* <> \".*"),
     Rule("ordinary-deletion", r"CustomResourceDefinition delete answer-(object metadata.(deletionGracePeriodSeconds|finalizers\S*)|generation \S+): .*"),
     Rule("deletion-finalizer", r'(CustomResourceDefinition|Event) delete (answer-)?object \S+: .*"(orphan|foregroundDeletion)".* <> .*'),
-    Rule("empty-list", r"\S+ \S+ (answer-)?object \S+\.(drivers|limits|rules|devices): (\[\]|-) <> null"),
+    Rule("json-spelling", r"\S+ \S+ (answer-)?object \S+\.(drivers|limits|rules|devices): (\[\]|-) <> null"),
     Rule("tolerated", r"\S+ \S+ verdict \S+: 20\d warned <> [45]\d\d .*"),
+    Rule("equal-write", r"\S+ \S+ version \S+: kept <> changed"),
+    Rule("invalid-apply", r"\S+ apply\S* verdict \S+: 4\d\d .* <> 500 .failed to create typed patch object.*"),
+    Rule("invalid-apply", r"\S+ apply/scale verdict \S+: 422 .* <> 409 .*before-first-apply.*"),
+    Rule("emptied-object", r"\S+ apply\S* verdict \S+: 200 <> 422 .*Invalid value: .null.: .*must be of type (object|array).*"),
+    Rule("status-uid", r"\S+ \w+/\w+ verdict metadata.uid: 422 .* <> 200"),
+    Rule("json-spelling", r'\S+ \S+ (answer-)?object \S+: ("0001-01-01T00:00:00Z" <> null|\[\] <> null)'),
+    Rule("json-spelling", r'\S+ \S+ (answer-)?object \S+\.name: "" <> -'),
+    Rule("json-spelling", r"CustomResourceDefinition \S+ (answer-)?object \S+: (?P<whole>-?\d+)\.0 <> (?P=whole)"),
+    Rule("json-spelling", r"\S+ \w+/scale answer-object spec.replicas: 0 <> -"),
+    Rule("finalize-metadata", r"Namespace \w+/finalize (answer-)?object metadata\..*"),
+    Rule("created-deleted", r"\S+ \S+ (answer-)?object metadata.deletion(GracePeriodSeconds|Timestamp): - <> .*"),
     Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
@@ -135,7 +147,10 @@ WRITES = [
     Rule("slice-counters", r"ResourceSlice \S+ verdict \S+: (422 .*only one of `sharedCounters`.* <> 20\d|20\d <> 422 .*must reference a counter.*)"),
 ]
 # After these, the servers have different objects, so the sequence ends.
-ENDING = {"deletion-finalizer", "populated-claim", "empty-reclaim-policy", "service-cidr-status", "headless-families", "empty-pod-resources"}
+ENDING = {
+    "created-deleted", "deletion-finalizer", "empty-pod-resources", "empty-reclaim-policy", "finalize-metadata", "headless-families", "populated-claim",
+    "service-cidr-status",
+}  # fmt: skip
 
 
 def explain_write(difference: str, stored: Json) -> str | None:
@@ -158,5 +173,5 @@ def explain(found: list[Difference], situation: Situation) -> str | None:
 
 if __name__ == "__main__":
     documented = set(re.findall(r"^\| `([a-z-]+)` \|", MANUAL.read_text(), re.MULTILINE))
-    if unpaired := documented ^ {rule.name for rule in IGNORED + ACCEPTED + WRITES}:
+    if unpaired := documented ^ {*(rule.name for rule in IGNORED + ACCEPTED + WRITES), *accidents.RULES}:
         sys.exit(f"only one of {MANUAL} and {__file__} has: {', '.join(sorted(unpaired))}")

@@ -10,6 +10,7 @@ from .document import Edit, Path, at, compact, edited
 from .kinds import Kind
 from .side import Outcome
 
+Keys = tuple[str, ...]  # A path in FieldsV1.
 ABSENT = object()
 # Compared as aspects of their own, or different by nature.
 METADATA: list[Path] = [("metadata", name) for name in ("resourceVersion", "generation", "managedFields")]
@@ -46,10 +47,15 @@ def content(kind: Kind, document: Json | None) -> Any:
     return document and edited(document, *(Edit("remove", path) for path in METADATA + kind.uncompared))
 
 
-def owned(fields: Json, path: str = "") -> Iterator[str]:
+def paths(fields: Json, above: Keys = ()) -> Iterator[Keys]:
+    """The owned fields of FieldsV1."""
     for key, inner in fields.items():
-        here = path if key == "." else f"{path}.{key[2:]}".lstrip(".") if key.startswith("f:") else f"{path}[{key[2:]}]"
-        yield from owned(inner, here) if inner else [here]
+        here = above if key == "." else (*above, key)
+        yield from paths(inner, here) if inner else [here]
+
+
+def path_text(keys: Keys) -> str:
+    return "".join(f".{key[2:]}" if key.startswith("f:") else f"[{key[2:]}]" for key in keys).lstrip(".")
 
 
 def owners(kind: Kind, document: Json | None) -> dict[str, str]:
@@ -59,7 +65,7 @@ def owners(kind: Kind, document: Json | None) -> dict[str, str]:
         if not (kind.is_reconciled and entry.get("subresource")):
             version = entry["apiVersion"] if entry["apiVersion"] != kind.api_version else ""
             manager = "/".join(filter(None, [entry.get("manager"), entry["operation"], entry.get("subresource"), version]))
-            for path in list(owned(entry.get("fieldsV1") or {})) or ["(nothing)"]:
+            for path in list(map(path_text, paths(entry.get("fieldsV1") or {}))) or ["(nothing)"]:
                 found.setdefault(path, []).append(manager)
     return {path: ",".join(sorted(managers)) for path, managers in found.items()}
 

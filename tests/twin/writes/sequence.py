@@ -6,7 +6,8 @@ from random import Random
 
 from .. import listed
 from ..cluster import Cluster
-from . import compare
+from . import accidents, compare
+from .accidents import Step
 from .compare import Difference
 from .generator import LENGTH, Generator
 from .kinds import Kind
@@ -52,21 +53,19 @@ class Sequence:
         known: set[tuple[str, str]] = set()
         try:
             for write in self.drawn() if writes is None else writes:
-                existed = theirs.stored is not None
-                outcome = ours.play(write)
+                step = Step(self.kind, write, theirs.stored, ours.play(write), theirs.play(write))
                 self.writes.append(write)
-                self.outcomes.append(theirs.play(write))
-                found = compare.of_write(self.kind, outcome, self.outcomes[-1])
-                new = [each for each in found if (each.aspect.removeprefix("answer-"), each.path) not in known]
-                unlisted = self.report(write, new)
-                if self.rules & listed.ENDING:
+                self.outcomes.append(step.theirs)
+                found = compare.of_write(self.kind, step.ours, step.theirs)
+                unlisted, has_diverged = self.report(step, [each for each in found if (each.aspect.removeprefix("answer-"), each.path) not in known])
+                if has_diverged or accidents.has_repeated_manager(theirs.stored):
                     break
                 if found and found[0].aspect == "verdict":
-                    if min(outcome.code, self.outcomes[-1].code) < 400 and not write.is_dry_run:
+                    if min(step.ours.code, step.theirs.code) < 400 and not write.is_dry_run:
                         break
                     continue
                 # Further writes would only show the consequences. A difference at the creation must not hide all others, though.
-                if existed and any(each.aspect == "object" for each in unlisted):
+                if step.old and any(each.aspect == "object" for each in unlisted):
                     break
                 known = {(each.aspect, each.path) for each in found if each.aspect != "version"}
         finally:
@@ -74,12 +73,13 @@ class Sequence:
             theirs.remove()
         return self
 
-    def report(self, write: Write, differences: list[Difference]) -> list[Difference]:
-        """Returns those that are not listed."""
-        rules = {each: listed.explain_write(f"{self.kind.name} {write.action} {each}", self.outcomes[-1].stored or {}) for each in differences}
+    def report(self, step: Step, differences: list[Difference]) -> tuple[list[Difference], bool]:
+        """Returns those that are not listed, and whether a listed one would make later writes differ too."""
+        prefix, stored = f"{self.kind.name} {step.write.action}", step.theirs.stored or {}
+        rules = {each: listed.explain_write(f"{prefix} {each}", stored) or accidents.explain(step, each) for each in differences}
         self.rules.update(filter(None, rules.values()))
         if self.rules & listed.ENDING:
-            return []
+            return [], True
         if unlisted := [each for each in differences if not rules[each]]:
             self.findings.append(Finding(self.name, self.kind, list(self.writes), [outcome.code for outcome in self.outcomes], unlisted))
-        return unlisted
+        return unlisted, any(each.aspect == "ownership" and rule not in (None, "storage-version") for each, rule in rules.items())

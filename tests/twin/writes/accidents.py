@@ -1,0 +1,124 @@
+"""The listed differences that can be recognized only from the objects before and after a write.
+
+Most are side effects of kube-apiserver's field manager, which compares how values are held in memory, and not what they mean.
+"""
+
+import json
+import re
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+from ..cluster import Json
+from .compare import Difference, Keys, owners, path_text, paths
+from .document import at, compact
+from .kinds import Kind
+from .side import Outcome
+from .write import Write
+
+
+@dataclass(frozen=True)
+class Step:
+    """One write. The old object is that of Kubernetes, and a new object is what the write stored or, in a dry run, returned."""
+
+    kind: Kind
+    write: Write
+    old: Json | None
+    ours: Outcome
+    theirs: Outcome
+
+    def new(self, outcome: Outcome) -> Json | None:
+        return outcome.answer if self.write.is_dry_run or not outcome.stored else outcome.stored
+
+    def value(self, document: Json | None, path: str) -> Any:
+        documents = (self.old, self.new(self.ours), self.new(self.theirs))
+        known = (keys for each in documents for entry in entries(each) for keys in paths(entry.get("fieldsV1") or {}))
+        return value_at(document, next((keys for keys in known if path_text(keys) == path), ("f:",)))
+
+    def is_unchanged(self, path: str) -> bool:
+        return bool(self.value(self.old, path) == self.value(self.new(self.theirs), path))
+
+    @property
+    def conflicts(self) -> list[str]:
+        """The fields for which Kubernetes refused an apply, written as in a difference of ownership."""
+        fields = [cause["field"] for cause in at(self.theirs.answer, ("details", "causes")) or [] if cause.get("reason") == "FieldManagerConflict"]
+        return [re.sub(r"\[(\w+=.*?)\]", lambda keys: "[{" + re.sub(r"(\w+)=", r'"\1":', keys[1]) + "}]", field[1:]) for field in fields]
+
+
+def entries(document: Json | None) -> list[Json]:
+    return list(at(document, ("metadata", "managedFields")) or [])
+
+
+def value_at(value: Any, keys: Keys) -> Any:
+    for key in keys:
+        if key.startswith("f:"):
+            value = value.get(key[2:]) if isinstance(value, dict) else None
+        else:
+            wanted = json.loads(key[2:])
+            matching = (item for item in value or [] if item == wanted or (key[0] == "k" and wanted.items() <= item.items()))
+            value = next(matching, None)
+    return value
+
+
+def is_equal_write(step: Step, difference: Difference) -> bool:
+    """Kubernetes counts a generation, or changes the owner of an atomic value, although the value is what it was."""
+    if difference.aspect.endswith("generation"):
+        old, new = ({key: value for key, value in (each or {}).items() if key not in ("metadata", "status", "apiVersion")} for each in (step.old, step.new(step.theirs)))
+        return old == new and int(difference.ours.replace("-", "0")) < int(difference.theirs.replace("-", "0"))
+    if difference.aspect.endswith("ownership"):
+        is_atomic = isinstance(step.value(step.old, difference.path), list | dict)
+        return is_atomic and step.is_unchanged(difference.path) and re.fullmatch(rf"{step.write.manager}/[^,]*", difference.theirs) is not None
+    values = [(step.value(step.old, field), step.value(step.new(step.ours), field)) for field in step.conflicts]
+    return bool(values) and step.ours.code < 400 and all(old == new and isinstance(old, list | dict) for old, new in values)
+
+
+def is_reset_field(step: Step, difference: Difference) -> bool:
+    """Kubernetes tracks a field that the strategy then resets."""
+
+    def is_reset(path: str) -> bool:
+        reachable = {"": r"(?!status)", "status": "status", "scale": r"spec\.replicas"}.get(step.write.subresource, "$")
+        return not re.match(reachable, path)
+
+    if difference.aspect.endswith("ownership"):
+        before = owners(step.kind, step.old).get(difference.path, "-")
+        return is_reset(difference.path) and step.is_unchanged(difference.path) and difference.ours == before
+    return bool(step.conflicts) and all(map(is_reset, step.conflicts))
+
+
+def has_repeated_item(value: Any) -> bool:
+    if isinstance(value, list):
+        return len(set(map(compact, value))) < len(value) or any(map(has_repeated_item, value))
+    return isinstance(value, dict) and any(map(has_repeated_item, value.values()))
+
+
+def has_lost_owners(step: Step, difference: Difference) -> bool:
+    """Kubernetes forgets owners after a write of a scale that changes nothing, or of a custom resource with a repeated item."""
+    if not difference.aspect.endswith("ownership"):
+        return False
+    if step.write.subresource == "scale":
+        return step.is_unchanged("spec.replicas")
+    return step.kind.is_custom and not entries(step.new(step.theirs)) and has_repeated_item(step.new(step.theirs))
+
+
+def has_repeated_manager(document: Json | None) -> bool:
+    """Kubernetes then keeps one of the entries at random, so the sequence cannot go on."""
+    managers = [compact([entry.get(key) for key in ("manager", "operation", "apiVersion", "subresource")]) for entry in entries(document)]
+    return len(set(managers)) < len(managers)
+
+
+def is_storage_version(step: Step, difference: Difference) -> bool:
+    """Caravel records owners under the storage version, and with its names for the fields."""
+    is_about_owners = difference.aspect.endswith("ownership") or "Apply failed with" in difference.ours + difference.theirs
+    return step.kind.api_version == "autoscaling/v1" and is_about_owners
+
+
+RULES: dict[str, Callable[[Step, Difference], bool]] = {
+    "equal-write": is_equal_write,
+    "reset-field": is_reset_field,
+    "lost-owners": has_lost_owners,
+    "storage-version": is_storage_version,
+}
+
+
+def explain(step: Step, difference: Difference) -> str | None:
+    return next((name for name, applies in RULES.items() if applies(step, difference)), None)
