@@ -12,6 +12,7 @@ use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use serde_json::{Map, Value, json};
 
 const OBJECT_META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta";
+const CLAIM: &str = "io.k8s.api.core.v1.PersistentVolumeClaim";
 const SCHEMA_OR_NAMES: &str =
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSONSchemaPropsOrStringArray";
 const TIME: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.Time";
@@ -26,7 +27,15 @@ pub fn fill(value: &mut Value, ty: TypeRef<'_>) {
     };
     match (ty.shape(), value) {
         (Shape::List { .. }, Value::Array(items)) => {
-            items.iter_mut().for_each(|item| element(item, ty.item()));
+            let has_claims =
+                matches!(items.first(), Some(Value::Object(_))) && is(ty.item(), CLAIM);
+            for item in items {
+                element(item, ty.item());
+                // Go ignores the type that a StatefulSet's claim template names.
+                if has_claims && let Value::Object(members) = item {
+                    members.retain(|name, _| name != "apiVersion" && name != "kind");
+                }
+            }
         }
         (shape @ (Shape::Struct { .. } | Shape::Map { .. }), Value::Object(members)) => {
             require(members, ty);
@@ -203,6 +212,7 @@ mod tests {
             ("Service", json!({"status": {"conditions": [{"type": "A"}]}}), "/status/conditions/0/lastTransitionTime", json!(ZERO_TIME)),
             ("PodDisruptionBudget", json!({"status": {"conditions": [{"lastTransitionTime": null}]}}), "/status/conditions/0/lastTransitionTime", json!(ZERO_TIME)),
             ("ResourceSlice", json!({"spec": {"sharedCounters": [{"counters": {"a": {}, "b": {"value": "1024Ki"}}}]}}), "/spec/sharedCounters/0/counters", json!({"a": {"value": "0"}, "b": {"value": "1Mi"}})),
+            ("StatefulSet", json!({"spec": {"volumeClaimTemplates": [{"kind": ""}]}}), "/spec/volumeClaimTemplates/0/kind", json!("PersistentVolumeClaim")),
             ("StorageClass", json!({"parameters": {"zone": null}}), "/parameters", json!({"zone": ""})),
             ("ResourceQuota", json!({"spec": {"hard": {"pods": null}}}), "/spec/hard", json!({"pods": "0"})),
             ("ControllerRevision", json!({"data": {"a": [null], "b": []}}), "/data", json!({"a": [null], "b": []})),
