@@ -77,11 +77,9 @@ impl Strategy for CertificateSigningRequest {
         {
             new.last_update_time.get_or_insert_with(|| now.clone());
             if new.last_transition_time.is_none() {
-                let same = FINAL
-                    .contains(&new.type_.as_str())
-                    .then(|| condition(old, &new.type_))
-                    .flatten();
-                new.last_transition_time = same
+                let mut earlier = old.status.iter().flat_map(|old| &old.conditions).flatten();
+                new.last_transition_time = earlier
+                    .find(|old| old.type_ == new.type_ && old.status == new.status)
                     .and_then(|old| old.last_transition_time.clone())
                     .or_else(|| Some(now.clone()));
             }
@@ -180,7 +178,7 @@ impl Strategy for CertificateSigningRequest {
 #[cfg(test)]
 mod tests {
     use super::x509::tests::{certificate, request};
-    use crate::testing::{Write::*, assert_errors};
+    use crate::testing::{Write::*, assert_errors, assert_stored};
     use k8s_openapi::ByteString;
     use serde_json::json;
 
@@ -204,6 +202,11 @@ mod tests {
             (Status, json!({"status": {"conditions": null}}), "may not remove"),
             (Status, json!({"status": {"conditions": [{"type": "Approved", "status": "False"}]}}), "Unsupported"),
             (Status, json!({"status": {"conditions": [{"type": "Approved", "status": "True"}, {"type": "Denied", "status": "True"}]}}), "mutually exclusive"),
+        ]);
+        let (time, mut base) = (json!("2020-01-01T00:00:00Z"), base);
+        base["status"]["conditions"] = json!([{"type": "A", "status": "True", "lastTransitionTime": time}]);
+        assert_stored("CertificateSigningRequest", &base, &[
+            (Status, json!({"status": {"conditions": [{"type": "A", "status": "True"}]}}), "/status/conditions/0/lastTransitionTime", time),
         ]);
     }
 }
