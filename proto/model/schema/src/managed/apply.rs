@@ -49,9 +49,7 @@ pub(super) fn apply(
     let mut result = walk::merge(base, applied, ty);
     keep_servers_own(&mut result, base, applied);
     if let Some(last) = &last {
-        let merged = result.clone();
         result = prune(result, &last.fields, &mine.fields, &others, ty);
-        keep_identity(&mut result, &merged);
     }
     entries::put(&mut result, Vec::new());
 
@@ -101,15 +99,6 @@ fn keep_servers_own(result: &mut Value, base: &Value, applied: &Value) {
     }
 }
 
-/// Nobody owns what the server says of an object, so nobody takes it away either.
-fn keep_identity(result: &mut Value, merged: &Value) {
-    for key in SERVERS_OWN {
-        if let Some(value) = merged["metadata"].get(key) {
-            result["metadata"][*key] = value.clone();
-        }
-    }
-}
-
 /// The entries of the live object; one that was never tracked belongs to "before-first-apply".
 fn managers(live: Option<&Value>, ty: TypeRef<'_>, writer: &Writer<'_>) -> Vec<Entry> {
     let Some(live) = live else { return Vec::new() };
@@ -140,7 +129,9 @@ fn prune(merged: Value, last: &Set, mine: &Set, others: &[Entry], ty: TypeRef<'_
 
     let merged_fields = fields(&merged);
     let last = named(last);
-    let mut owned = mine.clone();
+    // The metadata itself has no recorded owner, but it must stay, with the finalizers and annotations that nobody owns.
+    let mut owned = Set::decode(&json!({"f:metadata": {}}));
+    owned.union(mine);
     for other in others {
         owned.union(&other.fields);
     }

@@ -471,3 +471,26 @@ fn an_empty_struct_that_is_applied_again_keeps_its_defaults() {
     let expected = json!({"rollingUpdate": {"maxSurge": 1}});
     assert_eq!(again["spec"]["strategy"], expected);
 }
+
+#[test]
+fn the_last_label_goes_without_the_finalizers_that_nobody_owns() {
+    let mut config = map(json!({}));
+    config["metadata"]["labels"] = json!({"a": "b"});
+    let mut live = applied(None, config, "one", false).unwrap();
+    live["metadata"]["finalizers"] = json!(["foregroundDeletion"]);
+    let again = applied(Some(&live), map(json!({})), "one", false).unwrap();
+    assert_eq!(
+        again["metadata"]["finalizers"],
+        json!(["foregroundDeletion"])
+    );
+    assert_eq!(again["metadata"].get("labels"), None);
+}
+
+#[test]
+fn a_repeated_item_is_found_inside_an_atomic_list() {
+    let ty = Schema::get().of("io.k8s.api.discovery.v1.EndpointSlice");
+    for (second, expected) in [("a", Some(".endpoints[0].addresses")), ("b", None)] {
+        let slice = json!({"endpoints": [{"addresses": ["a", second]}]});
+        assert_eq!(ambiguous_list(&slice, ty).as_deref(), expected);
+    }
+}

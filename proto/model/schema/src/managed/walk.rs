@@ -108,22 +108,22 @@ pub(crate) fn field_set(value: &Value, ty: TypeRef<'_>) -> Set {
 
 /// The path of a list in which an item lacks a key or repeats one. Its items then have no names in FieldsV1.
 pub fn ambiguous_list(value: &Value, ty: TypeRef<'_>) -> Option<String> {
-    match form(value, ty) {
-        Form::Leaf => None,
-        Form::Map(map) => map.iter().find_map(|(key, value)| {
+    match value {
+        Value::Object(map) => map.iter().find_map(|(key, value)| {
             let rest = ambiguous_list(value, ty.child_or_untyped(key))?;
             Some(format!(".{key}{rest}"))
         }),
-        Form::List(items) => {
-            let mut seen = HashSet::new();
+        Value::Array(items) => {
+            let (mut seen, has_keys) = (HashSet::new(), matches!(form(value, ty), Form::List(_)));
             items.iter().enumerate().find_map(|(index, item)| {
-                let key = item_key(item, index, ty.list_kind());
-                if key.starts_with("i:") || !seen.insert(key) {
+                let key = has_keys.then(|| item_key(item, index, ty.list_kind()));
+                if key.is_some_and(|key| key.starts_with("i:") || !seen.insert(key)) {
                     return Some(String::new());
                 }
                 Some(format!("[{index}]{}", ambiguous_list(item, ty.item())?))
             })
         }
+        _ => None,
     }
 }
 
