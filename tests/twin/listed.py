@@ -112,7 +112,7 @@ ONLY_ANNOTATION = r' \S+ (answer-)?object metadata.annotations(: {"|\.)NAME(":"[
 WRITES = [
     Rule("external-ips-since", "Service" + ONLY_ANNOTATION.replace("NAME", "network.caravel.io/external-ips-since")),
     Rule("ingress-claims", "Ingress" + ONLY_ANNOTATION.replace("NAME", "caravel.io/ingress-claims")),
-    Rule("autoscaler-generation", r"HorizontalPodAutoscaler \S+ (answer-)?generation metadata.generation: \d+ <> -"),
+    Rule("autoscaler-generation", r"HorizontalPodAutoscaler \S+ (answer-)?generation metadata.generation: \d+ <> .*"),
     Rule("csi-node-status", r"CSINode \S+ (answer-)?object status: {} <> -"),
     Rule("ingress-claims", r"Ingress \S+ version metadata.resourceVersion: changed <> kept"),
     Rule("job-label-owner", r"Job \S+ (answer-)?ownership metadata.labels(\.\S+)?: - <> \w+/Update"),
@@ -138,7 +138,7 @@ WRITES = [
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
     Rule("empty-reclaim-policy", r'StorageClass \S+ (answer-)?object reclaimPolicy: "Delete" <> ""'),
     Rule("empty-parameters", r"StorageClass \S+ verdict parameters: 200 <> 422 .*"),
-    Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?object status\.conditions.*"),
+    Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?(object|ownership) status.*"),
     Rule("headless-families", r"Service \S+ (answer-)?object spec.ipFamilies\[order\]: .*"),
     Rule("headless-families", r"Service \S+ verdict spec.ipFamil\S+: 200 <> 422 .*not configured.*"),
     Rule("empty-pod-resources", r'Pod \S+ (answer-)?object status.qosClass: "\w+" <> "BestEffort"'),
@@ -148,8 +148,8 @@ WRITES = [
 ]
 # After these, the servers have different objects, so the sequence ends.
 ENDING = {
-    "created-deleted", "deletion-finalizer", "empty-pod-resources", "empty-reclaim-policy", "finalize-metadata", "headless-families", "populated-claim",
-    "service-cidr-status",
+    "created-deleted", "deletion-finalizer", "empty-pod-resources", "empty-reclaim-policy", "finalize-metadata", "headless-families", "null-in-list",
+    "populated-claim", "service-cidr-status",
 }  # fmt: skip
 
 

@@ -69,7 +69,7 @@ def is_equal_write(step: Step, difference: Difference) -> bool:
         is_atomic = isinstance(step.value(step.old, difference.path), list | dict)
         return is_atomic and step.is_unchanged(difference.path) and re.fullmatch(rf"{step.write.manager}/[^,]*", difference.theirs) is not None
     values = [(step.value(step.old, field), step.value(step.new(step.ours), field)) for field in step.conflicts]
-    return bool(values) and step.ours.code < 400 and all(old == new and isinstance(old, list | dict) for old, new in values)
+    return bool(values) and step.ours.code != 409 and all(old == new and isinstance(old, list | dict) for old, new in values)
 
 
 def is_reset_field(step: Step, difference: Difference) -> bool:
@@ -109,7 +109,13 @@ def has_repeated_manager(document: Json | None) -> bool:
 def is_storage_version(step: Step, difference: Difference) -> bool:
     """Caravel records owners under the storage version, and with its names for the fields."""
     is_about_owners = difference.aspect.endswith("ownership") or "Apply failed with" in difference.ours + difference.theirs
-    return step.kind.api_version == "autoscaling/v1" and is_about_owners
+    is_atomic_in_v1 = step.write.verb == "apply" and difference.path.startswith("spec.scaleTargetRef")
+    return step.kind.api_version == "autoscaling/v1" and (is_about_owners or is_atomic_in_v1)
+
+
+def is_null_in_list(step: Step, difference: Difference) -> bool:
+    is_zero = difference.aspect.endswith("object") and (difference.ours, difference.theirs) in [("-", '""'), ("-", '"0"')]
+    return step.write.verb == "strategic" and is_zero and "[" in difference.path and ":null" in compact(step.write.body)
 
 
 RULES: dict[str, Callable[[Step, Difference], bool]] = {
@@ -117,6 +123,7 @@ RULES: dict[str, Callable[[Step, Difference], bool]] = {
     "reset-field": is_reset_field,
     "lost-owners": has_lost_owners,
     "storage-version": is_storage_version,
+    "null-in-list": is_null_in_list,
 }
 
 

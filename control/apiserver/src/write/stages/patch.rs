@@ -45,7 +45,7 @@ impl Write<'_> {
             (old.is_none() && given(&meta.uid).is_some(), "uid: ignored, because no object has it"),
             (is_live && meta.deletion_timestamp.is_some(), "deletionTimestamp: ignored, because only a deletion sets it"),
             (is_live && meta.deletion_grace_period_seconds.is_some(), "deletionGracePeriodSeconds: ignored, because only a deletion sets it"),
-            (needs_version && given(&meta.resource_version).is_none(), "resourceVersion: the patch removes it"),
+            (needs_version && matches!(given(&meta.resource_version), None | Some("0")), "resourceVersion: the patch removes it"),
         ];
         let found = cases.into_iter().filter(|(applies, _)| *applies);
         found
