@@ -57,6 +57,7 @@ pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -
             network::service,
             others::event,
             others::limit_range,
+            others::node,
             others::priority_class,
             others::runtime_class,
             pod_update::pod,
@@ -86,6 +87,7 @@ pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -
             workloads::replication_controller_status,
             workloads::stateful_set_status,
         ),
+        "finalize" => check!(others::namespace_finalizers),
         "resize" => check!(pod_update::resize),
         _ => {}
     }

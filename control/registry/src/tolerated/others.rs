@@ -1,13 +1,14 @@
-//! Events, LimitRanges, PriorityClasses, RuntimeClasses, and the statuses of quotas and disruption budgets.
+//! The kinds that have only one or two checks.
 
 use caravel_pod::resources::read;
-use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, ResourceQuota};
+use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Namespace, Node, ResourceQuota};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 
 use super::{SPEC, STATUS, each, not_empty, not_negative};
+use crate::Strategy;
 use crate::policy::resource_quota;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::{conditions, names, quantities};
@@ -94,6 +95,27 @@ fn limit_amounts(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
             let at = at.child("defaultRequest");
             errors.invalid(&at.key(name), request.to_string(), "must equal the default");
         }
+    }
+}
+
+/// The validation of a new Namespace checks only its finalizers.
+pub(super) fn namespace_finalizers(errors: &mut ErrorList, new: &Namespace, _: Option<&Namespace>) {
+    new.validate()
+        .into_iter()
+        .for_each(|error| errors.push(error));
+}
+
+/// The ranges that an update adds.
+pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
+    let has_ranges = |node: &Node| {
+        node.spec
+            .as_ref()
+            .is_some_and(|spec| spec.pod_cidrs.is_some())
+    };
+    if has_ranges(new) && old.is_some_and(|old| !has_ranges(old)) {
+        new.validate()
+            .into_iter()
+            .for_each(|error| errors.push(error));
     }
 }
 
