@@ -63,8 +63,6 @@ impl ApiServer {
             dynamic_metrics: dynamic::metrics::Metrics::new(&config.metrics)?,
             backends: Default::default(),
             connections: Default::default(),
-            node_feed: Arc::default(),
-            wanted_secrets: Default::default(),
             quota_batches: Default::default(),
             turns: Default::default(),
             authenticator: Authenticator::new(config.authority.clone())?,
@@ -79,7 +77,7 @@ impl ApiServer {
             schema: Schema::get(),
             services,
             node_ports: config.node_ports,
-            ingress_nodes: config.ingress_nodes,
+            extra_routes: crate::endpoints::extra::Routes::new(config.extra_routes),
             dialer: config.dialer,
             components: config.components,
             grpc: config.grpc.map(grpc::with_own).transpose()?,
@@ -95,7 +93,6 @@ impl ApiServer {
             decoding: Default::default(),
             outbox: Outbox::new(),
             streams: Streams::new(caravel_host::cores()),
-            log_searches: Default::default(),
             write_queue: Default::default(),
             datastore_quota: Default::default(),
             advertise: config.advertise,
@@ -121,15 +118,6 @@ impl ApiServer {
     /// Ends responses that are not read, and expires cached state. Never returns.
     pub async fn run_housekeeping(self: Arc<Self>) {
         accept::sweep(self).await;
-    }
-
-    /// Encodes the node feed for its streams. Never returns.
-    pub fn run_node_feed(self: Arc<Self>) -> BoxFuture<'static, ()> {
-        Box::pin(async move {
-            self.node_feed
-                .run(&self.store, &self.series.node_feed_bytes)
-                .await
-        })
     }
 
     /// Checks the availability of aggregated APIs. Never returns.

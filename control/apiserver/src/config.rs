@@ -21,8 +21,8 @@ pub struct Config {
     pub service_cidr: String,
     /// Node ports are taken from this range.
     pub node_ports: RangeInclusive<u16>,
-    /// Only these nodes get the keys of Ingresses.
-    pub ingress_nodes: caravel_api::Selector,
+    /// The endpoints that other crates add.
+    pub extra_routes: Vec<Arc<dyn crate::endpoints::extra::Handler>>,
     /// Connects to nodes, as the API server.
     pub dialer: caravel_tunnel::Dialer,
     /// The components that `/healthz` checks.

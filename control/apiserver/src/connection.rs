@@ -5,7 +5,6 @@ pub(crate) mod activity;
 pub(crate) mod body;
 pub(crate) mod coalescer;
 pub(crate) mod inbox;
-pub(crate) mod log_searches;
 pub(crate) mod outbox;
 mod pacer;
 pub(crate) mod peer;

@@ -1,15 +1,13 @@
 //! The router and the handlers behind it: verbs, subresources, discovery, health and gRPC.
 
-pub(crate) mod certificate_feed;
 mod components;
 pub(crate) mod discovery;
 pub(crate) mod documents;
+pub mod extra;
 pub(crate) mod grpc;
 pub(crate) mod health;
-pub(crate) mod node_feed;
 pub(crate) mod pages;
 mod pod_resources;
-pub(crate) mod policy_feed;
 pub(crate) mod reports;
 pub(crate) mod reviews;
 pub(crate) mod router;

@@ -35,7 +35,7 @@ pub use authentication::settings::{AuthenticationError, AuthenticationSettings};
 pub use config::{AdmissionSettings, Config, ConfigError};
 pub use connection::body::{Body, BoxError, empty as empty_body, full as full_body};
 pub use connection::peer::Peer;
-pub use endpoints::certificate_feed::proxy_secrets;
+pub use endpoints::extra;
 pub use endpoints::ui;
 pub use endpoints::verbs::protobuf_to_json;
 pub use filters::audit::AuditLog;

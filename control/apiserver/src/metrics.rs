@@ -22,7 +22,6 @@ pub(crate) struct Series {
     pub accepting_plugins: [[OnceLock<Vec<OnceLock<Histogram>>>; 3]; 2],
     pub admission_steps: HistogramVec,
     pub api_service_outages: IntCounterVec,
-    pub node_feed_bytes: IntCounterVec,
     pub health_checks: IntCounterVec,
 }
 
@@ -86,11 +85,6 @@ impl Series {
                 "aggregator_unavailable_apiservice_total",
                 "Times that an available APIService became unavailable.",
                 &["name", "reason"],
-            ),
-            node_feed_bytes: families.counter(
-                "caravel_node_feed_bytes_total",
-                "Compressed bytes that were queued for the nodes' feeds.",
-                &["batch"],
             ),
             // `/metrics/slis` serves it, so it is not registered.
             health_checks: Families::default().counter(

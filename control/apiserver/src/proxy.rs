@@ -2,7 +2,6 @@
 
 pub(crate) mod kubelet;
 mod links;
-pub(crate) mod log_search;
 pub(crate) mod node_proxy;
 mod node_requests;
 pub(crate) mod node_shares;

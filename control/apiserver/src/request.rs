@@ -7,7 +7,7 @@ pub(crate) mod holder;
 pub(crate) mod info;
 pub(crate) mod keyed;
 pub(crate) mod negotiate;
-pub(crate) mod offload;
+pub mod offload;
 pub(crate) mod options;
 pub(crate) mod query;
 pub(crate) mod retry_after;

@@ -17,6 +17,7 @@ use caravel_controllers::{ApiService, CONTROLLERS, Settings, Signer};
 use caravel_exporter::Registry;
 use caravel_exporter::warnings::Warning;
 use caravel_net::Port;
+use caravel_node_api::{CertificateFeed, LogSearch, NodeFeed, PolicyFeed};
 use caravel_rpc::cluster::v1::ClusterConfig;
 use caravel_store::Store;
 use caravel_tunnel::Dialer;
@@ -33,6 +34,7 @@ pub(crate) struct Assembly {
     pub api: Arc<ApiServer>,
     pub authority: Arc<Authority>,
     pub gathering: Gathering,
+    pub node_feed: Arc<NodeFeed>,
     pub refusals: Arc<Refusals>,
     pub registry: Registry,
     pub controller_settings: Settings,
@@ -54,12 +56,21 @@ impl Assembly {
         let refusals = Arc::new(Refusals::default());
         let join = || join(&config, store, &authority, &refusals);
         warn_of_weak_ingress_selector(&config);
+        let node_feed = Arc::new(NodeFeed::new(store.clone(), &registry)?);
         let api = ApiServer::new(Config {
             store: store.clone(),
             authority: authority.clone(),
             service_cidr: config.service_cidr.to_string(),
             node_ports: config.node_ports.clone(),
-            ingress_nodes: config.ingress_nodes.clone(),
+            extra_routes: vec![
+                node_feed.clone(),
+                Arc::new(PolicyFeed::new(store.clone())),
+                Arc::new(CertificateFeed::new(
+                    store.clone(),
+                    config.ingress_nodes.clone(),
+                )),
+                Arc::new(LogSearch::new(dialer.clone())),
+            ],
             dialer,
             components: config.components.clone(),
             grpc: cluster.map(|cluster| join().routes().add_service(cluster.into_server())),
@@ -100,6 +111,7 @@ impl Assembly {
             api,
             authority,
             gathering,
+            node_feed,
             refusals,
             registry,
             controller_settings: settings,

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result};
 use caravel_apiserver::ApiServer;
 use caravel_controllers::Executor;
 use caravel_controllers::autoscaling::{self, runner::Autoscaler};
+use caravel_node_api::NodeFeed;
 use caravel_supervisor::{Component, Failure, Statuses, supervise};
 use std::sync::Arc;
 use tokio::net::TcpListener;
@@ -95,7 +96,11 @@ pub(crate) fn in_memory(
             |quota| async move { quota.lock().await.run().await },
         ),
         Component::restarting("api-housekeeping", api.clone(), ApiServer::run_housekeeping),
-        Component::restarting("node-feed-publisher", api.clone(), ApiServer::run_node_feed),
+        Component::restarting(
+            "node-feed-publisher",
+            server.node_feed.clone(),
+            NodeFeed::run,
+        ),
     ])
 }
 

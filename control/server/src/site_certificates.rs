@@ -32,7 +32,7 @@ fn overdue_at(not_before: i64, not_after: i64) -> i64 {
 }
 
 pub(crate) fn served(snapshot: &Snapshot, now: i64) -> Vec<Site> {
-    let secrets = caravel_apiserver::proxy_secrets(snapshot);
+    let secrets = caravel_node_api::proxy_secrets(snapshot);
     let certificates = tls_secrets::named(snapshot, secrets.iter());
     let sites = certificates.into_iter().map(|certificate| Site {
         namespace: certificate.namespace,

@@ -87,7 +87,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
         return refused(Status::unimplemented("this server offers no gRPC services"));
     };
     request.extensions_mut().insert(api.clone());
-    let mut context = RequestContext::new(&api.store, &request);
+    let mut context = stack::context(api, &request);
     let limit = match admit(api, &mut context, &mut request).await {
         Ok(limit) => limit,
         Err(refusal) => return *refusal,

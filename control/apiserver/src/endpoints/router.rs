@@ -13,6 +13,7 @@ use crate::connection::peer::Peer;
 use crate::encoding::respond;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
+use crate::endpoints::extra;
 use crate::endpoints::health;
 use crate::endpoints::pod_resources;
 use crate::endpoints::reports;
@@ -22,9 +23,7 @@ use crate::endpoints::tunnel;
 use crate::endpoints::ui::Report;
 use crate::endpoints::upgrade;
 use crate::endpoints::verbs;
-use crate::endpoints::{certificate_feed, node_feed, policy_feed};
 use crate::filters::{authorization, metrics};
-use crate::proxy::log_search;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
 use crate::proxy::websocket;
@@ -62,9 +61,15 @@ pub(crate) async fn route(
     if let Some(path) = (context.info.path).strip_prefix(caravel_upgrade::protocol::PATH) {
         return Box::pin(upgrade::serve(api, context, path, request)).await;
     }
-    if context.is_node_feed() {
+    if let Some((_, handler)) = api.extra_routes.watch(&context.info.path) {
         let abort = request.extensions().get().cloned();
-        return futures::FutureExt::boxed(node_feed::serve(api, context, abort)).await;
+        return handler
+            .serve(extra::Request {
+                api,
+                context,
+                abort,
+            })
+            .await;
     }
     if context.info.path == caravel_tunnel::protocol::PATH {
         return futures::FutureExt::boxed(tunnel::serve(api, context, request)).await;
@@ -140,12 +145,6 @@ async fn page(
         "debug" if path == caravel_supervisor::PATH => health::components(api),
         "metrics" if path == "/metrics/state" => health::state(api).await,
         "metrics" if path == "/metrics/resources" => pod_resources::serve(api).await,
-        "caravel" if path == caravel_pod::policy_feed::PATH => {
-            policy_feed::serve(api, context).await
-        }
-        "caravel" if path == caravel_ingress_rules::feed::PATH => {
-            Box::pin(certificate_feed::serve(api, context)).await
-        }
         "caravel" if path == "/caravel/servers" => reports::answer(api, Report::Servers).await,
         "caravel" if path == "/caravel/doctor" => reports::answer(api, Report::Doctor).await,
         "debug" if path == "/debug/webhooks" => {
@@ -157,7 +156,18 @@ async fn page(
             ))
         }
         ".well-known" | "openid" => discovery::identity(api, path),
-        _ => Err(ApiError::no_such_resource()),
+        _ => match api.extra_routes.at_path(path) {
+            Some(handler) => {
+                handler
+                    .serve(extra::Request {
+                        api,
+                        context,
+                        abort: None,
+                    })
+                    .await
+            }
+            None => Err(ApiError::no_such_resource()),
+        },
     }
 }
 
@@ -327,10 +337,16 @@ async fn part_of(
     }
     let target = target(context, resource_type, sub.name);
     match (sub.name, info.verb.as_str()) {
-        ("log", _) if log_search::is_requested(context) => {
-            futures::FutureExt::boxed(log_search::search(api, context)).await
-        }
         ("log", _) => {
+            if let Some(handler) = api.extra_routes.pod_log_report(context) {
+                return handler
+                    .serve(extra::Request {
+                        api,
+                        context,
+                        abort: None,
+                    })
+                    .await;
+            }
             let log = Box::pin(node_proxy::log(api, context, &target)).await?;
             websocket::offer(&api.outbox, log, request, websocket::Content::Log)
         }

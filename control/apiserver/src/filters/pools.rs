@@ -21,8 +21,8 @@ pub(crate) fn admit_response(
     holder: &Holder,
 ) -> Result<(), ApiError> {
     let is_trusted = context.user.is_master() || context.user.as_node().is_some();
-    let is_collection =
-        matches!(context.info.verb.as_str(), "list" | "watch") || context.is_node_feed();
+    let is_collection = matches!(context.info.verb.as_str(), "list" | "watch")
+        || context.replaced_watches.is_some();
     if is_trusted && !is_collection {
         return Ok(());
     }
@@ -36,7 +36,7 @@ pub(crate) fn open_stream(
     holder: &Holder,
     request: &mut Request<Body>,
 ) -> Result<Option<StreamSlot>, ApiError> {
-    let kind = if context.info.verb == "watch" || context.is_node_feed() {
+    let kind = if context.info.verb == "watch" || context.replaced_watches.is_some() {
         Kind::Watch(request.uri().query().map_or(0, str::len))
     } else if context.is_long_running() || wants_upgrade(request.headers()) {
         Kind::Session

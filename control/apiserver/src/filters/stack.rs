@@ -48,7 +48,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         return file;
     }
     let started = Instant::now();
-    let mut context = RequestContext::new(&api.store, &request);
+    let mut context = context(api, &request);
     let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
     let (request, unread) = UnreadBody::of(request);
     let mut flow = None;
@@ -94,6 +94,13 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         .await;
     unread.take(&mut response).await;
     context.keep_revocable(response)
+}
+
+pub(crate) fn context(api: &ApiServer, request: &Request<Body>) -> RequestContext {
+    let mut context = RequestContext::new(&api.store, request);
+    let feed = api.extra_routes.watch(&context.info.path);
+    context.replaced_watches = feed.map(|(resources, _)| resources);
+    context
 }
 
 /// The list.
@@ -348,11 +355,11 @@ fn authorize(
         trail.decided(decision.is_allowed(), decision.reason());
         allowed(&attributes, &decision)
     };
-    if !context.is_node_feed() {
+    let Some(resources) = context.replaced_watches else {
         return check(context.info.attributes(&context.user));
-    }
-    // The feed needs the permissions of the requests that it replaces.
-    for (group, resource) in caravel_feed::Kind::ALL.map(caravel_feed::Kind::resource) {
+    };
+    // A feed needs the permissions of the requests that it replaces.
+    for (group, resource) in resources {
         for verb in ["list", "watch"] {
             check(Attributes::resource(
                 &context.user,

@@ -71,7 +71,7 @@ pub fn target(node: &Node) -> Result<Target, KubeletError> {
 }
 
 /// Sends a request to the node and gives its response back, body streamed.
-pub(crate) async fn send(
+pub async fn send(
     dialer: &Dialer,
     node: &Target,
     request: Request<Body>,

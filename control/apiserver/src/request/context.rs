@@ -52,6 +52,9 @@ impl Annotations {
 #[derive(Clone, Copy)]
 pub(crate) struct FromGrpc;
 
+/// Resources, each as its API group and its plural name.
+pub type Resources = &'static [(&'static str, &'static str)];
+
 /// A request on its way: what is known of it.
 pub(crate) struct RequestContext {
     pub method: http::Method,
@@ -63,6 +66,8 @@ pub(crate) struct RequestContext {
     pub revocable: Option<Revocable>,
     pub address: Option<IpAddr>,
     pub is_from_grpc: bool,
+    /// It is set if the request is for an extra route that replaces watches of these resources.
+    pub replaced_watches: Option<Resources>,
     /// A leader's request writes only under its reign.
     pub epoch: Option<Epoch>,
     pub accepted: Accepted,
@@ -93,6 +98,7 @@ impl RequestContext {
             headers: request.headers().clone(),
             user: UserInfo::anonymous(),
             revocable: None,
+            replaced_watches: None,
             epoch: None,
             audit: HeaderValue::from_str(&id).unwrap_or(HeaderValue::from_static("")),
             info,
@@ -124,11 +130,7 @@ impl RequestContext {
             )
             || self.info.subresource == "log"
             || self.info.path == caravel_tunnel::protocol::PATH
-            || self.is_node_feed()
-    }
-
-    pub(crate) fn is_node_feed(&self) -> bool {
-        self.info.path == caravel_feed::PATH
+            || self.replaced_watches.is_some()
     }
 
     /// Whether the body is a server-side apply.

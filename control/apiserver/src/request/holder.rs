@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 /// Also an extension of every response.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum Holder {
+pub enum Holder {
     /// The server's own work.
     #[default]
     Server,

@@ -21,7 +21,7 @@ pub(crate) const MEDIUM: usize = if cfg!(debug_assertions) {
     32 << 10
 };
 /// Work of this size has permits of its own, so that it does not delay medium work.
-pub(crate) const LARGE: usize = 1 << 20;
+pub const LARGE: usize = 1 << 20;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Size {
@@ -103,7 +103,7 @@ pub(crate) fn charge_to(holder: Holder) {
 }
 
 /// Announces work of `cost`. It may wait for a permit, so the caller must hold no blocking lock.
-pub(crate) async fn reserve(cost: usize) {
+pub async fn reserve(cost: usize) {
     let size = Size::of(cost);
     if size == Size::Small {
         return;
@@ -138,12 +138,12 @@ pub(crate) async fn reserve_again() {
 }
 
 /// Runs one piece of the server's own work outside a request's scope.
-pub(crate) async fn run<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+pub async fn run<T>(cost: usize, work: impl FnOnce() -> T) -> T {
     run_for(Holder::Server, cost, work).await
 }
 
 /// Runs one piece of work of a response stream.
-pub(crate) async fn run_for<T>(holder: Holder, cost: usize, work: impl FnOnce() -> T) -> T {
+pub async fn run_for<T>(holder: Holder, cost: usize, work: impl FnOnce() -> T) -> T {
     if Size::of(cost) == Size::Small {
         return work();
     }
@@ -152,7 +152,7 @@ pub(crate) async fn run_for<T>(holder: Holder, cost: usize, work: impl FnOnce() 
 }
 
 /// As [`run`], where the caller cannot wait and bounds its own concurrency.
-pub(crate) fn run_now<T>(cost: usize, work: impl FnOnce() -> T) -> T {
+pub fn run_now<T>(cost: usize, work: impl FnOnce() -> T) -> T {
     if Size::of(cost) == Size::Small {
         work()
     } else {
@@ -161,10 +161,7 @@ pub(crate) fn run_now<T>(cost: usize, work: impl FnOnce() -> T) -> T {
 }
 
 /// As [`run_now`], for each poll of `work`.
-pub(crate) fn run_future<F: Future>(
-    cost: usize,
-    work: F,
-) -> impl Future<Output = F::Output> + use<F> {
+pub fn run_future<F: Future>(cost: usize, work: F) -> impl Future<Output = F::Output> + use<F> {
     let mut work = Box::pin(work);
     poll_fn(move |context| run_now(cost, || work.as_mut().poll(context)))
 }

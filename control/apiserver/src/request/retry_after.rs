@@ -50,7 +50,7 @@ impl RetryAfter {
     }
 }
 
-pub(crate) fn too_many_requests(retry_after: u32) -> ApiError {
+pub fn too_many_requests(retry_after: u32) -> ApiError {
     let message = "Too many requests, please try again later.";
     ApiError::too_many_requests(message, retry_after.cast_signed())
 }

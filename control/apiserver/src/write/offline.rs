@@ -31,7 +31,7 @@ impl OfflineServer {
             authority: Arc::new(Authority::create(DEFAULT_ISSUER).map_err(ApiError::internal)?),
             service_cidr: "10.43.0.0/16".into(),
             node_ports: 30000..=32767,
-            ingress_nodes: Default::default(),
+            extra_routes: Vec::new(),
             dialer: caravel_tunnel::Dialer::new(tls.clone()),
             components: Default::default(),
             grpc: None,

@@ -1,6 +1,7 @@
 //! Lists, watches and authorization through indexes: they agree with a plain filter, and ignore unrelated objects.
 
 use crate::ask::{ask, prepared};
+use crate::node_feed::server_with_feeds;
 use crate::server::{authority, server};
 use caravel_api::selector::{Selector, parse_fields};
 use caravel_api::{Encoded, Key};
@@ -371,7 +372,7 @@ async fn requests_do_not_visit_unrelated_objects() {
 
 #[tokio::test(start_paused = true)]
 async fn the_policy_feed_sends_only_what_policies_can_see() {
-    let api = start().await;
+    let api = prepared(server_with_feeds(authority(), Selector::default()).await).await;
     let running = |name: &str, app: &str, note: &str| {
         let mut pod = pod("default", name, name, app, "Running");
         pod["status"]["podIP"] = "10.42.0.2".into();
@@ -421,10 +422,8 @@ async fn the_policy_feed_sends_only_what_policies_can_see() {
 #[tokio::test(start_paused = true)]
 async fn only_selected_nodes_get_keys_also_on_an_open_stream() {
     for (flag, published) in [("edge", ""), ("", "edge")] {
-        let store = caravel_store::Store::memory().await.unwrap();
-        let mut config = crate::server::config(store, authority(), None);
-        config.ingress_nodes = Selector::parse(flag).unwrap();
-        let api = prepared(ApiServer::new(config).unwrap()).await;
+        let ingress_nodes = Selector::parse(flag).unwrap();
+        let api = prepared(server_with_feeds(authority(), ingress_nodes).await).await;
         let annotations = json!({caravel_ingress_rules::NODE_SELECTOR: published});
         let class = json!({"metadata": {"name": "caravel", "annotations": annotations}, "spec": {"controller": "caravel.io/ingress"}});
         let spec = json!({"ingressClassName": "caravel", "tls": [{"secretName": "tls"}]});

@@ -2,19 +2,37 @@
 
 use crate::ask::prepared;
 use crate::indexes::{commit, get, put};
-use crate::server::{authority, server};
+use crate::server::{authority, config};
+use caravel_api::Selector;
 use caravel_apiserver::ApiServer;
-use caravel_auth::UserInfo;
+use caravel_auth::{Authority, UserInfo};
 use caravel_feed::{Batch, Kind, PATH, Table};
+use caravel_node_api::{CertificateFeed, NodeFeed, PolicyFeed};
+use caravel_store::Store;
 use futures::TryStreamExt as _;
 use http_body_util::BodyExt as _;
 use serde_json::json;
 use std::sync::Arc;
 
 async fn start() -> Arc<ApiServer> {
-    let api = prepared(server(authority(), None).await).await;
-    caravel_host::spawn(api.clone().run_node_feed());
-    api
+    prepared(server_with_feeds(authority(), Selector::default()).await).await
+}
+
+/// A server with the extra routes that nodes read. Only `ingress_nodes` get the keys of Ingresses.
+pub async fn server_with_feeds(
+    authority: Arc<Authority>,
+    ingress_nodes: Selector,
+) -> Arc<ApiServer> {
+    let store = Store::memory().await.unwrap();
+    let mut config = config(store.clone(), authority, None);
+    let node_feed = Arc::new(NodeFeed::new(store.clone(), &config.metrics).unwrap());
+    caravel_host::spawn(node_feed.clone().run());
+    config.extra_routes = vec![
+        node_feed,
+        Arc::new(PolicyFeed::new(store.clone())),
+        Arc::new(CertificateFeed::new(store, ingress_nodes)),
+    ];
+    ApiServer::new(config).unwrap()
 }
 
 #[tokio::test(start_paused = true)]

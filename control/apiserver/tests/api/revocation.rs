@@ -1,7 +1,8 @@
 //! The credentials of a revoked machine, of its successor, and of a deleted Node.
 
 use crate::ask::{ask, prepared};
-use crate::served::{Served, served};
+use crate::node_feed::server_with_feeds;
+use crate::served::{Served, listen};
 use caravel_api::{Encoded, Key, Kind as _};
 use caravel_apiserver::empty_body;
 use caravel_auth::certificate::{NotBefore, signing_request};
@@ -13,6 +14,7 @@ use k8s_openapi::api::core::v1::Node;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::runtime::Handle;
 
 const WATCH: &str = "/api/v1/services?watch=true";
 const WEBSOCKET: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
@@ -43,7 +45,9 @@ async fn revoke(server: &Served, uid: &str) {
 
 /// Every user may do everything, and each of the nodes `a` and `b` has a pod of its name.
 async fn start() -> Served {
-    let server = served().await;
+    let authority = crate::server::authority();
+    let api = server_with_feeds(authority.clone(), Default::default()).await;
+    let server = listen(api, authority, &Handle::current()).await;
     prepared(server.api.clone()).await;
     let rules = json!([{"verbs": ["*"], "apiGroups": ["*"], "resources": ["*"]}, {"verbs": ["*"], "nonResourceURLs": ["*"]}]);
     let binding = json!({
@@ -152,7 +156,6 @@ async fn only_credentials_issued_since_the_last_revocation_are_valid() {
 #[tokio::test]
 async fn a_revocation_aborts_open_requests() {
     let server = start().await;
-    tokio::spawn(server.api.clone().run_node_feed());
     let mut open = Vec::new();
     for credential in credentials(&server, "a", "").await {
         for (path, headers, expected) in [

@@ -35,6 +35,10 @@ pub async fn served() -> Served {
 pub async fn served_on(workers: &Handle) -> Served {
     let authority = whole::authority();
     let api = whole::server(authority.clone(), None).await;
+    listen(api, authority, workers).await
+}
+
+pub async fn listen(api: Arc<ApiServer>, authority: Arc<Authority>, workers: &Handle) -> Served {
     let issued = authority
         .issue_server(&["localhost".to_owned()], &["127.0.0.1".parse().unwrap()])
         .unwrap();

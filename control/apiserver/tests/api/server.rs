@@ -31,7 +31,7 @@ pub fn config(store: Store, authority: Arc<Authority>, audit: Option<AuditLog>) 
         authority,
         service_cidr: "10.43.0.0/16".into(),
         node_ports: 30000..=32767,
-        ingress_nodes: Default::default(),
+        extra_routes: Vec::new(),
         dialer: caravel_tunnel::Dialer::new(kubelet_tls.clone()),
         components: Default::default(),
         grpc: None,

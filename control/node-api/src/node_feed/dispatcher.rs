@@ -4,7 +4,7 @@
 
 use super::slots::Slots;
 use super::view;
-use crate::request::holder::Holder;
+use caravel_apiserver::extra::Holder;
 use caravel_exporter::prometheus::IntCounterVec;
 use caravel_feed::{Cursor, Delivery, HEARTBEAT, Publisher};
 use caravel_store::Store;

@@ -1,12 +1,11 @@
 //! Reads one node's response to a log search. A node is not trusted: it is held to the limits that it should have kept.
 
+use caravel_apiserver::Body;
 use caravel_log_search::wire::{Record, Summary};
 use caravel_log_search::{Line, MAX_BYTES, Newest, Query};
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
 use parking_lot::Mutex;
-
-use crate::connection::body::Body;
 
 /// A line of 16 KiB, all of it escaped.
 const MAX_RECORD: usize = 128 << 10;

@@ -3,22 +3,15 @@
 //!
 //! While the cluster has no policy, only revisions are sent. The stream ends when that changes, and the node requests a new one.
 
-use crate::connection::body::{Body, BoxError};
-use crate::connection::outbox::Pace;
-use crate::encoding::respond;
-use crate::request::context::RequestContext;
-use crate::request::freshness;
-use crate::request::offload;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Kind, Revision};
-use caravel_pod::policy_feed::{HEARTBEAT, Update};
+use caravel_apiserver::Body;
+use caravel_apiserver::extra::{Handler, Mount, Request, offload, stream_response};
+use caravel_pod::policy_feed::{HEARTBEAT, PATH, Update};
 use caravel_store::{Event, Store, Watch, WatchFilter, WatchItem};
 use futures::FutureExt;
 use futures::future::{BoxFuture, select_all};
-use http::{Response, StatusCode};
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http::Response;
 use k8s_openapi::api::core::v1::{Namespace, Pod};
 use k8s_openapi::api::networking::v1::NetworkPolicy;
 use std::time::Duration;
@@ -45,11 +38,11 @@ enum Source {
     OwnPods,
 }
 
-struct Feed {
+struct Stream {
     store: Store,
     has_policies: bool,
     initial: Option<Initial>,
-    /// Own pods come last, so that `Feed::fill` takes every earlier change before one of theirs.
+    /// Own pods come last, so that `Stream::fill` takes every earlier change before one of theirs.
     watches: Vec<(Source, Watch)>,
     /// When `Synced` is sent at the latest.
     due: Instant,
@@ -59,68 +52,79 @@ struct Feed {
     out: Vec<u8>,
 }
 
-pub(crate) async fn serve(
-    api: &ApiServer,
-    context: &RequestContext,
-) -> Result<Response<Body>, ApiError> {
-    api.outbox.room()?;
-    let snapshot = freshness::current(&api.store).await?;
-    let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
-    let policies = NetworkPolicy::resource_type().prefix(None);
-    let pods = Pod::resource_type().prefix(None);
-    let has_policies = snapshot.count(&policies) > 0;
-    let any = WatchFilter::default;
-    let mut sources = vec![(Source::Policies, policies, any())];
-    if has_policies {
-        sources.push((
-            Source::Namespaces,
-            Namespace::resource_type().prefix(None),
-            any(),
-        ));
-        let changes_peer = |event: &Event| lines::of_event::<Pod>(event).is_some();
-        sources.push((
-            Source::Peers,
-            pods.clone(),
-            any().when("changes peer", changes_peer),
-        ));
+pub struct PolicyFeed {
+    store: Store,
+}
+
+impl PolicyFeed {
+    pub fn new(store: Store) -> Self {
+        Self { store }
     }
-    if let Some(node) = context.user.as_node() {
-        sources.push((Source::OwnPods, pods, any().node(node)));
+}
+
+#[async_trait::async_trait]
+impl Handler for PolicyFeed {
+    fn mount(&self) -> Mount {
+        Mount::Path(PATH)
     }
-    let mut watches = Vec::new();
-    for (source, range, filter) in sources {
-        let watch = api
-            .store
-            .watch_where(range, filter, snapshot.revision())
-            .await;
-        let watch = watch.map_err(|_| ApiError::unavailable("the watch expired; try again"))?;
-        watches.push((source, watch));
+
+    async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError> {
+        request.check_response_memory()?;
+        let snapshot = request.current_snapshot().await?;
+        let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
+        let policies = NetworkPolicy::resource_type().prefix(None);
+        let pods = Pod::resource_type().prefix(None);
+        let has_policies = snapshot.count(&policies) > 0;
+        let any = WatchFilter::default;
+        let mut sources = vec![(Source::Policies, policies, any())];
+        if has_policies {
+            sources.push((
+                Source::Namespaces,
+                Namespace::resource_type().prefix(None),
+                any(),
+            ));
+            let changes_peer = |event: &Event| lines::of_event::<Pod>(event).is_some();
+            sources.push((
+                Source::Peers,
+                pods.clone(),
+                any().when("changes peer", changes_peer),
+            ));
+        }
+        if let Some(node) = request.user().as_node() {
+            sources.push((Source::OwnPods, pods, any().node(node)));
+        }
+        let mut watches = Vec::new();
+        for (source, range, filter) in sources {
+            let watch = self
+                .store
+                .watch_where(range, filter, snapshot.revision())
+                .await;
+            let watch = watch.map_err(|_| ApiError::unavailable("the watch expired; try again"))?;
+            watches.push((source, watch));
+        }
+        if has_policies {
+            offload::reserve(offload::LARGE).await;
+        }
+        let feed = Stream {
+            store: self.store.clone(),
+            has_policies,
+            initial: has_policies.then(|| Initial::of(&snapshot)),
+            watches,
+            due: Instant::now(),
+            awaited: snapshot.revision(),
+            ended: request.expiry(lifetime),
+            out: Vec::new(),
+        };
+        let batches = futures::stream::unfold(feed, |mut feed| async move {
+            let lines = feed.next().await?;
+            Some((lines, feed))
+        });
+        Ok(stream_response("application/jsonl", batches))
     }
-    if has_policies {
-        offload::reserve(offload::LARGE).await;
-    }
-    let feed = Feed {
-        store: api.store.clone(),
-        has_policies,
-        initial: has_policies.then(|| Initial::of(&snapshot)),
-        watches,
-        due: Instant::now(),
-        awaited: snapshot.revision(),
-        ended: crate::endpoints::verbs::watch::ended(api, lifetime),
-        out: Vec::new(),
-    };
-    let frames = futures::stream::unfold(feed, |mut feed| async move {
-        let lines = feed.next().await?;
-        Some((Ok::<_, BoxError>(Frame::data(lines)), feed))
-    });
-    let body = StreamBody::new(frames).boxed_unsync();
-    let mut response = respond::stream(StatusCode::OK, "application/jsonl", body);
-    response.extensions_mut().insert(Pace::Lasting);
-    Ok(response)
 }
 
 /// In every method, `None` ends the stream. A node applies lines only once `Synced` follows them.
-impl Feed {
+impl Stream {
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             self.fill()?;

@@ -1,8 +1,8 @@
 //! The lines of the NetworkPolicy feed. Each is encoded once and shared by the streams of all nodes.
 
-use crate::request::offload;
 use bytes::Bytes;
 use caravel_api::{Key, Kind};
+use caravel_apiserver::extra::offload;
 use caravel_pod::policy_feed::{Peer, Update};
 use caravel_store::{Entry, Event, EventKind, Snapshot, View};
 use imbl::OrdMap;

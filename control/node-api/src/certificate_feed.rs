@@ -6,15 +6,10 @@
 mod recipient;
 mod wanted;
 
-use crate::connection::body::{Body, BoxError};
-use crate::connection::outbox::Pace;
-use crate::encoding::respond;
-use crate::request::context::RequestContext;
-use crate::request::freshness;
-use crate::request::offload;
-use crate::server::ApiServer;
 use bytes::Bytes;
-use caravel_api::{ApiError, Key, Kind, ObjectName, Revision};
+use caravel_api::{ApiError, Key, Kind, ObjectName, Revision, Selector};
+use caravel_apiserver::Body;
+use caravel_apiserver::extra::{Handler, Mount, Request, offload, stream_response};
 use caravel_auth::UserInfo;
 use caravel_codec::splice;
 use caravel_host::blocking_if_large;
@@ -22,15 +17,13 @@ use caravel_ingress_rules::feed::{HEARTBEAT, PATH, Update};
 use caravel_ingress_rules::htpasswd::Layout;
 use caravel_store::{Event, Store, Watch, WatchFilter, WatchItem};
 use futures::future::BoxFuture;
-use http::{Response, StatusCode};
-use http_body::Frame;
-use http_body_util::{BodyExt, StreamBody};
+use http::Response;
 use k8s_openapi::api::core::v1::Secret;
 use recipient::Recipient;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
-pub(crate) use wanted::WantedSecrets;
+use wanted::WantedSecrets;
 pub use wanted::proxy_secrets;
 
 /// Lines are sent together up to this many bytes.
@@ -42,7 +35,7 @@ const PAUSE: u32 = 20;
 /// Of checking that a Secret is unchanged, as [`offload`] counts.
 const COST_PER_SECRET: usize = 32;
 
-struct Feed {
+struct Stream {
     store: Store,
     recipient: Recipient,
     secrets: Watch,
@@ -63,52 +56,70 @@ fn node_of(user: &UserInfo) -> Option<&str> {
         .or(user.as_node())
 }
 
-pub(crate) async fn serve(
-    api: &ApiServer,
-    context: &RequestContext,
-) -> Result<Response<Body>, ApiError> {
-    let Some(node) = node_of(&context.user) else {
-        return Err(ApiError::forbidden_path(&context.user.name, "get", PATH));
-    };
-    let recipient = Recipient::new(node, api.ingress_nodes.clone());
-    api.outbox.room()?;
-    let snapshot = freshness::current(&api.store).await?;
-    recipient.check(&snapshot)?;
-    let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
-    let certificates = WatchFilter::default().when("has a certificate or users", is_urgent);
-    let range = Secret::resource_type().prefix(None);
-    let secrets = api
-        .store
-        .watch_where(range, certificates, snapshot.revision());
-    let expired = |_| ApiError::unavailable("the watch expired; try again");
-    let feed = Feed {
-        store: api.store.clone(),
-        recipient,
-        secrets: secrets.await.map_err(expired)?,
-        subscription: api.wanted_secrets.subscribe(&api.store),
-        wanted: wanted::Names::default(),
-        scan_at: Instant::now(),
-        paused_until: Instant::now(),
-        pending: Vec::new(),
-        sent: HashMap::new(),
-        ended: crate::endpoints::verbs::watch::ended(api, lifetime),
-    };
-    let frames = futures::stream::unfold(feed, |mut feed| async move {
-        if feed.pending.is_empty() {
-            feed.changed().await?;
+pub struct CertificateFeed {
+    store: Store,
+    ingress_nodes: Selector,
+    wanted_secrets: WantedSecrets,
+}
+
+impl CertificateFeed {
+    /// Only the nodes that match `ingress_nodes` get the keys of Ingresses.
+    pub fn new(store: Store, ingress_nodes: Selector) -> Self {
+        Self {
+            store,
+            ingress_nodes,
+            wanted_secrets: WantedSecrets::default(),
         }
-        let cost = feed.pending.len() * COST_PER_SECRET;
-        let lines = offload::run(cost, || feed.batch()).await?;
-        Some((Ok::<_, BoxError>(Frame::data(lines)), feed))
-    });
-    let body = StreamBody::new(frames).boxed_unsync();
-    let mut response = respond::stream(StatusCode::OK, "application/jsonl", body);
-    response.extensions_mut().insert(Pace::Lasting);
-    Ok(response)
+    }
+}
+
+#[async_trait::async_trait]
+impl Handler for CertificateFeed {
+    fn mount(&self) -> Mount {
+        Mount::Path(PATH)
+    }
+
+    async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError> {
+        let Some(node) = node_of(request.user()) else {
+            return Err(ApiError::forbidden_path(&request.user().name, "get", PATH));
+        };
+        let recipient = Recipient::new(node, self.ingress_nodes.clone());
+        request.check_response_memory()?;
+        let snapshot = request.current_snapshot().await?;
+        recipient.check(&snapshot)?;
+        let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
+        let certificates = WatchFilter::default().when("has a certificate or users", is_urgent);
+        let range = Secret::resource_type().prefix(None);
+        let secrets = self
+            .store
+            .watch_where(range, certificates, snapshot.revision());
+        let expired = |_| ApiError::unavailable("the watch expired; try again");
+        let feed = Stream {
+            store: self.store.clone(),
+            recipient,
+            secrets: secrets.await.map_err(expired)?,
+            subscription: self.wanted_secrets.subscribe(&self.store),
+            wanted: wanted::Names::default(),
+            scan_at: Instant::now(),
+            paused_until: Instant::now(),
+            pending: Vec::new(),
+            sent: HashMap::new(),
+            ended: request.expiry(lifetime),
+        };
+        let batches = futures::stream::unfold(feed, |mut feed| async move {
+            if feed.pending.is_empty() {
+                feed.changed().await?;
+            }
+            let cost = feed.pending.len() * COST_PER_SECRET;
+            let lines = offload::run(cost, || feed.batch()).await?;
+            Some((lines, feed))
+        });
+        Ok(stream_response("application/jsonl", batches))
+    }
 }
 
 /// In every method, `None` ends the stream.
-impl Feed {
+impl Stream {
     /// Waits for a change of a wanted Secret or for the next scan, which is also the heartbeat.
     async fn changed(&mut self) -> Option<()> {
         self.subscription

@@ -1,7 +1,7 @@
 //! The pool of log searches that this server is running, with a share for each holder.
 
-use crate::request::holder::Holder;
 use caravel_api::ApiError;
+use caravel_apiserver::extra::Holder;
 use caravel_host::shares::{Permit, Pool};
 
 const MAX_SEARCHES: usize = 16;

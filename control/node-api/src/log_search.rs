@@ -3,31 +3,27 @@
 //! It is authorized and audited as `get pods/log`. If the client disconnects, the connections to the nodes close, which stops them.
 
 mod node_response;
+mod searches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use bytes::Bytes;
 use caravel_api::{ApiError, Kind as _, ObjectMetaExt as _, ObjectName};
-use caravel_auth::Attributes;
+use caravel_apiserver::extra::{Handler, Mount, Request, json_response, offload, send_to_node};
+use caravel_apiserver::{Body, full_body};
 use caravel_log_search::wire::{self, Summary};
 use caravel_log_search::{ALL_PODS, FailedNode, Newest, Query, Results, Truncated};
 use caravel_store::Snapshot;
+use caravel_tunnel::Dialer;
 use futures::StreamExt as _;
-use http::{Method, Request, Response, StatusCode, header};
+use http::{Method, Response, header};
 use http_body_util::BodyExt as _;
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 use k8s_openapi::api::core::v1::{Namespace, Node};
 use parking_lot::Mutex;
 
-use crate::connection::body::{self, Body};
-use crate::connection::log_searches::busy;
-use crate::encoding::respond;
-use crate::filters::authorization;
-use crate::proxy::kubelet;
-use crate::request::context::RequestContext;
-use crate::request::{freshness, offload};
-use crate::server::ApiServer;
+use searches::{Searches, busy};
 
 const NODES_AT_ONCE: usize = 64;
 /// A node searches for 10 seconds at most.
@@ -38,44 +34,55 @@ const MAX_JOBS: usize = 1000;
 /// A node's address, or why it is not asked.
 type Target = Result<caravel_tunnel::Node, String>;
 
-pub(crate) fn is_requested(context: &RequestContext) -> bool {
-    context.query.text("report") == Some("search")
+pub struct LogSearch {
+    dialer: Dialer,
+    searches: Searches,
 }
 
-pub(crate) async fn search(
-    api: &ApiServer,
-    context: &RequestContext,
-) -> Result<Response<Body>, ApiError> {
-    if context.info.name == ALL_PODS {
-        // A rule with `resourceNames` must not cover every pod, even if it names this placeholder.
-        let attributes = Attributes {
-            name: "",
-            ..context.info.attributes(&context.user)
-        };
-        authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
+impl LogSearch {
+    pub fn new(dialer: Dialer) -> Self {
+        Self {
+            dialer,
+            searches: Searches::default(),
+        }
     }
-    let permit = api.log_searches.admit(context.holder())?;
-    // A server that lags could name a namespace that has been replaced.
-    let snapshot = freshness::current(&api.store).await?;
-    let prepare = move || {
-        let nodes = nodes(&snapshot, context.query.text("node"))?;
-        Ok::<_, ApiError>((request(context, &snapshot)?, nodes))
-    };
-    let (request, nodes) = offload::run_for(context.holder(), offload::LARGE, prepare).await?;
-    let results = tokio::select! {
-        () = permit.revoked() => return Err(busy()),
-        results = offload::run_future(offload::LARGE, gather(api, &request, nodes)) => results?,
-    };
-    let encode = || serde_json::to_vec(&results);
-    let json = offload::run_for(context.holder(), offload::LARGE, encode).await;
-    let json = json.map_err(ApiError::internal)?.into();
-    Ok(respond::plain(StatusCode::OK, "application/json", json))
 }
 
-fn request(context: &RequestContext, snapshot: &Snapshot) -> Result<wire::Request, ApiError> {
-    let name = &context.info.namespace;
-    let parameter = |name: &str| context.query.text(name);
-    let mut query = Query::parse(&context.info.name, &parameter, caravel_api::time::now())
+#[async_trait::async_trait]
+impl Handler for LogSearch {
+    fn mount(&self) -> Mount {
+        Mount::PodLogReport("search")
+    }
+
+    async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError> {
+        if request.name() == ALL_PODS {
+            // A rule with `resourceNames` must not cover every pod, even if it names this placeholder.
+            request.authorize_for_all_names()?;
+        }
+        let permit = self.searches.admit(request.holder())?;
+        // A server that lags could name a namespace that has been replaced.
+        let snapshot = request.current_snapshot().await?;
+        let request = &request;
+        let prepare = move || {
+            let nodes = nodes(&snapshot, request.parameter("node"))?;
+            Ok::<_, ApiError>((node_request(request, &snapshot)?, nodes))
+        };
+        let (search, nodes) = offload::run_for(request.holder(), offload::LARGE, prepare).await?;
+        let results = tokio::select! {
+            () = permit.revoked() => return Err(busy()),
+            results = offload::run_future(offload::LARGE, gather(&self.dialer, &search, nodes)) => results?,
+        };
+        let encode = || serde_json::to_vec(&results);
+        let json = offload::run_for(request.holder(), offload::LARGE, encode).await;
+        let json = json.map_err(ApiError::internal)?.into();
+        Ok(json_response(json))
+    }
+}
+
+fn node_request(request: &Request<'_>, snapshot: &Snapshot) -> Result<wire::Request, ApiError> {
+    let name = request.namespace();
+    let parameter = |name: &str| request.parameter(name);
+    let mut query = Query::parse(request.name(), &parameter, caravel_api::time::now())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     let namespace = (snapshot.get::<Namespace>(&ObjectName::cluster(name)))
         .map_err(ApiError::internal)?
@@ -119,11 +126,11 @@ fn target(node: &Node) -> Target {
     if conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown") {
         return Err("the node has stopped reporting its status".to_owned());
     }
-    kubelet::target(node).map_err(|_| "the node has no address".to_owned())
+    caravel_apiserver::target(node).map_err(|_| "the node has no address".to_owned())
 }
 
 async fn gather(
-    api: &ApiServer,
+    dialer: &Dialer,
     request: &wire::Request,
     nodes: BTreeMap<String, Target>,
 ) -> Result<Results, ApiError> {
@@ -135,7 +142,7 @@ async fn gather(
         let (json, newest) = (json.clone(), &newest);
         asked.push(async move {
             let deadline = end.min(tokio::time::Instant::now() + NODE_DEADLINE);
-            let asking = Box::pin(ask(api, target, request, json, newest));
+            let asking = Box::pin(ask(dialer, target, request, json, newest));
             let result = tokio::time::timeout_at(deadline, asking).await;
             let late = |_| Err("the node did not respond in time".to_owned());
             (node, result.unwrap_or_else(late))
@@ -159,21 +166,21 @@ async fn gather(
 }
 
 async fn ask(
-    api: &ApiServer,
+    dialer: &Dialer,
     target: Target,
     request: &wire::Request,
     json: Bytes,
     newest: &Mutex<Newest>,
 ) -> Result<Summary, String> {
     let node = target?;
-    let post = Request::builder()
+    let post = http::Request::builder()
         .method(Method::POST)
         .uri(format!("/{}/{}", wire::PATH, request.namespace.name))
         .header(header::HOST, caravel_net::host_port(&node.host, node.port))
         .header(header::CONTENT_TYPE, "application/json")
-        .body(body::full(json))
+        .body(full_body(json))
         .map_err(|_| "the node's address is not valid")?;
-    let response = kubelet::send(&api.dialer, &node, post).await;
+    let response = send_to_node(dialer, &node, post).await;
     let response = response.map_err(|error| {
         // It names the node's address, which a tenant need not know.
         tracing::debug!(%error, node = node.name, "a log search did not reach a node");

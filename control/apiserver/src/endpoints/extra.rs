@@ -1,0 +1,165 @@
+//! Extra routes: endpoints that another crate adds to the server, through [`Config::extra_routes`](crate::Config::extra_routes).
+//!
+//! Their requests pass through the same filters as any other. This module has all that their handlers may use of the server.
+
+use crate::connection::body::{Body, BoxError};
+use crate::connection::outbox::{Outbox, Pace};
+use crate::connection::streams::Abort;
+use crate::encoding::respond;
+use crate::endpoints::verbs::watch::ended;
+use crate::filters::authorization;
+use crate::request::context::{RequestContext, Resources};
+use crate::request::freshness;
+use crate::server::ApiServer;
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_auth::{Attributes, UserInfo};
+use caravel_store::Snapshot;
+use futures::future::BoxFuture;
+use futures::{Stream, StreamExt as _};
+use http::{Method, Response, StatusCode};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+pub use crate::proxy::kubelet::send as send_to_node;
+pub use crate::request::holder::Holder;
+pub use crate::request::offload;
+pub use crate::request::retry_after::too_many_requests;
+
+/// The requests that an extra route serves.
+#[derive(Clone, Copy)]
+pub enum Mount {
+    /// Reads of this path, which are authorized as a non-resource URL.
+    Path(&'static str),
+    /// Requests for this path, which replaces watches of these resources. They are limited like a watch, and need the permissions
+    /// to list and watch each resource.
+    Watch(&'static str, Resources),
+    /// `pods/NAME/log` with this value of the parameter `report`.
+    PodLogReport(&'static str),
+}
+
+/// Serves the authorized requests of an extra route.
+#[async_trait::async_trait]
+pub trait Handler: Send + Sync {
+    fn mount(&self) -> Mount;
+
+    async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError>;
+}
+
+pub(crate) struct Routes(Vec<(Mount, Arc<dyn Handler>)>);
+
+impl Routes {
+    pub(crate) fn new(handlers: Vec<Arc<dyn Handler>>) -> Self {
+        let mounted = handlers
+            .into_iter()
+            .map(|handler| (handler.mount(), handler));
+        Self(mounted.collect())
+    }
+
+    pub(crate) fn at_path(&self, path: &str) -> Option<&dyn Handler> {
+        self.0.iter().find_map(|(mount, handler)| {
+            matches!(mount, Mount::Path(own) if *own == path).then_some(&**handler)
+        })
+    }
+
+    pub(crate) fn watch(&self, path: &str) -> Option<(Resources, &dyn Handler)> {
+        self.0.iter().find_map(|(mount, handler)| match mount {
+            Mount::Watch(own, resources) if *own == path => Some((*resources, &**handler)),
+            _ => None,
+        })
+    }
+
+    pub(crate) fn pod_log_report(&self, context: &RequestContext) -> Option<&dyn Handler> {
+        let report = context.query.text("report")?;
+        self.0.iter().find_map(|(mount, handler)| {
+            matches!(mount, Mount::PodLogReport(own) if *own == report).then_some(&**handler)
+        })
+    }
+}
+
+/// An authorized request for an extra route.
+pub struct Request<'a> {
+    pub(crate) api: &'a ApiServer,
+    pub(crate) context: &'a RequestContext,
+    pub(crate) abort: Option<Abort>,
+}
+
+impl Request<'_> {
+    pub fn user(&self) -> &UserInfo {
+        &self.context.user
+    }
+
+    pub fn holder(&self) -> Holder {
+        self.context.holder()
+    }
+
+    pub fn method(&self) -> &Method {
+        &self.context.method
+    }
+
+    pub fn namespace(&self) -> &str {
+        &self.context.info.namespace
+    }
+
+    pub fn name(&self) -> &str {
+        &self.context.info.name
+    }
+
+    /// The value of a query parameter, unless it is empty.
+    pub fn parameter(&self, name: &str) -> Option<&str> {
+        self.context.query.text(name)
+    }
+
+    /// Takes the token that aborts the response of a [`Mount::Watch`].
+    pub fn take_abort(&mut self) -> CancellationToken {
+        self.abort.take().map(|abort| abort.0).unwrap_or_default()
+    }
+
+    /// # Errors
+    /// 403 unless the user may send this request for any object name.
+    pub fn authorize_for_all_names(&self) -> Result<(), ApiError> {
+        let attributes = Attributes {
+            name: "",
+            ..self.context.info.attributes(self.user())
+        };
+        authorization::allowed(&attributes, &authorization::decide(self.api, &attributes))
+    }
+
+    /// # Errors
+    /// 429 while unread responses take too much memory.
+    pub fn check_response_memory(&self) -> Result<(), ApiError> {
+        Outbox::room(&self.api.outbox)
+    }
+
+    /// A snapshot with every write that any server has acknowledged.
+    ///
+    /// # Errors
+    /// 503 while there is no leader.
+    pub async fn current_snapshot(&self) -> Result<Snapshot, ApiError> {
+        freshness::current(&self.api.store).await
+    }
+
+    /// Completes after `lifetime`, or when the server shuts down or loses its quorum.
+    pub fn expiry(&self, lifetime: Duration) -> BoxFuture<'static, ()> {
+        ended(self.api, lifetime)
+    }
+}
+
+pub fn json_response(json: Bytes) -> Response<Body> {
+    respond::plain(StatusCode::OK, "application/json", json)
+}
+
+/// A response that is paced like a watch.
+pub fn stream_response(
+    content_type: &'static str,
+    chunks: impl Stream<Item = Bytes> + Send + 'static,
+) -> Response<Body> {
+    let frames = chunks.map(|bytes| Ok::<_, BoxError>(Frame::data(bytes)));
+    let body = StreamBody::new(frames).boxed_unsync();
+    let mut response = respond::stream(StatusCode::OK, content_type, body);
+    response.extensions_mut().insert(Pace::Lasting);
+    response
+}

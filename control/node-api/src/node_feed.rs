@@ -1,0 +1,132 @@
+//! Serves the node feed (ADR 87). A stream only passes on the bytes that the dispatcher gives it.
+
+use bytes::Bytes;
+use caravel_api::ApiError;
+use caravel_apiserver::Body;
+use caravel_apiserver::extra::{Handler, Mount, Request, stream_response, too_many_requests};
+use caravel_exporter::prometheus::IntCounterVec;
+use caravel_exporter::{Families, MetricsError, Registry};
+use caravel_feed::{Delivery, Kind, MEDIA_TYPE, PATH, SINCE};
+use caravel_store::Store;
+use futures::StreamExt as _;
+use futures::future::BoxFuture;
+use http::{Method, Response};
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+mod dispatcher;
+mod slots;
+mod view;
+
+use dispatcher::{Dispatcher, Position};
+use slots::Slot;
+
+/// A first batch of more bytes needs a slot.
+const LARGE: usize = 256 << 10;
+/// A request that has waited this long for its first batch gets 429. Nodes wait longer.
+const MAX_WAIT: Duration = Duration::from_secs(20);
+/// As for a watch, a stream lasts one to two times this many seconds. The node is then authorized again.
+const LIFETIME: u64 = 1800;
+
+struct Stream {
+    dispatcher: Arc<Dispatcher>,
+    delivery: Delivery,
+    slot: Option<Slot>,
+    _subscription: Arc<CancellationToken>,
+}
+
+pub struct NodeFeed {
+    store: Store,
+    dispatcher: Arc<Dispatcher>,
+    queued_bytes: IntCounterVec,
+}
+
+impl NodeFeed {
+    /// # Errors
+    /// The feed's metric is already registered.
+    pub fn new(store: Store, registry: &Registry) -> Result<Self, MetricsError> {
+        let mut families = Families::default();
+        let queued_bytes = families.counter(
+            "caravel_node_feed_bytes_total",
+            "Compressed bytes that were queued for the nodes' feeds.",
+            &["batch"],
+        );
+        registry.register(families)?;
+        Ok(Self {
+            store,
+            dispatcher: Arc::default(),
+            queued_bytes,
+        })
+    }
+
+    /// Encodes the feed for its streams. Never returns.
+    pub fn run(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { self.dispatcher.run(&self.store, &self.queued_bytes).await })
+    }
+}
+
+#[async_trait::async_trait]
+impl Handler for NodeFeed {
+    fn mount(&self) -> Mount {
+        static RESOURCES: LazyLock<Vec<(&str, &str)>> =
+            LazyLock::new(|| Kind::ALL.map(Kind::resource).into());
+        Mount::Watch(PATH, &RESOURCES)
+    }
+
+    async fn serve(&self, mut request: Request<'_>) -> Result<Response<Body>, ApiError> {
+        if request.method() != Method::GET {
+            return Err(ApiError::method_not_allowed_here());
+        }
+        let since = request.parameter(SINCE).map_or(Ok(0), str::parse);
+        let since = since.map_err(|_| ApiError::bad_request("since must be a revision"))?;
+        let abort = request.take_abort();
+        let subscription = self.dispatcher.subscribe(request.holder(), abort);
+        // The node may have seen any acknowledged write, on another server or through a watch.
+        request.current_snapshot().await?;
+        let opened = timeout(
+            MAX_WAIT,
+            Stream::open(self.dispatcher.clone(), since, subscription),
+        )
+        .await;
+        let stream = opened.ok().flatten().ok_or_else(|| too_many_requests(1))?;
+
+        let lifetime = Duration::from_secs(LIFETIME + caravel_host::random::range(0..LIFETIME));
+        let batches =
+            futures::stream::unfold(stream, Stream::next).take_until(request.expiry(lifetime));
+        Ok(stream_response(MEDIA_TYPE, batches))
+    }
+}
+
+impl Stream {
+    /// It runs before the response starts, so a client cannot stall the queue for slots by not reading.
+    async fn open(
+        dispatcher: Arc<Dispatcher>,
+        since: u64,
+        subscription: Arc<CancellationToken>,
+    ) -> Option<Self> {
+        let delivery = dispatcher.next(Position::Revision(since)).await?;
+        let slot = if delivery.size > LARGE {
+            Some(dispatcher.slots.acquire().await)
+        } else {
+            None
+        };
+        Some(Self {
+            dispatcher,
+            delivery,
+            slot,
+            _subscription: subscription,
+        })
+    }
+
+    /// `None` ends the stream, and the node resumes from its last whole batch.
+    async fn next(mut self) -> Option<(Bytes, Self)> {
+        if self.delivery.is_sent() {
+            drop(self.slot.take());
+            let position = Position::Cursor(self.delivery.cursor);
+            self.delivery = self.dispatcher.next(position).await?;
+        }
+        Some((self.delivery.next_bytes()?, self))
+    }
+}
