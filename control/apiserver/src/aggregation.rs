@@ -1,19 +1,15 @@
 //! API groups that other servers serve, registered by APIService objects. Upstream: k8s.io/kube-aggregator.
 //!
 //! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
-//! `discovery` merges that with our own. `resources` lists their objects, for `namespace_deletion` and `garbage` collection.
+//! `discovery` merges that with our own.
 
 pub(crate) mod availability;
 mod backend;
 pub(crate) mod computed;
 pub(crate) mod discovery;
-mod garbage;
 pub(crate) mod leader;
 pub(crate) mod metrics;
-mod namespace_deletion;
-mod owners;
 pub(crate) mod proxy;
-mod resources;
 
 use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_registry::aggregation::{group_version, service};
@@ -31,7 +27,7 @@ pub(crate) type Backends = Mutex<BTreeMap<String, BackendDiscovery>>;
 /// The discovery and OpenAPI documents of one extension server.
 #[derive(Clone)]
 pub(crate) struct BackendDiscovery {
-    resources: Arc<[Value]>,
+    pub resources: Arc<[Value]>,
     openapi: Option<Document>,
     swagger: Option<Extension>,
 }
@@ -51,7 +47,7 @@ pub(crate) fn remote(snapshot: &Snapshot, group: &str, version: &str) -> Option<
         .filter(|api| group_version(api) == (group, version) && is_remote(snapshot, api))
 }
 
-fn remotes(snapshot: &Snapshot) -> Vec<Arc<APIService>> {
+pub(crate) fn remotes(snapshot: &Snapshot) -> Vec<Arc<APIService>> {
     snapshot
         .all(None)
         .flatten()
@@ -59,6 +55,6 @@ fn remotes(snapshot: &Snapshot) -> Vec<Arc<APIService>> {
         .collect()
 }
 
-fn name(api: &APIService) -> &str {
+pub(crate) fn name(api: &APIService) -> &str {
     api.metadata.name()
 }

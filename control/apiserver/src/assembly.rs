@@ -1,24 +1,24 @@
 //! Puts an API server together, and the ways in: a socket, a call, and the verbs for this process.
 
 use crate::admission::dynamic;
+use crate::admission::service_range::ServiceRange;
 use crate::aggregation::availability;
 use crate::aggregation::computed::Groups;
 use crate::authentication::issuers::Authentication;
 use crate::authentication::refresh;
 use crate::authentication::settings::AuthenticationError;
 use crate::config::{Config, ConfigError};
-use crate::connection::accept;
 use crate::connection::body::Body;
 use crate::connection::outbox::Outbox;
 use crate::connection::streams::Streams;
-use crate::endpoints::grpc;
 use crate::endpoints::pages::Pages;
 use crate::filters::audit;
 use crate::filters::flow::Flow;
+use crate::grpc;
+use crate::internal::Internal;
+use crate::listener;
 use crate::request::offload;
 use crate::server::ApiServer;
-use crate::write::internal::Internal;
-use crate::write::service_range::ServiceRange;
 use caravel_auth::{Authenticator, Authorizer, UserInfo};
 use caravel_exporter::RequestMetrics;
 use caravel_schema::Schema;
@@ -49,7 +49,7 @@ impl ApiServer {
                         path: wanted.path.clone(),
                         cause,
                     })?;
-                accept::audit(writer).map_err(ConfigError::Thread)?;
+                audit::spawn::writer(writer).map_err(ConfigError::Thread)?;
                 Some(log)
             }
         };
@@ -112,12 +112,12 @@ impl ApiServer {
         tls: Arc<rustls::ServerConfig>,
         shutdown: CancellationToken,
     ) -> std::io::Result<()> {
-        accept::serve(self.clone(), listener, tls, shutdown).await
+        listener::serve(self.clone(), listener, tls, shutdown).await
     }
 
     /// Ends responses that are not read, and expires cached state. Never returns.
     pub async fn run_housekeeping(self: Arc<Self>) {
-        accept::sweep(self).await;
+        listener::sweep(self).await;
     }
 
     /// Checks the availability of aggregated APIs. Never returns.

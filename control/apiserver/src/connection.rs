@@ -1,16 +1,19 @@
-//! Connections: accepting them, reading request bodies and buffering responses.
+//! The state of connections, request bodies and buffered responses, and the pools that limit them. [`crate::listener`] accepts connections.
 
-pub(crate) mod accept;
 pub(crate) mod activity;
 pub(crate) mod body;
 pub(crate) mod coalescer;
+pub(crate) mod holder;
 pub(crate) mod inbox;
+pub(crate) mod keyed;
 pub(crate) mod outbox;
-mod pacer;
+pub(crate) mod pacer;
 pub(crate) mod peer;
-mod placement;
+pub(crate) mod placement;
 pub(crate) mod rare;
-mod slots;
+pub(crate) mod retry_after;
+pub(crate) mod slots;
+pub(crate) mod spawn;
 pub(crate) mod streams;
 pub(crate) mod unread;
 pub(crate) mod wrong_clocks;

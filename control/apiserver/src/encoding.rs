@@ -1,6 +1,7 @@
 //! Request and response encodings: JSON, YAML, protobuf, Table and older API versions.
 
 pub(crate) mod cached;
+pub(crate) mod cost;
 pub(crate) mod frame;
 pub(crate) mod indent;
 pub(crate) mod list;

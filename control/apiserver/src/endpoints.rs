@@ -4,7 +4,6 @@ mod components;
 pub(crate) mod discovery;
 pub(crate) mod documents;
 pub mod extra;
-pub(crate) mod grpc;
 pub(crate) mod health;
 pub(crate) mod pages;
 mod pod_resources;

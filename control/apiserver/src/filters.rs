@@ -1,10 +1,8 @@
 //! The filter chain that each request passes before its handler. The order is in `stack`.
 
 pub(crate) mod audit;
-pub(crate) mod authorization;
 mod decoding;
 pub(crate) mod flow;
 pub(crate) mod metrics;
 mod pools;
 pub(crate) mod stack;
-pub(crate) mod views;

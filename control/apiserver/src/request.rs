@@ -3,14 +3,11 @@
 pub(crate) mod context;
 pub(crate) mod decoding;
 pub(crate) mod freshness;
-pub(crate) mod holder;
 pub(crate) mod info;
-pub(crate) mod keyed;
 pub(crate) mod negotiate;
 pub mod offload;
 pub(crate) mod options;
 pub(crate) mod query;
-pub(crate) mod retry_after;
 pub(crate) mod selection;
 pub(crate) mod target;
 pub(crate) mod write_queue;

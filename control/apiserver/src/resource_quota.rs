@@ -5,7 +5,7 @@
 
 pub(crate) mod ledger;
 
-use crate::request::keyed::Keyed;
+use crate::connection::keyed::Keyed;
 use crate::request::{offload, write_queue};
 use caravel_api::{ApiError, Key, Revision};
 use caravel_store::{CommitError, Committed, Epoch, Snapshot, Store, Txn};

@@ -1,14 +1,15 @@
 //! What an API server is made of. `assembly` puts it together.
 
 use crate::admission::dynamic::{configuration, metrics};
+use crate::admission::settings::AdmissionSettings;
 use crate::aggregation::Backends;
 use crate::aggregation::computed::Groups;
 use crate::aggregation::leader::Leader;
 use crate::authentication::issuers::Authentication;
 use crate::authentication::limit::Limits;
 use crate::authentication::revocation::OpenRequests;
-use crate::config::AdmissionSettings;
 use crate::connection::inbox::Inbox;
+use crate::connection::keyed::Keyed;
 use crate::connection::outbox::Outbox;
 use crate::connection::streams::Streams;
 use crate::datastore_quota::DatastoreQuota;
@@ -18,7 +19,6 @@ use crate::filters::audit;
 use crate::filters::flow::Flow;
 use crate::outbound::pool::Pool;
 use crate::request::decoding::DecodingBudgets;
-use crate::request::keyed::Keyed;
 use crate::request::write_queue::WriteQueue;
 use crate::resource_quota::QuotaBatches;
 use caravel_auth::{Authenticator, Authority, Authorizer};

@@ -7,8 +7,8 @@ mod cluster_ips;
 mod families;
 mod node_port_order;
 
+use crate::admission::service_range::ip_key;
 use crate::admission::{Admission, Operation};
-use crate::write::service_range::ip_key;
 use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};

@@ -3,7 +3,7 @@
 //! Upstream: plugin/pkg/admission/network/denyserviceexternalips.
 
 use super::{Admission, New, Old};
-use crate::write::service_range;
+use crate::admission::service_range;
 use caravel_api::ApiError;
 use caravel_ingress_rules::CLASS;
 use caravel_net::{Port, node};

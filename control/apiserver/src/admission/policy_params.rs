@@ -2,7 +2,7 @@
 //! Upstream: pkg/registry/admissionregistration/*/authz.go.
 
 use super::{Admission, New, Old};
-use crate::filters::authorization;
+use crate::authorization;
 use caravel_api::kinds::split_api_version;
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectName, Path};
 use caravel_auth::Attributes;

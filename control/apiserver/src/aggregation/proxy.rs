@@ -5,7 +5,7 @@ use crate::aggregation::computed::forward::of_user;
 use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
 use crate::outbound::backend::{NO_RESPONSE, Unavailable};
-use crate::proxy::kubelet;
+use crate::outbound::kubelet;
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;

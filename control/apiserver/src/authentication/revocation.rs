@@ -1,5 +1,6 @@
 //! Refuses the credentials of revoked machines, and aborts the requests that they have open (ADR 74).
 
+use crate::connection::streams::Revocable;
 use caravel_auth::UserInfo;
 use caravel_auth::revocation::{Machine, Revoked, key};
 use caravel_store::Snapshot;
@@ -29,9 +30,6 @@ pub fn check(snapshot: &Snapshot, user: &UserInfo) -> Result<Option<Machine>, Re
 fn check_machine(snapshot: &Snapshot, machine: &Machine) -> Result<(), Revoked> {
     machine.check(machine_uid(snapshot, &machine.node).as_deref())
 }
-
-/// Keeps a request in [`OpenRequests`] until its last clone is dropped.
-pub(crate) type Revocable = Arc<CancellationToken>;
 
 /// The requests that were authenticated with a machine's credential, each with the token that aborts it.
 #[derive(Default)]

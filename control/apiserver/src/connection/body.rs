@@ -4,7 +4,7 @@
 //! memory is the snapshot it shares and one buffer. Nothing here parses.
 
 use crate::connection::inbox::Charge;
-use crate::request::retry_after::too_many_requests;
+use crate::connection::retry_after::too_many_requests;
 use bytes::{BufMut, Bytes, BytesMut};
 use caravel_api::ApiError;
 use futures::future::OptionFuture;

@@ -1,7 +1,7 @@
 //! The memory of request bodies, over HTTP and gRPC. It is charged as bytes arrive, so announcing a body takes nothing from others.
 
-use crate::request::holder::Holder;
-use crate::request::keyed::Keyed;
+use crate::connection::holder::Holder;
+use crate::connection::keyed::Keyed;
 use caravel_host::memory;
 use caravel_host::shares::{OverShare, Permit, Pool};
 use http::HeaderMap;

@@ -5,9 +5,8 @@
 //! refused. Upstream: apiserver/pkg/storage/cacher/cache_watcher.go (`add`), apiserver/pkg/server/filters/timeout.go.
 
 use crate::connection::body::{Body, BoxError, Footprint};
-use crate::encoding::respond;
-use crate::request::holder::Holder;
-use crate::request::retry_after::{RetryAfter, too_many_requests};
+use crate::connection::holder::Holder;
+use crate::connection::retry_after::{RetryAfter, too_many_requests};
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_host::memory;
@@ -144,23 +143,20 @@ impl Outbox {
         Ok(())
     }
 
-    /// The same response, counted from now on. `stream` ends it.
+    /// The same response, counted from now on. `stream` ends it. A client with too many unread bytes gets 429 instead.
     pub(crate) fn send(
         self: &Arc<Self>,
         mut response: Response<Body>,
         client: &Client,
         stream: CancellationToken,
-    ) -> Response<Body> {
+    ) -> Result<Response<Body>, ApiError> {
         let seat = response.extensions_mut().remove::<Seat>();
         let pace = response.extensions().get().copied();
         if response.body().is_end_stream() {
-            return response;
+            return Ok(response);
         }
         if client.bytes.load(Relaxed) > CLIENT_ROOM {
-            return respond::error(
-                &too_many_requests(1),
-                crate::request::negotiate::Accepted::default(),
-            );
+            return Err(too_many_requests(1));
         }
         let mut footprint: Footprint = response.extensions_mut().remove().unwrap_or_default();
         footprint.owns_frames |= pace == Some(Pace::PassedOn);
@@ -179,7 +175,7 @@ impl Outbox {
         });
         let shard = &self.answers[caravel_host::random::range(0..SHARDS)];
         shard.lock().push(Arc::downgrade(&answer));
-        response.map(|body| {
+        Ok(response.map(|body| {
             let sending = TrackedBody {
                 body,
                 rest: Bytes::new(),
@@ -189,7 +185,7 @@ impl Outbox {
                 answer,
             };
             sending.boxed_unsync()
-        })
+        }))
     }
 
     /// Whether more is kept than there is room for, with the bytes that readers keep of the past.

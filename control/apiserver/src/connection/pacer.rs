@@ -20,7 +20,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 
 use crate::connection::body::{Body, BoxError};
-use crate::request::holder::Holder;
+use crate::connection::holder::Holder;
 
 /// Bytes per core and round: a few milliseconds of work.
 const BUDGET: usize = 512 << 10;

@@ -2,7 +2,7 @@
 //!
 //! A connection counts for its address until a request has authenticated, and then for that user: all pods of a node share an address.
 
-use crate::request::holder::Holder;
+use crate::connection::holder::Holder;
 use caravel_host::memory;
 use caravel_host::shares::{OverShare, Permit, Pool};
 use parking_lot::Mutex;

@@ -1,13 +1,15 @@
 //! The pools of long-running requests, which take no seat in priority and fairness.
 
-use crate::authentication::revocation::Revocable;
-use crate::request::holder::Holder;
-use crate::request::retry_after::too_many_requests;
+use crate::connection::holder::Holder;
+use crate::connection::retry_after::too_many_requests;
 use caravel_api::ApiError;
 use caravel_host::memory;
 use caravel_host::shares::{Permit, Pool};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
+
+/// Aborts a request if its machine is revoked. The server tracks the request until the last clone is dropped.
+pub(crate) type Revocable = Arc<CancellationToken>;
 
 /// A machine with one core gets as many as one with two.
 const WATCHES_PER_CORE: usize = 32_768;

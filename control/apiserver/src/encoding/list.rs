@@ -14,10 +14,10 @@ use http_body_util::BodyExt;
 use serde_json::{Value, json};
 
 use crate::connection::body::{Body, Footprint, Listing};
+use crate::connection::holder::Holder;
 use crate::encoding::respond;
 use crate::encoding::shape::Include;
 use crate::request::context::RequestContext;
-use crate::request::holder::Holder;
 use crate::request::negotiate::{Accepted, Encoding};
 use format::{Encoder, Format};
 pub(crate) use format::{GRPC, with_type};

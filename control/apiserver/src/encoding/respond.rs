@@ -231,6 +231,18 @@ pub(crate) fn text(status: StatusCode, text: impl Into<bytes::Bytes>) -> Respons
     response
 }
 
+/// The message of a `Status` object.
+pub(crate) fn status_message(body: &[u8]) -> String {
+    #[derive(serde::Deserialize)]
+    struct StatusBody {
+        message: String,
+    }
+    match serde_json::from_slice::<StatusBody>(body) {
+        Ok(status) => status.message,
+        Err(_) => String::from_utf8_lossy(body).into_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

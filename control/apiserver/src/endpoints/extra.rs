@@ -2,12 +2,12 @@
 //!
 //! Their requests pass through the same filters as any other. This module has all that their handlers may use of the server.
 
+use crate::authorization;
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::{Outbox, Pace};
 use crate::connection::streams::Abort;
 use crate::encoding::respond;
 use crate::endpoints::verbs::watch::ended;
-use crate::filters::authorization;
 use crate::request::context::{RequestContext, Resources};
 use crate::request::freshness;
 use crate::server::ApiServer;
@@ -24,10 +24,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-pub use crate::proxy::kubelet::send as send_to_node;
-pub use crate::request::holder::Holder;
+pub use crate::connection::holder::Holder;
+pub use crate::connection::retry_after::too_many_requests;
+pub use crate::outbound::kubelet::send as send_to_node;
 pub use crate::request::offload;
-pub use crate::request::retry_after::too_many_requests;
 
 /// The requests that an extra route serves.
 #[derive(Clone, Copy)]

@@ -3,7 +3,7 @@
 //! A snapshot shares everything with the live state that has not changed since, so keeping a few is cheap; their number is bounded all the same.
 //! The holder with the most snapshots loses its oldest.
 
-use crate::request::holder::Holder;
+use crate::connection::holder::Holder;
 use caravel_api::{ResourceType, ResourceTypeRef, Revision};
 use caravel_store::Snapshot;
 use parking_lot::Mutex;

@@ -2,10 +2,10 @@
 //! get the object may read it. Likewise, a report on a collection needs the right to list it.
 
 use crate::aggregation::computed::forward;
+use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::respond;
 use crate::endpoints::ui::{MayList, Report};
-use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, ObjectName, ResourceType};

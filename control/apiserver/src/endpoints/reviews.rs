@@ -2,9 +2,9 @@
 //! Upstream: pkg/registry/{authentication,authorization}.
 
 use crate::authentication::revocation;
+use crate::authorization::views::View;
 use crate::connection::body::Body;
 use crate::endpoints::subresource::{decoded, shown};
-use crate::filters::views::View;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, time};

@@ -2,10 +2,10 @@
 //!
 //! The node is named by the connection's certificate alone. Its tunnel closes when the Node is deleted.
 
-use crate::connection::accept;
 use crate::connection::body::{Body, empty};
 use crate::connection::peer::Peer;
-use crate::proxy::{node_proxy, pod_network};
+use crate::connection::spawn;
+use crate::outbound::{nodes, pod_network};
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind as _, ObjectName};
@@ -39,7 +39,7 @@ pub(crate) async fn serve(
     // Not 404, which tells the node that this server has no tunnels.
     let uid = uid(&api.store, name)
         .ok_or_else(|| ApiError::unavailable(format!("node {name:?} is not registered")))?;
-    let node = node_proxy::node(api, name)?;
+    let node = nodes::node(api, name)?;
     let advice = advice(&api.store.snapshot(), &node.host, source);
     let considered = api.dialer.consider(&node, source, &offer, advice.period);
     let reservation = considered.await.map_err(|_| {
@@ -54,7 +54,7 @@ pub(crate) async fn serve(
     let upgrade = hyper::upgrade::on(&mut request);
     let distrusted = api.authority.revoked(peer.certificates);
     let (store, ending) = (api.store.clone(), api.ending.clone());
-    accept::drive(async move {
+    spawn::drive(async move {
         let revoked = async {
             tokio::select! {
                 () = deleted(&store, &node.name, &uid) => {}

@@ -3,11 +3,11 @@
 //! They run a program as root, so the caller must be allowed everything, not only this path.
 
 use crate::aggregation::computed::forward;
+use crate::authorization;
 use crate::connection::body::{self, Body};
 use crate::encoding::respond;
-use crate::filters::authorization;
-use crate::proxy::kubelet::{self, Endpoint};
-use crate::proxy::node_proxy;
+use crate::outbound::kubelet::{self, Endpoint};
+use crate::outbound::nodes;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::server::ApiServer;
@@ -59,7 +59,7 @@ pub(crate) async fn serve(
             let mut headers = HeaderMap::new();
             headers.insert(ON_BEHALF_OF, user.map_err(ApiError::internal)?);
             let relay = Relay {
-                machine: Machine::Node(node_proxy::node(api, machine)?),
+                machine: Machine::Node(nodes::node(api, machine)?),
                 // A node that has taken over an absent one's address refuses that one's calls.
                 prefix: format!("/upgrade/{machine}/"),
                 headers,
@@ -117,7 +117,7 @@ impl Relay {
             code => {
                 // The client must not take a machine's other codes for this server's.
                 let code = if code == 409 { code } else { 503 };
-                let message = crate::endpoints::grpc::call::message(&body);
+                let message = respond::status_message(&body);
                 Err(ApiError::new(code, "UpgradeRefused", message))
             }
         }

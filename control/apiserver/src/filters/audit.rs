@@ -9,11 +9,12 @@ mod bodies;
 mod event;
 pub(crate) mod file;
 pub(crate) mod policy;
+pub(crate) mod spawn;
 
 use crate::connection::body::{self, Body};
+use crate::connection::holder::Holder;
 use crate::connection::peer::Peer;
 use crate::request::context::RequestContext;
-use crate::request::holder::Holder;
 use bodies::{Captured, Truncated};
 use caravel_auth::UserInfo;
 use caravel_exporter::prometheus::{IntCounter, IntCounterVec, Opts};

@@ -1,13 +1,13 @@
 //! Reserves the memory for decoding a request's body and the object that it names, before the request takes a seat.
 
 use crate::connection::body::{self, Body};
-use crate::endpoints::verbs::list::encoding_cost;
+use crate::connection::holder::Holder;
+use crate::connection::retry_after::too_many_requests;
+use crate::encoding::cost::encoding_cost;
 use crate::request::context::RequestContext;
 use crate::request::decoding::{Account, EXPANSION, MAX_PRICED, Reservation, SMALL};
-use crate::request::holder::Holder;
 use crate::request::info::Route;
 use crate::request::offload;
-use crate::request::retry_after::too_many_requests;
 use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_host::memory::{Turn, large_object_turn};

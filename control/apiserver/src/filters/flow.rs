@@ -11,8 +11,8 @@ mod metrics;
 mod relists;
 pub(crate) mod schema;
 
+use crate::connection::retry_after::{RetryAfter, too_many_requests};
 use crate::request::info::RequestInfo;
-use crate::request::retry_after::{RetryAfter, too_many_requests};
 use accounts::{AccountFlows, OwnFlow};
 use caravel_api::{ApiError, Revision};
 use caravel_auth::UserInfo;

@@ -2,11 +2,11 @@
 
 use crate::aggregation;
 use crate::connection::body::{self, Body, ReadError};
+use crate::connection::holder::Holder;
 use crate::connection::inbox::Charge;
 use crate::connection::streams::{Kind, StreamSlot};
-use crate::proxy::kubelet::wants_upgrade;
+use crate::outbound::kubelet::wants_upgrade;
 use crate::request::context::RequestContext;
-use crate::request::holder::Holder;
 use crate::request::info::Route;
 use crate::server::ApiServer;
 use caravel_api::ApiError;

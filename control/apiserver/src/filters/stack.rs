@@ -4,21 +4,21 @@
 //! (`DefaultBuildHandlerChain`).
 
 use crate::authentication::{revocation, sign_in};
+use crate::authorization::views::View;
+use crate::authorization::{allowed, decide};
 use crate::connection::body::{self, Body};
 use crate::connection::outbox::Seat;
 use crate::connection::peer::Peer;
 use crate::connection::streams::Abort;
 use crate::connection::unread::UnreadBody;
 use crate::encoding::respond;
-use crate::endpoints::grpc;
 use crate::endpoints::router;
 use crate::filters::audit::{AuditContext, Outcome};
-use crate::filters::authorization::{allowed, decide};
 use crate::filters::decoding;
 use crate::filters::flow::schema::Schema;
 use crate::filters::metrics;
 use crate::filters::pools;
-use crate::filters::views::View;
+use crate::grpc;
 use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self};

@@ -1,9 +1,9 @@
 //! Sends a request to a host, or to a ready endpoint of a Service through that endpoint's node.
 
 use super::tls::Tls;
-use crate::connection::accept;
 use crate::connection::body::{Body, BoxError, full};
-use crate::proxy::pod_network::{self, Address};
+use crate::connection::spawn;
+use crate::outbound::pod_network::{self, Address};
 use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ObjectName;
@@ -91,7 +91,7 @@ impl Backend {
     async fn open(&self, server: &ApiServer, to: &Address) -> Result<SendRequest<Body>, BoxError> {
         let stream = Box::new(self.dial(server, to).await?);
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
-        accept::drive(async move {
+        spawn::drive(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection to a backend closed");
             }

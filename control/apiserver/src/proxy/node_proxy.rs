@@ -1,22 +1,23 @@
 //! Requests that end on a node: logs, exec, attach, port-forward, and the node proxy. They are checked here and passed on as bytes.
 //! Upstream: pkg/registry/core/pod/strategy.go (`LogLocation`, `streamLocation`), pkg/registry/core/node/strategy.go.
 
+use crate::authorization;
 use crate::connection::body::{Body, empty};
 use crate::connection::outbox::Pace;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
-use crate::filters::authorization;
-use crate::proxy::kubelet::{self, KubeletError};
+use crate::outbound::kubelet;
+use crate::outbound::nodes::{node, unreachable};
 use crate::proxy::path::{add_slash, wanted};
 use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
 use crate::server::ApiServer;
-use caravel_api::{ApiError, FieldError, FieldErrors, Kind, ObjectMetaExt, ObjectName, Path};
+use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, ObjectName, Path};
 use caravel_tunnel::protocol::{ROUTE, VALIDITY};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
-use k8s_openapi::api::core::v1::{Node, Pod};
+use k8s_openapi::api::core::v1::Pod;
 use std::sync::Arc;
 
 fn pod(api: &ApiServer, target: &Target) -> Result<Arc<Pod>, ApiError> {
@@ -26,26 +27,6 @@ fn pod(api: &ApiServer, target: &Target) -> Result<Arc<Pod>, ApiError> {
         .get::<Pod>(&name)
         .map_err(ApiError::internal)?
         .ok_or_else(|| ApiError::not_found(&target.resource_type, &target.name))
-}
-
-pub(crate) fn node(api: &ApiServer, name: &str) -> Result<caravel_tunnel::Node, ApiError> {
-    let found = api
-        .store
-        .snapshot()
-        .get::<Node>(&ObjectName::cluster(name))
-        .map_err(ApiError::internal)?;
-    let found = found.ok_or_else(|| ApiError::not_found(Node::resource_type(), name))?;
-    kubelet::target(&found).map_err(unreachable)
-}
-
-/// Upstream's text before the cause, which `caravel doctor` looks for.
-pub const DIAL_ERROR: &str = "error dialing backend: ";
-
-pub(crate) fn unreachable(error: KubeletError) -> ApiError {
-    match error {
-        error @ KubeletError::NoAddress => ApiError::bad_request(error.to_string()),
-        error => ApiError::internal(format!("{DIAL_ERROR}{error}")),
-    }
 }
 
 fn node_name(pod: &Pod) -> &str {

@@ -1,7 +1,7 @@
 //! The path of a proxy subresource: `[scheme:]name[:port]`, and the slash after `proxy`.
 
 use crate::connection::body::{Body, empty};
-use crate::proxy::kubelet;
+use crate::outbound::kubelet;
 use crate::request::context::RequestContext;
 use http::{Method, Request, Response, StatusCode, header};
 

@@ -5,10 +5,10 @@
 
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
-use crate::proxy::kubelet::{self, ClientHost, Endpoint};
+use crate::outbound::kubelet::{self, ClientHost, Endpoint};
+use crate::outbound::pod_network;
 use crate::proxy::links::Links;
 use crate::proxy::path::{add_slash, wanted};
-use crate::proxy::pod_network;
 use crate::request::context::RequestContext;
 use crate::request::target::Target;
 use crate::server::ApiServer;

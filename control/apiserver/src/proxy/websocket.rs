@@ -1,11 +1,11 @@
 //! Sends a pod's log or a watch as WebSocket messages to a client that asks for an upgrade.
 //! Upstream: streaming/pkg/httpstream/wsstream, and `HandleWS` in apiserver/pkg/endpoints/handlers/watch.go.
 
-use crate::connection::accept;
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::outbox::{Client, Outbox};
+use crate::connection::spawn;
 use crate::connection::streams::StreamSlot;
-use crate::proxy::kubelet::wants_upgrade;
+use crate::outbound::kubelet::wants_upgrade;
 use base64::Engine as _;
 use bytes::{Bytes, BytesMut};
 use caravel_api::ApiError;
@@ -130,8 +130,10 @@ pub(crate) fn offer(
         reader.end = slot.abort.clone();
         stream.extensions_mut().insert(slot.holder.clone());
     }
-    let stream = outbox.send(stream, &reader, reader.end.clone()).into_body();
-    accept::drive(async move {
+    let stream = outbox
+        .send(stream, &reader, reader.end.clone())?
+        .into_body();
+    spawn::drive(async move {
         let _slot = slot;
         let sent = reader
             .end

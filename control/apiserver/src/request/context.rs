@@ -1,9 +1,9 @@
 //! The context of one request: its user, attributes and audit annotations.
 
-use crate::authentication::revocation::Revocable;
 use crate::connection::body::{self, Body};
+use crate::connection::holder::Holder;
 use crate::connection::peer::Peer;
-use crate::request::holder::Holder;
+use crate::connection::streams::Revocable;
 use crate::request::info::RequestInfo;
 use crate::request::negotiate::Accepted;
 use crate::request::query::Query;

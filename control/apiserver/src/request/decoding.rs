@@ -3,8 +3,8 @@
 //! A write keeps several copies of its object while it waits for webhooks and for Raft, and a patch of a few bytes decodes an object
 //! of any size. So it reserves memory by the worst case for its JSON, and waits while the same account's earlier writes use the budget.
 
-use crate::request::holder::Holder;
-use crate::request::keyed::Keyed;
+use crate::connection::holder::Holder;
+use crate::connection::keyed::Keyed;
 use caravel_auth::UserInfo;
 use caravel_host::memory;
 use std::sync::Arc;

@@ -12,7 +12,7 @@ use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_host::shares::{Permit, Pool};
 use caravel_host::{Backoff, PerHost, blocking};
 
-use crate::request::holder::Holder;
+use crate::connection::holder::Holder;
 
 /// Costs are in bytes of JSON to decode. Work of this size takes a few milliseconds. A debug build is several times slower.
 pub(crate) const MEDIUM: usize = if cfg!(debug_assertions) {

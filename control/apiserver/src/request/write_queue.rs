@@ -3,7 +3,7 @@
 //! The store refuses every write while 64 MiB of them wait. Small writes are bounded by the seats of priority and fairness, and
 //! these turns keep the others below the rest.
 
-use crate::request::holder::Holder;
+use crate::connection::holder::Holder;
 use caravel_host::fair::{FairPermit, FairSemaphore};
 use caravel_store::{Change, Txn};
 

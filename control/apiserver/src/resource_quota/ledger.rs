@@ -1,6 +1,6 @@
 //! Decides which writes of a batch fit their quotas and each other on one snapshot, and sums their charges. Pure.
 
-use crate::admission::replacement::replacement;
+use crate::replacement::replacement;
 use caravel_api::{ApiError, Key, Kind, ObjectMetaExt, Revision};
 use caravel_pod::resources::{self, ResourceList};
 use caravel_store::{Change, Expect, Snapshot};

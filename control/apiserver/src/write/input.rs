@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// An object for [`Internal`](crate::Internal), typed or as a value.
 pub struct Input {
-    pub(super) name: String,
+    pub(crate) name: String,
     typed: Option<Box<dyn Object>>,
     /// It gives the write's cost, shows empty lists and maps, and is decoded for a retry.
     json: Vec<u8>,
@@ -36,12 +36,12 @@ impl From<Value> for Input {
 }
 
 impl Input {
-    pub(super) fn cost(&self) -> usize {
+    pub(crate) fn cost(&self) -> usize {
         self.json.len()
     }
 
     /// The object for one attempt, as if it had been decoded from a request.
-    pub(super) fn object(
+    pub(crate) fn object(
         &mut self,
         resource_type: &ResourceType,
     ) -> Result<Box<dyn Object>, ApiError> {

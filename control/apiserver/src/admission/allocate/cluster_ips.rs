@@ -2,7 +2,7 @@
 
 use super::families;
 use crate::admission::Admission;
-use crate::write::service_range::{self as range, ip_key};
+use crate::admission::service_range::{self as range, ip_key};
 use caravel_api::{Encoded, FieldError, Path, generate, time};
 use caravel_net::Family;
 use caravel_registry::Object as _;

@@ -2,7 +2,7 @@
 
 use super::configuration::Expression;
 use super::request::{Objects, Request};
-use crate::filters::authorization;
+use crate::authorization;
 use caravel_api::selector::parse_fields;
 use caravel_auth::{Attributes, UserInfo};
 use caravel_cel::{AccessCheck, Budget, Failure, Host, Value};

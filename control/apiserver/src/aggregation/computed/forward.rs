@@ -5,7 +5,7 @@
 
 use crate::aggregation::leader::LeaderLocation;
 use crate::connection::body::{Body, empty, full};
-use crate::proxy::kubelet::{self, Endpoint};
+use crate::outbound::kubelet::{self, Endpoint};
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::ApiError;

@@ -5,7 +5,7 @@
 //! GET finds one of its objects without the release's labels. So Helm, and only Helm, is told that
 //! the entry does not exist. See ADR 39.
 
-use crate::filters::authorization;
+use crate::authorization;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use crate::write::DeleteOptions;

@@ -1,6 +1,7 @@
 //! The outbox's limits, on paused time.
 
 use super::*;
+use crate::encoding::respond;
 use http::StatusCode;
 
 const MB: usize = 1 << 20;
@@ -18,6 +19,7 @@ fn send(outbox: &Arc<Outbox>, client: &Client, size: usize, pace: Option<Pace>) 
     }
     let stream = CancellationToken::new();
     let response = outbox.send(response, client, stream.clone());
+    let response = response.unwrap_or_else(|error| respond::error(&error, Default::default()));
     Sent {
         body: response.into_body(),
         client: client.clone(),
@@ -74,7 +76,7 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
         let mut response = respond::plain(StatusCode::OK, "text/plain", vec![0; MB].into());
         response.extensions_mut().insert(Seat(seats.clone()));
         let response = outbox.send(response, &client, CancellationToken::new());
-        response.into_body()
+        response.unwrap().into_body()
     });
     let _unread = slow.frame().await;
     outbox.sweep(0);
@@ -146,7 +148,10 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
             response.extensions_mut().insert(pace);
             let client = Client::new(CancellationToken::new());
             let stream = CancellationToken::new();
-            let mut body = outbox.send(response, &client, stream.clone()).into_body();
+            let mut body = outbox
+                .send(response, &client, stream.clone())
+                .unwrap()
+                .into_body();
             (stream, body.frame().await, body)
         };
         let slow = unread(&other, 2 * MB, Footprint::default()).await;

@@ -15,7 +15,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 use super::format::Encoder;
 use super::item::Item;
 use crate::connection::body::{self, Body, BoxError};
-use crate::request::holder::Holder;
+use crate::connection::holder::Holder;
 use crate::request::offload;
 
 /// Bytes of objects in one piece.

@@ -2,8 +2,8 @@
 
 use super::{decoded, same, shown};
 use crate::authentication::revocation;
+use crate::authorization::views::View;
 use crate::connection::body::Body;
-use crate::filters::views::View;
 use crate::request::context::RequestContext;
 use crate::request::options::WriteOptions;
 use crate::server::ApiServer;

@@ -2,12 +2,12 @@
 
 use super::object::RequestObject;
 use super::{protobuf_to_json, read, writer, written, yaml_to_json};
+use crate::authorization;
 use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::respond;
 use crate::encoding::shape;
 use crate::endpoints::verbs::list;
-use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::decoding::MAX_PRICED;
 use crate::request::freshness;

@@ -6,11 +6,12 @@
 
 use crate::connection::body::Body;
 use crate::conversion;
+use crate::encoding::cost::encoding_cost;
 use crate::encoding::list::{Item, List};
-use crate::encoding::shape::{self, Include};
+use crate::encoding::shape::Include;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
-use crate::request::negotiate::{Accepted, Encoding, Shape};
+use crate::request::negotiate::Shape;
 use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use caravel_api::{
     ApiError, FieldError, Key, KeyRange, Path, ResourceType, ResourceTypeRef, Revision,
 };
-use caravel_store::{Entry, Snapshot};
+use caravel_store::{Gone, Snapshot};
 use http::Response;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -177,28 +178,6 @@ pub(crate) async fn list(
     answer(context, resource_type, items.collect(), Value::Object(meta))
 }
 
-/// The cost of showing a stored object in the form that a client accepts, as [`offload`] counts.
-pub(crate) fn encoding_cost(
-    resource_type: &ResourceType,
-    accepted: Accepted,
-    entry: &Entry,
-) -> usize {
-    let bytes = entry.json.len();
-    let is_decoded = accepted.shape == Shape::Table
-        || accepted.encoding == Encoding::Yaml
-        || !shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
-    if is_decoded {
-        bytes
-    } else if accepted.shape == Shape::Object
-        && accepted.encoding == Encoding::Json
-        && !accepted.pretty
-    {
-        bytes / 256
-    } else {
-        bytes / 8
-    }
-}
-
 fn answer(
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
@@ -287,7 +266,7 @@ async fn start(
         if token.has_expired(caravel_api::time::now().as_second()) {
             return Err(gone());
         }
-        let snapshot = freshness::exactly(api, resource_type, revision, gone).await?;
+        let snapshot = exactly(api, resource_type, revision, gone).await?;
         return Ok(Start {
             range: token.position.seek(&snapshot, range),
             snapshot,
@@ -307,7 +286,7 @@ async fn start(
                         "The resourceVersion for the provided list is too old. ({revision})"
                     ))
                 };
-                freshness::exactly(api, resource_type, revision, gone).await?
+                exactly(api, resource_type, revision, gone).await?
             } else {
                 freshness::at_least(&api.store, revision).await?
             }
@@ -386,6 +365,25 @@ pub(crate) fn deleted(
         objects.into_iter().map(Item::from).collect(),
         json!({ "resourceVersion": revision.to_string() }),
     )
+}
+
+/// The objects of one kind as they were at exactly `revision`, whichever server was asked then.
+///
+/// # Errors
+/// 504 if this server does not reach it in time; `gone` if nothing tells any more what was there.
+async fn exactly(
+    api: &ApiServer,
+    resource_type: &ResourceType,
+    revision: Revision,
+    gone: impl FnOnce() -> ApiError,
+) -> Result<Snapshot, ApiError> {
+    if let Some(page) = api.pages.at(resource_type, revision) {
+        return Ok(page);
+    }
+    freshness::at_least(&api.store, revision).await?;
+    offload::reserve(offload::MEDIUM).await;
+    let past = api.store.past(&resource_type.prefix(None).start, revision);
+    past.map_err(|Gone| gone())
 }
 
 #[cfg(test)]

@@ -6,9 +6,9 @@ mod status;
 pub(crate) use apply::apply_error;
 
 use super::{check_depth, read, writer, written, yaml_to_json};
+use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::version;
-use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions, refuse};

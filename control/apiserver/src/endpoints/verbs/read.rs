@@ -7,9 +7,9 @@
 use crate::connection::body::Body;
 use crate::conversion;
 use crate::encoding::cached::Cacheable;
+use crate::encoding::cost::encoding_cost;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
-use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::{Encoding, Shape};
@@ -30,12 +30,7 @@ pub(crate) async fn get(
     let entry = snapshot
         .entry(&target.key())
         .ok_or_else(|| ApiError::not_found(&target.resource_type, &target.name))?;
-    offload::reserve(list::encoding_cost(
-        &target.version,
-        context.accepted,
-        &entry,
-    ))
-    .await;
+    offload::reserve(encoding_cost(&target.version, context.accepted, &entry)).await;
     let include = Include::parse(context.query.get("includeObject"))?;
     let cacheable = Cacheable::new(&target.version, &entry);
     if (context.accepted.encoding, context.accepted.shape) == (Encoding::Protobuf, Shape::Object)
@@ -66,6 +61,6 @@ pub(crate) async fn snapshot(
     match context.query.text("resourceVersion") {
         None => freshness::current(store).await,
         Some("0") => Ok(store.snapshot()),
-        Some(text) => freshness::at_least(store, list::parse(text)?).await,
+        Some(text) => freshness::at_least(store, super::list::parse(text)?).await,
     }
 }

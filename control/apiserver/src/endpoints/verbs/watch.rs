@@ -6,13 +6,13 @@
 
 use crate::connection::body::{Body, BoxError, Footprint};
 use crate::connection::coalescer::Coalescer;
+use crate::connection::holder::Holder;
 use crate::connection::outbox::Pace;
 use crate::connection::rare::rare;
 use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
-use crate::request::holder::Holder;
 use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;

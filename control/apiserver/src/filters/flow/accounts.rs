@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 
-use crate::request::keyed::Keyed;
+use crate::connection::keyed::Keyed;
 
 /// Accounts of a namespace with requests in progress that have a flow of their own. Further ones share one.
 const OWN_FLOWS: usize = 4;

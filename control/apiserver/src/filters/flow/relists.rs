@@ -11,8 +11,8 @@ use caravel_auth::user::{DNS_SERVER, INGRESS_PROXY};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
+use crate::connection::keyed::Keyed;
 use crate::request::info::RequestInfo;
-use crate::request::keyed::Keyed;
 
 /// How many lists of pods, and of other kinds, may wait for a seat.
 const ADMITTED: usize = 128;

@@ -8,10 +8,10 @@ use http::Response;
 use serde_json::Value;
 
 use super::{Patch, invalid_patch};
+use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::version;
 use crate::endpoints::verbs::{decode, written};
-use crate::filters::authorization;
 use crate::request::context::RequestContext;
 use crate::request::options::Validation;
 use crate::write::{Current, Origin, Request, Target, Verb, Writer};

@@ -1,9 +1,9 @@
 //! Encodes the events and bookmarks of one watch: as objects, Table rows or metadata, in JSON or protobuf.
 
 use crate::encoding::cached::Cacheable;
+use crate::encoding::cost::encoding_cost;
 use crate::encoding::frame;
 use crate::encoding::shape::{self, Include};
-use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::{Accepted, Encoding, Shape};
 use bytes::Bytes;
@@ -42,7 +42,7 @@ impl Form {
             shape: self.shape,
             ..Accepted::default()
         };
-        list::encoding_cost(&self.resource_type, accepted, entry)
+        encoding_cost(&self.resource_type, accepted, entry)
     }
 
     /// As [`cost`](Self::cost), unless another watcher has encoded the frame already.

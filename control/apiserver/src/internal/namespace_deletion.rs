@@ -3,7 +3,7 @@
 //! An unavailable server blocks the deletion: its objects would otherwise appear in the next namespace of that name.
 
 use super::resources::{self, StoredKind};
-use crate::write::internal::Internal;
+use crate::internal::Internal;
 use caravel_api::ApiError;
 use serde_json::json;
 

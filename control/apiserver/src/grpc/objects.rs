@@ -4,11 +4,12 @@
 //! Nothing is decided here. Credentials are those of the call; impersonation headers are passed on.
 
 use super::call::{
-    Call, StreamedResponse, code, dry_run, flag, message, object_path, path, whole, with_query,
+    Call, StreamedResponse, code, dry_run, flag, object_path, path, whole, with_query,
 };
 use super::{pod_logs, scale, usage};
 use crate::connection::body::Body;
 use crate::encoding::list::{GRPC, with_type};
+use crate::encoding::respond::status_message;
 use bytes::{Buf as _, Bytes, BytesMut};
 use caravel_rpc::cluster::v1::objects_server::Objects;
 use caravel_rpc::cluster::v1::{
@@ -140,7 +141,7 @@ fn event(line: &[u8]) -> Result<WatchObjectsResponse, Status> {
         .and_then(|failed: Failed| StatusCode::from_u16(failed.code).ok());
     Err(Status::new(
         status.map_or(Code::Internal, code),
-        message(object),
+        status_message(object),
     ))
 }
 

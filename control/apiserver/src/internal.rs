@@ -1,6 +1,14 @@
 //! The verbs for callers in this process: controllers, scheduler, start-up. They run the same stages as over HTTP (defaults, admission,
 //! validation, managed fields), without a socket, a body or authorization: who may call is decided by who holds the value.
 
+mod garbage;
+mod namespace_deletion;
+mod node_requests;
+mod node_shares;
+mod node_volumes;
+mod owners;
+mod resources;
+
 use crate::connection::body::{Body, empty, full};
 use crate::conversion;
 use crate::endpoints::subresource;

@@ -1,9 +1,9 @@
 //! Sends the leader's own requests to a node's port.
 
 use crate::connection::body::Body;
-use crate::proxy::kubelet;
-use crate::proxy::node_proxy::{node, unreachable};
-use crate::write::internal::Internal;
+use crate::internal::Internal;
+use crate::outbound::kubelet;
+use crate::outbound::nodes::{node, unreachable};
 use caravel_api::ApiError;
 use http::{Request, Response, header, request};
 use http_body_util::BodyExt;

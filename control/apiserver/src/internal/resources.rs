@@ -1,10 +1,10 @@
 //! Lists the resources that extension servers store, and their objects.
 
-use super::{name, remotes};
+use crate::aggregation::{name, remotes};
+use crate::internal::Internal;
 use crate::request::offload;
 use crate::request::query::escape;
 use crate::server::ApiServer;
-use crate::write::internal::Internal;
 use caravel_api::ApiError;
 use caravel_registry::aggregation::group_version;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};

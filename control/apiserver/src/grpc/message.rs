@@ -1,8 +1,8 @@
 //! Reads a call's message before tonic does, through the same pool and deadline as an HTTP body.
 
 use crate::connection::body::{self, Body, ReadError};
+use crate::connection::holder::Holder;
 use crate::connection::inbox::{Charge, Inbox};
-use crate::request::holder::Holder;
 use http::Request;
 use tonic::Status;
 

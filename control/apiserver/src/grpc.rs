@@ -5,7 +5,7 @@
 //! through too: each of their calls becomes a request over HTTP, which is asked the same questions. Every caller is
 //! authenticated before its message is read, and one without a user may send only a few KiB.
 
-pub(crate) mod call;
+mod call;
 mod health;
 mod message;
 mod objects;

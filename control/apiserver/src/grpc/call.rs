@@ -4,6 +4,7 @@ use super::unrouted;
 use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
 use crate::connection::streams::Abort;
+use crate::encoding::respond;
 use crate::request::context::FromGrpc;
 use crate::server::ApiServer;
 use bytes::Bytes;
@@ -138,7 +139,7 @@ impl Call {
         };
         Err(Status::new(
             code,
-            explanation.unwrap_or_else(|| message(&said)),
+            explanation.unwrap_or_else(|| respond::status_message(&said)),
         ))
     }
 
@@ -162,18 +163,6 @@ pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
         )),
         Ok(Err(error)) => Err(Status::internal(error.to_string())),
         Err(_) => Err(Status::deadline_exceeded("timed out reading the response")),
-    }
-}
-
-/// The message of a `Status` object.
-pub(crate) fn message(said: &[u8]) -> String {
-    #[derive(Deserialize)]
-    struct StatusBody {
-        message: String,
-    }
-    match serde_json::from_slice::<StatusBody>(said) {
-        Ok(said) => said.message,
-        Err(_) => String::from_utf8_lossy(said).into_owned(),
     }
 }
 

@@ -11,7 +11,7 @@ use http_body_util::{BodyExt, Limited};
 use k8s_openapi::api::core::v1::{PersistentVolumeSpec, Secret};
 
 use crate::connection::body::full;
-use crate::write::internal::Internal;
+use crate::internal::Internal;
 
 /// The node responds without waiting for the file system.
 const TIMEOUT: Duration = Duration::from_secs(5);

@@ -4,8 +4,8 @@
 //! the whole path, so that a node refuses what is meant for another node or another directory before it touches anything.
 
 use crate::connection::body::empty;
+use crate::internal::Internal;
 use crate::write::Written;
-use crate::write::internal::Internal;
 use caravel_api::storage::{NODE_PATH, SIZE_ENFORCED, annotation, volume_bytes};
 use caravel_api::{ApiError, Kind};
 use http::{Method, Request, StatusCode};

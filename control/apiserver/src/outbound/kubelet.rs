@@ -3,8 +3,8 @@
 //! The connection is TLS with the API server's client certificate, one per request, directly or through the node's tunnel. An upgraded
 //! one is copied as bytes, so this side knows neither SPDY nor WebSocket. Upstream: pkg/registry/core/pod/rest, .../node/strategy.go.
 
-use crate::connection::accept;
 use crate::connection::body::{Body, BoxError, empty};
+use crate::connection::spawn;
 use caravel_net::host_port;
 use caravel_tunnel::{Connection, Dialer, Node as Target};
 use futures::future::BoxFuture;
@@ -115,7 +115,7 @@ async fn send_over(
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
         .await
         .map_err(failed)?;
-    accept::drive(async move {
+    spawn::drive(async move {
         if let Err(error) = connection.with_upgrades().await {
             tracing::debug!(%error, "connection to node ended");
         }
@@ -240,7 +240,7 @@ pub(crate) async fn forward_over(
                 "the node switched protocols without an upgrade request".into(),
             ));
         };
-        accept::tunnel(client, hyper::upgrade::on(&mut response), slot);
+        spawn::tunnel(client, hyper::upgrade::on(&mut response), slot);
         let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, empty()));
     }

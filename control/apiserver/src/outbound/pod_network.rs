@@ -1,8 +1,8 @@
 //! The way to pods for a server that has no route to them: a Service's ready endpoints, and a connection through an endpoint's node.
 
 use crate::connection::body::{BoxError, empty};
-use crate::proxy::kubelet;
-use crate::proxy::node_proxy;
+use crate::outbound::kubelet;
+use crate::outbound::nodes;
 use crate::server::ApiServer;
 use caravel_api::ObjectName;
 use caravel_store::{Index, Snapshot};
@@ -58,7 +58,7 @@ pub(crate) async fn through(
     let request = Request::connect(host_port)
         .header("host", host_port)
         .body(empty())?;
-    let endpoint = node_proxy::node(server, node)?;
+    let endpoint = nodes::node(server, node)?;
     let response = kubelet::send(&server.dialer, &endpoint, request).await?;
     let status = response.status();
     if !status.is_success() {

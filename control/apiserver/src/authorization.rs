@@ -1,6 +1,8 @@
 //! Authorizes a request, and builds the Forbidden error if it is denied.
 
-use crate::filters::views::View;
+pub(crate) mod views;
+
+use crate::authorization::views::View;
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use caravel_api::ApiError;

@@ -1,11 +1,11 @@
 //! This release's create path without a cluster, for `caravel upgrade check`: an API server over a store in memory. It opens no socket.
 
-use super::{Target, Writer};
 use crate::aggregation::leader::{Leader, LeaderLocation};
 use crate::config::Config;
 use crate::request::offload;
 use crate::request::options::WriteOptions;
 use crate::server::ApiServer;
+use crate::write::{Target, Writer};
 use caravel_api::{ApiError, Encoded, ObjectMetaExt, ResourceType};
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::{Authority, UserInfo, tls};

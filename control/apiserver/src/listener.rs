@@ -1,4 +1,4 @@
-//! The accept loop, and the tasks for connections, upgraded connections and the audit log writer.
+//! The accept loop, and a task for each connection.
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness, a
 //! limit on streams, and bounded buffers in both directions. On shutdown it is closed after a short
@@ -13,12 +13,11 @@ use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
 use crate::connection::rare::rare;
 use crate::connection::slots::{Connections, READ_BUFFER, Slot};
-use crate::connection::streams::{Abort, StreamSlot};
-use crate::filters::audit;
+use crate::connection::spawn::{CLIENT, HANDSHAKE};
+use crate::connection::streams::Abort;
+use crate::encoding::respond;
 use crate::server::ApiServer;
-use caravel_auth::Authority;
 use caravel_host::DedicatedThread;
-use futures::future::OptionFuture;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -32,7 +31,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 const MAX_STREAMS: u32 = 250;
-const HANDSHAKE: Duration = Duration::from_secs(10);
 const HEAD: Duration = Duration::from_secs(20);
 /// A connection on which nothing was asked for so long is closed, as upstream's.
 const IDLE: Duration = Duration::from_secs(90);
@@ -53,8 +51,6 @@ const SWEEP: Duration = Duration::from_secs(1);
 tokio::task_local! {
     /// Ends the HTTP/2 stream whose task this is.
     static STREAM: CancellationToken;
-    /// The client of the HTTP/1 connection whose task this is, for a tunnel that outlives the task.
-    static CLIENT: (Arc<Authority>, Peer);
 }
 
 /// Runs each HTTP/2 stream as a task that can be ended alone; hyper resets the stream then and forgets what waits for it.
@@ -259,7 +255,10 @@ async fn connection(
                 };
                 let holder = response.extensions().get().cloned().unwrap_or_default();
                 let response = response.map(|body| pacer.pace(body, class, holder));
-                let response = api.outbox.send(response, &client, stream);
+                let response = api
+                    .outbox
+                    .send(response, &client, stream)
+                    .unwrap_or_else(|error| respond::error(&error, Default::default()));
                 Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
             }
         });
@@ -314,43 +313,4 @@ fn buffered_body(request: &http::Request<hyper::body::Incoming>) -> usize {
     length
         .and_then(|length| usize::try_from(length).ok())
         .unwrap_or(usize::MAX)
-}
-
-/// Copies bytes both ways between a client's upgraded connection and a node's, until either ends.
-pub(crate) fn tunnel(
-    client: hyper::upgrade::OnUpgrade,
-    node: hyper::upgrade::OnUpgrade,
-    slot: Option<StreamSlot>,
-) {
-    let revoked = CLIENT.try_with(|(authority, peer)| authority.revoked(peer.certificates.clone()));
-    let revoked = OptionFuture::from(revoked.ok());
-    caravel_host::spawn(async move {
-        let both = tokio::time::timeout(HANDSHAKE, futures::future::try_join(client, node)).await;
-        let (client, node) = match both {
-            Ok(Ok(both)) => both,
-            Ok(Err(error)) => return tracing::debug!(%error, "upgrade connection"),
-            Err(_) => return tracing::debug!("upgrade connection: not within {HANDSHAKE:?}"),
-        };
-        let aborted = OptionFuture::from(slot.as_ref().map(|slot| slot.abort.cancelled()));
-        let (mut client, mut node) = (TokioIo::new(client), TokioIo::new(node));
-        tokio::select! {
-            copied = tokio::io::copy_bidirectional(&mut client, &mut node) => {
-                if let Err(error) = copied {
-                    tracing::debug!(%error, "tunnel ended");
-                }
-            }
-            Some(()) = revoked => {}
-            Some(()) = aborted => {}
-        }
-    });
-}
-
-/// Drives one connection to a node until it ends.
-pub(crate) fn drive(work: impl Future<Output = ()> + Send + 'static) {
-    caravel_host::spawn(work);
-}
-
-/// Writes audit records until the server is gone; a thread, for disks block.
-pub(crate) fn audit(writer: audit::Writer) -> std::io::Result<()> {
-    caravel_host::spawn_thread("audit-log", || writer.run()).map(drop)
 }

@@ -2,10 +2,10 @@
 
 use super::owners::{self, GcAction, GcObject};
 use super::resources::{self, Item, StoredKind};
+use crate::internal::Internal;
 use crate::request::freshness;
 use crate::request::offload;
 use crate::request::query::escape;
-use crate::write::internal::Internal;
 use caravel_api::{ApiError, KeyRange};
 use caravel_store::Snapshot;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;

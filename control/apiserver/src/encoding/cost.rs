@@ -1,0 +1,28 @@
+//! Estimates the CPU time that encoding a stored object takes.
+
+use crate::encoding::shape;
+use crate::request::negotiate::{Accepted, Encoding, Shape};
+use caravel_api::ResourceType;
+use caravel_store::Entry;
+
+/// The cost of showing a stored object in the form that a client accepts, as [`offload`](crate::request::offload) counts.
+pub(crate) fn encoding_cost(
+    resource_type: &ResourceType,
+    accepted: Accepted,
+    entry: &Entry,
+) -> usize {
+    let bytes = entry.json.len();
+    let is_decoded = accepted.shape == Shape::Table
+        || accepted.encoding == Encoding::Yaml
+        || !shape::is_served_as_stored(resource_type, &entry.json, entry.revision);
+    if is_decoded {
+        bytes
+    } else if accepted.shape == Shape::Object
+        && accepted.encoding == Encoding::Json
+        && !accepted.pretty
+    {
+        bytes / 256
+    } else {
+        bytes / 8
+    }
+}
