@@ -18,7 +18,7 @@ use crate::connection::body::{self, Body, Footprint, ReadError};
 use crate::connection::outbox::Pace;
 use crate::connection::streams::Kind;
 use crate::filters::audit::{AuditContext, Outcome};
-use crate::filters::stack;
+use crate::filters::{authentication, stack};
 use crate::request::context::RequestContext;
 use crate::server::ApiServer;
 use call::{Caller, StreamedResponse, server};
@@ -111,7 +111,7 @@ async fn admit(
     }
     if path.starts_with(OBJECTS) {
         // A failure is answered and audited by the HTTP request that the call becomes.
-        let _ = stack::authenticate(api, context, request.extensions()).await;
+        let _ = authentication::authenticate(api, context, request.extensions()).await;
         let caller = Caller::of(request);
         request.extensions_mut().insert(caller);
         let is_anonymous = context.user.is_anonymous();
@@ -124,7 +124,7 @@ async fn admit(
     let mut trail = AuditContext::begin(api.audit.as_ref(), context, request);
     if path.starts_with(JOIN) {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
-        let known = stack::authenticate(api, context, request.extensions()).await;
+        let known = authentication::authenticate(api, context, request.extensions()).await;
         trail.authenticated(context).await;
         trail.began().await;
         if known.is_ok() {

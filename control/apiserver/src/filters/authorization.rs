@@ -1,0 +1,36 @@
+//! Authorizes a request, and records the decision for the audit log.
+
+use crate::authorization::{allowed, decide};
+use crate::filters::audit::AuditContext;
+use crate::request::context::RequestContext;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use caravel_auth::Attributes;
+
+pub(super) fn authorize(
+    api: &ApiServer,
+    context: &RequestContext,
+    trail: &mut AuditContext,
+) -> Result<(), ApiError> {
+    let mut check = |attributes: Attributes<'_>| {
+        let decision = decide(api, &attributes);
+        trail.decided(decision.is_allowed(), decision.reason());
+        allowed(&attributes, &decision)
+    };
+    let Some(resources) = context.replaced_watches else {
+        return check(context.info.attributes(&context.user));
+    };
+    // A feed needs the permissions of the requests that it replaces.
+    for (group, resource) in resources {
+        for verb in ["list", "watch"] {
+            check(Attributes::resource(
+                &context.user,
+                verb,
+                group,
+                resource,
+                "",
+            ))?;
+        }
+    }
+    Ok(())
+}

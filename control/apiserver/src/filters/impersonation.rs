@@ -1,0 +1,29 @@
+//! Replaces a request's user with the one that its `Impersonate-*` headers name, if the user may impersonate that one.
+
+use crate::authorization::views::View;
+use crate::filters::audit::AuditContext;
+use crate::request::context::RequestContext;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use caravel_auth::impersonation::{self, ImpersonationError};
+
+pub(super) fn impersonate(
+    api: &ApiServer,
+    context: &mut RequestContext,
+    trail: &mut AuditContext,
+) -> Result<(), ApiError> {
+    let refused = |error: ImpersonationError| match error {
+        ImpersonationError::Forbidden(message) => ApiError::new(403, "Forbidden", message),
+        error @ (ImpersonationError::NoUser(_) | ImpersonationError::Unreadable(_)) => {
+            ApiError::internal(error)
+        }
+    };
+    let Some(wanted) = impersonation::requested(&context.headers).map_err(refused)? else {
+        return Ok(());
+    };
+    let snapshot = api.store.snapshot();
+    context.user =
+        impersonation::impersonate(&context.user, wanted, &View(&snapshot)).map_err(refused)?;
+    trail.impersonates(&context.user);
+    Ok(())
+}

@@ -1,0 +1,84 @@
+//! Runs a request's handler within the server's limits (`docs/project/pools.md`).
+//!
+//! A long-running request holds a stream slot until its response is complete. Any other request has a deadline, and acquires four
+//! things in this order: memory for its body, memory for decoding, a seat of API priority and fairness, and a turn if its object is huge.
+
+mod decoding;
+mod pools;
+mod timeout;
+
+use crate::connection::body::{self, Body};
+use crate::connection::outbox::Seat;
+use crate::filters::flow::schema::Schema;
+use crate::filters::metrics;
+use crate::request::context::RequestContext;
+use crate::request::offload;
+use crate::server::ApiServer;
+use caravel_api::ApiError;
+use http::{Request, Response};
+use std::sync::Arc;
+use timeout::timed_out;
+
+/// Sets `flow` to the request's FlowSchema, even if the request is then refused.
+pub(super) async fn enforce<F>(
+    api: &ApiServer,
+    context: &RequestContext,
+    flow: &mut Option<Arc<Schema>>,
+    mut request: Request<Body>,
+    handler: impl FnOnce(Request<Body>) -> F,
+) -> Result<Response<Body>, ApiError>
+where
+    F: Future<Output = Result<Response<Body>, ApiError>>,
+{
+    let holder = context.holder();
+    offload::charge_to(holder.clone());
+    let terminated = |error: &ApiError| metrics::terminated(api, context, "apiserver", error);
+    pools::admit_response(api, context, &holder).inspect_err(terminated)?;
+    let slot = pools::open_stream(api, context, &holder, &mut request).inspect_err(terminated)?;
+    if context.is_long_running() {
+        let response = handler(request).await?;
+        return Ok(response.map(|stream| body::keeping(stream, slot)));
+    }
+    let deadline = timeout::deadline(context)?;
+    let schema = flow.insert(api.flow.classify(
+        &api.store.snapshot(),
+        &context.user,
+        &context.info,
+    ));
+    let continues = context.info.verb == "list" && context.query.text("continue").is_some();
+    // Before the seat, so that a slow sender holds none.
+    let charge = tokio::time::timeout(
+        deadline,
+        pools::read_body(api, context, holder.clone(), &mut request),
+    );
+    let charge = charge
+        .await
+        .map_err(timed_out)
+        .and_then(|read| read.map_err(ApiError::from))
+        .inspect_err(terminated)?;
+    let reservation = decoding::reserve(api, context, &holder, &mut request, deadline);
+    let reserved = pools::unless_revoked(charge.as_ref(), reservation)
+        .await
+        .inspect_err(terminated)?;
+    let seat = api
+        .flow
+        .enter(schema, &context.user, &context.info, continues);
+    let permit = pools::unless_revoked(charge.as_ref(), seat)
+        .await
+        .inspect_err(terminated)?;
+    let _turn = pools::unless_revoked(charge.as_ref(), reserved.turn(context, deadline))
+        .await
+        .inspect_err(terminated)?;
+    let _counted = api.metrics.in_flight(!matches!(
+        context.method,
+        http::Method::GET | http::Method::HEAD
+    ));
+    let mut response = tokio::time::timeout(deadline, handler(request))
+        .await
+        .map_err(timed_out)
+        .inspect_err(terminated)??;
+    if context.info.verb == "list" {
+        response.extensions_mut().insert(Seat(Arc::new(permit)));
+    }
+    Ok(response)
+}

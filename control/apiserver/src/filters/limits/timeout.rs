@@ -1,0 +1,36 @@
+//! The deadline of a request that is not long-running. Upstream: apiserver/pkg/endpoints/filters/request_deadline.go.
+
+use crate::request::context::RequestContext;
+use caravel_api::ApiError;
+use std::time::Duration;
+
+/// A request that is neither a watch nor another long-running one is answered within this.
+const DEADLINE: Duration = Duration::from_secs(60);
+
+/// A client may shorten the deadline with the parameter `timeout`.
+pub(super) fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
+    let Some(text) = context.query.text("timeout") else {
+        return Ok(DEADLINE);
+    };
+    let Ok(asked) = caravel_api::duration::parse(text) else {
+        // Release 0.2.0 ignored the parameter, so its clients may send `30` or `1d`.
+        if text.starts_with(|first: char| first.is_ascii_digit()) {
+            context
+                .annotations
+                .warn("the timeout in the request URL is ignored: use a duration such as 30s");
+            return Ok(DEADLINE);
+        }
+        let text = caravel_api::field::abbreviated(text);
+        return Err(ApiError::bad_request(format!(
+            "invalid timeout specified in the request URL - time: invalid duration {text:?}"
+        )));
+    };
+    let asked = Duration::try_from(asked)
+        .ok()
+        .filter(|asked| !asked.is_zero());
+    Ok(asked.map_or(DEADLINE, |asked| asked.min(DEADLINE)))
+}
+
+pub(super) fn timed_out(_: tokio::time::error::Elapsed) -> ApiError {
+    ApiError::timeout("request did not complete within the allotted timeout", 0)
+}

@@ -1,0 +1,48 @@
+//! Selects the media type of the response by the request's `Accept` header.
+
+use crate::encoding::respond;
+use crate::request::context::RequestContext;
+use crate::request::info::Route;
+use crate::request::negotiate;
+use caravel_api::ApiError;
+use http::header;
+
+pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
+    let agent = context.user_agent().unwrap_or_default();
+    let person =
+        agent.starts_with("curl") || agent.starts_with("Wget") || agent.starts_with("Mozilla/");
+    let pretty = context
+        .query
+        .get("pretty")
+        .map_or(person, |_| context.query.flag("pretty"));
+    let has_protobuf = || match &context.info.place {
+        Route::Kind(resource_type, _) => {
+            resource_type.made.is_none()
+                && caravel_protobuf::is_known(&resource_type.api_version(), &resource_type.kind)
+        }
+        Route::Elsewhere => false,
+        Route::Nowhere | Route::Page | Route::OtherMethod => true,
+    };
+    match negotiate::accept(&context.headers, pretty, has_protobuf) {
+        Some(accepted) => context.accepted = accepted,
+        // What is no API object (metrics, health, OpenAPI, proxies) speaks for itself.
+        None if !context.info.is_resource
+            || matches!(
+                context.info.subresource.as_str(),
+                "log" | "proxy" | "exec" | "attach" | "portforward"
+            ) => {}
+        None => {
+            let protobuf = caravel_protobuf::MEDIA_TYPE;
+            let refused = context
+                .headers
+                .get(header::ACCEPT)
+                .and_then(|accept| accept.to_str().ok());
+            let mut offered = respond::OFFERED.to_vec();
+            offered.retain(|media| {
+                *media != protobuf || !refused.is_some_and(|accept| accept.contains(protobuf))
+            });
+            return Err(ApiError::not_acceptable(&offered));
+        }
+    }
+    Ok(())
+}
