@@ -15,6 +15,7 @@ mod ingress_claims;
 mod legacy_token;
 mod limit_range;
 pub(crate) mod lists;
+pub(crate) mod metrics;
 mod mountable_secrets;
 mod namespace;
 mod node;
@@ -40,12 +41,22 @@ use crate::replacement;
 use crate::request::context::Annotations;
 use crate::request::target::Target;
 use crate::resource_quota::ledger::Charge;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectMetaExt};
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
-use caravel_store::{Change, Snapshot};
+use caravel_store::{Change, Snapshot, Store};
+use std::ops::RangeInclusive;
 use std::sync::Arc;
+
+/// The inputs of the built-in plugins.
+pub(crate) struct PluginInputs {
+    pub store: Store,
+    pub settings: settings::AdmissionSettings,
+    /// The server's own networks for cluster IPs.
+    pub services: caravel_net::Cidrs,
+    pub node_ports: RangeInclusive<u16>,
+    pub metrics: metrics::Metrics,
+}
 
 /// What kind of write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +68,7 @@ pub(crate) enum Operation {
 
 /// One write on its way through the list.
 pub(crate) struct Admission<'a> {
-    pub api: &'a ApiServer,
+    pub inputs: &'a PluginInputs,
     pub user: &'a UserInfo,
     pub snapshot: Snapshot,
     pub annotations: Option<&'a Annotations>,

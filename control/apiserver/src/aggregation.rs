@@ -14,14 +14,21 @@ pub(crate) mod proxy;
 use caravel_api::{ObjectMetaExt, ObjectName};
 use caravel_registry::aggregation::{group_version, service};
 use caravel_schema::openapi::{Document, Extension};
-use caravel_store::Snapshot;
+use caravel_store::{Snapshot, Store};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// What the backends that answer told this server last, by the name of their APIService.
+/// The API groups that are served besides the stored ones.
+pub(crate) struct Aggregator {
+    pub store: Store,
+    pub computed: computed::Groups,
+    pub backends: Backends,
+}
+
+/// The latest discovery of each available backend, by the name of its APIService.
 pub(crate) type Backends = Mutex<BTreeMap<String, BackendDiscovery>>;
 
 /// The discovery and OpenAPI documents of one extension server.

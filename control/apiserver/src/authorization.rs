@@ -4,24 +4,16 @@ pub(crate) mod views;
 
 use crate::authorization::views::View;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
-use caravel_auth::{Attributes, Decision};
+use caravel_auth::{Attributes, Authorizer, Decision};
+use caravel_store::Store;
 
-impl ApiServer {
-    /// The answer that a SubjectAccessReview would get.
-    #[must_use]
-    pub fn allows(&self, attributes: &Attributes<'_>) -> bool {
-        decide(self, attributes).is_allowed()
-    }
-}
-
-pub(crate) fn decide(api: &ApiServer, attributes: &Attributes<'_>) -> Decision {
+pub(crate) fn decide(store: &Store, attributes: &Attributes<'_>) -> Decision {
     if attributes.user.is_master() {
         return Decision::Allow(String::new());
     }
-    let snapshot = api.store.snapshot();
-    api.authorizer.authorize(attributes, &View(&snapshot))
+    let snapshot = store.snapshot();
+    Authorizer.authorize(attributes, &View(&snapshot))
 }
 
 pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Result<(), ApiError> {
@@ -38,10 +30,10 @@ pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Resul
 }
 
 /// For requests that do more than their method says: whether `verb` is allowed, too, on the very same object.
-pub(crate) fn also(api: &ApiServer, context: &RequestContext, verb: &str) -> Result<(), ApiError> {
+pub(crate) fn also(store: &Store, context: &RequestContext, verb: &str) -> Result<(), ApiError> {
     let attributes = Attributes {
         verb,
         ..context.info.attributes(&context.user)
     };
-    allowed(&attributes, &decide(api, &attributes))
+    allowed(&attributes, &decide(store, &attributes))
 }

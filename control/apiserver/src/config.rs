@@ -1,4 +1,4 @@
-//! What an API server is told at its start, and why that may not work.
+//! The configuration of an API server, and its errors.
 
 use crate::admission::settings::AdmissionSettings;
 use crate::aggregation::computed::ComputedApi;
@@ -59,7 +59,7 @@ pub enum ConfigError {
     /// A metric was registered twice.
     #[error(transparent)]
     Metrics(#[from] MetricsError),
-    /// What is told of the gRPC services does not fit together.
+    /// The descriptors of the gRPC services are inconsistent.
     #[error("describe the gRPC services: {0}")]
     Reflection(#[from] tonic_reflection::server::Error),
     /// The audit log cannot be written.

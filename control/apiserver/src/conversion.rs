@@ -6,19 +6,52 @@
 mod review;
 
 use crate::encoding::shape;
-use crate::outbound::webhook::{Client, review_version};
-use crate::server::ApiServer;
+use crate::outbound::Outbound;
+use crate::outbound::webhook::{Client, DURATION_BUCKETS, review_version};
 use bytes::Bytes;
 use caravel_api::kinds::split_api_version;
 use caravel_api::{ApiError, Encoded, ResourceType, ResourceTypeRef, Revision};
+use caravel_exporter::prometheus::HistogramVec;
+use caravel_exporter::{Families, MetricsError, Registry};
 use caravel_registry::admissionregistration::client_config::of_conversion;
 use caravel_registry::extension::custom::{self, Rules};
+use caravel_store::Store;
 use serde_json::{Value, json};
+use std::sync::Arc;
 use std::time::Instant;
 
 const TIMEOUT_SECONDS: u64 = 30;
 /// One review holds objects up to about this size.
 const BATCH_BYTES: usize = 1 << 20;
+
+/// The inputs of a conversion.
+pub(crate) struct Converter {
+    store: Store,
+    outbound: Arc<Outbound>,
+    durations: HistogramVec,
+}
+
+impl Converter {
+    pub(crate) fn new(
+        store: Store,
+        outbound: Arc<Outbound>,
+        registry: &Registry,
+    ) -> Result<Self, MetricsError> {
+        let mut families = Families::default();
+        let durations = families.histogram(
+            "apiserver_crd_conversion_webhook_duration_seconds",
+            "Duration of CRD conversion webhook calls",
+            &["crd_name", "to_version", "succeeded"],
+            DURATION_BUCKETS,
+        );
+        registry.register(families)?;
+        Ok(Self {
+            store,
+            outbound,
+            durations,
+        })
+    }
+}
 
 /// The rules of a kind whose CRD has a conversion webhook.
 pub(crate) fn rules(resource_type: &ResourceType) -> Option<&Rules> {
@@ -37,11 +70,11 @@ pub(crate) fn version_of(json: &[u8]) -> String {
 
 /// The row of the version that an object is stored in, if that version is served.
 pub(crate) fn stored_type(
-    api: &ApiServer,
+    converter: &Converter,
     resource_type: &ResourceType,
     json: &[u8],
 ) -> Option<ResourceTypeRef> {
-    let catalog = api.store.snapshot().catalog();
+    let catalog = converter.store.snapshot().catalog();
     catalog
         .by_resource(
             &resource_type.group,
@@ -53,14 +86,14 @@ pub(crate) fn stored_type(
 
 /// A stored object in the version of `resource_type`, pruned and defaulted.
 pub(crate) async fn read(
-    api: &ApiServer,
+    converter: &Converter,
     resource_type: &ResourceType,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
     if !applies(resource_type) {
         return Ok(json);
     }
-    Ok(read_all(api, resource_type, vec![json])
+    Ok(read_all(converter, resource_type, vec![json])
         .await?
         .pop()
         .unwrap_or_default())
@@ -68,7 +101,7 @@ pub(crate) async fn read(
 
 /// As [`read`], with many objects in one review.
 pub(crate) async fn read_all(
-    api: &ApiServer,
+    converter: &Converter,
     resource_type: &ResourceType,
     stored: Vec<Bytes>,
 ) -> Result<Vec<Bytes>, ApiError> {
@@ -83,7 +116,7 @@ pub(crate) async fn read_all(
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
             // The webhook sees the defaults of the version that it converts from.
-            if let Some(own) = stored_type(api, resource_type, &json)
+            if let Some(own) = stored_type(converter, resource_type, &json)
                 .filter(|own| own.version != resource_type.version)
             {
                 json = shape::versioned(&own, json, Revision(0))?;
@@ -92,7 +125,7 @@ pub(crate) async fn read_all(
             batch.push(serde_json::from_slice(&json).map_err(ApiError::internal)?);
         }
         for object in Box::pin(convert(
-            api,
+            converter,
             resource_type,
             batch,
             &resource_type.api_version(),
@@ -112,7 +145,7 @@ pub(crate) async fn read_all(
 
 /// An object in the version of `resource_type` as it is stored: converted, and pruned by the storage version's schema.
 pub(crate) async fn for_storage(
-    api: &ApiServer,
+    converter: &Converter,
     resource_type: &ResourceType,
     object: Encoded,
 ) -> Result<Encoded, ApiError> {
@@ -124,7 +157,7 @@ pub(crate) async fn for_storage(
     };
     let object = serde_json::from_slice(&object.json).map_err(ApiError::internal)?;
     let wanted = format!("{}/{}", resource_type.group, made.storage_version());
-    let converted = Box::pin(convert(api, resource_type, vec![object], &wanted))
+    let converted = Box::pin(convert(converter, resource_type, vec![object], &wanted))
         .await?
         .pop()
         .unwrap_or_default();
@@ -137,7 +170,7 @@ pub(crate) async fn for_storage(
 
 /// `objects` in `api_version`, in the same order. `resource_type` is any version of their kind.
 pub(crate) async fn convert(
-    api: &ApiServer,
+    converter: &Converter,
     resource_type: &ResourceType,
     mut objects: Vec<Value>,
     api_version: &str,
@@ -153,13 +186,14 @@ pub(crate) async fn convert(
         return Ok(objects);
     };
     let started = Instant::now();
-    let result = call(api, resource_type, &mut others, api_version).await;
-    api.dynamic_metrics.conversion(
+    let result = call(converter, resource_type, &mut others, api_version).await;
+    let labels = [
         &resource_type.group_resource(),
         split_api_version(api_version).1,
-        result.is_ok(),
-        started.elapsed(),
-    );
+        &result.is_ok().to_string(),
+    ];
+    let duration = converter.durations.with_label_values(&labels);
+    duration.observe(started.elapsed().as_secs_f64());
     result.map_err(|why| {
         ApiError::internal(format!(
             "conversion webhook for {from}, Kind={} failed: {why}",
@@ -170,7 +204,7 @@ pub(crate) async fn convert(
 }
 
 async fn call(
-    api: &ApiServer,
+    converter: &Converter,
     resource_type: &ResourceType,
     objects: &mut [&mut Value],
     api_version: &str,
@@ -197,7 +231,7 @@ async fn call(
     // Some webhooks echo the request beside their response.
     let limit = (4 << 20) + 4 * body.len();
     let response = client
-        .post(api, body.into(), TIMEOUT_SECONDS, limit)
+        .post(&converter.outbound, body.into(), TIMEOUT_SECONDS, limit)
         .await?;
     let converted = review::objects(&response, version, &uid)?;
     if converted.len() != objects.len() {

@@ -1,17 +1,18 @@
-//! The router and the handlers behind it: verbs, subresources, discovery, health and gRPC.
+//! The router and the handlers behind it: verbs, subresources, discovery, health and metrics.
 
 mod components;
 pub(crate) mod discovery;
 pub(crate) mod documents;
 pub mod extra;
 pub(crate) mod health;
+pub(crate) mod metrics;
 pub(crate) mod pages;
 mod pod_resources;
 pub(crate) mod reports;
 pub(crate) mod reviews;
 pub(crate) mod router;
 pub(crate) mod subresource;
-mod tunnel;
+pub(crate) mod tunnel;
 pub mod ui;
-mod upgrade;
+pub(crate) mod upgrade;
 pub(crate) mod verbs;

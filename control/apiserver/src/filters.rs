@@ -6,7 +6,6 @@ mod authorization;
 pub(crate) mod flow;
 mod impersonation;
 pub(crate) mod limits;
-pub(crate) mod metrics;
 mod negotiation;
 mod quorum;
 pub(crate) mod stack;

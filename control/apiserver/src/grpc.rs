@@ -15,13 +15,15 @@ mod unrouted;
 mod usage;
 
 use crate::connection::body::{self, Body, Footprint, ReadError};
+use crate::connection::inbox::Inbox;
 use crate::connection::outbox::Pace;
-use crate::connection::streams::Kind;
+use crate::connection::streams::{Kind, Streams};
+use crate::endpoints::health::HealthChecks;
 use crate::filters::audit::{AuditContext, Outcome};
-use crate::filters::{authentication, stack};
+use crate::filters::authentication;
+use crate::filters::stack::{self, Stack};
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
-use call::{Caller, StreamedResponse, server};
+use call::{Call, StreamedResponse};
 use caravel_api::ApiError;
 use caravel_rpc::cluster::v1::DESCRIPTION;
 use caravel_rpc::cluster::v1::objects_server::ObjectsServer;
@@ -40,7 +42,7 @@ const HEALTH: &str = "/grpc.health.v1.Health/";
 const OBJECTS: &str = "/caravel.cluster.v1.Objects/";
 /// The only service whose requests are a stream.
 const REFLECTION: &str = "/grpc.reflection.";
-/// Everything that is told of, by health and by reflection.
+/// The services that health checks and reflection report.
 const SERVICES: &[&str] = &[
     "caravel.cluster.v1.Cluster",
     "caravel.cluster.v1.Join",
@@ -48,8 +50,19 @@ const SERVICES: &[&str] = &[
     "grpc.health.v1.Health",
 ];
 
+/// The inputs of a gRPC call.
+pub(crate) struct Grpc {
+    pub routes: Option<Routes>,
+    pub stack: Arc<Stack>,
+    pub inbox: Arc<Inbox>,
+    pub streams: Arc<Streams>,
+}
+
 /// `routes` with the services that every server has: objects, health, reflection.
-pub(crate) fn with_own(routes: Routes) -> Result<Routes, tonic_reflection::server::Error> {
+pub(crate) fn with_own(
+    routes: Routes,
+    health: Arc<HealthChecks>,
+) -> Result<Routes, tonic_reflection::server::Error> {
     let reflection = || {
         let builder = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTION)
@@ -60,7 +73,7 @@ pub(crate) fn with_own(routes: Routes) -> Result<Routes, tonic_reflection::serve
     };
     Ok(routes
         .add_service(ObjectsServer::new(objects::ObjectsService))
-        .add_service(HealthServer::new(health::HealthService))
+        .add_service(HealthServer::new(health::HealthService(health)))
         .add_service(
             reflection()
                 .build_v1()?
@@ -82,17 +95,16 @@ pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
 }
 
 /// Answers a call.
-pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Response<Body> {
-    let Some(routes) = api.grpc.clone() else {
+pub(crate) async fn call(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
+    let Some(routes) = grpc.routes.clone() else {
         return refused(Status::unimplemented("this server offers no gRPC services"));
     };
-    request.extensions_mut().insert(api.clone());
-    let mut context = stack::context(api, &request);
-    let limit = match admit(api, &mut context, &mut request).await {
+    let mut context = stack::context(&grpc.stack, &request);
+    let limit = match admit(grpc, &mut context, &mut request).await {
         Ok(limit) => limit,
         Err(refusal) => return *refusal,
     };
-    let mut response = serve(api, routes, &context, limit, request)
+    let mut response = serve(grpc, routes, &context, limit, request)
         .await
         .unwrap_or_else(refused);
     response.extensions_mut().insert(context.holder());
@@ -101,7 +113,7 @@ pub(crate) async fn call(api: &Arc<ApiServer>, mut request: Request<Body>) -> Re
 
 /// Finds out who calls, and returns the largest message that the caller may send.
 async fn admit(
-    api: &ApiServer,
+    grpc: &Grpc,
     context: &mut RequestContext,
     request: &mut Request<Body>,
 ) -> Result<usize, Box<Response<Body>>> {
@@ -111,9 +123,11 @@ async fn admit(
     }
     if path.starts_with(OBJECTS) {
         // A failure is answered and audited by the HTTP request that the call becomes.
-        let _ = authentication::authenticate(api, context, request.extensions()).await;
-        let caller = Caller::of(request);
-        request.extensions_mut().insert(caller);
+        let _ =
+            authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
+                .await;
+        let call = Call::new(grpc.stack.clone(), request);
+        request.extensions_mut().insert(call);
         let is_anonymous = context.user.is_anonymous();
         return Ok(if is_anonymous {
             message::SMALL
@@ -121,10 +135,12 @@ async fn admit(
             message::LARGE
         });
     }
-    let mut trail = AuditContext::begin(api.audit.as_ref(), context, request);
+    let mut trail = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
     if path.starts_with(JOIN) {
         // Who has a credential may be known by it: a node that renews its certificates shows the old one.
-        let known = authentication::authenticate(api, context, request.extensions()).await;
+        let known =
+            authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
+                .await;
         trail.authenticated(context).await;
         trail.began().await;
         if known.is_ok() {
@@ -132,7 +148,7 @@ async fn admit(
         }
         return Ok(message::JOIN);
     }
-    if let Err(error) = stack::admit(api, context, &mut trail, request).await {
+    if let Err(error) = stack::admit(&grpc.stack, context, &mut trail, request).await {
         let response = refused(status(&error));
         let outcome = Outcome::Failed(Box::new(error));
         return Err(Box::new(trail.answered(response, outcome, false).await));
@@ -143,7 +159,7 @@ async fn admit(
 }
 
 async fn serve(
-    api: &ApiServer,
+    grpc: &Grpc,
     routes: Routes,
     context: &RequestContext,
     limit: usize,
@@ -153,7 +169,7 @@ async fn serve(
     let slot = if is_on_objects {
         None
     } else {
-        let slot = api
+        let slot = grpc
             .streams
             .open(Kind::Session, context.holder(), request.extensions());
         slot.map_err(|error| status(&error))?
@@ -161,7 +177,7 @@ async fn serve(
     let _charge = if request.uri().path().starts_with(REFLECTION) {
         None
     } else {
-        let read = message::read(&api.inbox, context.holder(), limit, &mut request).await;
+        let read = message::read(&grpc.inbox, context.holder(), limit, &mut request).await;
         Some(read.map_err(|error| match error {
             ReadError::TooLarge(_) if is_on_objects && context.user.is_anonymous() => {
                 status(&ApiError::unauthorized())

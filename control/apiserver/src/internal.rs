@@ -10,19 +10,19 @@ mod owners;
 mod resources;
 
 use crate::connection::body::{Body, empty, full};
-use crate::conversion;
+
+use crate::aggregation::Aggregator;
 use crate::endpoints::subresource;
 use crate::endpoints::verbs::patch::{Form, Patch};
-use crate::request::decoding::Reservation;
+use crate::filters::stack::Stack;
+use crate::outbound::nodes::Nodes;
 use crate::request::offload;
-use crate::request::options::{Validation, WriteOptions};
-use crate::server::ApiServer;
+use crate::write::in_process::{InProcess, Writing, default_manager, target};
 use crate::write::input::Input;
-use crate::write::{self, Current, DeleteOptions, Origin, Target, Writer, Written};
+use crate::write::{self, Current, DeleteOptions, Origin, Pipeline, Target, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, ObjectMetaExt, ResourceTypeRef};
 use caravel_auth::UserInfo;
-use caravel_registry::Object;
 use caravel_store::Epoch;
 use futures::future::BoxFuture;
 use http::{Method, Request, header};
@@ -35,30 +35,30 @@ use std::sync::Arc;
 /// Of an answer, which may come from an extension server.
 const MOST_BYTES: usize = 256 << 20;
 
-/// Boxed in a function that is not generic, so that the callers' crates do not compile the write path again.
-type Writing<'a> = BoxFuture<'a, Result<Written, ApiError>>;
+/// The inputs that every [`Internal`] of a server shares.
+pub(crate) struct Loopback {
+    pub pipeline: Arc<Pipeline>,
+    pub stack: Arc<Stack>,
+    pub nodes: Nodes,
+    pub aggregator: Arc<Aggregator>,
+}
 
 /// In-process verbs under one identity.
 #[derive(Clone)]
 pub struct Internal {
-    api: Arc<ApiServer>,
+    loopback: Arc<Loopback>,
     user: UserInfo,
     epoch: Option<Epoch>,
     manager: String,
 }
 
 impl Internal {
-    pub(crate) fn new(api: Arc<ApiServer>, user: UserInfo, epoch: Option<Epoch>) -> Self {
-        let manager = match user.as_service_account() {
-            // Upstream's controllers are one process, and one manager.
-            Some(("kube-system", _)) => "kube-controller-manager".to_owned(),
-            _ => user.name.rsplit(':').next().unwrap_or_default().to_owned(),
-        };
+    pub(crate) fn new(loopback: Arc<Loopback>, user: UserInfo, epoch: Option<Epoch>) -> Self {
         Self {
-            api,
+            loopback,
+            manager: default_manager(&user).to_owned(),
             user,
             epoch,
-            manager,
         }
     }
 
@@ -69,28 +69,18 @@ impl Internal {
         self
     }
 
-    pub(crate) fn api(&self) -> &ApiServer {
-        &self.api
+    fn writes(&self) -> InProcess<'_> {
+        InProcess {
+            pipeline: &self.loopback.pipeline,
+            user: &self.user,
+            epoch: self.epoch,
+            manager: &self.manager,
+        }
     }
 
     pub(crate) fn has_lost_leadership(&self) -> bool {
         self.epoch
-            .is_some_and(|epoch| !self.api.store.is_leader_with_quorum(epoch))
-    }
-
-    fn writer(&self) -> Writer<'_> {
-        let options = WriteOptions {
-            validation: Validation::Ignore,
-            manager: self.manager.clone(),
-            ..WriteOptions::default()
-        };
-        Writer {
-            api: &self.api,
-            user: &self.user,
-            epoch: self.epoch,
-            annotations: None,
-            options,
-        }
+            .is_some_and(|epoch| !self.loopback.pipeline.store.is_leader_with_quorum(epoch))
     }
 
     /// What a GET of `target` (path and query) answers, as JSON, authorized as this identity: for what is answered and not stored,
@@ -154,7 +144,7 @@ impl Internal {
         if let Some(epoch) = self.epoch {
             request.extensions_mut().insert(epoch);
         }
-        let response = self.api.handle(request).await;
+        let response = self.loopback.stack.handle(request).await;
         let code = response.status();
         let body: Body = Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
         let body = body.collect().await;
@@ -163,16 +153,6 @@ impl Internal {
             return Ok(body);
         }
         Err(refusal(code.as_u16(), &body))
-    }
-
-    /// Waits until `added` bytes of JSON and the stored object, if there is one, may be decoded.
-    async fn reserve(&self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
-        let stored = self.api.store.snapshot().entry(&target.key());
-        let bytes = added + stored.map_or(0, |entry| entry.json.len());
-        let budgets = &self.api.decoding;
-        budgets
-            .reserve_for_controller(&self.user, &target.namespace, bytes)
-            .await
     }
 
     /// Creates an object; `generateName` works.
@@ -185,21 +165,10 @@ impl Internal {
         namespace: &str,
         object: impl Into<Input>,
     ) -> Writing<'_> {
-        self.create_at(
+        self.writes().create(
             target(resource_type.into(), namespace, "", ""),
             object.into(),
         )
-    }
-
-    fn create_at(&self, mut target: Target, mut input: Input) -> Writing<'_> {
-        Box::pin(offload::scope(async move {
-            let _reservation = self.reserve(&target, input.cost()).await;
-            offload::reserve(input.cost()).await;
-            target.name = std::mem::take(&mut input.name);
-            self.writer()
-                .create(&target, || input.object(&target.resource_type))
-                .await
-        }))
     }
 
     /// Replaces an object; its resourceVersion, where it has one, is the condition.
@@ -212,7 +181,7 @@ impl Internal {
         namespace: &str,
         object: impl Into<Input>,
     ) -> Writing<'_> {
-        self.replace(
+        self.writes().replace(
             target(resource_type.into(), namespace, "", ""),
             object.into(),
         )
@@ -228,7 +197,7 @@ impl Internal {
         namespace: &str,
         object: impl Into<Input>,
     ) -> Writing<'_> {
-        self.replace(
+        self.writes().replace(
             target(resource_type.into(), namespace, "", "status"),
             object.into(),
         )
@@ -239,86 +208,17 @@ impl Internal {
         let resource_type = <PersistentVolume as caravel_api::Kind>::resource_type();
         let target = target(resource_type.into(), "", volume.metadata.name(), "");
         Box::pin(offload::scope(async move {
-            let _reservation = self.reserve(&target, 0).await;
+            let _reservation = self.writes().reserve(&target, 0).await;
             let edit = |_: &Current<'_>| {
                 let object = caravel_codec::to_value(volume);
                 let object = target.resource().from_value(object);
                 object.map_err(|error| ApiError::bad_request(error.to_string()))
             };
-            self.writer()
+            self.writes()
+                .writer()
                 .update(write::Request::update(&target), Origin::Server, edit)
                 .await
         }))
-    }
-
-    fn replace(&self, mut target: Target, mut input: Input) -> Writing<'_> {
-        target.name = std::mem::take(&mut input.name);
-        Box::pin(offload::scope(async move {
-            let _reservation = self.reserve(&target, input.cost()).await;
-            offload::reserve(input.cost()).await;
-            let object = input.object(&target.resource_type)?;
-            if target.subresource.is_empty() && conversion::applies(&target.resource_type) {
-                return Box::pin(self.replace_metadata(target, &*object)).await;
-            }
-            let mut first = Some(object);
-            let edit = |_: &Current<'_>| {
-                first
-                    .take()
-                    .map_or_else(|| input.object(&target.resource_type), Ok)
-            };
-            self.writer()
-                .update(write::Request::update(&target), Origin::Client, edit)
-                .await
-        }))
-    }
-
-    /// Controllers read custom resources as they are stored, and change only their metadata. That needs no conversion webhook.
-    /// A write that changes neither owners nor finalizers is converted to the storage version.
-    async fn replace_metadata(
-        &self,
-        target: Target,
-        object: &dyn Object,
-    ) -> Result<Written, ApiError> {
-        let (meta, entry) = (
-            object.meta(),
-            self.api.store.snapshot().entry(&target.key()),
-        );
-        let stored = entry.and_then(|entry| target.resource().decode_stored(&entry.json).ok());
-        let collects = stored.is_some_and(|it| {
-            it.meta().finalizers != meta.finalizers
-                || it.meta().owner_references != meta.owner_references
-        });
-        let origin = if collects {
-            Origin::Server
-        } else {
-            Origin::Client
-        };
-        let edit = |current: &Current<'_>| {
-            let mut new = current.old.clone_object();
-            *new.meta_mut() = meta.clone();
-            Ok(new)
-        };
-        let target = self.as_stored(target);
-        self.writer()
-            .update(write::Request::update(&target), origin, edit)
-            .await
-    }
-
-    /// The target in the version that its object is stored in, if reaching another would need a conversion webhook.
-    fn as_stored(&self, target: Target) -> Target {
-        let entry = conversion::rules(&target.resource_type)
-            .and_then(|_| self.api.store.snapshot().entry(&target.key()));
-        match entry.and_then(|entry| {
-            conversion::stored_type(&self.api, &target.resource_type, &entry.json)
-        }) {
-            Some(resource_type) => Target::new(
-                &resource_type,
-                target.namespace,
-                target.name,
-                target.subresource,
-            ),
-            None => target,
-        }
     }
 
     /// Applies a JSON merge patch to an object (`subresource` empty) or its status.
@@ -356,9 +256,12 @@ impl Internal {
                     .from_value(patched)
                     .map_err(|error| ApiError::bad_request(error.to_string()))
             };
-            let _reservation = self.reserve(&target, 0).await;
+            let _reservation = self.writes().reserve(&target, 0).await;
             let request = write::Request::update(&target).with_managed_fields();
-            self.writer().update(request, Origin::Patch, edit).await
+            self.writes()
+                .writer()
+                .update(request, Origin::Patch, edit)
+                .await
         }))
     }
 
@@ -373,18 +276,9 @@ impl Internal {
         name: &str,
         options: &DeleteOptions,
     ) -> Result<Written, ApiError> {
-        self.delete_at(target(resource_type.into(), namespace, name, ""), options)
+        self.writes()
+            .delete(target(resource_type.into(), namespace, name, ""), options)
             .await
-    }
-
-    fn delete_at<'a>(&'a self, target: Target, options: &'a DeleteOptions) -> Writing<'a> {
-        Box::pin(offload::scope(async move {
-            let mut writer = self.writer();
-            writer.options.dry_run = options.dry_run;
-            let target = self.as_stored(target);
-            let _reservation = self.reserve(&target, 0).await;
-            writer.delete(&target, options).await
-        }))
     }
 
     /// Binds a pod to a node. `uid`, where given, is a condition.
@@ -397,8 +291,8 @@ impl Internal {
         binding.metadata.name = Some(pod.to_owned());
         binding.metadata.namespace = Some(namespace.to_owned());
         Box::pin(offload::scope(async move {
-            let _reservation = self.reserve(&target, 0).await;
-            subresource::bind(&self.writer(), &target, &binding).await
+            let _reservation = self.writes().reserve(&target, 0).await;
+            subresource::bind(&self.writes().writer(), &target, &binding).await
         }))
     }
 
@@ -414,7 +308,9 @@ impl Internal {
             name,
             "finalize",
         );
-        Box::pin(async move { subresource::finalize_to(&self.writer(), &target, namespace).await })
+        Box::pin(async move {
+            subresource::finalize_to(&self.writes().writer(), &target, namespace).await
+        })
     }
 }
 
@@ -445,18 +341,4 @@ fn refusal(code: u16, body: &[u8]) -> ApiError {
     let mut error = ApiError::new(code, reason, status.message.unwrap_or_default());
     error.details = status.details.map(Box::new);
     error
-}
-
-fn target(
-    resource_type: ResourceTypeRef,
-    namespace: &str,
-    name: &str,
-    subresource: &'static str,
-) -> Target {
-    let namespace = if resource_type.is_namespaced() {
-        namespace
-    } else {
-        ""
-    };
-    Target::new(&resource_type, namespace, name, subresource)
 }

@@ -18,6 +18,7 @@ mod encoding;
 mod endpoints;
 mod filters;
 mod grpc;
+mod housekeeping;
 mod internal;
 mod listener;
 mod metrics;

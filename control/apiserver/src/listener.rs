@@ -6,8 +6,8 @@
 //! disconnected ([`crate::connection::outbox`]).
 
 use crate::connection::activity::Activity;
-use crate::connection::body::BoxError;
-use crate::connection::outbox::{Client, Pace};
+use crate::connection::body::{Body, BoxError};
+use crate::connection::outbox::{Client, Outbox, Pace};
 use crate::connection::pacer::{Class, Pacer};
 use crate::connection::peer::Peer;
 use crate::connection::placement::{Placement, Socket};
@@ -15,9 +15,12 @@ use crate::connection::rare::rare;
 use crate::connection::slots::{Connections, READ_BUFFER, Slot};
 use crate::connection::spawn::{CLIENT, HANDSHAKE};
 use crate::connection::streams::Abort;
+use crate::connection::wrong_clocks::WrongClocks;
 use crate::encoding::respond;
-use crate::server::ApiServer;
+use crate::filters::audit;
+use caravel_auth::Authority;
 use caravel_host::DedicatedThread;
+use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -26,7 +29,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Handle;
-use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -45,8 +47,6 @@ const WINDOW: u32 = 4 * STREAM_WINDOW;
 const SEND_BUFFER: usize = 128 * 1024;
 /// Bytes that the kernel takes for a client beyond what is on its way.
 const UNSENT: u32 = 128 * 1024;
-/// How often it is looked for answers that are not taken.
-const SWEEP: Duration = Duration::from_secs(1);
 
 tokio::task_local! {
     /// Ends the HTTP/2 stream whose task this is.
@@ -82,26 +82,25 @@ where
     }
 }
 
-/// Ends answers that are not taken, and forgets old pages.
-pub(crate) async fn sweep(api: Arc<ApiServer>) {
-    let mut ticks = tokio::time::interval(SWEEP);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        ticks.tick().await;
-        api.wrong_clocks.expire(std::time::Instant::now());
-        let ended = api.sweep();
-        if ended > 0 {
-            tracing::warn!(
-                answers = ended,
-                "aborted responses that clients stopped reading"
-            );
-        }
-    }
+/// Responds to the requests of all connections.
+pub(crate) trait Handler: Send + Sync {
+    fn handle(&self, request: http::Request<Body>) -> BoxFuture<'_, http::Response<Body>>;
+}
+
+/// The inputs of a connection.
+pub(crate) struct Server {
+    pub handler: Box<dyn Handler>,
+    pub authority: Arc<Authority>,
+    pub outbox: Arc<Outbox>,
+    pub wrong_clocks: Arc<WrongClocks>,
+    pub audit: Option<audit::Log>,
+    /// The accept loop cancels it when it stops, which ends the watches.
+    pub ending: CancellationToken,
 }
 
 /// Accepts connections until `shutdown`, then lets open requests finish for a moment.
 pub(crate) async fn serve(
-    api: Arc<ApiServer>,
+    server: Arc<Server>,
     listener: TcpListener,
     tls: Arc<rustls::ServerConfig>,
     shutdown: CancellationToken,
@@ -116,7 +115,7 @@ pub(crate) async fn serve(
     let mut tasks = caravel_supervisor::Tasks::default();
     let running = pacer.clone();
     tasks.spawn("pacer", async move { running.run().await });
-    if let Some(audit) = &api.audit {
+    if let Some(audit) = &server.audit {
         tasks.spawn("audit-log", audit.writer_ended());
     }
     loop {
@@ -145,11 +144,18 @@ pub(crate) async fn serve(
             client,
             slot: Arc::new(slot),
         };
-        let (api, acceptor, shutdown) = (api.clone(), acceptor.clone(), shutdown.clone());
+        let (server, acceptor, shutdown) = (server.clone(), acceptor.clone(), shutdown.clone());
         let (pacer, leases) = (pacer.clone(), leases.clone());
         tracker.spawn(async move {
             let placement = Arc::new(Placement::default());
-            let work = connection(api, pacer, placement.clone(), accepted, acceptor, shutdown);
+            let work = connection(
+                server,
+                pacer,
+                placement.clone(),
+                accepted,
+                acceptor,
+                shutdown,
+            );
             if let Err(error) = placement.run(&leases, Box::pin(work)).await {
                 tracing::debug!(%error, %address, "connection ended");
             }
@@ -157,7 +163,7 @@ pub(crate) async fn serve(
     }
     // From here on a client is refused, and goes to another server, instead of waiting for a handshake.
     drop(listener);
-    api.ending.cancel();
+    server.ending.cancel();
     tracker.close();
     if tokio::time::timeout(GRACE + Duration::from_secs(1), tracker.wait())
         .await
@@ -165,7 +171,7 @@ pub(crate) async fn serve(
     {
         tracing::warn!("connections were still open at the end of the grace period");
     }
-    if let Some(audit) = &api.audit {
+    if let Some(audit) = &server.audit {
         audit.flush().await;
     }
     Ok(())
@@ -179,7 +185,7 @@ struct Accepted {
 }
 
 async fn connection(
-    api: Arc<ApiServer>,
+    server: Arc<Server>,
     pacer: Arc<Pacer>,
     placement: Arc<Placement>,
     accepted: Accepted,
@@ -200,7 +206,7 @@ async fn connection(
     let Some(stream) = client.end.run_until_cancelled(handshake).await else {
         return Ok(());
     };
-    let stream = stream?.inspect_err(|error| api.wrong_clocks.note(address.ip(), error))?;
+    let stream = stream?.inspect_err(|error| server.wrong_clocks.note(address.ip(), error))?;
     let certificates = stream
         .get_ref()
         .1
@@ -208,8 +214,8 @@ async fn connection(
         .map(<[_]>::to_vec)
         .unwrap_or_default();
     let peer = Peer::new(Some(address), certificates);
-    let revoked = api.authority.revoked(peer.certificates.clone());
-    let identity = (api.authority.clone(), peer.clone());
+    let revoked = server.authority.revoked(peer.certificates.clone());
+    let identity = (server.authority.clone(), peer.clone());
     let asked = activity.clone();
     let closed = client.end.clone();
     let streams = Streams {
@@ -220,7 +226,7 @@ async fn connection(
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
             let renewal = placement.arrive(&request, asked.is_idle());
             let (placement, peer) = (placement.clone(), peer.clone());
-            let (api, open) = (api.clone(), Activity::open(&asked));
+            let (server, open) = (server.clone(), Activity::open(&asked));
             let client = client.clone();
             let pacer = pacer.clone();
             let slot = slot.clone();
@@ -234,7 +240,7 @@ async fn connection(
                 let stream = STREAM.try_with(Clone::clone);
                 let stream = stream.unwrap_or_else(|_| client.end.clone());
                 request.extensions_mut().insert(Abort(stream.clone()));
-                let response = api.handle(request).await;
+                let response = server.handler.handle(request).await;
                 if let Some(holder) = response.extensions().get() {
                     slot.used_by(holder);
                 }
@@ -255,7 +261,7 @@ async fn connection(
                 };
                 let holder = response.extensions().get().cloned().unwrap_or_default();
                 let response = response.map(|body| pacer.pace(body, class, holder));
-                let response = api
+                let response = server
                     .outbox
                     .send(response, &client, stream)
                     .unwrap_or_else(|error| respond::error(&error, Default::default()));

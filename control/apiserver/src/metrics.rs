@@ -1,32 +1,35 @@
-//! The series that the API server has besides those of every request, with upstream's names, labels and buckets.
+//! Records the metrics of a request. Upstream: apiserver/pkg/endpoints/metrics.
 //!
 //! Label values are constants or name something that is served, so a request cannot add series at will.
 
+use crate::connection::body::{Body, BoxError};
+use crate::request::context::RequestContext;
+use crate::request::info::Route;
+use bytes::Bytes;
+use caravel_api::ApiError;
 use caravel_exporter::prometheus::{GaugeVec, Histogram, HistogramVec, IntCounterVec};
-use caravel_exporter::{Families, MetricsError, NO_LABELS, Registry};
-use std::sync::OnceLock;
+use caravel_exporter::{Families, MetricsError, Observation, Registry, RequestMetrics};
+use caravel_store::Store;
+use http::Response;
+use http_body::{Body as _, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
 
-const ADMISSION_BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5];
 const SIZE_BUCKETS: &[f64] = &[1e3, 1e4, 1e5, 1e6, 1e7, 1e8, 1e9];
-const EXPIRY_HOURS: [f64; 14] = [
-    0.0, 0.5, 1.0, 2.0, 6.0, 12.0, 24.0, 48.0, 96.0, 168.0, 720.0, 2160.0, 4320.0, 8640.0,
-];
 
-pub(crate) struct Series {
-    pub terminations: IntCounterVec,
-    pub response_sizes: HistogramVec,
+/// The series of all requests, with upstream's names, labels and buckets.
+pub(crate) struct Metrics {
+    store: Store,
+    pub requests: RequestMetrics,
+    terminations: IntCounterVec,
+    response_sizes: HistogramVec,
     pub deprecated_apis: GaugeVec,
-    pub certificate_expiration: Histogram,
-    pub admission_plugins: HistogramVec,
-    /// The series of `admission_plugins` for accepted writes, by step, operation and plugin. A write would look up 29 of them.
-    pub accepting_plugins: [[OnceLock<Vec<OnceLock<Histogram>>>; 3]; 2],
-    pub admission_steps: HistogramVec,
-    pub api_service_outages: IntCounterVec,
-    pub health_checks: IntCounterVec,
 }
 
-impl Series {
-    pub(crate) fn new(registry: &Registry) -> Result<Self, MetricsError> {
+impl Metrics {
+    pub(crate) fn new(store: Store, registry: &Registry) -> Result<Self, MetricsError> {
         let mut families = Families::default();
         let request = [
             "group",
@@ -37,7 +40,9 @@ impl Series {
             "version",
             "component",
         ];
-        let series = Self {
+        let metrics = Self {
+            store,
+            requests: RequestMetrics::new(registry)?,
             terminations: families.counter(
                 "apiserver_request_terminations_total",
                 "Requests that were throttled, timed out, or found no extension server.",
@@ -60,40 +65,153 @@ impl Series {
                     "removed_release",
                 ],
             ),
-            certificate_expiration: families
-                .histogram(
-                    "apiserver_client_certificate_expiration_seconds",
-                    "Remaining validity of the client certificate of each request.",
-                    NO_LABELS,
-                    &EXPIRY_HOURS.map(|hours| hours * 3600.0),
-                )
-                .with_label_values(NO_LABELS),
-            admission_plugins: families.histogram(
-                "apiserver_admission_controller_admission_duration_seconds",
-                "Duration of each built-in admission plugin.",
-                &["name", "type", "operation", "rejected"],
-                ADMISSION_BUCKETS,
-            ),
-            accepting_plugins: Default::default(),
-            admission_steps: families.histogram(
-                "apiserver_admission_step_admission_duration_seconds",
-                "Duration of all built-in admission plugins of one type.",
-                &["type", "operation", "rejected"],
-                ADMISSION_BUCKETS,
-            ),
-            api_service_outages: families.counter(
-                "aggregator_unavailable_apiservice_total",
-                "Times that an available APIService became unavailable.",
-                &["name", "reason"],
-            ),
-            // `/metrics/slis` serves it, so it is not registered.
-            health_checks: Families::default().counter(
-                "kubernetes_healthchecks_total",
-                "Results of health checks.",
-                &["name", "type", "status"],
-            ),
         };
         registry.register(families)?;
-        Ok(series)
+        Ok(metrics)
+    }
+}
+
+pub(crate) fn record(
+    metrics: &Metrics,
+    context: &RequestContext,
+    response: Response<Body>,
+    took: Duration,
+) -> Response<Body> {
+    let seen = observation(metrics, context, response.status().as_u16(), took);
+    metrics.requests.observe(&seen);
+    if !matches!(seen.verb, "GET" | "LIST") || context.is_long_running() {
+        return response;
+    }
+    let sizes = metrics
+        .response_sizes
+        .with_label_values(&labels(&seen, "apiserver"));
+    if let Some(bytes) = response.body().size_hint().exact() {
+        sizes.observe(bytes as f64);
+        return response;
+    }
+    response.map(|body| {
+        MeasuredBody {
+            body,
+            bytes: 0,
+            sizes,
+        }
+        .boxed_unsync()
+    })
+}
+
+/// Counts a request that a filter or the aggregator ended, unless the request itself was at fault.
+pub(crate) fn terminated(
+    metrics: &Metrics,
+    context: &RequestContext,
+    component: &str,
+    error: &ApiError,
+) {
+    if matches!(error.code, 429 | 503 | 504) {
+        let seen = observation(metrics, context, error.code, Duration::ZERO);
+        let code = error.code.to_string();
+        let labels = [&labels(&seen, component)[..], &[code.as_str()]].concat();
+        metrics.terminations.with_label_values(&labels).inc();
+    }
+}
+
+fn labels<'a>(seen: &Observation<'a>, component: &'a str) -> [&'a str; 7] {
+    [
+        seen.group,
+        seen.resource,
+        seen.scope,
+        seen.subresource,
+        seen.verb,
+        seen.version,
+        component,
+    ]
+}
+
+fn observation<'a>(
+    metrics: &Metrics,
+    context: &'a RequestContext,
+    code: u16,
+    took: Duration,
+) -> Observation<'a> {
+    let info = &context.info;
+    let catalog;
+    let resource_type = match &info.place {
+        Route::Kind(resource_type, _) => Some(resource_type),
+        _ if info.is_resource => {
+            catalog = metrics.store.snapshot().catalog();
+            catalog.by_resource(&info.group, &info.version, &info.resource)
+        }
+        _ => None,
+    };
+    let known = resource_type.is_some();
+    let verb = match (info.verb.as_str(), info.is_resource) {
+        ("create", true) => "POST",
+        ("update", true) => "PUT",
+        ("patch", true) if context.is_apply() => "APPLY",
+        ("patch", true) => "PATCH",
+        ("list", _) => "LIST",
+        ("watch", _) => "WATCH",
+        ("delete", _) => "DELETE",
+        ("deletecollection", _) => "DELETECOLLECTION",
+        ("get", _) => "GET",
+        _ => "OTHER",
+    };
+    let scope = match (known, info.name.is_empty(), info.namespace.is_empty()) {
+        (false, ..) => "",
+        (true, false, _) => "resource",
+        (true, true, false) => "namespace",
+        (true, true, true) => "cluster",
+    };
+    // Names that nobody serves must not make metrics grow without bound.
+    let label = |text: &'a str| if known { text } else { "" };
+    let subresource = resource_type
+        .and_then(|resource_type| resource_type.subresource(&info.subresource))
+        .map_or("", |sub| sub.name);
+    Observation {
+        verb,
+        group: label(&info.group),
+        version: label(&info.version),
+        resource: label(&info.resource),
+        subresource,
+        scope,
+        code,
+        dry_run: context.query.text("dryRun") == Some("All"),
+        took,
+    }
+}
+
+/// A streamed body, which records the bytes that it has yielded when it is dropped.
+struct MeasuredBody {
+    body: Body,
+    bytes: usize,
+    sizes: Histogram,
+}
+
+impl http_body::Body for MeasuredBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        let polled = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &polled {
+            self.bytes += frame.data_ref().map_or(0, Bytes::len);
+        }
+        polled
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for MeasuredBody {
+    fn drop(&mut self) {
+        self.sizes.observe(self.bytes as f64);
     }
 }

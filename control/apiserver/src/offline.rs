@@ -63,7 +63,7 @@ impl OfflineServer {
             object: Encoded::new(object.to_string().into_bytes()).map_err(ApiError::internal)?,
         };
         self.0
-            .store
+            .store()
             .commit(Txn::new().with(put))
             .await
             .map(drop)
@@ -89,7 +89,7 @@ impl OfflineServer {
             "",
         );
         let writer = Writer {
-            api: &self.0,
+            pipeline: &self.0.loopback.pipeline,
             user: &UserInfo::default(),
             epoch: None,
             annotations: None,

@@ -7,3 +7,17 @@ pub(crate) mod pod_network;
 pub(crate) mod pool;
 pub(crate) mod tls;
 pub(crate) mod webhook;
+
+use caravel_auth::Authority;
+use caravel_store::Store;
+use std::sync::Arc;
+
+/// The inputs of a request to a webhook, an aggregated API server or an OIDC provider.
+pub(crate) struct Outbound {
+    pub store: Store,
+    pub nodes: nodes::Nodes,
+    pub authority: Arc<Authority>,
+    /// It presents the front proxy's client certificate.
+    pub front_proxy_tls: Arc<rustls::ClientConfig>,
+    pub connections: pool::Pool,
+}

@@ -1,89 +1,104 @@
-//! What an API server is made of. `assembly` puts it together.
+//! The API server as other crates see it: its entry points and its background loops. `assembly` builds it.
+//!
+//! No lower layer knows this type. Each has a struct of its own inputs.
 
-use crate::admission::dynamic::{configuration, metrics};
-use crate::admission::settings::AdmissionSettings;
-use crate::aggregation::Backends;
-use crate::aggregation::computed::Groups;
-use crate::aggregation::leader::Leader;
-use crate::authentication::issuers::Authentication;
-use crate::authentication::limit::Limits;
-use crate::authentication::revocation::OpenRequests;
-use crate::connection::inbox::Inbox;
-use crate::connection::keyed::Keyed;
-use crate::connection::outbox::Outbox;
-use crate::connection::streams::Streams;
+use crate::aggregation::availability::{self, Checker};
+use crate::authentication::refresh;
+use crate::authorization;
+use crate::connection::body::Body;
 use crate::datastore_quota::DatastoreQuota;
-use crate::endpoints::documents::Documents;
-use crate::endpoints::pages::Pages;
-use crate::filters::audit;
-use crate::filters::flow::Flow;
-use crate::outbound::pool::Pool;
-use crate::request::decoding::DecodingBudgets;
-use crate::request::write_queue::WriteQueue;
-use crate::resource_quota::QuotaBatches;
-use caravel_auth::{Authenticator, Authority, Authorizer};
-use caravel_exporter::{Registry, RequestMetrics};
-use caravel_schema::Schema;
-use caravel_store::Store;
+use crate::filters::stack::Stack;
+use crate::grpc::{self, Grpc};
+use crate::housekeeping::Housekeeping;
+use crate::internal::{Internal, Loopback};
+use crate::listener;
+use crate::request::offload;
+use caravel_auth::{Attributes, Authority, UserInfo};
+use caravel_store::{Epoch, Store};
 use caravel_tunnel::Dialer;
-use std::ops::RangeInclusive;
+use futures::future::BoxFuture;
+use http::{Request, Response};
 use std::sync::Arc;
+use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
 /// The API server.
 pub struct ApiServer {
-    pub(crate) store: Store,
+    pub(crate) stack: Arc<Stack>,
+    pub(crate) grpc: Grpc,
+    pub(crate) loopback: Arc<Loopback>,
+    pub(crate) housekeeping: Housekeeping,
+    pub(crate) availability: Arc<Checker>,
     pub(crate) authority: Arc<Authority>,
-    pub(crate) authenticator: Authenticator,
-    pub(crate) authentication: Authentication,
-    pub(crate) machine_requests: OpenRequests,
-    pub(crate) sign_in: Limits,
-    pub(crate) authorizer: Authorizer,
-    pub(crate) schema: &'static Schema,
-    pub(crate) services: caravel_net::Cidrs,
-    pub(crate) node_ports: RangeInclusive<u16>,
-    pub(crate) extra_routes: crate::endpoints::extra::Routes,
-    pub(crate) dialer: Dialer,
-    pub(crate) components: caravel_supervisor::Statuses,
-    pub(crate) grpc: Option<tonic::service::Routes>,
-    pub(crate) registry: Registry,
-    pub(crate) metrics: RequestMetrics,
-    pub(crate) series: crate::metrics::Series,
-    pub(crate) flow: Flow,
-    pub(crate) wrong_clocks: crate::connection::wrong_clocks::WrongClocks,
-    pub(crate) pages: Pages,
-    pub(crate) coalescer: crate::connection::coalescer::Coalescer,
-    pub(crate) documents: Documents,
-    pub(crate) inbox: Inbox,
-    pub(crate) decoding: DecodingBudgets,
-    pub(crate) outbox: Arc<Outbox>,
-    pub(crate) streams: Streams,
-    pub(crate) advertise: String,
-    pub(crate) audit: Option<audit::Log>,
-    pub(crate) computed: Groups,
-    pub(crate) leader: Leader,
-    pub(crate) ui: crate::endpoints::ui::Ui,
-    pub(crate) admission: AdmissionSettings,
-    pub(crate) dynamic: configuration::Cache,
-    pub(crate) dynamic_metrics: metrics::Metrics,
-    pub(crate) backends: Backends,
-    pub(crate) connections: Pool,
-    pub(crate) quota_batches: QuotaBatches,
-    /// Writers that had a conflict, such as on a disruption budget, take turns here, by namespace.
-    pub(crate) turns: Keyed<String, tokio::sync::Mutex<()>>,
-    pub(crate) write_queue: WriteQueue,
-    pub datastore_quota: DatastoreQuota,
     pub(crate) ending: CancellationToken,
+    pub datastore_quota: Arc<DatastoreQuota>,
 }
 
 impl ApiServer {
-    /// Ends answers that are not taken. Snapshots kept for the next page of a list go first where there is no room.
-    pub(crate) fn sweep(&self) -> usize {
-        self.pages.expire();
-        self.dialer.sweep();
-        self.machine_requests.sweep(&self.store.snapshot());
-        while self.outbox.is_over(self.store.superseded()) && self.pages.forget_oldest() {}
-        self.outbox.sweep(self.store.superseded())
+    /// Serves until `shutdown`; watches end at once, other requests get a moment to finish.
+    ///
+    /// # Errors
+    /// The thread for Leases cannot be started, or the pacer or the audit log writer has ended.
+    pub async fn serve(
+        self: &Arc<Self>,
+        listener: TcpListener,
+        tls: Arc<rustls::ServerConfig>,
+        shutdown: CancellationToken,
+    ) -> std::io::Result<()> {
+        let server = listener::Server {
+            handler: Box::new(self.clone()),
+            authority: self.authority.clone(),
+            outbox: self.housekeeping.outbox.clone(),
+            wrong_clocks: self.housekeeping.wrong_clocks.clone(),
+            audit: self.stack.audit.clone(),
+            ending: self.ending.clone(),
+        };
+        listener::serve(Arc::new(server), listener, tls, shutdown).await
+    }
+
+    /// Ends responses that are not read, and expires cached state. Never returns.
+    pub async fn run_housekeeping(self: Arc<Self>) {
+        self.housekeeping.run().await;
+    }
+
+    /// Checks the availability of aggregated APIs. Never returns.
+    pub fn check_api_services(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move { availability::follow(&self.availability).await })
+    }
+
+    /// Refreshes the OIDC providers' keys and the authentication config. It returns if there are neither.
+    pub fn refresh_oidc(self: Arc<Self>) -> BoxFuture<'static, ()> {
+        Box::pin(async move {
+            let sign_in = &self.stack.sign_in;
+            refresh::run(&sign_in.authentication, &sign_in.outbound).await;
+        })
+    }
+
+    /// Runs one request through the whole stack. Never fails: what goes wrong is a Status.
+    ///
+    /// Boxed, so that whoever calls it need not know what is inside: the compiler gives up on futures nested this deep.
+    pub fn handle<'a>(
+        self: &'a Arc<Self>,
+        mut request: Request<Body>,
+    ) -> BoxFuture<'a, Response<Body>> {
+        if !grpc::is_grpc(&request) {
+            return self.stack.handle(request);
+        }
+        // The services of `Config::grpc` are built before the server, so they find it in the request.
+        request.extensions_mut().insert(self.clone());
+        Box::pin(offload::scope(grpc::call(&self.grpc, request)))
+    }
+
+    /// The verbs for callers in this process.
+    #[must_use]
+    pub fn internal(self: &Arc<Self>, user: UserInfo, epoch: Option<Epoch>) -> Internal {
+        Internal::new(self.loopback.clone(), user, epoch)
+    }
+
+    /// The answer that a SubjectAccessReview would get.
+    #[must_use]
+    pub fn allows(&self, attributes: &Attributes<'_>) -> bool {
+        authorization::decide(self.store(), attributes).is_allowed()
     }
 
     /// SHA-256 of the cluster's CA certificate, in hex: what a join token pins.
@@ -95,12 +110,18 @@ impl ApiServer {
     /// Every connection from this server to a node is made by it.
     #[must_use]
     pub fn dialer(&self) -> &Dialer {
-        &self.dialer
+        &self.loopback.nodes.dialer
     }
 
     /// The store behind this server.
     #[must_use]
     pub fn store(&self) -> &Store {
-        &self.store
+        &self.stack.store
+    }
+}
+
+impl listener::Handler for Arc<ApiServer> {
+    fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>> {
+        ApiServer::handle(self, request)
     }
 }

@@ -6,6 +6,7 @@
 pub(crate) mod autoscaled;
 mod delete;
 mod encode;
+pub(crate) mod in_process;
 pub(crate) mod input;
 mod request;
 mod retry;
@@ -18,25 +19,46 @@ pub(crate) use request::{Origin, Request, Verb};
 pub(crate) use stages::check_uid;
 pub(crate) use stored::Current;
 
+use crate::admission::PluginInputs;
+use crate::admission::dynamic::Dynamic;
 use crate::connection::holder::Holder;
-use crate::datastore_quota::Author;
+use crate::connection::keyed::Keyed;
+use crate::conversion::Converter;
+use crate::datastore_quota::{Author, DatastoreQuota};
 use crate::request::context::Annotations;
+use crate::request::decoding::DecodingBudgets;
 use crate::request::options::WriteOptions;
 pub(crate) use crate::request::target::Target;
+use crate::request::write_queue::WriteQueue;
 use crate::request::{freshness, write_queue};
+use crate::resource_quota::QuotaBatches;
 use crate::resource_quota::ledger::Charge;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Key, Revision};
 use caravel_auth::UserInfo;
-use caravel_store::{CommitError, Committed, Epoch, NoQuorum, Snapshot, Txn};
+use caravel_store::{CommitError, Committed, Epoch, NoQuorum, Snapshot, Store, Txn};
+use std::sync::Arc;
 
 pub use delete::{DeleteOptions, Propagation};
+
+/// The inputs of the stages of a write.
+pub(crate) struct Pipeline {
+    pub store: Store,
+    pub converter: Arc<Converter>,
+    pub plugins: PluginInputs,
+    pub dynamic: Arc<Dynamic>,
+    pub decoding: Arc<DecodingBudgets>,
+    pub datastore_quota: Arc<DatastoreQuota>,
+    pub quota_batches: QuotaBatches,
+    pub write_queue: WriteQueue,
+    /// Writers that had a conflict, such as on a disruption budget, take turns here, by namespace.
+    pub turns: Keyed<String, tokio::sync::Mutex<()>>,
+}
 
 /// Who writes and how.
 #[derive(Clone)]
 pub(crate) struct Writer<'a> {
-    pub api: &'a ApiServer,
+    pub pipeline: &'a Pipeline,
     pub user: &'a UserInfo,
     /// A leader's write, refused once its reign is over.
     pub epoch: Option<Epoch>,
@@ -76,9 +98,9 @@ impl Writer<'_> {
         txn: Txn,
         charges: Vec<Charge>,
     ) -> Result<Proposed, ApiError> {
-        let store = &self.api.store;
+        let store = &self.pipeline.store;
         let author = Author::of(self.user, self.epoch.is_some(), self.annotations.is_some());
-        let quota = &self.api.datastore_quota;
+        let quota = &self.pipeline.datastore_quota;
         if self.options.dry_run {
             return Ok(match store.check(&txn) {
                 Ok(()) => {
@@ -96,8 +118,8 @@ impl Writer<'_> {
         let holder = || Holder::of(self.user, None);
         let size = write_queue::size(&txn);
         let charged = charges.first().map(|charge| &charge.key);
-        let _window = self.api.quota_batches.enter(size, charged).await;
-        let turn = self.api.write_queue.enter(size, holder).await;
+        let _window = self.pipeline.quota_batches.enter(size, charged).await;
+        let turn = self.pipeline.write_queue.enter(size, holder).await;
         let reservation = match quota.reserve(&txn, author, || store.snapshot()) {
             Ok(reservation) => reservation,
             // A client that creates an existing object must still get AlreadyExists.
@@ -107,7 +129,7 @@ impl Writer<'_> {
             }
         };
         let outcome = self
-            .api
+            .pipeline
             .quota_batches
             .commit(store, self.epoch, txn, charges)
             .await?;
@@ -136,7 +158,7 @@ impl Writer<'_> {
 
     /// A snapshot on which the next attempt can do better.
     pub(crate) async fn newer(&self, found: Revision) -> Result<Snapshot, ApiError> {
-        let store = &self.api.store;
+        let store = &self.pipeline.store;
         if found == Revision(0) {
             return freshness::current(store).await;
         }

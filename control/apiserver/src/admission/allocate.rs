@@ -126,7 +126,7 @@ fn allocate_ports(
         .unwrap_or_default();
     let mut taken = Vec::new();
     if may_have_ports(service) {
-        let range = write.api.node_ports.clone();
+        let range = write.inputs.node_ports.clone();
         let spec = service.spec.get_or_insert_default();
         let path = Path::new("spec").child("ports");
         // Without it the numbers that the writer names are reserved all the same, and one is given up by leaving it out.
@@ -217,7 +217,7 @@ fn allocate_ports(
         let is_free = |port: &u16| {
             !taken.contains(port)
                 && (held.contains(port)
-                    || write.api.node_ports.contains(port)
+                    || write.inputs.node_ports.contains(port)
                         && write.snapshot.entry(&port_key(*port)).is_none())
         };
         match wanted
@@ -257,7 +257,7 @@ fn allocate_ports(
 }
 
 fn free_port(write: &Admission<'_>, taken: &[u16]) -> Option<u16> {
-    node_port_order::candidates(&write.api.node_ports, &mut caravel_host::random::rng())
+    node_port_order::candidates(&write.inputs.node_ports, &mut caravel_host::random::rng())
         .find(|port| !taken.contains(port) && write.snapshot.entry(&port_key(*port)).is_none())
 }
 

@@ -3,6 +3,7 @@
 //! Runs after every mutating plugin, so none of them can forge a requester or an approval.
 
 use super::{Admission, New, Old};
+use crate::authorization;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path};
 use caravel_auth::Attributes;
 use caravel_registry::certificates::signing_request::condition;
@@ -112,9 +113,8 @@ fn update(
 fn require(write: &Admission<'_>, verb: &str, what: &str, signer: &str) -> Result<(), ApiError> {
     let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
     let allowed = |name| {
-        write
-            .api
-            .allows(&Attributes::resource(write.user, verb, GROUP, "signers", "").named(name))
+        let attributes = Attributes::resource(write.user, verb, GROUP, "signers", "").named(name);
+        authorization::decide(&write.inputs.store, &attributes).is_allowed()
     };
     if allowed(signer) || allowed(&domain) {
         return Ok(());

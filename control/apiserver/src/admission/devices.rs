@@ -2,6 +2,7 @@
 //! Upstream: pkg/registry/resource/utils.go.
 
 use super::{Admission, New, Old};
+use crate::authorization;
 use caravel_api::{ApiError, FieldError, FieldErrors, Kind, Path};
 use caravel_auth::Attributes;
 use k8s_openapi::api::core::v1::Namespace;
@@ -104,7 +105,8 @@ fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimS
             let verb = format!("{prefix}{verb}");
             let attributes =
                 Attributes::resource(write.user, &verb, GROUP, "resourceclaims", namespace);
-            write.api.allows(&attributes.sub(subresource).named(name))
+            let attributes = attributes.sub(subresource).named(name);
+            authorization::decide(&write.inputs.store, &attributes).is_allowed()
         })
     };
     if (&new.allocation, &new.reserved_for) != (&old.allocation, &old.reserved_for)

@@ -17,16 +17,28 @@ pub(crate) mod webhook;
 pub(crate) use mutating::Rounds;
 pub(crate) use request::Caller;
 
+use crate::conversion::Converter;
+use crate::outbound::Outbound;
 use crate::request::target::Target;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use caravel_registry::Object;
+use caravel_store::Store;
 use configuration::{Configuration, Phase};
 use request::{Identity, Objects, Request};
 use serde_json::Value;
 use std::sync::Arc;
 
 const CONFIGURATION: &str = "admissionregistration.k8s.io";
+
+/// The inputs of webhooks and policies.
+pub(crate) struct Dynamic {
+    pub store: Store,
+    pub outbound: Arc<Outbound>,
+    pub converter: Arc<Converter>,
+    pub configuration: configuration::Cache,
+    pub metrics: metrics::Metrics,
+}
 
 /// One write's way through webhooks and policies. It outlives the write's retries, and sends no review twice.
 pub(crate) struct Review<'a> {
@@ -48,8 +60,8 @@ impl<'a> Review<'a> {
         {
             return Ok(None);
         }
-        let snapshot = caller.api.store.snapshot();
-        let Some(configuration) = caller.api.dynamic.current(&snapshot)? else {
+        let snapshot = caller.dynamic.store.snapshot();
+        let Some(configuration) = caller.dynamic.configuration.current(&snapshot)? else {
             return Ok(None);
         };
         // A server must be able to start, and to publish its address, while the pods of a webhook are down.

@@ -83,10 +83,10 @@ pub(super) fn warn(
 }
 
 fn reservation(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
-    let (api, snapshot) = (write.api, &write.snapshot);
-    let services = service_range::all(api.services, snapshot);
-    if api
-        .admission
+    let (inputs, snapshot) = (write.inputs, &write.snapshot);
+    let services = service_range::all(inputs.services, snapshot);
+    if inputs
+        .settings
         .cluster_cidr
         .is_some_and(|pods| pods.contains(ip))
         || services.iter().any(|range| range.network.holds(ip))
@@ -95,7 +95,7 @@ fn reservation(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<S
             "{ip} is in the range of pods or Services, and is ignored"
         ));
     }
-    let api_port = api.admission.api_port.map(Port::tcp);
+    let api_port = inputs.settings.api_port.map(Port::tcp);
     if let Some(port) = Port::of_service(service).find(|port| Some(*port) == api_port) {
         return Some(format!(
             "port {port} is reserved for the API server, and is not served at {ip}"
@@ -103,7 +103,7 @@ fn reservation(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<S
     }
     let node = snapshot.lookup(&BY_ADDRESS, None, &ip.to_string()).next()?;
     let port = Port::of_service(service).find(|port| {
-        api.node_ports.contains(&port.number) || MACHINE_PORTS.map(Port::tcp).contains(port)
+        inputs.node_ports.contains(&port.number) || MACHINE_PORTS.map(Port::tcp).contains(port)
     })?;
     let node = &node.meta.name;
     Some(format!(
@@ -116,7 +116,7 @@ pub(super) fn deny(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    if !write.api.admission.deny_service_external_ips || !write.is("", "services") {
+    if !write.inputs.settings.deny_service_external_ips || !write.is("", "services") {
         return Ok(());
     }
     let before = addresses(old.and_then(|old| old.typed()));

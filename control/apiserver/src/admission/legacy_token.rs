@@ -19,7 +19,7 @@ pub(super) fn make(
 ) -> Result<(), ApiError> {
     let Some(account) = write
         .created::<ServiceAccount>(object)
-        .filter(|_| write.api.admission.legacy_token_secrets)
+        .filter(|_| write.inputs.settings.legacy_token_secrets)
     else {
         return Ok(());
     };
@@ -56,7 +56,7 @@ pub(super) fn volume(write: &Admission<'_>, account: &ServiceAccount) -> Option<
     let secrets = account
         .secrets
         .as_ref()
-        .filter(|_| write.api.admission.legacy_token_secrets)?;
+        .filter(|_| write.inputs.settings.legacy_token_secrets)?;
     let is_token = |name: &String| {
         name.starts_with(&prefix(account))
             && write

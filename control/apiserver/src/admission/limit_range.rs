@@ -28,7 +28,7 @@ pub(super) fn defaults(
     write.needs_defaults |= !items.is_empty();
     // This also bounds `enforce`, which runs later.
     growth::check(write, pod, "LimitRange", &items)?;
-    let (spec, mut told) = (pod.spec.get_or_insert_default(), Vec::new());
+    let (spec, mut defaulted) = (pod.spec.get_or_insert_default(), Vec::new());
     for item in items.iter().filter(|item| item.type_ == "Container") {
         let mains = spec.containers.iter_mut().map(|main| ("", main));
         let inits = spec.init_containers.iter_mut().flatten();
@@ -42,7 +42,7 @@ pub(super) fn defaults(
                 missing.retain(|name, _| list.as_ref().is_none_or(|list| !list.contains_key(name)));
                 if !missing.is_empty() {
                     let names = missing.keys().cloned().collect::<Vec<_>>().join(", ");
-                    told.push(format!(
+                    defaulted.push(format!(
                         "{names} {word} for {init}container {}",
                         container.name
                     ));
@@ -51,10 +51,10 @@ pub(super) fn defaults(
             }
         }
     }
-    if !told.is_empty() {
+    if !defaulted.is_empty() {
         pod.metadata.annotations.get_or_insert_default().insert(
             "kubernetes.io/limit-ranger".into(),
-            format!("LimitRanger plugin set: {}", told.join("; ")),
+            format!("LimitRanger plugin set: {}", defaulted.join("; ")),
         );
     }
     Ok(())

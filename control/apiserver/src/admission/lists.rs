@@ -127,7 +127,7 @@ async fn run(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let series = &write.api.series;
+    let series = &write.inputs.metrics;
     let operation = match write.operation {
         Operation::Create => "CREATE",
         Operation::Update => "UPDATE",

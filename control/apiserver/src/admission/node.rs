@@ -101,8 +101,8 @@ pub(super) fn lease(
 ) -> Result<(), ApiError> {
     if write.target.namespace == "kube-node-lease"
         && let Some(grace) = write
-            .api
-            .admission
+            .inputs
+            .settings
             .node_grace_seconds
             .and_then(|grace| i32::try_from(grace).ok())
         && let Some(lease) = object

@@ -48,7 +48,7 @@ pub(super) fn tolerations(
                 key: Some(key.to_owned()),
                 operator: Some("Exists".to_owned()),
                 effect: Some("NoExecute".to_owned()),
-                toleration_seconds: write.api.admission.toleration_seconds.or(Some(PATIENCE)),
+                toleration_seconds: write.inputs.settings.toleration_seconds.or(Some(PATIENCE)),
                 ..Toleration::default()
             });
         }

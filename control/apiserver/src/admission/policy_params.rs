@@ -58,7 +58,7 @@ pub(super) fn readable(
         name: or_any(|it| &it.name),
         ..Attributes::path(write.user, "get", "")
     };
-    if authorization::decide(write.api, &attributes).is_allowed() {
+    if authorization::decide(&write.inputs.store, &attributes).is_allowed() {
         return Ok(());
     }
     let path = Path::new("spec").child(if reference.is_some() {

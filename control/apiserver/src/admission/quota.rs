@@ -24,7 +24,7 @@ pub(super) fn charge(
         return Ok(());
     };
     let quotas = write.all::<ResourceQuota>()?;
-    // Who creates what exists is told that, not that there is no room for it.
+    // Creating an object that exists must fail with AlreadyExists, not with a quota error.
     if let (Some(_), None, Some(_)) = (quotas.first(), old, write.snapshot.entry(&target.key())) {
         return Err(ApiError::already_exists(
             &target.resource_type,

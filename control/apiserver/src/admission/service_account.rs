@@ -42,10 +42,10 @@ pub(super) async fn await_default(
     {
         return Ok(());
     }
-    let (deadline, mut revisions) = (Instant::now() + MADE_WITHIN, write.api.store.revisions());
+    let (deadline, mut revisions) = (Instant::now() + MADE_WITHIN, write.inputs.store.revisions());
     loop {
         revisions.borrow_and_update();
-        write.snapshot = write.api.store.snapshot();
+        write.snapshot = write.inputs.store.snapshot();
         if write.snapshot.entry(&account).is_some()
             || !matches!(timeout_at(deadline, revisions.changed()).await, Ok(Ok(())))
         {

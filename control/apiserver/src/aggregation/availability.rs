@@ -2,16 +2,21 @@
 
 use super::metrics::Outages;
 use super::{BackendDiscovery, name, proxy, remotes};
+use crate::aggregation::Aggregator;
 use crate::connection::body::empty;
+use crate::outbound::Outbound;
 use crate::outbound::backend::Unavailable;
 use crate::request::offload;
-use crate::server::ApiServer;
+use crate::write::in_process::{InProcess, target};
+use crate::write::{Pipeline, Written};
 use bytes::Bytes;
-use caravel_api::Kind;
+use caravel_api::{ApiError, Kind};
 use caravel_auth::UserInfo;
+use caravel_exporter::prometheus::IntCounterVec;
 use caravel_registry::Object;
 use caravel_registry::aggregation::{available, group_version, set_available};
 use caravel_schema::openapi::{Document, Extension};
+use caravel_store::Epoch;
 use futures::FutureExt as _;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -34,31 +39,39 @@ const OPENAPI: Duration = Duration::from_secs(60);
 const WITHIN: Duration = Duration::from_secs(15);
 const MOST_BYTES: usize = 16 << 20;
 
+/// The inputs of the availability checks.
+pub(crate) struct Checker {
+    pub aggregator: Arc<Aggregator>,
+    pub outbound: Arc<Outbound>,
+    pub pipeline: Arc<Pipeline>,
+    pub outages: IntCounterVec,
+}
+
 /// Never returns. A slow backend holds up no other.
-pub(crate) async fn follow(server: &Arc<ApiServer>) {
+pub(crate) async fn follow(checker: &Checker) {
     // An APIService may have been deleted since this loop last ran.
-    server.backends.lock().clear();
+    checker.aggregator.backends.lock().clear();
     let (mut followed, mut checks, mut look) =
         (BTreeSet::new(), FuturesUnordered::new(), interval(LOOK));
     loop {
         tokio::select! {
             Some(ended) = checks.next() => drop(followed.remove(&ended)),
-            _ = look.tick() => server.connections.sweep(),
+            _ = look.tick() => checker.outbound.connections.sweep(),
         }
-        for api in remotes(&server.store.snapshot()) {
+        for api in remotes(&checker.aggregator.store.snapshot()) {
             if followed.insert(name(&api).to_owned()) {
-                checks.push(follow_guarded(server, api));
+                checks.push(follow_guarded(checker, api));
             }
         }
     }
 }
 
 /// Returns the APIService's name. A panic only delays the next check of this backend.
-async fn follow_guarded(server: &Arc<ApiServer>, api: Arc<APIService>) -> String {
+async fn follow_guarded(checker: &Checker, api: Arc<APIService>) -> String {
     let name = name(&api).to_owned();
-    let checks = AssertUnwindSafe(follow_one(server, api).boxed());
+    let checks = AssertUnwindSafe(follow_one(checker, api).boxed());
     let has_panicked = checks.catch_unwind().await.is_err();
-    server.backends.lock().remove(&name);
+    checker.aggregator.backends.lock().remove(&name);
     if has_panicked {
         tracing::error!(name, "checking an APIService panicked; this is a bug");
         sleep(WELL).await;
@@ -67,13 +80,13 @@ async fn follow_guarded(server: &Arc<ApiServer>, api: Arc<APIService>) -> String
 }
 
 /// Returns when the APIService is changed or deleted.
-async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
+async fn follow_one(checker: &Checker, first: Arc<APIService>) {
     let (group, version) = group_version(&first);
     let name = name(&first).to_owned();
     let (mut due, mut openapi_due) = (Instant::now(), Instant::now());
     let (mut openapi, mut swagger) = (None, None);
-    let mut outages = Outages::new(&server.series.api_service_outages, &first);
-    while let Some(api) = super::remote(&server.store.snapshot(), group, version)
+    let mut outages = Outages::new(&checker.outages, &first);
+    while let Some(api) = super::remote(&checker.aggregator.store.snapshot(), group, version)
         .filter(|now| now.spec == first.spec && now.metadata.uid == first.metadata.uid)
     {
         if Instant::now() < due {
@@ -81,17 +94,22 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
             continue;
         }
         let round = caravel_supervisor::busy();
-        let found = resources(server, &api).await;
+        let found = resources(&checker.outbound, &api).await;
         outages.checked(found.as_ref().err().map(|(reason, _)| *reason));
         if found.is_ok() && Instant::now() >= openapi_due {
-            let document = get(server, &api, format!("/openapi/v3/apis/{group}/{version}")).await;
+            let document = get(
+                &checker.outbound,
+                &api,
+                format!("/openapi/v3/apis/{group}/{version}"),
+            )
+            .await;
             openapi = document.ok().and_then(|json| {
                 offload::run_now(json.len(), || {
                     serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
                     Some(Document::new(json.into()))
                 })
             });
-            let document = get(server, &api, "/openapi/v2".to_owned()).await;
+            let document = get(&checker.outbound, &api, "/openapi/v2".to_owned()).await;
             swagger = document.ok().and_then(|json| {
                 offload::run_now(json.len(), || Extension::read(&json, group, version))
             });
@@ -102,7 +120,7 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
         due = Instant::now() + if found.is_ok() { WELL } else { FAILING };
         match found {
             Ok(resources) => {
-                server.backends.lock().insert(
+                checker.aggregator.backends.lock().insert(
                     name.clone(),
                     BackendDiscovery {
                         resources,
@@ -113,17 +131,14 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
                 set_available(&mut checked, true, "Passed", "all checks passed");
             }
             Err((reason, message)) => {
-                server.backends.lock().remove(&name);
+                checker.aggregator.backends.lock().remove(&name);
                 set_available(&mut checked, false, reason, &message);
             }
         }
-        let epoch = *server.store.leadership().borrow();
+        let epoch = *checker.aggregator.store.leadership().borrow();
         if epoch.is_some()
             && checked != *api
-            && let Err(error) = server
-                .internal(UserInfo::apiserver(), epoch)
-                .update_status(APIService::resource_type(), "", checked.to_value())
-                .await
+            && let Err(error) = write_status(checker, epoch, &checked).await
         {
             tracing::debug!(name, %error, "availability not written");
             due = Instant::now() + LOOK;
@@ -133,9 +148,9 @@ async fn follow_one(server: &Arc<ApiServer>, first: Arc<APIService>) {
 
 /// Checks a backend that has served a request ahead of its first periodic check, so that the client then finds its resources
 /// in discovery and the condition `Available`.
-pub(crate) async fn discover(server: &Arc<ApiServer>, api: &APIService) {
-    if !server.backends.lock().contains_key(name(api)) {
-        let Ok(resources) = resources(server, api).await else {
+pub(crate) async fn discover(checker: &Checker, api: &APIService) {
+    if !checker.aggregator.backends.lock().contains_key(name(api)) {
+        let Ok(resources) = resources(&checker.outbound, api).await else {
             return;
         };
         let served = BackendDiscovery {
@@ -143,7 +158,8 @@ pub(crate) async fn discover(server: &Arc<ApiServer>, api: &APIService) {
             openapi: None,
             swagger: None,
         };
-        server
+        checker
+            .aggregator
             .backends
             .lock()
             .entry(name(api).to_owned())
@@ -152,22 +168,30 @@ pub(crate) async fn discover(server: &Arc<ApiServer>, api: &APIService) {
     if available(api).is_none() {
         let mut checked = api.clone();
         set_available(&mut checked, true, "Passed", "all checks passed");
-        let verbs = server.internal(UserInfo::apiserver(), None);
         // Conditional on the revision that was read, so the leader's own result is never overwritten.
-        if let Err(error) = verbs
-            .update_status(APIService::resource_type(), "", checked.to_value())
-            .await
-        {
+        if let Err(error) = write_status(checker, None, &checked).await {
             tracing::debug!(name = name(api), %error, "availability not written");
         }
     }
 }
 
-async fn resources(server: &ApiServer, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {
+async fn write_status(
+    checker: &Checker,
+    epoch: Option<Epoch>,
+    api: &APIService,
+) -> Result<Written, ApiError> {
+    let user = UserInfo::apiserver();
+    let status = target(APIService::resource_type().into(), "", "", "status");
+    InProcess::new(&checker.pipeline, &user, epoch)
+        .replace(status, api.to_value().into())
+        .await
+}
+
+async fn resources(outbound: &Outbound, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {
     let (group, version) = group_version(api);
     // Typed, so that one backend's nonsense cannot break discovery for all groups.
     let list: k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList =
-        serde_json::from_slice(&get(server, api, format!("/apis/{group}/{version}")).await?)
+        serde_json::from_slice(&get(outbound, api, format!("/apis/{group}/{version}")).await?)
             .map_err(|error| {
                 (
                     "FailedDiscoveryCheck",
@@ -181,7 +205,7 @@ async fn resources(server: &ApiServer, api: &APIService) -> Result<Arc<[Value]>,
         .collect())
 }
 
-async fn get(server: &ApiServer, api: &APIService, path: String) -> Result<Bytes, Unavailable> {
+async fn get(outbound: &Outbound, api: &APIService, path: String) -> Result<Bytes, Unavailable> {
     let failed = |why: String| {
         (
             "FailedDiscoveryCheck",
@@ -194,7 +218,7 @@ async fn get(server: &ApiServer, api: &APIService, path: String) -> Result<Bytes
         .map_err(|error| failed(error.to_string()))?;
     let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
     let asked = async {
-        let response = proxy::send(server, api, &user, request).await?;
+        let response = proxy::send(outbound, api, &user, request).await?;
         if !response.status().is_success() {
             return Err(failed(format!("bad status {}", response.status())));
         }

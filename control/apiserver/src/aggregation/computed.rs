@@ -3,6 +3,7 @@
 //! A group implements [`ComputedApi`]. Discovery (`discovery`), response formats (`render`) and forwarding to the leader
 //! (`forward`), which alone scrapes metrics, are shared by all groups. Requests arrive already authorized.
 
+use crate::aggregation::leader::Leader;
 use crate::request::info::RequestInfo;
 use crate::request::query::Query;
 use async_trait::async_trait;
@@ -185,15 +186,17 @@ impl ComputedResponse {
 /// The groups of one server.
 pub(crate) struct Groups {
     apis: Vec<Arc<dyn ComputedApi>>,
-    told: DiscoveryCache,
+    leader: Leader,
+    cache: DiscoveryCache,
     documents: OnceLock<BTreeMap<String, Document>>,
 }
 
 impl Groups {
-    pub(crate) fn new(apis: Vec<Arc<dyn ComputedApi>>) -> Self {
+    pub(crate) fn new(apis: Vec<Arc<dyn ComputedApi>>, leader: Leader) -> Self {
         Self {
             apis,
-            told: DiscoveryCache::default(),
+            leader,
+            cache: DiscoveryCache::default(),
             documents: OnceLock::new(),
         }
     }
@@ -207,5 +210,5 @@ impl Groups {
     }
 }
 
-/// The resources that the leader told of last, by path, and when.
+/// The latest resource list from the leader and the time of its arrival, by path.
 pub(crate) type DiscoveryCache = Mutex<BTreeMap<String, (Instant, Vec<Value>)>>;

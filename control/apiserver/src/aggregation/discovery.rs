@@ -1,8 +1,8 @@
 //! Merges what other servers serve into discovery and OpenAPI.
 
 use super::{name, remotes};
+use crate::aggregation::Aggregator;
 use crate::aggregation::computed::discovery::nested;
-use crate::server::ApiServer;
 use caravel_api::{KINDS, definition};
 use caravel_registry::aggregation::group_version;
 use caravel_schema::openapi::{Document, Extension};
@@ -12,8 +12,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 /// Adds to the groups of `/apis` in the older form.
-pub(crate) fn groups(server: &ApiServer, groups: &mut Value) {
-    merge(server, groups, "/name", |api| {
+pub(crate) fn groups(aggregator: &Aggregator, groups: &mut Value) {
+    merge(aggregator, groups, "/name", |api| {
         let (group, version) = group_version(api);
         (
             json!({"name": group, "versions": []}),
@@ -26,10 +26,10 @@ pub(crate) fn groups(server: &ApiServer, groups: &mut Value) {
 }
 
 /// Adds to the items of `/apis` in the aggregated form. A backend that does not answer is stale.
-pub(crate) fn items(server: &ApiServer, items: &mut Value) {
-    merge(server, items, "/metadata/name", |api| {
+pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
+    merge(aggregator, items, "/metadata/name", |api| {
         let (group, version) = group_version(api);
-        let served = server.backends.lock().get(name(api)).cloned();
+        let served = aggregator.backends.lock().get(name(api)).cloned();
         let freshness = if served.is_some() { "Current" } else { "Stale" };
         let resources = served
             .map(|served| nested(group, version, &served.resources))
@@ -43,12 +43,12 @@ pub(crate) fn items(server: &ApiServer, items: &mut Value) {
 
 /// `entries` gives an APIService's empty group and its version; `named` points to a group's name.
 fn merge(
-    server: &ApiServer,
+    aggregator: &Aggregator,
     groups: &mut Value,
     named: &str,
     entries: impl Fn(&APIService) -> (Value, Value),
 ) {
-    let snapshot = server.store.snapshot();
+    let snapshot = aggregator.store.snapshot();
     let remotes = remotes(&snapshot);
     let Some(groups) = groups.as_array_mut().filter(|_| !remotes.is_empty()) else {
         return;
@@ -82,7 +82,7 @@ fn merge(
         // An adapter that takes over one version of a built-in metrics group is meant for all of it: clients must prefer its versions.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
-        let overrides = server.computed.find(&name).is_some();
+        let overrides = aggregator.computed.find(&name).is_some();
         versions.sort_by_cached_key(|known| {
             let version = known["version"].as_str();
             let spec = specs(name.clone()).find(|spec| spec.version.as_deref() == version);
@@ -104,13 +104,13 @@ fn merge(
 
 /// Puts the backends' documents in the place of ours, by path.
 pub(crate) fn openapi(
-    server: &ApiServer,
+    aggregator: &Aggregator,
     mut documents: BTreeMap<String, Document>,
 ) -> BTreeMap<String, Document> {
-    for api in remotes(&server.store.snapshot()) {
+    for api in remotes(&aggregator.store.snapshot()) {
         let (group, version) = group_version(&api);
         let path = format!("apis/{group}/{version}");
-        match server
+        match aggregator
             .backends
             .lock()
             .get(name(&api))
@@ -124,8 +124,8 @@ pub(crate) fn openapi(
 }
 
 /// What the backends add to OpenAPI v2.
-pub(crate) fn swagger(server: &ApiServer) -> Vec<Extension> {
-    let backends = server.backends.lock();
+pub(crate) fn swagger(aggregator: &Aggregator) -> Vec<Extension> {
+    let backends = aggregator.backends.lock();
     let parts = backends
         .values()
         .filter_map(|served| served.swagger.clone());

@@ -3,11 +3,23 @@
 use caravel_api::ObjectMetaExt;
 use caravel_exporter::prometheus::IntCounterVec;
 use caravel_exporter::text::family;
+use caravel_exporter::{Families, MetricsError, Registry};
 use caravel_registry::aggregation::available;
 use caravel_store::Snapshot;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
+
+pub(crate) fn register_outages(registry: &Registry) -> Result<IntCounterVec, MetricsError> {
+    let mut families = Families::default();
+    let outages = families.counter(
+        "aggregator_unavailable_apiservice_total",
+        "Times that an available APIService became unavailable.",
+        &["name", "reason"],
+    );
+    registry.register(families)?;
+    Ok(outages)
+}
 
 pub(crate) fn unavailable(snapshot: &Snapshot) -> String {
     const NAME: &str = "aggregator_unavailable_apiservice";

@@ -4,9 +4,9 @@ use super::backend;
 use crate::aggregation::computed::forward::of_user;
 use crate::connection::body::Body;
 use crate::connection::outbox::Pace;
+use crate::outbound::Outbound;
 use crate::outbound::backend::{NO_RESPONSE, Unavailable};
 use crate::outbound::kubelet;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
@@ -22,7 +22,7 @@ use tokio::time::timeout;
 const RESPONSE_HEAD: Duration = Duration::from_secs(45);
 
 pub(crate) async fn pass(
-    server: &ApiServer,
+    outbound: &Outbound,
     api: &APIService,
     user: &UserInfo,
     request: Request<Body>,
@@ -33,7 +33,7 @@ pub(crate) async fn pass(
             condition.message.as_deref().unwrap_or_default(),
         ));
     }
-    let mut response = send(server, api, user, request)
+    let mut response = send(outbound, api, user, request)
         .await
         .map_err(|(_, why)| unavailable(&why))?;
     // Our client would follow it with its own credentials.
@@ -49,7 +49,7 @@ pub(crate) async fn pass(
 }
 
 pub(super) async fn send(
-    server: &ApiServer,
+    outbound: &Outbound,
     api: &APIService,
     user: &UserInfo,
     mut request: Request<Body>,
@@ -80,7 +80,7 @@ pub(super) async fn send(
         _ => (reason, why),
     };
     if kubelet::wants_upgrade(request.headers()) {
-        let stream = Box::new(backend.connect(server).await.map_err(explained)?);
+        let stream = Box::new(backend.connect(outbound).await.map_err(explained)?);
         let to = kubelet::Endpoint { host, port: 443 };
         let forwarded = Box::pin(kubelet::forward_over(stream, &to, &target, request)).await;
         return forwarded.map_err(|error| failed(error.to_string()));
@@ -99,7 +99,7 @@ pub(super) async fn send(
         .extend(kubelet::passed_on(&head.headers, false));
     let response = timeout(
         RESPONSE_HEAD,
-        Box::pin(backend.send(server, request, replay)),
+        Box::pin(backend.send(outbound, request, replay)),
     )
     .await;
     let response = response.unwrap_or_else(|_| Err(failed("i/o timeout".to_owned())));

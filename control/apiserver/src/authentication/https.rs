@@ -2,9 +2,9 @@
 
 use super::config::Issuer;
 use crate::connection::body::full;
+use crate::outbound::Outbound;
 use crate::outbound::backend::{Backend, Location};
 use crate::outbound::tls::Tls;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::field::abbreviated;
 use http::{Method, Response, header, request};
@@ -22,10 +22,17 @@ pub(crate) fn parse(url: &str) -> Result<Url, String> {
 }
 
 /// The body of a successful response.
-pub(crate) async fn get(api: &ApiServer, issuer: &Issuer, url: &str) -> Result<Bytes, String> {
+pub(crate) async fn get(outbound: &Outbound, issuer: &Issuer, url: &str) -> Result<Bytes, String> {
     let mut url = parse(url)?;
     for _ in 0..=MAX_REDIRECTS {
-        let response = send(api, issuer, &url, request::Builder::new(), Bytes::new()).await?;
+        let response = send(
+            outbound,
+            issuer,
+            &url,
+            request::Builder::new(),
+            Bytes::new(),
+        )
+        .await?;
         let (status, location) = (response.status(), response.headers().get(header::LOCATION));
         match location.and_then(|to| url.join(to.to_str().ok()?).ok()) {
             Some(next) if status.is_redirection() => url = parse(next.as_str())?,
@@ -38,7 +45,7 @@ pub(crate) async fn get(api: &ApiServer, issuer: &Issuer, url: &str) -> Result<B
 
 /// One request. Redirects are not followed.
 pub(crate) async fn send(
-    api: &ApiServer,
+    outbound: &Outbound,
     issuer: &Issuer,
     url: &Url,
     request: request::Builder,
@@ -68,7 +75,7 @@ pub(crate) async fn send(
     let method = request.method().clone();
     let exchange = Box::pin(async {
         let replay = (method == Method::GET).then(Bytes::new);
-        let response = backend.send(api, request, replay).await;
+        let response = backend.send(outbound, request, replay).await;
         let (head, body) = response.map_err(|(_, why)| why)?.into_parts();
         match Limited::new(body, MAX_RESPONSE).collect().await {
             Ok(body) => Ok(Response::from_parts(head, body.to_bytes())),

@@ -6,7 +6,8 @@ use super::https;
 use super::jwks::KeySet;
 use super::provider::{Discovery, Provider};
 use super::settings::{self, ConfigFile};
-use crate::server::ApiServer;
+use crate::authentication::issuers::Authentication;
+use crate::outbound::Outbound;
 use caravel_api::field::abbreviated;
 use caravel_exporter::warnings::Warning;
 use caravel_host::Backoff;
@@ -24,17 +25,17 @@ const MAX_BACKOFF: Duration = Duration::from_secs(10);
 const FILE_POLL: Duration = Duration::from_secs(2);
 
 /// Runs until it is dropped.
-pub(crate) async fn run(api: &ApiServer) {
-    let mut file = api.authentication.settings.file.clone();
+pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
+    let mut file = authentication.settings.file.clone();
     loop {
-        let providers = api.authentication.providers();
-        let following = future::join_all(providers.iter().map(|it| follow(api, it)));
+        let providers = authentication.providers();
+        let following = future::join_all(providers.iter().map(|it| follow(outbound, it)));
         let Some(file) = &mut file else {
             following.await;
             return;
         };
         if let Either::Left((_, reloaded)) =
-            future::select(following, pin!(reload(api, file))).await
+            future::select(following, pin!(reload(authentication, file))).await
         {
             reloaded.await;
         }
@@ -42,7 +43,7 @@ pub(crate) async fn run(api: &ApiServer) {
 }
 
 /// Returns when a changed file was applied.
-async fn reload(api: &ApiServer, file: &mut ConfigFile) {
+async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
     let mut unreadable = false;
     let mut warning = None;
     loop {
@@ -60,7 +61,7 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
                     continue;
                 }
                 file.bytes = bytes;
-                api.authentication.reload(&file.bytes)
+                authentication.reload(&file.bytes)
             }
         };
         let path = file.path.display();
@@ -78,7 +79,7 @@ async fn reload(api: &ApiServer, file: &mut ConfigFile) {
     }
 }
 
-async fn follow(api: &ApiServer, provider: &Provider) {
+async fn follow(outbound: &Outbound, provider: &Provider) {
     let issuer = &provider.issuer.url;
     let mut backoff = Backoff::new(MIN_INTERVAL, MAX_BACKOFF);
     let mut discovered = None::<Instant>;
@@ -87,7 +88,7 @@ async fn follow(api: &ApiServer, provider: &Provider) {
         let began = Instant::now();
         let discover = discovered.is_none_or(|at| at.elapsed() >= MAX_INTERVAL);
         let round = caravel_supervisor::busy();
-        let result = fetch(api, provider, discover).await;
+        let result = fetch(outbound, provider, discover).await;
         drop(round);
         let (error, mut changed) = (result.as_ref().err().cloned(), false);
         provider.cache.send_modify(|cache| {
@@ -125,7 +126,7 @@ async fn follow(api: &ApiServer, provider: &Provider) {
 }
 
 async fn fetch(
-    api: &ApiServer,
+    outbound: &Outbound,
     provider: &Provider,
     discover: bool,
 ) -> Result<(Arc<Discovery>, KeySet), String> {
@@ -139,7 +140,7 @@ async fn fetch(
                 "" => format!("{base}/.well-known/openid-configuration"),
                 given => given.to_owned(),
             };
-            let document = https::get(api, issuer, &url).await?;
+            let document = https::get(outbound, issuer, &url).await?;
             let document: Discovery = serde_json::from_slice(&document)
                 .map_err(|error| format!("failed to decode provider discovery object: {error}"))?;
             if document.issuer != issuer.url {
@@ -152,6 +153,6 @@ async fn fetch(
             Arc::new(document)
         }
     };
-    let keys = https::get(api, issuer, &discovery.jwks_uri).await?;
+    let keys = https::get(outbound, issuer, &discovery.jwks_uri).await?;
     Ok((discovery, KeySet::parse(&keys)?))
 }

@@ -5,12 +5,13 @@
 
 use super::provider::{Discovery, Provider};
 use super::{https, limit};
+use crate::authentication::issuers::Authentication;
 use crate::connection::body::Body;
 use crate::connection::peer::Peer;
 use crate::encoding::respond;
+use crate::outbound::Outbound;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::{self, Encoding};
-use crate::server::ApiServer;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -20,6 +21,7 @@ use http::{HeaderValue, Method, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::sync::Arc;
 use std::time::Duration;
 use url::form_urlencoded::{Serializer, byte_serialize};
 
@@ -30,12 +32,19 @@ const BODY_DEADLINE: Duration = Duration::from_secs(5);
 /// Requested besides `openid`, where the provider supports them.
 const USUAL_SCOPES: [&str; 4] = ["email", "profile", "groups", "offline_access"];
 
+/// The inputs of the two endpoints.
+pub(crate) struct SignIn {
+    pub authentication: Arc<Authentication>,
+    pub outbound: Arc<Outbound>,
+    pub limits: limit::Limits,
+}
+
 pub(crate) fn serves(path: &str) -> bool {
     matches!(path, PROVIDERS | TOKEN)
 }
 
 pub(crate) async fn serve(
-    api: &ApiServer,
+    sign_in: &SignIn,
     context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -43,13 +52,16 @@ pub(crate) async fn serve(
     let client = peer.and_then(|peer| peer.address).map(|it| it.ip());
     let document = match (&context.method, context.info.path.as_str()) {
         (&Method::GET, PROVIDERS) => {
-            api.sign_in.charge(client, limit::LIST)?;
-            let providers = api.authentication.providers();
-            providers.iter().filter_map(|it| offer(api, it)).collect()
+            sign_in.limits.charge(client, limit::LIST)?;
+            let providers = sign_in.authentication.providers();
+            providers
+                .iter()
+                .filter_map(|it| offer(sign_in, it))
+                .collect()
         }
         (&Method::POST, TOKEN) => {
-            api.sign_in.charge(client, limit::RELAY)?;
-            relay(api, &read(context, request.into_body()).await?).await?
+            sign_in.limits.charge(client, limit::RELAY)?;
+            relay(sign_in, &read(context, request.into_body()).await?).await?
         }
         _ => return Err(ApiError::method_not_allowed_here()),
     };
@@ -61,12 +73,12 @@ pub(crate) async fn serve(
 }
 
 /// What the UI needs to send the browser to a provider; only the issuer if it has not been reached.
-fn offer(api: &ApiServer, provider: &Provider) -> Option<Value> {
+fn offer(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     let Some(discovery) = provider.cache.borrow().discovery.clone() else {
         return Some(json!({ "issuer": provider.issuer.url }));
     };
     let endpoint = https::parse(discovery.authorization_endpoint.as_ref()?).ok()?;
-    let mut scopes = api.authentication.settings.scopes.clone();
+    let mut scopes = sign_in.authentication.settings.scopes.clone();
     if scopes.is_empty() {
         let supported = discovery.scopes_supported.as_ref();
         scopes = USUAL_SCOPES.map(str::to_owned).into();
@@ -79,7 +91,7 @@ fn offer(api: &ApiServer, provider: &Provider) -> Option<Value> {
         "clientID": provider.issuer.audiences.first()?,
         "authorizationEndpoint": endpoint.as_str(),
         "scopes": scopes,
-        "promptConsent": api.authentication.settings.prompt_consent,
+        "promptConsent": sign_in.authentication.settings.prompt_consent,
     }))
 }
 
@@ -147,15 +159,15 @@ async fn read(context: &RequestContext, body: Body) -> Result<Grant, ApiError> {
     }
 }
 
-async fn relay(api: &ApiServer, grant: &Grant) -> Result<Value, ApiError> {
-    let Some(provider) = api.authentication.provider(&grant.issuer) else {
+async fn relay(sign_in: &SignIn, grant: &Grant) -> Result<Value, ApiError> {
+    let Some(provider) = sign_in.authentication.provider(&grant.issuer) else {
         let issuer = abbreviated(&grant.issuer);
         return Err(ApiError::bad_request(format!(
             "issuer {issuer:?} is not configured"
         )));
     };
     let fields = grant.fields().map_err(ApiError::bad_request)?;
-    let _relaying = api.sign_in.enter()?;
+    let _relaying = sign_in.limits.enter()?;
     let issuer = &grant.issuer;
     let unavailable = |error: String| {
         tracing::warn!(%issuer, %error, "oidc: a token request of the web UI failed");
@@ -163,7 +175,9 @@ async fn relay(api: &ApiServer, grant: &Grant) -> Result<Value, ApiError> {
             "the identity provider {issuer} is unavailable; the server's log has the cause"
         ))
     };
-    let response = post(api, &provider, &fields).await.map_err(unavailable)?;
+    let response = post(sign_in, &provider, &fields)
+        .await
+        .map_err(unavailable)?;
     let body: Value = serde_json::from_slice(response.body()).unwrap_or_default();
     let text = |name: &str| body[name].as_str().unwrap_or_default();
     let rejected = |message: String| Err(ApiError::new(401, "Unauthorized", message));
@@ -177,7 +191,7 @@ async fn relay(api: &ApiServer, grant: &Grant) -> Result<Value, ApiError> {
     if !response.status().is_success() {
         return Err(unavailable(format!("it responded {}", response.status())));
     }
-    match api.authentication.authenticate(text("id_token")).await {
+    match sign_in.authentication.authenticate(text("id_token")).await {
         Some(Ok(_)) => {}
         Some(Err(error)) => {
             tracing::info!(%issuer, ?error, "rejected a sign-in to the web UI");
@@ -194,7 +208,7 @@ async fn relay(api: &ApiServer, grant: &Grant) -> Result<Value, ApiError> {
 }
 
 async fn post(
-    api: &ApiServer,
+    sign_in: &SignIn,
     provider: &Provider,
     fields: &[(&str, &str)],
 ) -> Result<Response<Bytes>, String> {
@@ -206,7 +220,12 @@ async fn post(
     let mut request = Request::builder()
         .method(Method::POST)
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded");
-    match api.authentication.settings.client_secrets.get(&issuer.url) {
+    match sign_in
+        .authentication
+        .settings
+        .client_secrets
+        .get(&issuer.url)
+    {
         Some(secret) if wants_secret_in_form(&discovery) => fields.push(("client_secret", secret)),
         Some(secret) => {
             let escaped = |text: &str| byte_serialize(text.as_bytes()).collect::<String>();
@@ -216,7 +235,7 @@ async fn post(
         None => {}
     }
     let form = Serializer::new(String::new()).extend_pairs(fields).finish();
-    https::send(api, issuer, &endpoint, request, form.into()).await
+    https::send(&sign_in.outbound, issuer, &endpoint, request, form.into()).await
 }
 
 fn wants_secret_in_form(discovery: &Discovery) -> bool {

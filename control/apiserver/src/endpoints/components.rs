@@ -1,26 +1,27 @@
 //! ComponentStatuses: the health of the store, the scheduler and the controllers, under the names that upstream gives them.
 
-use crate::aggregation::leader::LeaderLocation;
+use crate::aggregation::leader::{Leader, LeaderLocation};
 use crate::connection::body::Body;
 use crate::encoding::list::List;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, ResourceType, Selector};
+use caravel_store::Store;
 use http::{Response, StatusCode};
 use serde_json::{Value, json};
 
 pub(crate) fn answer(
-    api: &ApiServer,
+    store: &Store,
+    leader: &Leader,
     context: &RequestContext,
     resource_type: &ResourceType,
 ) -> Result<Response<Body>, ApiError> {
     let labels = Selector::parse(context.query.text("labelSelector").unwrap_or_default())
         .map_err(|bad| ApiError::bad_request(bad.to_string()))?;
-    let (info, mut items) = (&context.info, components(api));
+    let (info, mut items) = (&context.info, components(store, leader));
     if let Some(field) = info
         .fields
         .iter()
@@ -81,10 +82,10 @@ pub(crate) fn answer(
 }
 
 /// The scheduler and the controllers run on the leader.
-fn components(api: &ApiServer) -> Vec<Value> {
+fn components(store: &Store, leader: &Leader) -> Vec<Value> {
     let leader =
-        matches!((api.leader.who)(), LeaderLocation::Nobody).then_some("no server is the leader");
-    let store = (!api.store.status().healthy).then_some("the store has stopped after a disk error");
+        matches!((leader.who)(), LeaderLocation::Nobody).then_some("no server is the leader");
+    let store = (!store.status().healthy).then_some("the store has stopped after a disk error");
     let all = [
         ("controller-manager", leader),
         ("etcd-0", store),

@@ -3,18 +3,22 @@
 //! Everything is derived from the catalog of kinds by `caravel_api::discovery` and `caravel_schema::openapi`; nothing is decided here.
 
 use crate::aggregation;
+use crate::aggregation::Aggregator;
 use crate::aggregation::computed;
 use crate::connection::body::Body;
 use crate::encoding::respond;
+use crate::endpoints::documents::Documents;
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
 use crate::request::offload;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Catalog, discovery};
+use caravel_auth::Authority;
 use caravel_schema::openapi;
+use caravel_store::Store;
 use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::{Value, json};
+use std::sync::Arc;
 
 /// Of discovery, as [`offload`] counts. The built-in kinds alone are small work.
 const COST_PER_KIND: usize = 128;
@@ -22,30 +26,39 @@ const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGrou
 const AGGREGATED_BETA: &str =
     "application/json;g=apidiscovery.k8s.io;v=v2beta1;as=APIGroupDiscoveryList";
 
+/// The inputs of discovery and OpenAPI.
+pub(crate) struct Discovery {
+    pub store: Store,
+    pub aggregator: Arc<Aggregator>,
+    pub documents: Documents,
+    /// The `host:port` at which clients reach this server.
+    pub advertise: String,
+}
+
 /// Answers one of the discovery paths; `path` has no slash at its end.
 pub(crate) async fn page(
-    api: &ApiServer,
+    endpoint: &Discovery,
     context: &RequestContext,
     path: &str,
 ) -> Result<Response<Body>, ApiError> {
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
-    let catalog = &api.store.snapshot().catalog();
+    let catalog = &endpoint.store.snapshot().catalog();
     if parts.first() == Some(&"openapi") {
         offload::reserve(offload::MEDIUM).await;
     }
     offload::reserve(catalog.resource_types().count() * COST_PER_KIND).await;
     let document = match parts.as_slice() {
-        [] => paths(api, catalog),
+        [] => paths(endpoint, catalog),
         ["api"] | ["apis"] if aggregated(context).is_some() => {
-            return Ok(aggregated_page(api, catalog, context, parts[0] == "api").await);
+            return Ok(aggregated_page(endpoint, catalog, context, parts[0] == "api").await);
         }
-        ["api"] => discovery::core_versions(&api.advertise),
+        ["api"] => discovery::core_versions(&endpoint.advertise),
         ["api", version] => {
             discovery::resource_list(catalog, "", version).ok_or_else(ApiError::no_such_resource)?
         }
-        ["apis"] => groups(api, catalog),
+        ["apis"] => groups(endpoint, catalog),
         ["apis", name] => {
-            let list = groups(api, catalog);
+            let list = groups(endpoint, catalog);
             let mut group = list["groups"]
                 .as_array()
                 .into_iter()
@@ -59,22 +72,24 @@ pub(crate) async fn page(
         }
         ["apis", group, version] => match discovery::resource_list(catalog, group, version) {
             Some(list) => list,
-            None => computed::discovery::resource_list(api, group, version)
-                .await
-                .ok_or_else(ApiError::no_such_resource)?,
+            None => {
+                computed::discovery::resource_list(&endpoint.aggregator.computed, group, version)
+                    .await
+                    .ok_or_else(ApiError::no_such_resource)?
+            }
         },
-        ["openapi", "v2"] => return openapi_v2(api, catalog, context).await,
+        ["openapi", "v2"] => return openapi_v2(endpoint, catalog, context).await,
         ["openapi", "v3"] => {
-            let more = documents(api);
+            let more = documents(endpoint);
             let index = openapi::v3_index(catalog, &more);
-            return tagged(api, context, &index, "application/json").await;
+            return tagged(endpoint, context, &index, "application/json").await;
         }
         ["openapi", "v3", rest @ ..] => {
             let path = rest.join("/");
             let found = openapi::v3_document(catalog, &path)
-                .or_else(|| documents(api).get(&path).cloned())
+                .or_else(|| documents(endpoint).get(&path).cloned())
                 .ok_or_else(ApiError::no_such_resource)?;
-            return tagged(api, context, &found, "application/json").await;
+            return tagged(endpoint, context, &found, "application/json").await;
         }
         _ => return Err(ApiError::no_such_resource()),
     };
@@ -85,19 +100,22 @@ pub(crate) async fn page(
     ))
 }
 
-fn groups(api: &ApiServer, catalog: &Catalog) -> Value {
+fn groups(endpoint: &Discovery, catalog: &Catalog) -> Value {
     let mut list = discovery::group_list(catalog);
     add(
         &mut list["groups"],
-        computed::discovery::groups(&api.computed),
+        computed::discovery::groups(&endpoint.aggregator.computed),
     );
-    aggregation::discovery::groups(api, &mut list["groups"]);
+    aggregation::discovery::groups(&endpoint.aggregator, &mut list["groups"]);
     list
 }
 
 /// OpenAPI v3 of the groups that are not in the catalog.
-fn documents(api: &ApiServer) -> std::collections::BTreeMap<String, openapi::Document> {
-    aggregation::discovery::openapi(api, computed::openapi::documents(&api.computed).clone())
+fn documents(endpoint: &Discovery) -> std::collections::BTreeMap<String, openapi::Document> {
+    aggregation::discovery::openapi(
+        &endpoint.aggregator,
+        computed::openapi::documents(&endpoint.aggregator.computed).clone(),
+    )
 }
 
 fn aggregated(context: &RequestContext) -> Option<(&'static str, &'static str)> {
@@ -115,7 +133,7 @@ fn add(list: &mut Value, more: Vec<Value>) {
 }
 
 async fn aggregated_page(
-    api: &ApiServer,
+    endpoint: &Discovery,
     catalog: &Catalog,
     context: &RequestContext,
     core: bool,
@@ -123,9 +141,9 @@ async fn aggregated_page(
     let (version, media) = aggregated(context).unwrap_or(("v2", AGGREGATED));
     let mut document = discovery::aggregated(catalog, core, version);
     if !core {
-        let more = computed::discovery::aggregated(api).await;
+        let more = computed::discovery::aggregated(&endpoint.aggregator.computed).await;
         add(&mut document["items"], more);
-        aggregation::discovery::items(api, &mut document["items"]);
+        aggregation::discovery::items(&endpoint.aggregator, &mut document["items"]);
     }
     let body = Bytes::from(document.to_string());
     let mut response = respond::plain(StatusCode::OK, media, body);
@@ -137,7 +155,7 @@ async fn aggregated_page(
 
 /// A document that clients keep by its hash.
 async fn tagged(
-    api: &ApiServer,
+    endpoint: &Discovery,
     context: &RequestContext,
     document: &openapi::Document,
     media: &'static str,
@@ -155,7 +173,11 @@ async fn tagged(
     let mut response = if unchanged {
         respond::plain(StatusCode::NOT_MODIFIED, media, Bytes::new())
     } else {
-        respond::plain(StatusCode::OK, media, api.documents.body(document).await?)
+        respond::plain(
+            StatusCode::OK,
+            media,
+            endpoint.documents.body(document).await?,
+        )
     };
     if let Ok(value) = HeaderValue::from_str(&etag) {
         response.headers_mut().insert(header::ETAG, value);
@@ -178,7 +200,7 @@ async fn tagged(
 }
 
 async fn openapi_v2(
-    api: &ApiServer,
+    endpoint: &Discovery,
     catalog: &Catalog,
     context: &RequestContext,
 ) -> Result<Response<Body>, ApiError> {
@@ -191,9 +213,13 @@ async fn openapi_v2(
         openapi::V2_PROTOBUF_ACCEPTED.contains(&media.split(';').next().unwrap_or_default().trim())
     });
     tagged(
-        api,
+        endpoint,
         context,
-        &openapi::v2_document(catalog, aggregation::discovery::swagger(api), protobuf),
+        &openapi::v2_document(
+            catalog,
+            aggregation::discovery::swagger(&endpoint.aggregator),
+            protobuf,
+        ),
         if protobuf {
             openapi::V2_PROTOBUF
         } else {
@@ -203,7 +229,7 @@ async fn openapi_v2(
     .await
 }
 
-fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
+fn paths(endpoint: &Discovery, catalog: &Catalog) -> Value {
     let mut paths: Vec<String> = [
         "/.well-known/openid-configuration",
         "/api",
@@ -230,7 +256,7 @@ fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
             paths.push(format!("/apis/{group}/{version}"));
         }
     }
-    for group in api.computed.iter() {
+    for group in endpoint.aggregator.computed.iter() {
         let path = format!("/apis/{}", group.group());
         let versions = group.versions().iter();
         paths.extend(versions.map(|version| format!("{path}/{version}")));
@@ -242,8 +268,8 @@ fn paths(api: &ApiServer, catalog: &Catalog) -> Value {
 }
 
 /// What others need to check service-account tokens: public facts.
-pub(crate) fn identity(api: &ApiServer, path: &str) -> Result<Response<Body>, ApiError> {
-    let tokens = &api.authority.tokens();
+pub(crate) fn identity(authority: &Authority, path: &str) -> Result<Response<Body>, ApiError> {
+    let tokens = &authority.tokens();
     let (document, media) = match path {
         "/.well-known/openid-configuration" => (
             caravel_auth::oidc::configuration(tokens).ok_or_else(ApiError::no_such_resource)?,

@@ -10,11 +10,10 @@ use crate::encoding::respond;
 use crate::endpoints::verbs::watch::ended;
 use crate::request::context::{RequestContext, Resources};
 use crate::request::freshness;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::{Attributes, UserInfo};
-use caravel_store::Snapshot;
+use caravel_store::{Snapshot, Store};
 use futures::future::BoxFuture;
 use futures::{Stream, StreamExt as _};
 use http::{Method, Response, StatusCode};
@@ -49,32 +48,62 @@ pub trait Handler: Send + Sync {
     async fn serve(&self, request: Request<'_>) -> Result<Response<Body>, ApiError>;
 }
 
-pub(crate) struct Routes(Vec<(Mount, Arc<dyn Handler>)>);
+/// The extra routes of a server, and the inputs of their requests.
+pub(crate) struct Routes {
+    handlers: Vec<(Mount, Arc<dyn Handler>)>,
+    store: Store,
+    outbox: Arc<Outbox>,
+    ending: CancellationToken,
+}
 
 impl Routes {
-    pub(crate) fn new(handlers: Vec<Arc<dyn Handler>>) -> Self {
+    pub(crate) fn new(
+        handlers: Vec<Arc<dyn Handler>>,
+        store: Store,
+        outbox: Arc<Outbox>,
+        ending: CancellationToken,
+    ) -> Self {
         let mounted = handlers
             .into_iter()
             .map(|handler| (handler.mount(), handler));
-        Self(mounted.collect())
+        Self {
+            handlers: mounted.collect(),
+            store,
+            outbox,
+            ending,
+        }
+    }
+
+    pub(crate) fn request<'a>(
+        &'a self,
+        context: &'a RequestContext,
+        abort: Option<Abort>,
+    ) -> Request<'a> {
+        Request {
+            routes: self,
+            context,
+            abort,
+        }
     }
 
     pub(crate) fn at_path(&self, path: &str) -> Option<&dyn Handler> {
-        self.0.iter().find_map(|(mount, handler)| {
+        self.handlers.iter().find_map(|(mount, handler)| {
             matches!(mount, Mount::Path(own) if *own == path).then_some(&**handler)
         })
     }
 
     pub(crate) fn watch(&self, path: &str) -> Option<(Resources, &dyn Handler)> {
-        self.0.iter().find_map(|(mount, handler)| match mount {
-            Mount::Watch(own, resources) if *own == path => Some((*resources, &**handler)),
-            _ => None,
-        })
+        self.handlers
+            .iter()
+            .find_map(|(mount, handler)| match mount {
+                Mount::Watch(own, resources) if *own == path => Some((*resources, &**handler)),
+                _ => None,
+            })
     }
 
     pub(crate) fn pod_log_report(&self, context: &RequestContext) -> Option<&dyn Handler> {
         let report = context.query.text("report")?;
-        self.0.iter().find_map(|(mount, handler)| {
+        self.handlers.iter().find_map(|(mount, handler)| {
             matches!(mount, Mount::PodLogReport(own) if *own == report).then_some(&**handler)
         })
     }
@@ -82,9 +111,9 @@ impl Routes {
 
 /// An authorized request for an extra route.
 pub struct Request<'a> {
-    pub(crate) api: &'a ApiServer,
-    pub(crate) context: &'a RequestContext,
-    pub(crate) abort: Option<Abort>,
+    routes: &'a Routes,
+    context: &'a RequestContext,
+    abort: Option<Abort>,
 }
 
 impl Request<'_> {
@@ -125,13 +154,16 @@ impl Request<'_> {
             name: "",
             ..self.context.info.attributes(self.user())
         };
-        authorization::allowed(&attributes, &authorization::decide(self.api, &attributes))
+        authorization::allowed(
+            &attributes,
+            &authorization::decide(&self.routes.store, &attributes),
+        )
     }
 
     /// # Errors
     /// 429 while unread responses take too much memory.
     pub fn check_response_memory(&self) -> Result<(), ApiError> {
-        Outbox::room(&self.api.outbox)
+        self.routes.outbox.room()
     }
 
     /// A snapshot with every write that any server has acknowledged.
@@ -139,12 +171,12 @@ impl Request<'_> {
     /// # Errors
     /// 503 while there is no leader.
     pub async fn current_snapshot(&self) -> Result<Snapshot, ApiError> {
-        freshness::current(&self.api.store).await
+        freshness::current(&self.routes.store).await
     }
 
     /// Completes after `lifetime`, or when the server shuts down or loses its quorum.
     pub fn expiry(&self, lifetime: Duration) -> BoxFuture<'static, ()> {
-        ended(self.api, lifetime)
+        ended(&self.routes.store, &self.routes.ending, lifetime)
     }
 }
 

@@ -1,15 +1,45 @@
-//! `/version`, `/livez`, `/readyz`, `/healthz`, `/metrics`: what a load balancer, a person and Prometheus ask first.
+//! `/version`, `/livez`, `/readyz`, `/healthz`, and the results of their checks as metrics.
 
 use crate::connection::body::Body;
 use crate::connection::peer::Peer;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_api::release::{GIT_VERSION, MAJOR, MINOR};
+use caravel_exporter::Families;
+use caravel_exporter::prometheus::IntCounterVec;
+use caravel_store::Store;
+use caravel_supervisor::Statuses;
 use http::{HeaderValue, Response, StatusCode};
 use serde_json::json;
+use tokio_util::sync::CancellationToken;
+
+/// The inputs of the health checks.
+pub(crate) struct HealthChecks {
+    store: Store,
+    components: Statuses,
+    /// It is cancelled when the server shuts down.
+    pub ending: CancellationToken,
+    results: IntCounterVec,
+}
+
+impl HealthChecks {
+    pub(crate) fn new(store: Store, components: Statuses, ending: CancellationToken) -> Self {
+        // `/metrics/slis` serves it, so it is not registered.
+        let results = Families::default().counter(
+            "kubernetes_healthchecks_total",
+            "Results of health checks.",
+            &["name", "type", "status"],
+        );
+        Self {
+            store,
+            components,
+            ending,
+            results,
+        }
+    }
+}
 
 /// `/version`
 pub(crate) fn version(context: &RequestContext) -> Response<Body> {
@@ -43,13 +73,13 @@ fn version_json(platform: &str) -> bytes::Bytes {
 }
 
 /// One named check of `/readyz?verbose`.
-type Check = (&'static str, fn(&ApiServer) -> Result<(), &'static str>);
+type Check = (&'static str, fn(&HealthChecks) -> Result<(), &'static str>);
 
 const CHECKS: &[Check] = &[
     ("ping", |_| Ok(())),
     ("log", |_| Ok(())),
-    ("store", |api| {
-        if api.store.status().healthy {
+    ("store", |health| {
+        if health.store.status().healthy {
             Ok(())
         } else {
             Err("the store has stopped after a disk error")
@@ -59,15 +89,15 @@ const CHECKS: &[Check] = &[
 
 /// What only readiness asks.
 const READY: &[Check] = &[
-    ("leader", |api| {
-        if *api.store.contact().borrow() {
+    ("leader", |health| {
+        if *health.store.contact().borrow() {
             Ok(())
         } else {
             Err("no contact with a leader that has quorum")
         }
     }),
-    ("shutdown", |api| {
-        if api.ending.is_cancelled() {
+    ("shutdown", |health| {
+        if health.ending.is_cancelled() {
             Err("process is shutting down")
         } else {
             Ok(())
@@ -76,24 +106,24 @@ const READY: &[Check] = &[
 ];
 
 /// What `/readyz` would say.
-pub(crate) fn is_ready(api: &ApiServer) -> bool {
+pub(crate) fn is_ready(health: &HealthChecks) -> bool {
     CHECKS
         .iter()
         .chain(READY)
-        .all(|(_, check)| check(api).is_ok())
+        .all(|(_, check)| check(health).is_ok())
 }
 
 /// The name of each check of an endpoint, and its problem if it fails.
 ///
 /// Only `/healthz` checks the components: a failing controller must neither take a server out of a load balancer nor have it killed.
-fn results(api: &ApiServer, kind: &str) -> Vec<(String, Option<String>)> {
+fn results(health: &HealthChecks, kind: &str) -> Vec<(String, Option<String>)> {
     let mut results: Vec<_> = CHECKS
         .iter()
         .chain(if kind == "readyz" { READY } else { &[] })
-        .map(|(name, check)| ((*name).to_owned(), check(api).err().map(str::to_owned)))
+        .map(|(name, check)| ((*name).to_owned(), check(health).err().map(str::to_owned)))
         .collect();
     if kind == "healthz" {
-        for status in api.components.list() {
+        for status in health.components.list() {
             let problem = status.problem();
             results.push((status.name, problem));
         }
@@ -102,8 +132,8 @@ fn results(api: &ApiServer, kind: &str) -> Vec<(String, Option<String>)> {
 }
 
 /// `/debug/components`
-pub(crate) fn components(api: &ApiServer) -> Result<Response<Body>, ApiError> {
-    let json = serde_json::to_vec(&api.components.list()).map_err(ApiError::internal)?;
+pub(crate) fn components(health: &HealthChecks) -> Result<Response<Body>, ApiError> {
+    let json = serde_json::to_vec(&health.components.list()).map_err(ApiError::internal)?;
     Ok(respond::plain(
         StatusCode::OK,
         "application/json",
@@ -113,7 +143,7 @@ pub(crate) fn components(api: &ApiServer) -> Result<Response<Body>, ApiError> {
 
 /// `/livez`, `/readyz`, `/healthz` and the single checks below them.
 pub(crate) fn check(
-    api: &ApiServer,
+    health: &HealthChecks,
     context: &RequestContext,
     path: &str,
     peer: Option<&Peer>,
@@ -123,7 +153,7 @@ pub(crate) fn check(
     let only = parts.next();
     // Everybody may read the whole list, and a panic's message may quote any object.
     let shows_reasons = only.is_some() && !context.user.is_anonymous();
-    let checks = results(api, kind).into_iter();
+    let checks = results(health, kind).into_iter();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
     let (mut lines, mut failed, mut found) = (String::new(), false, false);
     for (name, problem) in checks.filter(|(name, _)| only.is_none_or(|only| only == *name)) {
@@ -137,8 +167,8 @@ pub(crate) fn check(
         } else {
             "error"
         };
-        api.series
-            .health_checks
+        health
+            .results
             .with_label_values(&[name.as_str(), kind, status])
             .inc();
         match problem {
@@ -180,8 +210,8 @@ pub(crate) fn check(
         response.headers_mut().insert(http::header::DATE, date);
     }
     if kind == "readyz" {
-        let id = api.store.identity().cluster;
-        if let Ok(cluster) = format!("{id:032x}/{}", api.store.generation()).parse() {
+        let id = health.store.identity().cluster;
+        if let Ok(cluster) = format!("{id:032x}/{}", health.store.generation()).parse() {
             response.headers_mut().insert(caravel_rpc::CLUSTER, cluster);
         }
         let source = peer.and_then(|peer| peer.address);
@@ -189,43 +219,15 @@ pub(crate) fn check(
             response.headers_mut().insert(caravel_rpc::SOURCE, source);
         }
     }
-    if kind == "readyz" && !failed && api.store.leadership().borrow().is_some() {
+    if kind == "readyz" && !failed && health.store.leadership().borrow().is_some() {
         let headers = response.headers_mut();
         headers.insert(caravel_rpc::LEADS, HeaderValue::from_static("true"));
     }
     Ok(response)
 }
 
-/// `/metrics`
-pub(crate) fn metrics(api: &ApiServer) -> Result<Response<Body>, ApiError> {
-    let mut text = api.registry.text().map_err(ApiError::internal)?;
-    text.extend(crate::aggregation::metrics::unavailable(&api.store.snapshot()).bytes());
-    let mut pools = String::new();
-    for (name, help, bytes) in [
-        (
-            "caravel_request_body_bytes",
-            "Memory of the requests that are arriving or waiting.",
-            api.inbox.bytes(),
-        ),
-        (
-            "caravel_unread_response_bytes",
-            "Memory of the responses that clients have yet to read.",
-            api.outbox.bytes(),
-        ),
-    ] {
-        caravel_exporter::text::family(&mut pools, name, "gauge", help);
-        pools += &format!("{name} {bytes}\n");
-    }
-    text.extend(pools.bytes());
-    Ok(respond::plain(
-        StatusCode::OK,
-        caravel_exporter::TEXT,
-        text.into(),
-    ))
-}
-
 /// `/metrics/slis`: the current result of each health check, and the results that clients got.
-pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
+pub(crate) fn slis(health: &HealthChecks) -> Response<Body> {
     let mut page = String::new();
     let help = "The result of a health check: 1 if it passes.";
     caravel_exporter::text::family(&mut page, "kubernetes_healthcheck", "gauge", help);
@@ -233,14 +235,13 @@ pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
     let total = "kubernetes_healthchecks_total";
     caravel_exporter::text::family(&mut counts, total, "counter", "Results of health checks.");
     for kind in ["healthz", "livez", "readyz"] {
-        for (name, problem) in results(api, kind) {
+        for (name, problem) in results(health, kind) {
             let passes = u8::from(problem.is_none());
             page +=
                 &format!("kubernetes_healthcheck{{name=\"{name}\",type=\"{kind}\"}} {passes}\n");
             for status in ["success", "error"] {
-                let count = api
-                    .series
-                    .health_checks
+                let count = health
+                    .results
                     .with_label_values(&[name.as_str(), kind, status])
                     .get();
                 counts += &format!(
@@ -254,14 +255,4 @@ pub(crate) fn slis(api: &ApiServer) -> Response<Body> {
         caravel_exporter::TEXT,
         (page + &counts).into(),
     )
-}
-
-/// The state of objects, under the names of kube-state-metrics.
-pub(crate) async fn state(api: &ApiServer) -> Result<Response<Body>, ApiError> {
-    let text = caravel_state::page(&api.store).await?;
-    Ok(respond::plain(
-        StatusCode::OK,
-        caravel_exporter::TEXT,
-        text.into(),
-    ))
 }

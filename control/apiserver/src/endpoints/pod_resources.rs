@@ -4,11 +4,11 @@
 
 use crate::connection::body::Body;
 use crate::encoding::respond;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind};
 use caravel_exporter::text::{family, labels};
 use caravel_pod::resources;
 use caravel_store::Snapshot;
+use caravel_store::Store;
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::Pod;
 use std::fmt::Write as _;
@@ -16,8 +16,8 @@ use std::fmt::Write as _;
 const REQUEST: &str = "kube_pod_resource_request";
 const LIMIT: &str = "kube_pod_resource_limit";
 
-pub(crate) async fn serve(api: &ApiServer) -> Result<Response<Body>, ApiError> {
-    let text = caravel_state::with_snapshot(&api.store, render).await?;
+pub(crate) async fn serve(store: &Store) -> Result<Response<Body>, ApiError> {
+    let text = caravel_state::with_snapshot(store, render).await?;
     Ok(respond::plain(
         StatusCode::OK,
         caravel_exporter::TEXT,

@@ -2,20 +2,28 @@
 //! get the object may read it. Likewise, a report on a collection needs the right to list it.
 
 use crate::aggregation::computed::forward;
+use crate::aggregation::leader::Leader;
 use crate::authorization;
 use crate::connection::body::Body;
 use crate::encoding::respond;
-use crate::endpoints::ui::{MayList, Report};
+use crate::endpoints::ui::{MayList, Report, Reports};
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, ObjectName, ResourceType};
 use caravel_auth::Attributes;
+use caravel_store::Store;
 use http::{Response, StatusCode, Uri};
 use std::sync::Arc;
 
+/// The inputs of a report.
+pub(crate) struct Reporter {
+    pub store: Store,
+    pub leader: Leader,
+    pub reports: Option<Reports>,
+}
+
 /// The report that a `get` or `list` asks for. Other values of the parameter are ignored, like any unknown parameter.
 pub(crate) fn requested(
-    api: &Arc<ApiServer>,
+    reporter: &Reporter,
     context: &RequestContext,
     resource_type: &ResourceType,
 ) -> Option<Report> {
@@ -40,18 +48,18 @@ pub(crate) fn requested(
         ("traffic", "list", "", "services") => namespace().map(Report::Traffic),
         ("problems", "list", "", "pods") => Some(Report::Problems(
             namespace(),
-            may_list(api.clone(), context),
+            may_list(reporter.store.clone(), context),
         )),
         ("failure", "list", "", "nodes") => Some(Report::Failure(
             context.query.text("machine").map(str::to_owned),
-            may_list(api.clone(), context),
+            may_list(reporter.store.clone(), context),
         )),
         _ => None,
     }
 }
 
 /// The request's selectors are left out: a right that depends on them, such as a node's, does not cover a report.
-fn may_list(api: Arc<ApiServer>, context: &RequestContext) -> MayList {
+fn may_list(store: Store, context: &RequestContext) -> MayList {
     let user = context.user.clone();
     let namespace = context.info.namespace.clone();
     Arc::new(move |kind| {
@@ -60,18 +68,13 @@ fn may_list(api: Arc<ApiServer>, context: &RequestContext) -> MayList {
         } else {
             ""
         };
-        api.allows(&Attributes::resource(
-            &user,
-            "list",
-            &kind.group,
-            &kind.plural,
-            namespace,
-        ))
+        let attributes = Attributes::resource(&user, "list", &kind.group, &kind.plural, namespace);
+        authorization::decide(&store, &attributes).is_allowed()
     })
 }
 
 pub(crate) async fn of_resource(
-    api: &ApiServer,
+    reporter: &Reporter,
     context: &RequestContext,
     uri: &Uri,
     report: Report,
@@ -80,21 +83,27 @@ pub(crate) async fn of_resource(
         // It describes all nodes, and what other namespaces' pods take of them.
         for resource in ["nodes", "pods"] {
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
-            authorization::allowed(&attributes, &authorization::decide(api, &attributes))?;
+            authorization::allowed(
+                &attributes,
+                &authorization::decide(&reporter.store, &attributes),
+            )?;
         }
     }
     if matches!(
         report,
         Report::Autoscaler(_) | Report::Traffic(_) | Report::Problems(..) | Report::Failure(..)
-    ) && let Some(response) = forward::to_leader(api, context, uri).await?
+    ) && let Some(response) = forward::to_leader(&reporter.leader, context, uri).await?
     {
         return Ok(response);
     }
-    answer(api, report).await
+    answer(reporter, report).await
 }
 
-pub(crate) async fn answer(api: &ApiServer, report: Report) -> Result<Response<Body>, ApiError> {
-    let reports = (api.ui.reports.as_ref()).ok_or_else(ApiError::no_such_resource)?;
+pub(crate) async fn answer(
+    reporter: &Reporter,
+    report: Report,
+) -> Result<Response<Body>, ApiError> {
+    let reports = (reporter.reports.as_ref()).ok_or_else(ApiError::no_such_resource)?;
     let json = bytes::Bytes::from(reports(report).await?.to_string());
     Ok(respond::plain(StatusCode::OK, "application/json", json))
 }

@@ -1,14 +1,16 @@
 //! Kinds that are asked and forgotten: who am I, who is this token, may somebody do this.
 //! Upstream: pkg/registry/{authentication,authorization}.
 
+use crate::authentication::issuers::Authentication;
 use crate::authentication::revocation;
 use crate::authorization::views::View;
 use crate::connection::body::Body;
 use crate::endpoints::subresource::{decoded, shown};
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, time};
+use caravel_auth::{Authenticator, Authority};
 use caravel_auth::{UserInfo, review};
+use caravel_store::Store;
 use http::{Response, StatusCode};
 use k8s_openapi::api::authentication::v1::{
     SelfSubjectReview, SelfSubjectReviewStatus, TokenReview, TokenReviewStatus,
@@ -18,6 +20,15 @@ use k8s_openapi::api::authorization::v1::{
     LocalSubjectAccessReview, SelfSubjectAccessReview, SelfSubjectRulesReview, SubjectAccessReview,
     SubjectAccessReviewSpec,
 };
+use std::sync::Arc;
+
+/// The inputs of token and access reviews.
+pub(crate) struct Reviews {
+    pub store: Store,
+    pub authority: Arc<Authority>,
+    pub authenticator: Arc<Authenticator>,
+    pub authentication: Arc<Authentication>,
+}
 
 fn wire(user: &UserInfo) -> WireUser {
     WireUser {
@@ -71,12 +82,12 @@ fn someone(resource_type: &ResourceType, user: &UserInfo) -> Result<(), ApiError
 
 /// Answers a POST of a review.
 pub(crate) async fn answer(
-    api: &ApiServer,
+    reviews: &Reviews,
     context: &RequestContext,
     resource_type: &ResourceType,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let snapshot = api.store.snapshot();
+    let snapshot = reviews.store.snapshot();
     let view = View(&snapshot);
     match resource_type.kind.as_str() {
         "SelfSubjectReview" => {
@@ -96,7 +107,7 @@ pub(crate) async fn answer(
                 ));
             }
             let audiences = review.spec.audiences.clone().unwrap_or_default();
-            let found = match api
+            let found = match reviews
                 .authenticator
                 .authenticate_token(&token, &audiences, &view)
             {
@@ -104,8 +115,8 @@ pub(crate) async fn answer(
                     .map(|_| (found.user, found.audiences))
                     .map_err(|revoked| revoked.to_string()),
                 Err(error @ caravel_auth::AuthnError::Token(_)) => {
-                    let issuers = api.authority.tokens().default_audiences().to_vec();
-                    let found = api
+                    let issuers = reviews.authority.tokens().default_audiences().to_vec();
+                    let found = reviews
                         .authentication
                         .review(&token, &audiences, &issuers)
                         .await;

@@ -3,15 +3,20 @@
 //! Routing uses only the request attributes that were authorized. It never parses the path again or
 //! reads the body. Every handler but that of a get is boxed, since each request allocates and moves the future of the largest.
 
+use crate::admission::dynamic::Dynamic;
 use crate::admission::dynamic::connect;
 use crate::admission::dynamic::webhook::health as webhooks;
 use crate::aggregation;
+use crate::aggregation::Aggregator;
 use crate::aggregation::computed;
 use crate::aggregation::computed::handover;
+use crate::aggregation::leader::Leader;
 use crate::authorization;
 use crate::connection::body::{self, Body};
+use crate::connection::outbox::Outbox;
 use crate::connection::peer::Peer;
 use crate::encoding::respond;
+use crate::endpoints;
 use crate::endpoints::components;
 use crate::endpoints::discovery;
 use crate::endpoints::extra;
@@ -24,7 +29,9 @@ use crate::endpoints::tunnel;
 use crate::endpoints::ui::Report;
 use crate::endpoints::upgrade;
 use crate::endpoints::verbs;
-use crate::filters::metrics;
+use crate::metrics::{self, Metrics};
+use crate::outbound::Outbound;
+use crate::outbound::nodes::Nodes;
 use crate::proxy::node_proxy;
 use crate::proxy::pod_proxy;
 use crate::proxy::websocket;
@@ -33,67 +40,94 @@ use crate::request::freshness;
 use crate::request::info::Route;
 use crate::request::offload;
 use crate::request::target::Target;
-use crate::server::ApiServer;
+use crate::write::Pipeline;
 use caravel_api::{ApiError, ResourceTypeRef, Subresource, versions};
+use caravel_auth::Authority;
+use caravel_store::Store;
 use http::{Method, Request, Response};
 use std::sync::Arc;
 
+/// The inputs of each handler. The router passes a handler only its own.
+pub(crate) struct Router {
+    pub store: Store,
+    pub reader: verbs::read::Reader,
+    pub watches: verbs::watch::Watches,
+    pub pipeline: Arc<Pipeline>,
+    pub dynamic: Arc<Dynamic>,
+    pub nodes: Nodes,
+    pub aggregator: Arc<Aggregator>,
+    pub availability: Arc<aggregation::availability::Checker>,
+    pub outbound: Arc<Outbound>,
+    pub discovery: discovery::Discovery,
+    pub health: Arc<health::HealthChecks>,
+    pub metric_sources: endpoints::metrics::Sources,
+    pub reporter: reports::Reporter,
+    pub reviews: reviews::Reviews,
+    pub tunnels: tunnel::Tunnels,
+    pub upgrades: upgrade::Upgrades,
+    pub extra_routes: extra::Routes,
+    pub authority: Arc<Authority>,
+    pub leader: Leader,
+    pub outbox: Arc<Outbox>,
+    pub metrics: Arc<Metrics>,
+}
+
 /// Answers an authorized request.
 pub(crate) async fn route(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if !matches!(context.info.place, Route::Kind(..))
         && let Some((group, version)) = context.info.extension()
-        && let Some(remote) = aggregation::remote(&api.store.snapshot(), group, version)
+        && let Some(remote) = aggregation::remote(&router.store.snapshot(), group, version)
     {
         let response = Box::pin(aggregation::proxy::pass(
-            api,
+            &router.outbound,
             &remote,
             &context.user,
             request,
         ))
         .await
-        .inspect_err(|error| metrics::terminated(api, context, "aggregator", error))?;
-        Box::pin(aggregation::availability::discover(api, &remote)).await;
+        .inspect_err(|error| metrics::terminated(&router.metrics, context, "aggregator", error))?;
+        Box::pin(aggregation::availability::discover(
+            &router.availability,
+            &remote,
+        ))
+        .await;
         return Ok(response);
     }
     if let Some(path) = (context.info.path).strip_prefix(caravel_upgrade::protocol::PATH) {
-        return Box::pin(upgrade::serve(api, context, path, request)).await;
+        return Box::pin(upgrade::serve(&router.upgrades, context, path, request)).await;
     }
-    if let Some((_, handler)) = api.extra_routes.watch(&context.info.path) {
+    if let Some((_, handler)) = router.extra_routes.watch(&context.info.path) {
         let abort = request.extensions().get().cloned();
         return handler
-            .serve(extra::Request {
-                api,
-                context,
-                abort,
-            })
+            .serve(router.extra_routes.request(context, abort))
             .await;
     }
     if context.info.path == caravel_tunnel::protocol::PATH {
-        return futures::FutureExt::boxed(tunnel::serve(api, context, request)).await;
+        return futures::FutureExt::boxed(tunnel::serve(&router.tunnels, context, request)).await;
     }
     match &context.info.place {
         Route::Kind(resource_type, part) => {
-            resource(api, context, resource_type, *part, request).await
+            resource(router, context, resource_type, *part, request).await
         }
-        Route::Elsewhere => match api.computed.find(&context.info.group) {
+        Route::Elsewhere => match router.aggregator.computed.find(&context.info.group) {
             Some(group) => {
                 Box::pin(computed::dispatch::answer(
-                    api,
+                    &router.aggregator.computed,
                     group,
                     context,
                     request.uri(),
                 ))
                 .await
             }
-            None => Box::pin(defined(api, context, request)).await,
+            None => Box::pin(defined(router, context, request)).await,
         },
         Route::Nowhere => Err(ApiError::no_such_resource()),
         Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
-            Box::pin(page(api, context, request.extensions().get().cloned())).await
+            Box::pin(page(router, context, request.extensions().get().cloned())).await
         }
         Route::Page | Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
     }
@@ -101,14 +135,14 @@ pub(crate) async fn route(
 
 /// A resource that this server does not know. That there is none is said only of a state that is current: a definition may be new.
 async fn defined(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let now = freshness::current(&api.store).await?;
+    let now = freshness::current(&router.store).await?;
     match context.info.placed(&now.catalog()) {
         Route::Kind(resource_type, part) => {
-            resource(api, context, &resource_type, part, request).await
+            resource(router, context, &resource_type, part, request).await
         }
         Route::OtherMethod => Err(ApiError::method_not_allowed_here()),
         _ => Err(ApiError::no_such_resource()),
@@ -117,7 +151,7 @@ async fn defined(
 
 /// Pages that are no resources.
 async fn page(
-    api: &ApiServer,
+    router: &Router,
     context: &RequestContext,
     peer: Option<Peer>,
 ) -> Result<Response<Body>, ApiError> {
@@ -129,42 +163,46 @@ async fn page(
         .unwrap_or_default();
     match first {
         "" | "api" | "apis" | "openapi" if path != "/openid" => {
-            discovery::page(api, context, path).await
+            discovery::page(&router.discovery, context, path).await
         }
         "version" if path == "/version" => Ok(health::version(context)),
-        "healthz" | "livez" | "readyz" => health::check(api, context, path, peer.as_ref()),
+        "healthz" | "livez" | "readyz" => {
+            health::check(&router.health, context, path, peer.as_ref())
+        }
         "metrics" if path == "/metrics" => {
             offload::reserve(offload::MEDIUM).await;
-            health::metrics(api)
+            endpoints::metrics::serve(&router.metric_sources)
         }
-        "metrics" if path == "/metrics/slis" => Ok(health::slis(api)),
+        "metrics" if path == "/metrics/slis" => Ok(health::slis(&router.health)),
         "debug" if path == caravel_exporter::warnings::PATH => Ok(respond::plain(
             http::StatusCode::OK,
             "application/json",
             caravel_exporter::warnings::report().await.into(),
         )),
-        "debug" if path == caravel_supervisor::PATH => health::components(api),
-        "metrics" if path == "/metrics/state" => health::state(api).await,
-        "metrics" if path == "/metrics/resources" => pod_resources::serve(api).await,
-        "caravel" if path == "/caravel/servers" => reports::answer(api, Report::Servers).await,
-        "caravel" if path == "/caravel/doctor" => reports::answer(api, Report::Doctor).await,
+        "debug" if path == caravel_supervisor::PATH => health::components(&router.health),
+        "metrics" if path == "/metrics/state" => endpoints::metrics::state(&router.store).await,
+        "metrics" if path == "/metrics/resources" => pod_resources::serve(&router.store).await,
+        "caravel" if path == "/caravel/servers" => {
+            reports::answer(&router.reporter, Report::Servers).await
+        }
+        "caravel" if path == "/caravel/doctor" => {
+            reports::answer(&router.reporter, Report::Doctor).await
+        }
         "debug" if path == "/debug/webhooks" => {
-            let report = Box::pin(webhooks::report(api)).await?.to_string();
+            let report = Box::pin(webhooks::report(&router.dynamic))
+                .await?
+                .to_string();
             Ok(respond::plain(
                 http::StatusCode::OK,
                 "application/json",
                 bytes::Bytes::from(report),
             ))
         }
-        ".well-known" | "openid" => discovery::identity(api, path),
-        _ => match api.extra_routes.at_path(path) {
+        ".well-known" | "openid" => discovery::identity(&router.authority, path),
+        _ => match router.extra_routes.at_path(path) {
             Some(handler) => {
                 handler
-                    .serve(extra::Request {
-                        api,
-                        context,
-                        abort: None,
-                    })
+                    .serve(router.extra_routes.request(context, None))
                     .await
             }
             None => Err(ApiError::no_such_resource()),
@@ -172,7 +210,7 @@ async fn page(
     }
 }
 
-/// (group, plural, what its users are told), as upstream's life-cycle markers have it.
+/// (group, plural, the warning), as upstream's life-cycle markers have it.
 const DEPRECATED: &[(&str, &str, &str)] = &[
     (
         "",
@@ -187,7 +225,7 @@ const DEPRECATED: &[(&str, &str, &str)] = &[
 ];
 
 async fn resource(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     part: Option<&'static Subresource>,
@@ -195,13 +233,13 @@ async fn resource(
 ) -> Result<Response<Body>, ApiError> {
     let mut answer = match part {
         _ if !resource_type.is_stored() => {
-            Box::pin(asked(api, context, resource_type, request)).await
+            Box::pin(asked(router, context, resource_type, request)).await
         }
         None if resource_type.kind == "APIService" && resource_type.made.is_none() => {
-            Box::pin(api_service(api, context, resource_type, request)).await
+            Box::pin(api_service(router, context, resource_type, request)).await
         }
-        None => whole(api, context, resource_type, request).await,
-        Some(part) => part_of(api, context, resource_type, part, request).await,
+        None => whole(router, context, resource_type, request).await,
+        Some(part) => part_of(router, context, resource_type, part, request).await,
     };
     let deprecated = DEPRECATED.iter().find(|(group, plural, _)| {
         resource_type.group == *group && resource_type.plural == *plural
@@ -216,7 +254,8 @@ async fn resource(
             part.map_or("", |part| part.name),
             ended.map_or("", |(_, removed)| removed),
         ];
-        api.series
+        router
+            .metrics
             .deprecated_apis
             .with_label_values(&labels)
             .set(1.0);
@@ -229,33 +268,39 @@ async fn resource(
 
 /// As [`whole`], with the entry of a built-in metrics API giving way to an installed one.
 async fn api_service(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if context.info.verb != "create" {
-        handover::hide_from_helm(api, context, resource_type).await?;
-        return whole(api, context, resource_type, request).await;
+        handover::hide_from_helm(&router.aggregator, &router.pipeline, context, resource_type)
+            .await?;
+        return whole(router, context, resource_type, request).await;
     }
     let sent = verbs::read(request.into_body()).await?;
     let create = || {
         whole(
-            api,
+            router,
             context,
             resource_type,
             Request::new(body::full(sent.clone())),
         )
     };
     match create().await {
-        Err(error) if handover::make_way(api, context, &error).await? => create().await,
+        Err(error)
+            if handover::make_way(&router.aggregator, &router.pipeline, context, &error)
+                .await? =>
+        {
+            create().await
+        }
         result => result,
     }
 }
 
 /// Kinds that are not kept.
 async fn asked(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     request: Request<Body>,
@@ -264,23 +309,25 @@ async fn asked(
         ("create", "bindings") => {
             let pods = subresource::pods().into();
             Box::pin(subresource::binding(
-                api,
+                &router.pipeline,
                 context,
                 target(context, &pods, ""),
                 request.into_body(),
             ))
             .await
         }
-        ("get" | "list", "componentstatuses") => components::answer(api, context, resource_type),
+        ("get" | "list", "componentstatuses") => {
+            components::answer(&router.store, &router.leader, context, resource_type)
+        }
         ("create", _) if resource_type.has_verb("create") => {
-            reviews::answer(api, context, resource_type, request.into_body()).await
+            reviews::answer(&router.reviews, context, resource_type, request.into_body()).await
         }
         (verb, _) => Err(ApiError::method_not_allowed(resource_type, verb)),
     }
 }
 
 async fn whole(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     request: Request<Body>,
@@ -291,29 +338,75 @@ async fn whole(
     }
     let target = target(context, resource_type, "");
     if info.verb == "watch" {
-        let events = Box::pin(verbs::watch::watch(api, context, resource_type)).await?;
-        return websocket::offer(&api.outbox, events, request, websocket::Content::Watch);
+        let events = Box::pin(verbs::watch::watch(&router.watches, context, resource_type)).await?;
+        return websocket::offer(&router.outbox, events, request, websocket::Content::Watch);
     }
     let (head, body) = request.into_parts();
     match info.verb.as_str() {
-        "get" => match reports::requested(api, context, resource_type) {
-            Some(report) => Box::pin(reports::of_resource(api, context, &head.uri, report)).await,
-            None => verbs::read::get(api, context, &target).await,
+        "get" => match reports::requested(&router.reporter, context, resource_type) {
+            Some(report) => {
+                Box::pin(reports::of_resource(
+                    &router.reporter,
+                    context,
+                    &head.uri,
+                    report,
+                ))
+                .await
+            }
+            None => verbs::read::get(&router.reader, context, &target).await,
         },
-        "list" => match reports::requested(api, context, resource_type) {
-            Some(report) => Box::pin(reports::of_resource(api, context, &head.uri, report)).await,
-            None => Box::pin(verbs::list::list(api, context, resource_type)).await,
+        "list" => match reports::requested(&router.reporter, context, resource_type) {
+            Some(report) => {
+                Box::pin(reports::of_resource(
+                    &router.reporter,
+                    context,
+                    &head.uri,
+                    report,
+                ))
+                .await
+            }
+            None => Box::pin(verbs::list::list(&router.reader, context, resource_type)).await,
         },
         "create" if info.name.is_empty() => {
-            Box::pin(verbs::change::create(api, context, target, body)).await
+            Box::pin(verbs::change::create(
+                &router.pipeline,
+                context,
+                target,
+                body,
+            ))
+            .await
         }
         "update" | "patch" if info.name.is_empty() => Err(ApiError::method_not_allowed_here()),
-        "update" => Box::pin(verbs::change::replace(api, context, &target, body)).await,
-        "patch" => Box::pin(verbs::patch::patch(api, context, &target, body)).await,
-        "delete" => Box::pin(verbs::change::delete(api, context, &target, body)).await,
+        "update" => {
+            Box::pin(verbs::change::replace(
+                &router.pipeline,
+                context,
+                &target,
+                body,
+            ))
+            .await
+        }
+        "patch" => {
+            Box::pin(verbs::patch::patch(
+                &router.pipeline,
+                context,
+                &target,
+                body,
+            ))
+            .await
+        }
+        "delete" => {
+            Box::pin(verbs::change::delete(
+                &router.pipeline,
+                context,
+                &target,
+                body,
+            ))
+            .await
+        }
         "deletecollection" => {
             Box::pin(verbs::change::delete_collection(
-                api,
+                &router.pipeline,
                 context,
                 resource_type,
                 body,
@@ -325,7 +418,7 @@ async fn whole(
 }
 
 async fn part_of(
-    api: &Arc<ApiServer>,
+    router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     sub: &'static Subresource,
@@ -339,24 +432,20 @@ async fn part_of(
     let target = target(context, resource_type, sub.name);
     match (sub.name, info.verb.as_str()) {
         ("log", _) => {
-            if let Some(handler) = api.extra_routes.pod_log_report(context) {
+            if let Some(handler) = router.extra_routes.pod_log_report(context) {
                 return handler
-                    .serve(extra::Request {
-                        api,
-                        context,
-                        abort: None,
-                    })
+                    .serve(router.extra_routes.request(context, None))
                     .await;
             }
-            let log = Box::pin(node_proxy::log(api, context, &target)).await?;
-            websocket::offer(&api.outbox, log, request, websocket::Content::Log)
+            let log = Box::pin(node_proxy::log(&router.nodes, context, &target)).await?;
+            websocket::offer(&router.outbox, log, request, websocket::Content::Log)
         }
         ("exec" | "attach" | "portforward", _) => {
             // A WebSocket begins with a GET, and what it begins is no reading.
-            authorization::also(api, context, "create")?;
-            let admitted = Box::pin(connect::admit(api, context, &target)).await?;
+            authorization::also(&router.store, context, "create")?;
+            let admitted = Box::pin(connect::admit(&router.dynamic, context, &target)).await?;
             Box::pin(node_proxy::stream(
-                api,
+                &router.nodes,
                 admitted.as_ref().unwrap_or(&context.query),
                 &target,
                 request,
@@ -364,18 +453,20 @@ async fn part_of(
             .await
         }
         ("proxy", _) => {
-            Box::pin(connect::admit(api, context, &target)).await?;
+            Box::pin(connect::admit(&router.dynamic, context, &target)).await?;
             match resource_type.plural.as_str() {
-                "nodes" => Box::pin(node_proxy::proxy(api, context, &target, request)).await,
-                _ => Box::pin(pod_proxy::proxy(api, context, &target, request)).await,
+                "nodes" => {
+                    Box::pin(node_proxy::proxy(&router.nodes, context, &target, request)).await
+                }
+                _ => Box::pin(pod_proxy::proxy(&router.nodes, context, &target, request)).await,
             }
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "get") => {
-            verbs::read::get(api, context, &target).await
+            verbs::read::get(&router.reader, context, &target).await
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "update") => {
             Box::pin(verbs::change::replace(
-                api,
+                &router.pipeline,
                 context,
                 &target,
                 request.into_body(),
@@ -384,7 +475,7 @@ async fn part_of(
         }
         ("status" | "approval" | "ephemeralcontainers" | "resize", "patch") => {
             Box::pin(verbs::patch::patch(
-                api,
+                &router.pipeline,
                 context,
                 &target,
                 request.into_body(),
@@ -393,7 +484,7 @@ async fn part_of(
         }
         ("finalize", _) => {
             Box::pin(subresource::finalize(
-                api,
+                &router.pipeline,
                 context,
                 &target,
                 request.into_body(),
@@ -402,7 +493,7 @@ async fn part_of(
         }
         ("binding", _) => {
             Box::pin(subresource::binding(
-                api,
+                &router.pipeline,
                 context,
                 target,
                 request.into_body(),
@@ -411,7 +502,7 @@ async fn part_of(
         }
         ("eviction", _) => {
             Box::pin(subresource::evict(
-                api,
+                &router.pipeline,
                 context,
                 &target,
                 request.into_body(),
@@ -420,7 +511,7 @@ async fn part_of(
         }
         ("scale", verb) => {
             Box::pin(subresource::scale(
-                api,
+                &router.pipeline,
                 context,
                 &target,
                 verb,
@@ -430,7 +521,8 @@ async fn part_of(
         }
         ("token", _) => {
             Box::pin(subresource::token(
-                api,
+                &router.pipeline,
+                &router.authority,
                 context,
                 &target,
                 request.into_body(),

@@ -13,8 +13,7 @@ use crate::endpoints::verbs::{check_depth, json_body, writer};
 use crate::request::context::RequestContext;
 use crate::request::info::Route;
 use crate::request::negotiate::{self, Shape};
-use crate::server::ApiServer;
-use crate::write::{Current, DeleteOptions, Origin, Request, Target, Writer, Written};
+use crate::write::{Current, DeleteOptions, Origin, Pipeline, Request, Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{
     ApiError, FieldError, FieldErrors, Kind, ObjectMetaExt, Path, ResourceType, time,
@@ -109,12 +108,12 @@ fn same_value(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError>
 
 /// pods/binding and bindings (then the body names the pod): the scheduler's decision.
 pub(crate) async fn binding(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     pod: Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, context, "CreateOptions")?;
+    let writer = writer(pipeline, context, "CreateOptions")?;
     let binding: Binding = decoded(context, body).await?;
     let mut target = Target {
         subresource: "binding",
@@ -268,12 +267,12 @@ fn scheduled(pod: &mut Pod) {
 
 /// namespaces/finalize: replaces `spec.finalizers`; the last one gone lets the namespace go.
 pub(crate) async fn finalize(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, context, "UpdateOptions")?;
+    let writer = writer(pipeline, context, "UpdateOptions")?;
     let wanted: Namespace = decoded(context, body).await?;
     same(target, "Namespace", wanted.metadata.name.as_deref(), None)?;
     let done = finalize_to(&writer, target, &wanted).await?;
@@ -312,12 +311,12 @@ pub(crate) async fn finalize_to(
 
 /// pods/eviction: a deletion that a disruption budget may refuse.
 pub(crate) async fn evict(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let mut writer = writer(api, context, "CreateOptions")?;
+    let mut writer = writer(pipeline, context, "CreateOptions")?;
     let eviction = untyped(context, body, "Eviction", "").await?;
     same_value(target, "Eviction", &eviction)?;
     let parse = |eviction: &Value| {

@@ -5,10 +5,11 @@
 use crate::connection::body::{Body, empty};
 use crate::connection::peer::Peer;
 use crate::connection::spawn;
-use crate::outbound::{nodes, pod_network};
+use crate::outbound::nodes::Nodes;
+use crate::outbound::pod_network;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind as _, ObjectName};
+use caravel_auth::Authority;
 use caravel_net::node::addresses;
 use caravel_store::{Index, Snapshot, Store};
 use caravel_tunnel::protocol::{self, Advice, Offer};
@@ -16,7 +17,9 @@ use http::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::core::v1::Node;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio_util::sync::CancellationToken;
 
 const UPGRADE: Duration = Duration::from_secs(10);
 /// Between checks that the Node still exists.
@@ -24,8 +27,17 @@ const CHECK: Duration = Duration::from_secs(1);
 /// A node cannot give itself this label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
+/// The inputs of a tunnel.
+pub(crate) struct Tunnels {
+    pub store: Store,
+    pub nodes: Nodes,
+    pub authority: Arc<Authority>,
+    /// It is cancelled when the server shuts down.
+    pub ending: CancellationToken,
+}
+
 pub(crate) async fn serve(
-    api: &ApiServer,
+    tunnels: &Tunnels,
     context: &RequestContext,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
@@ -37,11 +49,14 @@ pub(crate) async fn serve(
         ApiError::bad_request(format!("an upgrade to {} is required", protocol::PROTOCOL))
     })?;
     // Not 404, which tells the node that this server has no tunnels.
-    let uid = uid(&api.store, name)
+    let uid = uid(&tunnels.store, name)
         .ok_or_else(|| ApiError::unavailable(format!("node {name:?} is not registered")))?;
-    let node = nodes::node(api, name)?;
-    let advice = advice(&api.store.snapshot(), &node.host, source);
-    let considered = api.dialer.consider(&node, source, &offer, advice.period);
+    let node = tunnels.nodes.address(name)?;
+    let advice = advice(&tunnels.store.snapshot(), &node.host, source);
+    let considered = tunnels
+        .nodes
+        .dialer
+        .consider(&node, source, &offer, advice.period);
     let reservation = considered.await.map_err(|_| {
         ApiError::unavailable("this server has as many tunnels as its memory allows")
     })?;
@@ -52,8 +67,8 @@ pub(crate) async fn serve(
         return Ok(response);
     };
     let upgrade = hyper::upgrade::on(&mut request);
-    let distrusted = api.authority.revoked(peer.certificates);
-    let (store, ending) = (api.store.clone(), api.ending.clone());
+    let distrusted = tunnels.authority.revoked(peer.certificates);
+    let (store, ending) = (tunnels.store.clone(), tunnels.ending.clone());
     spawn::drive(async move {
         let revoked = async {
             tokio::select! {

@@ -3,30 +3,41 @@
 //! They run a program as root, so the caller must be allowed everything, not only this path.
 
 use crate::aggregation::computed::forward;
+use crate::aggregation::leader::Leader;
 use crate::authorization;
 use crate::connection::body::{self, Body};
 use crate::encoding::respond;
 use crate::outbound::kubelet::{self, Endpoint};
-use crate::outbound::nodes;
+use crate::outbound::nodes::Nodes;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_auth::Attributes;
+use caravel_store::Store;
 use caravel_upgrade::protocol::{Call, CallError, MAX_RESPONSE, ON_BEHALF_OF, PATH};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use http_body_util::{BodyExt as _, Limited};
 
+/// The inputs of an upgrade call.
+pub(crate) struct Upgrades {
+    pub store: Store,
+    pub nodes: Nodes,
+    pub leader: Leader,
+}
+
 /// `path` is what follows [`PATH`].
 pub(crate) async fn serve(
-    api: &ApiServer,
+    upgrades: &Upgrades,
     context: &RequestContext,
     path: &str,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let everything = Attributes::resource(&context.user, "*", "*", "*", "");
-    authorization::allowed(&everything, &authorization::decide(api, &everything))?;
+    authorization::allowed(
+        &everything,
+        &authorization::decide(&upgrades.store, &everything),
+    )?;
     let [kind, machine, name] = path.split('/').collect::<Vec<_>>()[..] else {
         return Err(ApiError::no_such_resource());
     };
@@ -34,14 +45,14 @@ pub(crate) async fn serve(
     let call = Call::parse(&context.method, name, query).map_err(refused)?;
     let body = body::read(request.into_body()).await?;
     let status = match (kind, machine.parse::<u64>()) {
-        ("servers", Ok(id)) if id == api.store.identity().node => {
+        ("servers", Ok(id)) if id == upgrades.store.identity().node => {
             // A response then also shows that this server is in the quorum, and has caught up.
-            freshness::current(&api.store).await?;
+            freshness::current(&upgrades.store).await?;
             let served = caravel_upgrade::installer::serve(&call, &body, &context.user.name);
             served.await.map_err(refused)?.into()
         }
         ("servers", Ok(id)) => {
-            let address = (api.leader.address)(id).filter(|_| !forward::is_forwarded(context));
+            let address = (upgrades.leader.address)(id).filter(|_| !forward::is_forwarded(context));
             let unknown = || ApiError::unavailable(format!("server {id} has no known address"));
             let address = address.ok_or_else(unknown)?;
             let relay = Relay {
@@ -52,19 +63,19 @@ pub(crate) async fn serve(
                 prefix: format!("{PATH}servers/{id}/"),
                 headers: forward::of_user(&context.user).map_err(ApiError::internal)?,
             };
-            relay.send(api, &call, body).await?
+            relay.send(upgrades, &call, body).await?
         }
         ("nodes", _) => {
             let user = HeaderValue::from_bytes(context.user.name.as_bytes());
             let mut headers = HeaderMap::new();
             headers.insert(ON_BEHALF_OF, user.map_err(ApiError::internal)?);
             let relay = Relay {
-                machine: Machine::Node(nodes::node(api, machine)?),
+                machine: Machine::Node(upgrades.nodes.address(machine)?),
                 // A node that has taken over an absent one's address refuses that one's calls.
                 prefix: format!("/upgrade/{machine}/"),
                 headers,
             };
-            relay.send(api, &call, body).await?
+            relay.send(upgrades, &call, body).await?
         }
         _ => return Err(ApiError::no_such_resource()),
     };
@@ -87,7 +98,7 @@ struct Relay {
 }
 
 impl Relay {
-    async fn send(self, api: &ApiServer, call: &Call, body: Bytes) -> Result<Bytes, ApiError> {
+    async fn send(self, upgrades: &Upgrades, call: &Call, body: Bytes) -> Result<Bytes, ApiError> {
         let unreachable = |why: &dyn std::fmt::Display| ApiError::unavailable(why.to_string());
         let host = match &self.machine {
             Machine::Server(server) => caravel_net::host_port(&server.host, server.port),
@@ -102,9 +113,9 @@ impl Relay {
         request.headers_mut().extend(self.headers);
         let response = match &self.machine {
             Machine::Server(server) => {
-                kubelet::send_to_server(api.leader.tls.clone(), server, request).await
+                kubelet::send_to_server(upgrades.leader.tls.clone(), server, request).await
             }
-            Machine::Node(node) => kubelet::send(&api.dialer, node, request).await,
+            Machine::Node(node) => kubelet::send(&upgrades.nodes.dialer, node, request).await,
         };
         let (head, body) = response.map_err(|it| unreachable(&it))?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE).collect().await;

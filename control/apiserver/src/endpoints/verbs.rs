@@ -15,8 +15,7 @@ use crate::request::context::RequestContext;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions};
-use crate::server::ApiServer;
-use crate::write::{Target, Writer, Written};
+use crate::write::{Pipeline, Target, Writer, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, ResourceType};
 use caravel_codec::JsonSource;
@@ -30,13 +29,13 @@ const DEPTH: usize = 120;
 
 /// The writer that a request speaks for.
 pub(crate) fn writer<'a>(
-    api: &'a ApiServer,
+    pipeline: &'a Pipeline,
     context: &'a RequestContext,
     options: &'static str,
 ) -> Result<Writer<'a>, ApiError> {
     let options = WriteOptions::parse(&context.query, context.user_agent(), options)?;
     Ok(Writer {
-        api,
+        pipeline,
         user: &context.user,
         epoch: context.epoch,
         annotations: Some(&context.annotations),

@@ -60,7 +60,7 @@ impl AuditLog {
     }
 }
 
-/// What the writing thread is told.
+/// A message to the thread that writes the log.
 pub(crate) enum Job {
     /// A record, and the room that its bodies take in the queue.
     Line(Vec<u8>, Vec<Permit<Holder>>),

@@ -1,37 +1,71 @@
 //! Identifies a request's user by a client certificate or a bearer token, and refuses revoked machines.
 
-use crate::authentication::revocation;
+use crate::authentication::issuers::Authentication;
+use crate::authentication::revocation::{self, OpenRequests};
 use crate::authorization::views::View;
 use crate::connection::peer::Peer;
 use crate::connection::streams::Abort;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
-use caravel_auth::{AuthnError, Method, UserInfo, authn};
-use caravel_store::Epoch;
+use caravel_auth::{Authenticator, AuthnError, Method, UserInfo, authn};
+use caravel_exporter::prometheus::Histogram;
+use caravel_exporter::{Families, MetricsError, NO_LABELS, Registry};
+use caravel_store::{Epoch, Store};
 use http::header;
+use std::sync::Arc;
+
+const EXPIRY_HOURS: [f64; 14] = [
+    0.0, 0.5, 1.0, 2.0, 6.0, 12.0, 24.0, 48.0, 96.0, 168.0, 720.0, 2160.0, 4320.0, 8640.0,
+];
+
+/// The inputs of authentication.
+pub(crate) struct Authenticators {
+    pub store: Store,
+    /// It verifies client certificates and the cluster's own tokens.
+    pub authenticator: Arc<Authenticator>,
+    pub oidc: Arc<Authentication>,
+    pub machine_requests: Arc<OpenRequests>,
+    pub certificate_expiration: Histogram,
+}
+
+pub(crate) fn register_certificate_expiration(
+    registry: &Registry,
+) -> Result<Histogram, MetricsError> {
+    let mut families = Families::default();
+    let histogram = families
+        .histogram(
+            "apiserver_client_certificate_expiration_seconds",
+            "Remaining validity of the client certificate of each request.",
+            NO_LABELS,
+            &EXPIRY_HOURS.map(|hours| hours * 3600.0),
+        )
+        .with_label_values(NO_LABELS);
+    registry.register(families)?;
+    Ok(histogram)
+}
 
 /// After a failure, the user is anonymous.
 pub(crate) async fn authenticate(
-    api: &ApiServer,
+    filter: &Authenticators,
     context: &mut RequestContext,
     extensions: &http::Extensions,
 ) -> Result<(), ApiError> {
-    identify(api, context, extensions).await?;
-    let machine = revocation::check(&api.store.snapshot(), &context.user).map_err(|revoked| {
-        context.user = UserInfo::anonymous();
-        // A revoked machine retries many times a second, for as long as it runs.
-        tracing::debug!(%revoked, "unauthenticated");
-        ApiError::unauthorized()
-    })?;
+    identify(filter, context, extensions).await?;
+    let machine =
+        revocation::check(&filter.store.snapshot(), &context.user).map_err(|revoked| {
+            context.user = UserInfo::anonymous();
+            // A revoked machine retries many times a second, for as long as it runs.
+            tracing::debug!(%revoked, "unauthenticated");
+            ApiError::unauthorized()
+        })?;
     if let Some((machine, Abort(abort))) = machine.zip(extensions.get::<Abort>()) {
-        context.revocable = Some(api.machine_requests.add(machine, abort.clone()));
+        context.revocable = Some(filter.machine_requests.add(machine, abort.clone()));
     }
     Ok(())
 }
 
 async fn identify(
-    api: &ApiServer,
+    filter: &Authenticators,
     context: &mut RequestContext,
     extensions: &http::Extensions,
 ) -> Result<(), ApiError> {
@@ -45,9 +79,7 @@ async fn identify(
     }
     let observe_expiry = || {
         if let Some(left) = peer.and_then(Peer::remaining_validity) {
-            api.series
-                .certificate_expiration
-                .observe(left.as_secs_f64());
+            filter.certificate_expiration.observe(left.as_secs_f64());
         }
     };
     let proxied = context.headers.contains_key("x-remote-user");
@@ -57,10 +89,10 @@ async fn identify(
         context.headers.remove(header::AUTHORIZATION);
         return Ok(());
     }
-    let found = api.authenticator.authenticate(
+    let found = filter.authenticator.authenticate(
         &context.headers,
         certificates,
-        &View(&api.store.snapshot()),
+        &View(&filter.store.snapshot()),
     );
     let refused = |error: &str| {
         let path = caravel_api::field::abbreviated(&context.info.path);
@@ -75,12 +107,12 @@ async fn identify(
             }
             context.user = found.user;
         }
-        Ok(None) if api.authentication.allows_anonymous(&context.info.path) => {}
+        Ok(None) if filter.oidc.allows_anonymous(&context.info.path) => {}
         Ok(None) => return Err(refused("anonymous requests to this path are disabled")),
         Err(error @ AuthnError::Token(_)) => {
             let token = authn::bearer(&context.headers).ok().flatten();
             let token = token.unwrap_or_default();
-            let user = Box::pin(api.authentication.authenticate(&token)).await;
+            let user = Box::pin(filter.oidc.authenticate(&token)).await;
             let user = user.unwrap_or_else(|| Err(error.to_string()));
             context.user = user.map_err(|error| refused(&error))?;
         }

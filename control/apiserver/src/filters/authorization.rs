@@ -3,17 +3,17 @@
 use crate::authorization::{allowed, decide};
 use crate::filters::audit::AuditContext;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::Attributes;
+use caravel_store::Store;
 
 pub(super) fn authorize(
-    api: &ApiServer,
+    store: &Store,
     context: &RequestContext,
     trail: &mut AuditContext,
 ) -> Result<(), ApiError> {
     let mut check = |attributes: Attributes<'_>| {
-        let decision = decide(api, &attributes);
+        let decision = decide(store, &attributes);
         trail.decided(decision.is_allowed(), decision.reason());
         allowed(&attributes, &decision)
     };

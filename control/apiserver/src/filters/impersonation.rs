@@ -3,12 +3,12 @@
 use crate::authorization::views::View;
 use crate::filters::audit::AuditContext;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::impersonation::{self, ImpersonationError};
+use caravel_store::Store;
 
 pub(super) fn impersonate(
-    api: &ApiServer,
+    store: &Store,
     context: &mut RequestContext,
     trail: &mut AuditContext,
 ) -> Result<(), ApiError> {
@@ -21,7 +21,7 @@ pub(super) fn impersonate(
     let Some(wanted) = impersonation::requested(&context.headers).map_err(refused)? else {
         return Ok(());
     };
-    let snapshot = api.store.snapshot();
+    let snapshot = store.snapshot();
     context.user =
         impersonation::impersonate(&context.user, wanted, &View(&snapshot)).map_err(refused)?;
     trail.impersonates(&context.user);

@@ -8,20 +8,35 @@ mod pools;
 mod timeout;
 
 use crate::connection::body::{self, Body};
-use crate::connection::outbox::Seat;
+use crate::connection::inbox::Inbox;
+use crate::connection::outbox::{Outbox, Seat};
+use crate::connection::streams::Streams;
+use crate::filters::flow::Flow;
 use crate::filters::flow::schema::Schema;
-use crate::filters::metrics;
+use crate::metrics::{self, Metrics};
 use crate::request::context::RequestContext;
+use crate::request::decoding::DecodingBudgets;
 use crate::request::offload;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
+use caravel_store::Store;
 use http::{Request, Response};
 use std::sync::Arc;
 use timeout::timed_out;
 
+/// The pools and queues that requests share.
+pub(crate) struct Limits {
+    pub store: Store,
+    pub outbox: Arc<Outbox>,
+    pub streams: Arc<Streams>,
+    pub inbox: Arc<Inbox>,
+    pub decoding: Arc<DecodingBudgets>,
+    pub flow: Flow,
+    pub metrics: Arc<Metrics>,
+}
+
 /// Sets `flow` to the request's FlowSchema, even if the request is then refused.
 pub(super) async fn enforce<F>(
-    api: &ApiServer,
+    limits: &Limits,
     context: &RequestContext,
     flow: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
@@ -32,16 +47,18 @@ where
 {
     let holder = context.holder();
     offload::charge_to(holder.clone());
-    let terminated = |error: &ApiError| metrics::terminated(api, context, "apiserver", error);
-    pools::admit_response(api, context, &holder).inspect_err(terminated)?;
-    let slot = pools::open_stream(api, context, &holder, &mut request).inspect_err(terminated)?;
+    let terminated =
+        |error: &ApiError| metrics::terminated(&limits.metrics, context, "apiserver", error);
+    pools::admit_response(limits, context, &holder).inspect_err(terminated)?;
+    let slot =
+        pools::open_stream(limits, context, &holder, &mut request).inspect_err(terminated)?;
     if context.is_long_running() {
         let response = handler(request).await?;
         return Ok(response.map(|stream| body::keeping(stream, slot)));
     }
     let deadline = timeout::deadline(context)?;
-    let schema = flow.insert(api.flow.classify(
-        &api.store.snapshot(),
+    let schema = flow.insert(limits.flow.classify(
+        &limits.store.snapshot(),
         &context.user,
         &context.info,
     ));
@@ -49,18 +66,18 @@ where
     // Before the seat, so that a slow sender holds none.
     let charge = tokio::time::timeout(
         deadline,
-        pools::read_body(api, context, holder.clone(), &mut request),
+        pools::read_body(limits, context, holder.clone(), &mut request),
     );
     let charge = charge
         .await
         .map_err(timed_out)
         .and_then(|read| read.map_err(ApiError::from))
         .inspect_err(terminated)?;
-    let reservation = decoding::reserve(api, context, &holder, &mut request, deadline);
+    let reservation = decoding::reserve(limits, context, &holder, &mut request, deadline);
     let reserved = pools::unless_revoked(charge.as_ref(), reservation)
         .await
         .inspect_err(terminated)?;
-    let seat = api
+    let seat = limits
         .flow
         .enter(schema, &context.user, &context.info, continues);
     let permit = pools::unless_revoked(charge.as_ref(), seat)
@@ -69,7 +86,7 @@ where
     let _turn = pools::unless_revoked(charge.as_ref(), reserved.turn(context, deadline))
         .await
         .inspect_err(terminated)?;
-    let _counted = api.metrics.in_flight(!matches!(
+    let _counted = limits.metrics.requests.in_flight(!matches!(
         context.method,
         http::Method::GET | http::Method::HEAD
     ));

@@ -7,37 +7,89 @@ use crate::authentication::sign_in;
 use crate::connection::body::Body;
 use crate::connection::unread::UnreadBody;
 use crate::encoding::respond;
-use crate::endpoints::router;
-use crate::filters::audit::{AuditContext, Outcome};
+use crate::endpoints::router::{self, Router};
+use crate::endpoints::ui::{self, Ui};
+use crate::filters::audit::{self, AuditContext, Outcome};
 use crate::filters::flow::schema::Schema;
 use crate::filters::{
-    authentication, authorization, impersonation, limits, metrics, negotiation, quorum, uri,
+    authentication, authorization, impersonation, limits, negotiation, quorum, uri,
 };
-use crate::grpc;
+use crate::metrics::{self, Metrics};
 use crate::request::context::RequestContext;
-use crate::request::negotiate;
-use crate::server::ApiServer;
+use crate::request::{negotiate, offload};
 use caravel_api::ApiError;
+use caravel_store::Store;
 use futures::FutureExt;
+use futures::future::BoxFuture;
 use http::{Request, Response};
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// Runs the filters, and completes the response. An error or a panic becomes a Status.
-pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Response<Body> {
-    if grpc::is_grpc(&request) {
-        return Box::pin(grpc::call(api, request)).await;
+/// The inputs of each filter, and the router behind them.
+pub(crate) struct Stack {
+    pub store: Store,
+    pub ui: Ui,
+    pub audit: Option<audit::Log>,
+    pub sign_in: sign_in::SignIn,
+    pub authenticators: authentication::Authenticators,
+    pub limits: limits::Limits,
+    pub metrics: Arc<Metrics>,
+    pub router: Router,
+}
+
+impl Stack {
+    /// The future is boxed, because the compiler gives up on futures that are nested this deep.
+    pub(crate) fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>> {
+        Box::pin(offload::scope(respond_to(self, request)))
     }
-    if let Some(file) = api.ui.file(&request) {
+}
+
+/// The filters, in order. Each may refuse the request.
+async fn run(
+    stack: &Stack,
+    context: &mut RequestContext,
+    trail: &mut AuditContext,
+    flow: &mut Option<Arc<Schema>>,
+    mut request: Request<Body>,
+) -> Result<Response<Body>, ApiError> {
+    if sign_in::serves(&context.info.path) {
+        trail.authenticated(context).await;
+        return Box::pin(sign_in::serve(&stack.sign_in, context, request)).await;
+    }
+    admit(stack, context, trail, &mut request).await?;
+    trail.copy_request(context, &mut request);
+    quorum::require(&stack.store, context)?;
+    negotiation::negotiate(context)?;
+    let route = |request| router::route(&stack.router, context, request);
+    limits::enforce(&stack.limits, context, flow, request, route).await
+}
+
+/// The filters that decide who sends a request, and whether that user may. gRPC calls pass through them too.
+pub(crate) async fn admit(
+    stack: &Stack,
+    context: &mut RequestContext,
+    trail: &mut AuditContext,
+    request: &mut Request<Body>,
+) -> Result<(), ApiError> {
+    uri::limit(request)?;
+    authentication::authenticate(&stack.authenticators, context, request.extensions()).await?;
+    trail.authenticated(context).await;
+    impersonation::impersonate(&stack.store, context, trail)?;
+    authorization::authorize(&stack.store, context, trail)
+}
+
+/// Runs the filters, and completes the response. An error or a panic becomes a Status.
+async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
+    if let Some(file) = stack.ui.file(&request) {
         return file;
     }
     let started = Instant::now();
-    let mut context = context(api, &request);
-    let mut trail = AuditContext::begin(api.audit.as_ref(), &context, &request);
+    let mut context = context(stack, &request);
+    let mut trail = AuditContext::begin(stack.audit.as_ref(), &context, &request);
     let (request, unread) = UnreadBody::of(request);
     let mut flow = None;
-    let outcome = AssertUnwindSafe(run(api, &mut context, &mut trail, &mut flow, request))
+    let outcome = AssertUnwindSafe(run(stack, &mut context, &mut trail, &mut flow, request))
         .catch_unwind()
         .await;
     let (mut response, outcome) = match outcome {
@@ -58,7 +110,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     if negotiate::takes_gzip(&context.headers) && context.info.verb != "watch" {
         response = respond::gzip(response);
     }
-    crate::endpoints::ui::isolate(&context, &mut response);
+    ui::isolate(&context, &mut response);
     response
         .headers_mut()
         .insert("audit-id", context.audit.clone());
@@ -66,7 +118,7 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
         schema.identify(response.headers_mut());
     }
     response.extensions_mut().insert(context.holder());
-    response = metrics::record(api, &context, response, started.elapsed());
+    response = metrics::record(&stack.metrics, &context, response, started.elapsed());
     if let Some(name) = context.created.get() {
         trail.created(name);
     }
@@ -81,45 +133,11 @@ pub(crate) async fn handle(api: &Arc<ApiServer>, request: Request<Body>) -> Resp
     context.keep_revocable(response)
 }
 
-pub(crate) fn context(api: &ApiServer, request: &Request<Body>) -> RequestContext {
-    let mut context = RequestContext::new(&api.store, request);
-    let feed = api.extra_routes.watch(&context.info.path);
+pub(crate) fn context(stack: &Stack, request: &Request<Body>) -> RequestContext {
+    let mut context = RequestContext::new(&stack.store, request);
+    let feed = stack.router.extra_routes.watch(&context.info.path);
     context.replaced_watches = feed.map(|(resources, _)| resources);
     context
-}
-
-/// The filters, in order. Each may refuse the request.
-async fn run(
-    api: &Arc<ApiServer>,
-    context: &mut RequestContext,
-    trail: &mut AuditContext,
-    flow: &mut Option<Arc<Schema>>,
-    mut request: Request<Body>,
-) -> Result<Response<Body>, ApiError> {
-    if sign_in::serves(&context.info.path) {
-        trail.authenticated(context).await;
-        return Box::pin(sign_in::serve(api, context, request)).await;
-    }
-    admit(api, context, trail, &mut request).await?;
-    trail.copy_request(context, &mut request);
-    quorum::require(api, context)?;
-    negotiation::negotiate(context)?;
-    let route = |request| router::route(api, context, request);
-    limits::enforce(api, context, flow, request, route).await
-}
-
-/// The filters that decide who sends a request, and whether that user may. gRPC calls pass through them too.
-pub(crate) async fn admit(
-    api: &ApiServer,
-    context: &mut RequestContext,
-    trail: &mut AuditContext,
-    request: &mut Request<Body>,
-) -> Result<(), ApiError> {
-    uri::limit(request)?;
-    authentication::authenticate(api, context, request.extensions()).await?;
-    trail.authenticated(context).await;
-    impersonation::impersonate(api, context, trail)?;
-    authorization::authorize(api, context, trail)
 }
 
 #[cfg(test)]
@@ -131,7 +149,7 @@ mod tests {
         fn size_of_future<A, B, F>(_: impl Fn(A, B) -> F) -> usize {
             size_of::<F>()
         }
-        let size = size_of_future(handle);
+        let size = size_of_future(respond_to);
         assert!(size <= 8 << 10, "{size} bytes: box the new handler");
     }
 }

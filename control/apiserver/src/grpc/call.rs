@@ -5,8 +5,8 @@ use crate::connection::body::{self, Body};
 use crate::connection::peer::Peer;
 use crate::connection::streams::Abort;
 use crate::encoding::respond;
+use crate::filters::stack::Stack;
 use crate::request::context::FromGrpc;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_rpc::cluster::v1::Resource;
 use futures::{StreamExt as _, stream};
@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(60);
 
 /// Who makes a call, as it shows itself.
 #[derive(Clone)]
-pub(super) struct Caller {
+struct Caller {
     peer: Option<Peer>,
     abort: Option<Abort>,
     /// Its credentials, what it impersonates and what it calls itself.
@@ -34,7 +34,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    pub(super) fn of(request: &http::Request<Body>) -> Self {
+    fn of(request: &http::Request<Body>) -> Self {
         let passed = |name: &HeaderName| {
             [header::AUTHORIZATION, header::USER_AGENT].contains(name)
                 || name.as_str().starts_with("impersonate-")
@@ -74,25 +74,24 @@ impl StreamedResponse {
     }
 }
 
-/// The server that a call came to.
-pub(super) fn server<T>(request: &Request<T>) -> Result<Arc<ApiServer>, Status> {
-    let api = request.extensions().get::<Arc<ApiServer>>().cloned();
-    api.ok_or_else(|| Status::internal("the call is not associated with an API server"))
-}
-
 /// One HTTP request to be made.
+#[derive(Clone)]
 pub(super) struct Call {
-    api: Arc<ApiServer>,
+    stack: Arc<Stack>,
     caller: Caller,
 }
 
 impl Call {
+    pub(super) fn new(stack: Arc<Stack>, request: &http::Request<Body>) -> Self {
+        Self {
+            stack,
+            caller: Caller::of(request),
+        }
+    }
+
     pub(super) fn of<T>(request: &Request<T>) -> Result<Self, Status> {
-        let caller = request.extensions().get::<Caller>().cloned();
-        Ok(Self {
-            api: server(request)?,
-            caller: caller.ok_or_else(|| Status::internal("the caller is not known"))?,
-        })
+        let call = request.extensions().get().cloned();
+        call.ok_or_else(|| Status::internal("the caller is not known"))
     }
 
     pub(super) async fn send(
@@ -124,13 +123,13 @@ impl Call {
         }
         request.extensions_mut().insert(FromGrpc);
         let (method, uri) = (request.method().clone(), request.uri().clone());
-        let response = self.api.handle(request).await;
+        let response = self.stack.handle(request).await;
         if response.status().is_success() {
             return Ok(response);
         }
         let code = code(response.status());
         let said = whole(response.into_body()).await?;
-        let catalog = self.api.store.snapshot().catalog();
+        let catalog = self.stack.store.snapshot().catalog();
         let explanation = match code {
             Code::NotFound | Code::Unimplemented => {
                 unrouted::explain(&method, uri.path(), &said, &catalog)

@@ -3,9 +3,8 @@
 //! Computed when it is asked, so that it cannot lag. Protocol: grpc.health.v1, which asks for NOT_FOUND of a service
 //! nobody has (`Check`) and SERVICE_UNKNOWN of one (`Watch`).
 
-use super::{SERVICES, server};
-use crate::endpoints::health::is_ready;
-use crate::server::ApiServer;
+use super::SERVICES;
+use crate::endpoints::health::{HealthChecks, is_ready};
 use futures::StreamExt as _;
 use futures::stream::{self, BoxStream};
 use std::sync::Arc;
@@ -20,14 +19,14 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 const LOOK: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
-pub(crate) struct HealthService;
+pub(crate) struct HealthService(pub Arc<HealthChecks>);
 
 fn is_known(service: &str) -> bool {
     service.is_empty() || SERVICES.contains(&service)
 }
 
-fn status(api: &ApiServer, service: &str) -> ServingStatus {
-    match (is_known(service), is_ready(api)) {
+fn status(checks: &HealthChecks, service: &str) -> ServingStatus {
+    match (is_known(service), is_ready(checks)) {
         (false, _) => ServingStatus::ServiceUnknown,
         (true, true) => ServingStatus::Serving,
         (true, false) => ServingStatus::NotServing,
@@ -36,7 +35,7 @@ fn status(api: &ApiServer, service: &str) -> ServingStatus {
 
 /// The state of one gRPC health watch.
 struct HealthWatch {
-    api: Arc<ApiServer>,
+    checks: Arc<HealthChecks>,
     service: String,
     last: Option<ServingStatus>,
     tick: Interval,
@@ -44,14 +43,14 @@ struct HealthWatch {
 
 impl HealthWatch {
     async fn next(mut self) -> Option<(Result<HealthCheckResponse, Status>, Self)> {
-        let ending = self.api.ending.clone();
+        let ending = self.checks.ending.clone();
         loop {
             if self.last.is_some() && ending.is_cancelled() {
                 return None;
             }
             // The last word is that nothing is served any more.
             ending.run_until_cancelled(self.tick.tick()).await;
-            let now = status(&self.api, &self.service);
+            let now = status(&self.checks, &self.service);
             if self.last.replace(now) != Some(now) {
                 let response = HealthCheckResponse { status: now.into() };
                 return Some((Ok(response), self));
@@ -66,13 +65,12 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<HealthCheckResponse>, Status> {
-        let api = server(&request)?;
         let service = request.into_inner().service;
         if !is_known(&service) {
             return Err(Status::not_found("there is no such service"));
         }
         Ok(Response::new(HealthCheckResponse {
-            status: status(&api, &service).into(),
+            status: status(&self.0, &service).into(),
         }))
     }
 
@@ -82,11 +80,10 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let api = server(&request)?;
         let mut tick = interval(LOOK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let watching = HealthWatch {
-            api,
+            checks: self.0.clone(),
             service: request.into_inner().service,
             last: None,
             tick,

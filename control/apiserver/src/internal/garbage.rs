@@ -21,13 +21,13 @@ impl Internal {
     /// The first write that was refused; the others were tried all the same.
     pub async fn collect_extensions(&self) -> Result<(), ApiError> {
         for _ in 0..ROUNDS {
-            let (kinds, mut failures) = resources::kinds(self.api());
+            let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
             if kinds.is_empty() {
                 break;
             }
             let mut held = self.held(&kinds, &mut failures).await;
             // Newer than the lists, so that it has every owner that they name, unless that is gone.
-            let snapshot = freshness::current(&self.api().store).await?;
+            let snapshot = freshness::current(&self.loopback.pipeline.store).await?;
             held.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
             let gone = self.gone(&snapshot, &kinds, &held).await;
             let chores = owners::chores(&held, &gone, failures.is_empty());
@@ -44,7 +44,7 @@ impl Internal {
     /// # Errors
     /// Not every one is known to be without it; the next sweep would delete such a one once the owner is gone.
     pub async fn orphan_extensions(&self, owner: &str) -> Result<(), ApiError> {
-        let (kinds, mut failures) = resources::kinds(self.api());
+        let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         let held = self.held(&kinds, &mut failures).await;
         let chores = held.iter().filter_map(|one| one.disown(|uid| uid == owner));
         self.do_all(chores.collect()).await?;

@@ -11,7 +11,7 @@ impl Internal {
     /// # Errors
     /// An extension server is unavailable or refuses, or objects remain in it. The message names it.
     pub async fn empty_extensions(&self, namespace: &str) -> Result<(), ApiError> {
-        let (kinds, mut failures) = resources::kinds(self.api());
+        let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         for kind in kinds.iter().filter(|kind| kind.namespaced) {
             if let Err(error) = self.empty(kind, namespace).await {
                 let why = format!("{} of {}: {}", kind.plural, kind.api_version, error.message);

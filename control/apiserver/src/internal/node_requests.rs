@@ -3,7 +3,7 @@
 use crate::connection::body::Body;
 use crate::internal::Internal;
 use crate::outbound::kubelet;
-use crate::outbound::nodes::{node, unreachable};
+use crate::outbound::nodes::unreachable;
 use caravel_api::ApiError;
 use http::{Request, Response, header, request};
 use http_body_util::BodyExt;
@@ -37,11 +37,11 @@ impl Internal {
                 "this server is not the leader of a quorum",
             ));
         }
-        let endpoint = node(self.api(), name)?;
+        let endpoint = self.loopback.nodes.address(name)?;
         let host = caravel_net::host_port(&endpoint.host, endpoint.port);
         let request = request.header(header::HOST, host).body(body);
         let request = request.map_err(ApiError::internal)?;
-        kubelet::send(&self.api().dialer, &endpoint, request)
+        kubelet::send(&self.loopback.nodes.dialer, &endpoint, request)
             .await
             .map_err(unreachable)
     }

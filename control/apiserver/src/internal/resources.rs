@@ -1,10 +1,10 @@
 //! Lists the resources that extension servers store, and their objects.
 
+use crate::aggregation::Aggregator;
 use crate::aggregation::{name, remotes};
 use crate::internal::Internal;
 use crate::request::offload;
 use crate::request::query::escape;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_registry::aggregation::group_version;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
@@ -72,16 +72,16 @@ pub(super) fn collection(api_version: &str, plural: &str, namespace: Option<&str
 }
 
 /// Those of the servers that answer, and an error for each that does not.
-pub(super) fn kinds(server: &ApiServer) -> (Vec<StoredKind>, Vec<ApiError>) {
+pub(super) fn kinds(aggregator: &Aggregator) -> (Vec<StoredKind>, Vec<ApiError>) {
     let (mut kinds, mut failures) = (Vec::new(), Vec::new());
-    for api in remotes(&server.store.snapshot()) {
+    for api in remotes(&aggregator.store.snapshot()) {
         let (group, version) = group_version(&api);
         // Metrics are no objects, and a broken adapter is too common to let it hold anything up.
-        if server.computed.find(group).is_some() {
+        if aggregator.computed.find(group).is_some() {
             continue;
         }
         let api_version = format!("{group}/{version}");
-        match server.backends.lock().get(name(&api)) {
+        match aggregator.backends.lock().get(name(&api)) {
             Some(served) => {
                 let resources = served.resources.iter();
                 kinds.extend(resources.filter_map(|one| StoredKind::read(&api_version, one)));

@@ -3,8 +3,8 @@
 use super::tls::Tls;
 use crate::connection::body::{Body, BoxError, full};
 use crate::connection::spawn;
+use crate::outbound::Outbound;
 use crate::outbound::pod_network::{self, Address};
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ObjectName;
 use caravel_store::Snapshot;
@@ -40,10 +40,14 @@ pub(crate) struct Backend {
 
 impl Backend {
     /// A connection outside the pool: for upgrades and health checks.
-    pub(crate) async fn connect(&self, server: &ApiServer) -> Result<Stream, Unavailable> {
+    pub(crate) async fn connect(&self, outbound: &Outbound) -> Result<Stream, Unavailable> {
         let mut last = String::new();
-        for address in self.addresses(&server.store.snapshot())?.iter().take(TRIES) {
-            match self.dial(server, address).await {
+        for address in self
+            .addresses(&outbound.store.snapshot())?
+            .iter()
+            .take(TRIES)
+        {
+            match self.dial(outbound, address).await {
                 Ok(stream) => return Ok(stream),
                 Err(error) => last = error.to_string(),
             }
@@ -55,19 +59,23 @@ impl Backend {
     /// nothing was written, or if it is safe to repeat: `replay` is then its body.
     pub(crate) async fn send(
         &self,
-        server: &ApiServer,
+        outbound: &Outbound,
         mut request: Request<Body>,
         replay: Option<Bytes>,
     ) -> Result<Response<Incoming>, Unavailable> {
         let mut last = String::new();
-        for address in self.addresses(&server.store.snapshot())?.iter().take(TRIES) {
-            let cas = (self.tls.front_proxy).then(|| front_proxy_epoch(server));
+        for address in self
+            .addresses(&outbound.store.snapshot())?
+            .iter()
+            .take(TRIES)
+        {
+            let cas = (self.tls.front_proxy).then(|| front_proxy_epoch(outbound));
             let key = (address.host_port.clone(), self.tls.clone(), cas);
-            if let Some(mut sender) = server.connections.take(&key) {
+            if let Some(mut sender) = outbound.connections.take(&key) {
                 let copy = replay.clone().map(|body| copy(&request, body));
                 match sender.try_send_request(request).await {
                     Ok(response) => {
-                        server.connections.put(key, sender);
+                        outbound.connections.put(key, sender);
                         return Ok(response);
                     }
                     Err(mut error) => match error.take_message().or(copy) {
@@ -76,10 +84,10 @@ impl Backend {
                     },
                 }
             }
-            match self.open(server, address).await {
+            match self.open(outbound, address).await {
                 Ok(mut sender) => {
                     let response = sender.send_request(request).await;
-                    server.connections.put(key, sender);
+                    outbound.connections.put(key, sender);
                     return response.map_err(|error| (NO_RESPONSE, error.to_string()));
                 }
                 Err(error) => last = error.to_string(),
@@ -88,8 +96,8 @@ impl Backend {
         Err((NO_RESPONSE, last))
     }
 
-    async fn open(&self, server: &ApiServer, to: &Address) -> Result<SendRequest<Body>, BoxError> {
-        let stream = Box::new(self.dial(server, to).await?);
+    async fn open(&self, outbound: &Outbound, to: &Address) -> Result<SendRequest<Body>, BoxError> {
+        let stream = Box::new(self.dial(outbound, to).await?);
         let (sender, connection) = handshake(TokioIo::new(stream)).await?;
         spawn::drive(async move {
             if let Err(error) = connection.await {
@@ -99,9 +107,10 @@ impl Backend {
         Ok(sender)
     }
 
-    async fn dial(&self, server: &ApiServer, to: &Address) -> Result<Stream, BoxError> {
+    async fn dial(&self, outbound: &Outbound, to: &Address) -> Result<Stream, BoxError> {
         let dial = Box::pin(async {
-            let connector = tokio_rustls::TlsConnector::from(self.tls.config(&server.leader.tls)?);
+            let connector =
+                tokio_rustls::TlsConnector::from(self.tls.config(&outbound.front_proxy_tls)?);
             let name = ServerName::try_from(self.tls.server_name.clone())?;
             let secure = |stream: Box<dyn caravel_http::Stream>| {
                 let handshake = connector.connect(name.clone(), stream);
@@ -110,7 +119,7 @@ impl Backend {
             let stream = match (&to.node, &self.location) {
                 (Some(node), _) => {
                     secure(Box::new(
-                        pod_network::through(server, node, &to.host_port).await?,
+                        pod_network::through(&outbound.nodes, node, &to.host_port).await?,
                     ))
                     .await
                 }
@@ -169,9 +178,9 @@ impl Backend {
 }
 
 /// Changes with the CA and every 30 days, so that no pooled connection outlives its client certificate.
-fn front_proxy_epoch(server: &ApiServer) -> String {
+fn front_proxy_epoch(outbound: &Outbound) -> String {
     let month = caravel_api::time::now().as_second() / (30 * 86_400);
-    format!("{month} {}", server.authority.cas().front_proxy.bundle())
+    format!("{month} {}", outbound.authority.cas().front_proxy.bundle())
 }
 
 fn copy(request: &Request<Body>, body: Bytes) -> Request<Body> {

@@ -1,18 +1,28 @@
 //! Finds the address of a node by its name, and reports a node that cannot be reached.
 
 use super::kubelet::{self, KubeletError};
-use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
+use caravel_store::Store;
+use caravel_tunnel::Dialer;
 use k8s_openapi::api::core::v1::Node;
 
-pub(crate) fn node(api: &ApiServer, name: &str) -> Result<caravel_tunnel::Node, ApiError> {
-    let found = api
-        .store
-        .snapshot()
-        .get::<Node>(&ObjectName::cluster(name))
-        .map_err(ApiError::internal)?;
-    let found = found.ok_or_else(|| ApiError::not_found(Node::resource_type(), name))?;
-    kubelet::target(&found).map_err(unreachable)
+/// Finds and dials nodes.
+#[derive(Clone)]
+pub(crate) struct Nodes {
+    pub store: Store,
+    pub dialer: Dialer,
+}
+
+impl Nodes {
+    pub(crate) fn address(&self, name: &str) -> Result<caravel_tunnel::Node, ApiError> {
+        let found = self
+            .store
+            .snapshot()
+            .get::<Node>(&ObjectName::cluster(name))
+            .map_err(ApiError::internal)?;
+        let found = found.ok_or_else(|| ApiError::not_found(Node::resource_type(), name))?;
+        kubelet::target(&found).map_err(unreachable)
+    }
 }
 
 /// Upstream's text before the cause, which `caravel doctor` looks for.

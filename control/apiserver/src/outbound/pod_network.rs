@@ -2,8 +2,7 @@
 
 use crate::connection::body::{BoxError, empty};
 use crate::outbound::kubelet;
-use crate::outbound::nodes;
-use crate::server::ApiServer;
+use crate::outbound::nodes::Nodes;
 use caravel_api::ObjectName;
 use caravel_store::{Index, Snapshot};
 use http::Request;
@@ -51,15 +50,15 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
 
 /// A TCP connection that the node makes. It makes none to an address that is not of one of its pods.
 pub(crate) async fn through(
-    server: &ApiServer,
+    nodes: &Nodes,
     node: &str,
     host_port: &str,
 ) -> Result<TokioIo<Upgraded>, BoxError> {
     let request = Request::connect(host_port)
         .header("host", host_port)
         .body(empty())?;
-    let endpoint = nodes::node(server, node)?;
-    let response = kubelet::send(&server.dialer, &endpoint, request).await?;
+    let endpoint = nodes.address(node)?;
+    let response = kubelet::send(&nodes.dialer, &endpoint, request).await?;
     let status = response.status();
     if !status.is_success() {
         return Err(format!("node {node} did not reach {host_port}: {status}").into());

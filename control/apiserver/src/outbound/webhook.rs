@@ -3,7 +3,7 @@
 use super::backend::{Backend, Location, Unavailable};
 use super::tls::Tls;
 use crate::connection::body::{Body, full};
-use crate::server::ApiServer;
+use crate::outbound::Outbound;
 use bytes::Bytes;
 use caravel_api::ObjectName;
 use caravel_registry::admissionregistration::client_config::REVIEW_VERSIONS;
@@ -12,6 +12,9 @@ use http_body::Body as _;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use k8s_openapi::api::admissionregistration::v1::WebhookClientConfig;
 use std::time::Duration;
+
+/// The buckets of the histograms of webhook calls, in seconds.
+pub(crate) const DURATION_BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
 
 pub(crate) struct Client {
     pub backend: Backend,
@@ -86,13 +89,13 @@ impl Client {
     /// The body of a successful response, of at most `limit` bytes. Redirects are not followed.
     pub(crate) async fn post(
         &self,
-        server: &ApiServer,
+        outbound: &Outbound,
         review: Bytes,
         seconds: u64,
         limit: usize,
     ) -> Result<Bytes, String> {
         let target = format!("{}?timeout={seconds}s", self.path);
-        let exchange = Box::pin(self.exchange(server, &target, review, limit));
+        let exchange = Box::pin(self.exchange(outbound, &target, review, limit));
         let result = tokio::time::timeout(Duration::from_secs(seconds), exchange).await;
         result
             .unwrap_or_else(|_| Err("context deadline exceeded".to_owned()))
@@ -111,7 +114,7 @@ impl Client {
 
     async fn exchange(
         &self,
-        server: &ApiServer,
+        outbound: &Outbound,
         target: &str,
         review: Bytes,
         limit: usize,
@@ -123,7 +126,7 @@ impl Client {
             .header(header::USER_AGENT, "kube-apiserver-admission")
             .body(full(review.clone()))
             .map_err(|error| error.to_string())?;
-        let response = self.backend.send(server, request, Some(review)).await;
+        let response = self.backend.send(outbound, request, Some(review)).await;
         let (head, body) = response.map_err(|error| self.explain(error))?.into_parts();
         let too_large = || format!("the response is larger than {limit} bytes");
         if body.size_hint().lower() > limit as u64 {

@@ -7,22 +7,22 @@ use crate::connection::outbox::Pace;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
 use crate::outbound::kubelet;
-use crate::outbound::nodes::{node, unreachable};
+use crate::outbound::nodes::{Nodes, unreachable};
 use crate::proxy::path::{add_slash, wanted};
 use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, ObjectName, Path};
+use caravel_store::Store;
 use caravel_tunnel::protocol::{ROUTE, VALIDITY};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::BodyExt;
 use k8s_openapi::api::core::v1::Pod;
 use std::sync::Arc;
 
-fn pod(api: &ApiServer, target: &Target) -> Result<Arc<Pod>, ApiError> {
+fn pod(store: &Store, target: &Target) -> Result<Arc<Pod>, ApiError> {
     let name = ObjectName::new(target.namespace.as_str(), target.name.as_str());
-    api.store
+    store
         .snapshot()
         .get::<Pod>(&name)
         .map_err(ApiError::internal)?
@@ -151,11 +151,11 @@ fn check_log(query: &Query, pod: &str) -> Result<(), ApiError> {
 
 /// pods/log
 pub(crate) async fn log(
-    api: &ApiServer,
+    nodes: &Nodes,
     context: &RequestContext,
     target: &Target,
 ) -> Result<Response<Body>, ApiError> {
-    let pod = pod(api, target)?;
+    let pod = pod(&nodes.store, target)?;
     check_log(&context.query, &target.name)?;
     let container = container(&pod, context.query.text("container"))?;
     let name = node_name(&pod);
@@ -163,7 +163,7 @@ pub(crate) async fn log(
         // Not yet on a node: there is nothing to read, and that is no error.
         return Ok(text(StatusCode::OK, ""));
     }
-    let endpoint = node(api, name)?;
+    let endpoint = nodes.address(name)?;
     let options: Vec<String> = LOG
         .iter()
         .filter_map(|option| {
@@ -180,7 +180,7 @@ pub(crate) async fn log(
         if options.is_empty() { "" } else { "?" },
         options.join("&")
     );
-    let response = kubelet::get(&api.dialer, &endpoint, &path)
+    let response = kubelet::get(&nodes.dialer, &endpoint, &path)
         .await
         .map_err(unreachable)?;
     let status = response.status();
@@ -206,7 +206,7 @@ pub(crate) async fn log(
 
 /// pods/exec, pods/attach, pods/portforward
 pub(crate) async fn stream(
-    api: &ApiServer,
+    nodes: &Nodes,
     query: &Query,
     target: &Target,
     request: Request<Body>,
@@ -214,7 +214,7 @@ pub(crate) async fn stream(
     if !matches!(*request.method(), Method::GET | Method::POST) {
         return Err(ApiError::method_not_allowed_here());
     }
-    let pod = pod(api, target)?;
+    let pod = pod(&nodes.store, target)?;
     let mut options = Vec::new();
     let mut path = match target.subresource {
         "portforward" => {
@@ -285,11 +285,11 @@ pub(crate) async fn stream(
     if !kubelet::wants_upgrade(request.headers()) {
         return Err(ApiError::bad_request("Upgrade request required"));
     }
-    let endpoint = node(api, name)?;
+    let endpoint = nodes.address(name)?;
     if !options.is_empty() {
         path = format!("{path}?{}", options.join("&"));
     }
-    kubelet::forward(&api.dialer, &endpoint, &path, request)
+    kubelet::forward(&nodes.dialer, &endpoint, &path, request)
         .await
         .map(passed_on)
         .map_err(unreachable)
@@ -297,18 +297,18 @@ pub(crate) async fn stream(
 
 /// nodes/proxy
 pub(crate) async fn proxy(
-    api: &ApiServer,
+    nodes: &Nodes,
     context: &RequestContext,
     target: &Target,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if kubelet::wants_upgrade(request.headers()) {
         // Commands in containers are begun this way, with a GET as well.
-        authorization::also(api, context, "create")?;
+        authorization::also(&nodes.store, context, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     let wanted = wanted(&target.name).ok_or_else(invalid)?;
-    let endpoint = node(api, wanted.name)?;
+    let endpoint = nodes.address(wanted.name)?;
     // A node writes its own address, so other ports would let it direct a server anywhere, unauthenticated.
     if !wanted.port.is_empty() && wanted.port.parse() != Ok(endpoint.port) {
         return Err(ApiError::bad_request(format!(
@@ -330,7 +330,7 @@ pub(crate) async fn proxy(
     } else {
         request.map(|_| empty())
     };
-    let connection = kubelet::connect(&api.dialer, &endpoint).await;
+    let connection = kubelet::connect(&nodes.dialer, &endpoint).await;
     let (stream, is_tunnelled, (from, until)) = connection
         .map(|it| (it.stream, it.is_tunnelled, it.validity))
         .map_err(unreachable)?;

@@ -6,12 +6,12 @@
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
 use crate::outbound::kubelet::{self, ClientHost, Endpoint};
+use crate::outbound::nodes::Nodes;
 use crate::outbound::pod_network;
 use crate::proxy::links::Links;
 use crate::proxy::path::{add_slash, wanted};
 use crate::request::context::RequestContext;
 use crate::request::target::Target;
-use crate::server::ApiServer;
 use caravel_api::{ApiError, Kind, ObjectName};
 use caravel_store::Snapshot;
 use http::uri::Authority;
@@ -28,7 +28,7 @@ const HANDSHAKE: Duration = Duration::from_secs(10);
 type PodEndpoint = (SocketAddr, String);
 
 pub(crate) async fn proxy(
-    api: &ApiServer,
+    nodes: &Nodes,
     context: &RequestContext,
     target: &Target,
     mut request: Request<Body>,
@@ -39,8 +39,8 @@ pub(crate) async fn proxy(
     })?;
     let name = ObjectName::new(target.namespace.as_str(), wanted.name);
     let (address, node) = match target.resource_type.plural.as_str() {
-        "pods" => of_pod(&api.store.snapshot(), &name, wanted.port)?,
-        _ => of_service(&api.store.snapshot(), &name, wanted.port)?,
+        "pods" => of_pod(&nodes.store.snapshot(), &name, wanted.port)?,
+        _ => of_service(&nodes.store.snapshot(), &name, wanted.port)?,
     };
     if let Some(redirect) = add_slash(context, &request) {
         return Ok(redirect);
@@ -58,7 +58,7 @@ pub(crate) async fn proxy(
     if let Some(host) = &host {
         request.extensions_mut().insert(ClientHost(host.clone()));
     }
-    let sent = Box::pin(send(api, address, &node, wanted.secure, &path, request)).await;
+    let sent = Box::pin(send(nodes, address, &node, wanted.secure, &path, request)).await;
     let response = sent.map_err(|error| {
         ApiError::unavailable(format!("error trying to reach service: {error}"))
     })?;
@@ -152,14 +152,14 @@ fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bo
 }
 
 async fn send(
-    api: &ApiServer,
+    nodes: &Nodes,
     address: SocketAddr,
     node: &str,
     secure: bool,
     path: &str,
     request: Request<Body>,
 ) -> Result<Response<Body>, BoxError> {
-    let stream = pod_network::through(api, node, &address.to_string()).await?;
+    let stream = pod_network::through(nodes, node, &address.to_string()).await?;
     let to = Endpoint {
         host: address.ip().to_string(),
         port: address.port(),

@@ -31,7 +31,7 @@ impl<'a> Retry<'a> {
         Self {
             writer,
             target,
-            snapshot: writer.api.store.snapshot(),
+            snapshot: writer.pipeline.store.snapshot(),
             has_refreshed: false,
             attempts: 0,
         }
@@ -82,7 +82,7 @@ impl<'a> Retry<'a> {
         if !is_doubtful || std::mem::replace(&mut self.has_refreshed, true) {
             return Ok(None);
         }
-        let fresh = freshness::current(&self.writer.api.store).await?;
+        let fresh = freshness::current(&self.writer.pipeline.store).await?;
         Ok((fresh.revision() > revision).then_some(fresh))
     }
 }

@@ -23,7 +23,7 @@ impl<'a> Writer<'a> {
             (Operation::Delete, _) => ("DELETE", "DeleteOptions"),
         };
         let caller = Caller {
-            api: self.api,
+            dynamic: &self.pipeline.dynamic,
             user: self.user,
             annotations: self.annotations,
             dry_run: self.options.dry_run,

@@ -73,7 +73,10 @@ impl<'a> Transaction<'a> {
             return Err(ApiError::stale(&target.resource_type, &target.name));
         }
         if self.turn.is_none() {
-            let lock = writer.api.turns.get(&target.namespace, Default::default);
+            let lock = writer
+                .pipeline
+                .turns
+                .get(&target.namespace, Default::default);
             self.turn = Some(lock.lock_owned().await);
         }
         self.admission.snapshot = writer.newer(revision).await?;
@@ -90,7 +93,7 @@ impl Writer<'_> {
         operation: Operation,
     ) -> Admission<'a> {
         Admission {
-            api: self.api,
+            inputs: &self.pipeline.plugins,
             user: self.user,
             annotations: self.annotations,
             snapshot: snapshot.clone(),

@@ -32,7 +32,7 @@ pub(super) fn allocate(
         (spec.cluster_ip, spec.cluster_ips) = (None, None);
         (spec.ip_families, spec.ip_family_policy) = (None, None);
     } else {
-        let (old, cluster) = (old.and_then(|it| it.spec.as_ref()), write.api.services);
+        let (old, cluster) = (old.and_then(|it| it.spec.as_ref()), write.inputs.services);
         let completed = families::complete(spec, old, &Vec::from_iter(cluster.families()));
         errors.extend(completed.and_then(|()| fill(write, spec, old, &held)).err());
     }
@@ -84,7 +84,7 @@ fn fill(
 }
 
 fn check(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), String> {
-    let own = write.api.services;
+    let own = write.inputs.services;
     let ranges = range::all(own, &write.snapshot);
     let Some(range) = ranges.iter().find(|range| range.network.holds(ip)) else {
         let valid = own.of(Family::of(ip)).unwrap_or(own.primary()).trunc();
@@ -100,7 +100,7 @@ fn check(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), String> {
 }
 
 fn free(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, FieldError> {
-    let ranges = range::all(write.api.services, &write.snapshot);
+    let ranges = range::all(write.inputs.services, &write.snapshot);
     for range in ranges.iter().filter(|it| it.network.family() == family) {
         if let Some(address) = range.network.free(&write.snapshot) {
             write.changes.extend(range.check());

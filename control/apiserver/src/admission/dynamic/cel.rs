@@ -173,7 +173,7 @@ impl Host for Scope<'_> {
                 &check.path,
             )
         };
-        let decision = authorization::decide(self.request.caller.api, &attributes);
+        let decision = authorization::decide(&self.request.caller.dynamic.store, &attributes);
         (decision.is_allowed(), decision.reason().to_owned())
     }
 }

@@ -1,21 +1,20 @@
 //! Admission of CONNECT requests: exec, attach, port-forward and the proxies. The reviewed object holds the request's options.
 
-use super::{Caller, Review};
+use super::{Caller, Dynamic, Review};
 use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
 use crate::request::target::Target;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use serde_json::{Value, json};
 
 /// Returns the query that takes the place of the request's, if a mutation changed the options.
 pub(crate) async fn admit(
-    api: &ApiServer,
+    dynamic: &Dynamic,
     context: &RequestContext,
     target: &Target,
 ) -> Result<Option<Query>, ApiError> {
     let caller = Caller {
-        api,
+        dynamic,
         user: &context.user,
         annotations: Some(&context.annotations),
         dry_run: false,

@@ -1,18 +1,16 @@
 //! Metrics of webhooks and policies. A name that promtool accepts is the same as in Kubernetes.
 
 use super::configuration::Webhook;
+use crate::outbound::webhook::DURATION_BUCKETS;
 use caravel_exporter::prometheus::{HistogramOpts, HistogramVec, IntCounterVec, Opts};
 use caravel_exporter::{MetricsError, Registry};
 use std::time::Duration;
-
-const BUCKETS: &[f64] = &[0.005, 0.025, 0.1, 0.5, 1.0, 2.5, 10.0, 25.0];
 
 pub(crate) struct Metrics {
     duration: HistogramVec,
     requests: IntCounterVec,
     failed_open: IntCounterVec,
     policy_checks: IntCounterVec,
-    conversions: HistogramVec,
 }
 
 impl Metrics {
@@ -23,7 +21,7 @@ impl Metrics {
             registry.register(counter.clone()).map(|()| counter)
         };
         let histogram = |name: &str, help: &str, labels: &[&str]| {
-            let options = HistogramOpts::new(name, help).buckets(BUCKETS.to_vec());
+            let options = HistogramOpts::new(name, help).buckets(DURATION_BUCKETS.to_vec());
             let histogram = HistogramVec::new(options, labels).map_err(MetricsError::Register)?;
             registry.register(histogram.clone()).map(|()| histogram)
         };
@@ -52,11 +50,6 @@ impl Metrics {
                     "error_type",
                     "enforcement_action",
                 ],
-            )?,
-            conversions: histogram(
-                "apiserver_crd_conversion_webhook_duration_seconds",
-                "Duration of CRD conversion webhook calls",
-                &["crd_name", "to_version", "succeeded"],
             )?,
         })
     }
@@ -90,11 +83,5 @@ impl Metrics {
         self.policy_checks
             .with_label_values(&[policy, binding, error, &action.to_lowercase()])
             .inc();
-    }
-
-    pub(crate) fn conversion(&self, crd: &str, version: &str, succeeded: bool, took: Duration) {
-        self.conversions
-            .with_label_values(&[crd, version, &succeeded.to_string()])
-            .observe(took.as_secs_f64());
     }
 }

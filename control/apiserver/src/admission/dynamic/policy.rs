@@ -38,14 +38,14 @@ async fn params(
     let (Some(kind), Some(wanted)) = (&policy.param_kind, &binding.param) else {
         return Ok(vec![Value::Null]);
     };
-    let (api, failed) = (request.caller.api, |why: &str| {
+    let (dynamic, failed) = (request.caller.dynamic, |why: &str| {
         format!("failed to configure binding: {why}")
     });
     let (version, kind) = (
         kind.api_version.as_deref().unwrap_or_default(),
         kind.kind.as_deref().unwrap_or_default(),
     );
-    let snapshot = api.store.snapshot();
+    let snapshot = dynamic.store.snapshot();
     let resource_type = snapshot
         .catalog()
         .by_api_version(version, kind)
@@ -90,7 +90,7 @@ async fn params(
             "no params found for policy binding with `Deny` parameterNotFoundAction",
         ));
     }
-    let found = conversion::read_all(api, &resource_type, found)
+    let found = conversion::read_all(&dynamic.converter, &resource_type, found)
         .await
         .map_err(|error| failed(&error.message))?;
     let values = found.into_iter().map(|json| {

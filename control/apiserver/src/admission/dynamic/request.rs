@@ -1,11 +1,11 @@
 //! A request as webhooks and policies see it: its attributes, and its objects as JSON in the version that a rule asks for.
 
+use super::Dynamic;
 use super::matching::{Matcher, Subject};
 use crate::conversion;
 use crate::encoding::{scale, version};
 use crate::request::context::Annotations;
 use crate::request::target::Target;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::{ApiError, Kind, ResourceType, ResourceTypeRef};
 use caravel_auth::UserInfo;
@@ -20,7 +20,7 @@ use std::sync::{Arc, OnceLock};
 /// Who writes, and how.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
-    pub api: &'a ApiServer,
+    pub dynamic: &'a Dynamic,
     pub user: &'a UserInfo,
     /// None for a write from this process.
     pub annotations: Option<&'a Annotations>,
@@ -183,7 +183,7 @@ impl<'a> Request<'a> {
         }
         let found = self
             .caller
-            .api
+            .dynamic
             .store
             .snapshot()
             .entry(&resource_type.key("", name));
@@ -401,7 +401,7 @@ impl<'a> Request<'a> {
         }
         if conversion::applies(to) {
             let mut converted = Box::pin(conversion::convert(
-                self.caller.api,
+                &self.caller.dynamic.converter,
                 to,
                 vec![object],
                 &to.api_version(),

@@ -72,7 +72,7 @@ pub(super) async fn call(
     objects: &Objects,
     position: &str,
 ) -> Result<Option<Value>, ApiError> {
-    let (name, metrics) = (&hook.spec.name, &request.caller.api.dynamic_metrics);
+    let (name, metrics) = (&hook.spec.name, &request.caller.dynamic.metrics);
     let started = Instant::now();
     let (response, sent) = response(request, hook, objects).await;
     let outcome = response.and_then(|response| decide(request, hook, objects, response));
@@ -216,7 +216,12 @@ async fn post(
     let body = [head.as_bytes(), review.get(1..).unwrap_or_default(), b"}"].concat();
     let seconds = spec.timeout_seconds.unwrap_or(10).unsigned_abs().into();
     let body = Client::new(&spec.client_config)?
-        .post(request.caller.api, body.into(), seconds, MAX_RESPONSE)
+        .post(
+            &request.caller.dynamic.outbound,
+            body.into(),
+            seconds,
+            MAX_RESPONSE,
+        )
         .await;
     let body = body.map_err(|why| format!("failed to call webhook: {why}"))?;
     let response = response::verify(&body, version, &uid, hook.mutating);

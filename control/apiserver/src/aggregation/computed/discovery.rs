@@ -4,7 +4,6 @@
 use super::forward;
 use super::{ComputedApi, Groups};
 use crate::aggregation::leader::LeaderLocation;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use futures::future::join_all;
@@ -17,7 +16,7 @@ use tokio::time::Instant;
 
 /// Discovery waits no longer than this for the leader.
 const WITHIN: Duration = Duration::from_secs(2);
-/// What the leader told is good for so long: every command of kubectl may ask.
+/// The leader's resource list is cached for this long, since every kubectl command may request it.
 const GOOD_FOR: Duration = Duration::from_secs(10);
 
 /// `/apis`: the groups' entries.
@@ -36,10 +35,10 @@ fn members(api: &dyn ComputedApi) -> Value {
 }
 
 /// `/apis/<group>/<version>`
-pub(crate) async fn resource_list(api: &ApiServer, group: &str, version: &str) -> Option<Value> {
-    let group = api.computed.find(group)?;
+pub(crate) async fn resource_list(groups: &Groups, group: &str, version: &str) -> Option<Value> {
+    let group = groups.find(group)?;
     let version = group.versions().iter().find(|known| **known == version)?;
-    let (resources, _) = resources(api, group, version).await;
+    let (resources, _) = resources(groups, group, version).await;
     let name = format!("{}/{version}", group.group());
     Some(
         json!({"kind": "APIResourceList", "apiVersion": "v1", "groupVersion": name, "resources": resources}),
@@ -47,24 +46,24 @@ pub(crate) async fn resource_list(api: &ApiServer, group: &str, version: &str) -
 }
 
 /// `/apis` in the aggregated form: the groups' items.
-pub(crate) async fn aggregated(api: &ApiServer) -> Vec<Value> {
+pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
     let mut asked = Vec::new();
-    for group in api.computed.iter() {
+    for group in groups.iter() {
         for version in group.versions() {
             asked.push(async move {
-                let (resources, fresh) = resources(api, group, version).await;
+                let (resources, fresh) = resources(groups, group, version).await;
                 let resources = nested(group.group(), version, &resources);
                 let freshness = if fresh { "Current" } else { "Stale" };
-                let told =
+                let item =
                     json!({"version": version, "resources": resources, "freshness": freshness});
-                (group.group(), told)
+                (group.group(), item)
             });
         }
     }
     // At one time: a leader that is silent holds a client up once, not for each of them.
-    let told = join_all(asked).await;
-    let items = api.computed.iter().map(|group| {
-        let of_group = told.iter().filter(|(name, _)| *name == group.group());
+    let discovered = join_all(asked).await;
+    let items = groups.iter().map(|group| {
+        let of_group = discovered.iter().filter(|(name, _)| *name == group.group());
         let versions: Vec<&Value> = of_group.map(|(_, version)| version).collect();
         let metadata = json!({"name": group.group(), "creationTimestamp": null});
         json!({"metadata": metadata, "versions": versions})
@@ -73,7 +72,7 @@ pub(crate) async fn aggregated(api: &ApiServer) -> Vec<Value> {
 }
 
 /// The resources in the older form, and whether they are as the leader has them now.
-async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (Vec<Value>, bool) {
+async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (Vec<Value>, bool) {
     let own = || {
         let offered = group.resources(version);
         offered.iter().map(|one| json!(one)).collect()
@@ -82,20 +81,25 @@ async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (
         return (own(), true);
     }
     let path = format!("/apis/{}/{version}", group.group());
-    let told = api.computed.told.lock().get(&path).cloned();
-    let leader = match (api.leader.who)() {
+    let cached = groups.cache.lock().get(&path).cloned();
+    let leader = match (groups.leader.who)() {
         LeaderLocation::Here => return (own(), true),
         LeaderLocation::At(leader) => leader,
-        LeaderLocation::Nobody => return (told.map(|(_, told)| told).unwrap_or_default(), false),
+        LeaderLocation::Nobody => {
+            return (
+                cached.map(|(_, resources)| resources).unwrap_or_default(),
+                false,
+            );
+        }
     };
-    if let Some((at, told)) = &told
+    if let Some((at, resources)) = &cached
         && at.elapsed() < GOOD_FOR
     {
-        return (told.clone(), true);
+        return (resources.clone(), true);
     }
     let headers = forward::of_user(&UserInfo::apiserver()).unwrap_or_default();
     let asked = async {
-        let answer = forward::get(api, leader, &path, headers).await?;
+        let answer = forward::get(&groups.leader, leader, &path, headers).await?;
         let body = answer.into_body().collect().await;
         let body = body.map_err(ApiError::internal)?.to_bytes();
         let mut list: Value = serde_json::from_slice(&body).map_err(ApiError::internal)?;
@@ -107,7 +111,7 @@ async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (
     match tokio::time::timeout(WITHIN, asked).await {
         Ok(Ok(resources)) => {
             let now = (Instant::now(), resources.clone());
-            api.computed.told.lock().insert(path, now);
+            groups.cache.lock().insert(path, now);
             (resources, true)
         }
         failed => {
@@ -116,7 +120,10 @@ async fn resources(api: &ApiServer, group: &dyn ComputedApi, version: &str) -> (
                 ?failed,
                 "cannot get the resource list from the leader"
             );
-            (told.map(|(_, told)| told).unwrap_or_default(), false)
+            (
+                cached.map(|(_, resources)| resources).unwrap_or_default(),
+                false,
+            )
         }
     }
 }

@@ -1,16 +1,15 @@
 //! Serves a request for a built-in metrics API on the leader, or forwards it there.
 
-use super::{ComputedApi, ComputedRequest, forward, render};
+use super::{ComputedApi, ComputedRequest, Groups, forward, render};
 use crate::connection::body::Body;
 use crate::request::context::RequestContext;
 use crate::request::offload;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use http::{Response, Uri};
 
 /// Answers an authorized request for something in `group`.
 pub(crate) async fn answer(
-    api: &ApiServer,
+    groups: &Groups,
     group: &dyn ComputedApi,
     context: &RequestContext,
     uri: &Uri,
@@ -30,7 +29,7 @@ pub(crate) async fn answer(
             ),
         ));
     }
-    if let Some(response) = forward::to_leader(api, context, uri).await? {
+    if let Some(response) = forward::to_leader(&groups.leader, context, uri).await? {
         return Ok(response);
     }
     let asked = ComputedRequest {

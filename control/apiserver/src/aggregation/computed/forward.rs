@@ -3,11 +3,10 @@
 //! The request goes over HTTPS with its user in front-proxy headers. The leader trusts these
 //! headers only from the servers' own certificate, and authorizes the request again.
 
-use crate::aggregation::leader::LeaderLocation;
+use crate::aggregation::leader::{Leader, LeaderLocation};
 use crate::connection::body::{Body, empty, full};
 use crate::outbound::kubelet::{self, Endpoint};
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_auth::UserInfo;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT, WARNING};
@@ -31,11 +30,11 @@ pub(crate) fn is_forwarded(context: &RequestContext) -> bool {
 
 /// The leader's answer; none where this server leads.
 pub(crate) async fn to_leader(
-    api: &ApiServer,
+    leader: &Leader,
     context: &RequestContext,
     uri: &Uri,
 ) -> Result<Option<Response<Body>>, ApiError> {
-    let address = match (api.leader.who)() {
+    let address = match (leader.who)() {
         LeaderLocation::Here => return Ok(None),
         LeaderLocation::At(address) if !is_forwarded(context) => address,
         LeaderLocation::At(_) | LeaderLocation::Nobody => {
@@ -45,12 +44,14 @@ pub(crate) async fn to_leader(
         }
     };
     let target = uri.path_and_query().map_or("/", PathAndQuery::as_str);
-    get(api, address, target, headers(context)?).await.map(Some)
+    get(leader, address, target, headers(context)?)
+        .await
+        .map(Some)
 }
 
 /// Asks the server at `address` for `target` (path and query).
 pub(super) async fn get(
-    api: &ApiServer,
+    leader: &Leader,
     address: SocketAddr,
     target: &str,
     headers: HeaderMap,
@@ -69,7 +70,7 @@ pub(super) async fn get(
         port: address.port(),
     };
     let asked = async {
-        let response = kubelet::send_to_server(api.leader.tls.clone(), &endpoint, request)
+        let response = kubelet::send_to_server(leader.tls.clone(), &endpoint, request)
             .await
             .map_err(|error| failed(&error))?;
         let (parts, body) = response.into_parts();

@@ -2,45 +2,48 @@
 //! name.
 //!
 //! Creating the APIService replaces the entry. Helm does not get that far: it refuses a chart if a
-//! GET finds one of its objects without the release's labels. So Helm, and only Helm, is told that
-//! the entry does not exist. See ADR 39.
+//! GET finds one of its objects without the release's labels. So Helm, and only Helm, gets
+//! NotFound for the entry. See ADR 39.
 
+use crate::aggregation::Aggregator;
 use crate::authorization;
 use crate::request::context::RequestContext;
-use crate::server::ApiServer;
-use crate::write::DeleteOptions;
+use crate::write::in_process::{InProcess, target};
+use crate::write::{DeleteOptions, Pipeline};
 use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, ResourceType};
 use caravel_auth::UserInfo;
 use caravel_registry::aggregation::{group_version, is_managed};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::sync::Arc;
 
-fn built_in(api: &ApiServer, name: &str) -> Option<Arc<APIService>> {
-    let found = api
+fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
+    let found = aggregator
         .store
         .snapshot()
         .get::<APIService>(&ObjectName::cluster(name))
         .ok()??;
-    (is_managed(&found) && api.computed.find(group_version(&found).0).is_some()).then_some(found)
+    (is_managed(&found) && aggregator.computed.find(group_version(&found).0).is_some())
+        .then_some(found)
 }
 
 /// Helm's GET is 404, and its server-side apply creates a new object. Programs that embed Helm have its name in theirs.
 pub(crate) async fn hide_from_helm(
-    api: &Arc<ApiServer>,
+    aggregator: &Aggregator,
+    pipeline: &Pipeline,
     context: &RequestContext,
     resource_type: &ResourceType,
 ) -> Result<(), ApiError> {
     let is_helm = context
         .user_agent()
         .is_some_and(|agent| agent.to_ascii_lowercase().contains("helm"));
-    let Some(entry) = built_in(api, &context.info.name).filter(|_| is_helm) else {
+    let Some(entry) = built_in(aggregator, &context.info.name).filter(|_| is_helm) else {
         return Ok(());
     };
     match context.info.verb.as_str() {
         "get" => Err(ApiError::not_found(resource_type, &context.info.name)),
         "patch" if context.is_apply() => {
-            authorization::also(api, context, "create")?;
-            remove(api, context, &entry).await.map(drop)
+            authorization::also(&aggregator.store, context, "create")?;
+            remove(pipeline, context, &entry).await.map(drop)
         }
         _ => Ok(()),
     }
@@ -48,20 +51,21 @@ pub(crate) async fn hide_from_helm(
 
 /// Removes the built-in entry that made a create fail. Returns whether to try again.
 pub(crate) async fn make_way(
-    api: &Arc<ApiServer>,
+    aggregator: &Aggregator,
+    pipeline: &Pipeline,
     context: &RequestContext,
     error: &ApiError,
 ) -> Result<bool, ApiError> {
     let details = error.details.as_ref().filter(|_| error.is_already_exists());
-    match details.and_then(|details| built_in(api, details.name.as_deref()?)) {
-        Some(entry) => remove(api, context, &entry).await,
+    match details.and_then(|details| built_in(aggregator, details.name.as_deref()?)) {
+        Some(entry) => remove(pipeline, context, &entry).await,
         None => Ok(false),
     }
 }
 
 /// The built-in API is served without its entry, so nothing is lost if the replacement then fails.
 async fn remove(
-    api: &Arc<ApiServer>,
+    pipeline: &Pipeline,
     context: &RequestContext,
     entry: &APIService,
 ) -> Result<bool, ApiError> {
@@ -72,12 +76,15 @@ async fn remove(
         revision: entry.metadata.resource_version.clone(),
         ..DeleteOptions::default()
     };
-    let (verbs, name) = (
-        api.internal(UserInfo::apiserver(), None),
+    let user = UserInfo::apiserver();
+    let entry = target(
+        APIService::resource_type().into(),
+        "",
         entry.metadata.name(),
+        "",
     );
-    match verbs
-        .delete(APIService::resource_type(), "", name, &options)
+    match InProcess::new(pipeline, &user, None)
+        .delete(entry, &options)
         .await
     {
         Err(error) if !error.is_not_found() && !error.is_conflict() => Err(error),

@@ -15,8 +15,7 @@ use crate::endpoints::verbs::patch::{self, Form, Patch};
 use crate::endpoints::verbs::{read, writer};
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
-use crate::server::ApiServer;
-use crate::write::{Current, Origin, Request, Target, Writer, autoscaled, check_uid};
+use crate::write::{Current, Origin, Pipeline, Request, Target, Writer, autoscaled, check_uid};
 
 const API_VERSION: &str = "autoscaling/v1";
 
@@ -28,7 +27,7 @@ enum Change {
 
 /// Reads, replaces or patches a scale.
 pub(crate) async fn scale(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
     verb: &str,
@@ -36,9 +35,9 @@ pub(crate) async fn scale(
 ) -> Result<Response<Body>, ApiError> {
     let resource_type = &target.resource_type;
     let (writer, change) = match verb {
-        "get" => return answer(context, &get(api, context, target).await?),
+        "get" => return answer(context, &get(pipeline, context, target).await?),
         "patch" => {
-            let writer = writer(api, context, "PatchOptions")?;
+            let writer = writer(pipeline, context, "PatchOptions")?;
             let patch = Patch::read(context, resource_type, body).await?;
             patch::check_options(&writer.options, patch.form)?;
             if patch.form == Form::Apply {
@@ -47,7 +46,7 @@ pub(crate) async fn scale(
             (writer, Change::Patch(patch))
         }
         _ => {
-            let writer = writer(api, context, "UpdateOptions")?;
+            let writer = writer(pipeline, context, "UpdateOptions")?;
             let scale = untyped(context, body, "Scale", "").await?;
             same_value(target, "Scale", &scale)?;
             (writer, Change::Replace(scale))
@@ -67,17 +66,19 @@ pub(crate) async fn scale(
 }
 
 async fn get(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
 ) -> Result<Value, ApiError> {
     let resource_type = &target.resource_type;
-    let entry = read::snapshot(api, context).await?.entry(&target.key());
+    let entry = read::snapshot(&pipeline.store, context)
+        .await?
+        .entry(&target.key());
     let entry = entry.ok_or_else(|| {
         let scale = format!("{}/scale", resource_type.plural);
         ApiError::not_found_in(&resource_type.group, &scale, &target.name)
     })?;
-    let json = conversion::read(api, resource_type, entry.json.clone()).await?;
+    let json = conversion::read(&pipeline.converter, resource_type, entry.json.clone()).await?;
     let object: Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
     let mut scale = scale_of(resource_type, &object).map_err(ApiError::internal)?;
     autoscaled::copy(&object, &mut scale);

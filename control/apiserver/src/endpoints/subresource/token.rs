@@ -6,9 +6,9 @@ use crate::authorization::views::View;
 use crate::connection::body::Body;
 use crate::request::context::RequestContext;
 use crate::request::options::WriteOptions;
-use crate::server::ApiServer;
-use crate::write::{Target, Writer};
+use crate::write::{Pipeline, Target, Writer};
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectName, Path, kinds, time};
+use caravel_auth::Authority;
 use caravel_auth::token::{MAX_TTL, MIN_TTL};
 use caravel_auth::{Bound, IdentityView, TokenSpec};
 use http::{Response, StatusCode};
@@ -18,7 +18,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
 /// Signs a token bound to the account and, where asked, to a pod, secret or node.
 pub(crate) async fn token(
-    api: &ApiServer,
+    pipeline: &Pipeline,
+    authority: &Authority,
     context: &RequestContext,
     target: &Target,
     body: Body,
@@ -33,13 +34,13 @@ pub(crate) async fn token(
         meta.namespace.as_deref(),
     )?;
     let (namespace, name) = (target.namespace.as_str(), target.name.as_str());
-    let snapshot = api.store.snapshot();
+    let snapshot = pipeline.store.snapshot();
     let view = View(&snapshot);
     let uid = view
         .service_account_uid(namespace, name)
         .ok_or_else(|| ApiError::not_found(&target.resource_type, name))?;
     let writer = Writer {
-        api,
+        pipeline,
         user: &context.user,
         epoch: None,
         annotations: Some(&context.annotations),
@@ -107,8 +108,7 @@ pub(crate) async fn token(
         _ => None,
     };
     let now = time::now();
-    let issued = api
-        .authority
+    let issued = authority
         .tokens()
         .issue_for_machine(
             &spec,
@@ -118,7 +118,7 @@ pub(crate) async fn token(
         .map_err(ApiError::internal)?;
     let answered = request.spec.get_or_insert_default();
     if answered.audiences.as_ref().is_none_or(Vec::is_empty) {
-        answered.audiences = Some(api.authority.tokens().default_audiences().to_vec());
+        answered.audiences = Some(authority.tokens().default_audiences().to_vec());
     }
     answered.expiration_seconds = Some(seconds);
     let expires = jiff::Timestamp::from_second(i64::try_from(issued.expires).unwrap_or(i64::MAX))

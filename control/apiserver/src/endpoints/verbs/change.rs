@@ -14,8 +14,7 @@ use crate::request::freshness;
 use crate::request::negotiate::{self, Encoding};
 use crate::request::offload;
 use crate::request::selection::Selection;
-use crate::server::ApiServer;
-use crate::write::{Current, DeleteOptions, Origin, Request, Target, Verb, Written};
+use crate::write::{Current, DeleteOptions, Origin, Pipeline, Request, Target, Verb, Written};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceTypeRef};
 use caravel_registry::Object;
@@ -28,12 +27,12 @@ const PARALLEL: usize = 64;
 
 /// Answers a POST to a collection.
 pub(crate) async fn create(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let mut writer = writer(api, context, "CreateOptions")?;
+    let mut writer = writer(pipeline, context, "CreateOptions")?;
     writer.options.ignores_existing =
         writer.options.dry_run && context.would_replace.get().is_some();
     let mut sent =
@@ -45,12 +44,12 @@ pub(crate) async fn create(
 
 /// Answers a PUT of an object or of its status.
 pub(crate) async fn replace(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let writer = writer(api, context, "UpdateOptions")?;
+    let writer = writer(pipeline, context, "UpdateOptions")?;
     let mut sent =
         RequestObject::read(context, &target.version, body, writer.options.validation).await?;
     if !sent.has_name {
@@ -60,7 +59,7 @@ pub(crate) async fn replace(
         )));
     }
     let resource = target.resource();
-    let authorize = || authorization::also(api, context, "create");
+    let authorize = || authorization::also(&pipeline.store, context, "create");
     let mut request = Request::update(target);
     if resource.created_by_put() && target.subresource.is_empty() {
         request.verb = Verb::UpdateOrCreate(&authorize);
@@ -119,29 +118,29 @@ async fn delete_options(context: &RequestContext, body: Body) -> Result<DeleteOp
 
 /// Answers a DELETE of one object.
 pub(crate) async fn delete(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let options = delete_options(context, body).await?;
-    let mut writer = writer(api, context, "DeleteOptions")?;
+    let mut writer = writer(pipeline, context, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
     let mut done = writer.delete(target, &options).await?;
     if !done.deleted {
-        done.json = after_deletion(api, context, &target.version, done.json).await?;
+        done.json = after_deletion(pipeline, context, &target.version, done.json).await?;
     }
     answer_deleted(context, target, done)
 }
 
 /// A deleted object in the requested version. The deletion stands if its conversion webhook fails: only metadata is shown then.
 async fn after_deletion(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     json: Bytes,
 ) -> Result<Bytes, ApiError> {
-    conversion::read(api, resource_type, json.clone()).await.or_else(|error| {
+    conversion::read(&pipeline.converter, resource_type, json.clone()).await.or_else(|error| {
         context.annotations.warn(&error.message);
         let stored: serde_json::Value = serde_json::from_slice(&json).map_err(ApiError::internal)?;
         let shown = json!({"apiVersion": resource_type.api_version(), "kind": resource_type.kind.as_str(), "metadata": stored["metadata"]});
@@ -180,22 +179,22 @@ fn uid_of(json: &[u8]) -> String {
 
 /// Answers a DELETE of a collection: everything that is selected now, each as if deleted by itself.
 pub(crate) async fn delete_collection(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
     let options = delete_options(context, body).await?;
-    let mut writer = writer(api, context, "DeleteOptions")?;
+    let mut writer = writer(pipeline, context, "DeleteOptions")?;
     writer.options.dry_run |= options.dry_run;
     let selection = Selection::of(resource_type, context)?;
-    let snapshot = freshness::current(&api.store).await?;
+    let snapshot = freshness::current(&pipeline.store).await?;
     let range = selection.range(&context.info.namespace);
     let mut entries = selection.find(&snapshot, &range, usize::MAX).await;
     offload::reserve(entries.iter().map(|entry| entry.json.len()).sum()).await;
     if selection.needs_conversion() {
         let stored = entries.iter().map(|entry| entry.json.clone()).collect();
-        let mut converted = conversion::read_all(api, resource_type, stored)
+        let mut converted = conversion::read_all(&pipeline.converter, resource_type, stored)
             .await?
             .into_iter();
         entries.retain(|_| {
@@ -226,7 +225,7 @@ pub(crate) async fn delete_collection(
         .map(|target| async move {
             match writer.delete(&target, options).await {
                 Ok(done) => {
-                    let json = after_deletion(api, context, resource_type, done.json).await?;
+                    let json = after_deletion(pipeline, context, resource_type, done.json).await?;
                     shape::versioned(resource_type, json, done.revision).map(Some)
                 }
                 Err(error) if error.is_not_found() => Ok(None),
@@ -240,7 +239,7 @@ pub(crate) async fn delete_collection(
     list::deleted(
         context,
         resource_type,
-        api.store.snapshot().revision(),
+        pipeline.store.snapshot().revision(),
         deleted,
     )
 }

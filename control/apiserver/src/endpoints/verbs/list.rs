@@ -9,6 +9,7 @@ use crate::conversion;
 use crate::encoding::cost::encoding_cost;
 use crate::encoding::list::{Item, List};
 use crate::encoding::shape::Include;
+use crate::endpoints::verbs::read::Reader;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::Shape;
@@ -16,7 +17,6 @@ use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
-use crate::server::ApiServer;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::Bytes;
@@ -118,7 +118,7 @@ impl Token {
 
 /// Answers a list.
 pub(crate) async fn list(
-    api: &ApiServer,
+    reader: &Reader,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
@@ -129,8 +129,8 @@ pub(crate) async fn list(
         snapshot,
         range,
         remaining,
-    } = start(api, context, resource_type, &whole).await?;
-    api.store.record_list(whole.start.kind_prefix());
+    } = start(reader, context, resource_type, &whole).await?;
+    reader.store.record_list(whole.start.kind_prefix());
     let mut found = selection
         .find(&snapshot, &range, limit.saturating_add(1))
         .await;
@@ -145,7 +145,9 @@ pub(crate) async fn list(
         snapshot.revision().to_string().into(),
     );
     if let Some(next) = next {
-        api.pages.keep(context.holder(), resource_type, &snapshot);
+        reader
+            .pages
+            .keep(context.holder(), resource_type, &snapshot);
         let start = next
             .key
             .strip_prefix(resource_type.prefix(None).start.as_str())
@@ -169,7 +171,7 @@ pub(crate) async fn list(
     offload::reserve(costs.sum()).await;
     if conversion::applies(resource_type) {
         let stored = found.into_iter().map(|entry| entry.json.clone()).collect();
-        let mut objects = conversion::read_all(api, resource_type, stored).await?;
+        let mut objects = conversion::read_all(&reader.converter, resource_type, stored).await?;
         objects.retain(|object| selection.matches_converted(object));
         let items = objects.into_iter().map(Item::from).collect();
         return answer(context, resource_type, items, Value::Object(meta));
@@ -225,7 +227,7 @@ struct Start {
 
 /// By `resourceVersion`, `resourceVersionMatch` and `continue`.
 async fn start(
-    api: &ApiServer,
+    reader: &Reader,
     context: &RequestContext,
     resource_type: &ResourceType,
     whole: &KeyRange,
@@ -254,7 +256,7 @@ async fn start(
         }
         let range = whole.from_start(start);
         if token.rv < 0 {
-            let snapshot = freshness::current(&api.store).await?;
+            let snapshot = freshness::current(&reader.store).await?;
             return Ok(Start {
                 range: token.position.seek(&snapshot, range),
                 snapshot,
@@ -266,7 +268,7 @@ async fn start(
         if token.has_expired(caravel_api::time::now().as_second()) {
             return Err(gone());
         }
-        let snapshot = exactly(api, resource_type, revision, gone).await?;
+        let snapshot = exactly(reader, resource_type, revision, gone).await?;
         return Ok(Start {
             range: token.position.seek(&snapshot, range),
             snapshot,
@@ -274,8 +276,8 @@ async fn start(
         });
     }
     let snapshot = match version {
-        None => freshness::current(&api.store).await?,
-        Some("0") => api.store.snapshot(),
+        None => freshness::current(&reader.store).await?,
+        Some("0") => reader.store.snapshot(),
         Some(text) => {
             let revision: Revision = parse(text)?;
             let exact = wanted == Some("Exact")
@@ -286,9 +288,9 @@ async fn start(
                         "The resourceVersion for the provided list is too old. ({revision})"
                     ))
                 };
-                exactly(api, resource_type, revision, gone).await?
+                exactly(reader, resource_type, revision, gone).await?
             } else {
-                freshness::at_least(&api.store, revision).await?
+                freshness::at_least(&reader.store, revision).await?
             }
         }
     };
@@ -372,17 +374,19 @@ pub(crate) fn deleted(
 /// # Errors
 /// 504 if this server does not reach it in time; `gone` if nothing tells any more what was there.
 async fn exactly(
-    api: &ApiServer,
+    reader: &Reader,
     resource_type: &ResourceType,
     revision: Revision,
     gone: impl FnOnce() -> ApiError,
 ) -> Result<Snapshot, ApiError> {
-    if let Some(page) = api.pages.at(resource_type, revision) {
+    if let Some(page) = reader.pages.at(resource_type, revision) {
         return Ok(page);
     }
-    freshness::at_least(&api.store, revision).await?;
+    freshness::at_least(&reader.store, revision).await?;
     offload::reserve(offload::MEDIUM).await;
-    let past = api.store.past(&resource_type.prefix(None).start, revision);
+    let past = reader
+        .store
+        .past(&resource_type.prefix(None).start, revision);
     past.map_err(|Gone| gone())
 }
 

@@ -12,8 +12,7 @@ use crate::encoding::version;
 use crate::request::context::RequestContext;
 use crate::request::offload;
 use crate::request::options::{Validation, WriteOptions, refuse};
-use crate::server::ApiServer;
-use crate::write::{Current, Origin, Request, Target};
+use crate::write::{Current, Origin, Pipeline, Request, Target};
 use bytes::Bytes;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType};
 use caravel_registry::Object;
@@ -154,12 +153,12 @@ fn refused(error: PatchError) -> ApiError {
 
 /// Answers a PATCH of an object or of its status.
 pub(crate) async fn patch(
-    api: &ApiServer,
+    pipeline: &Pipeline,
     context: &RequestContext,
     target: &Target,
     body: Body,
 ) -> Result<Response<Body>, ApiError> {
-    let mut writer = writer(api, context, "PatchOptions")?;
+    let mut writer = writer(pipeline, context, "PatchOptions")?;
     let patch = Patch::read(context, &target.resource_type, body).await?;
     check_options(&writer.options, patch.form)?;
     if patch.form == Form::Apply {
@@ -168,7 +167,7 @@ pub(crate) async fn patch(
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
     // A node may patch the status of any pod, as far as authorization knows, but may read only its own pods.
-    let quote = |result: &Value| match authorization::also(api, context, "get") {
+    let quote = |result: &Value| match authorization::also(&pipeline.store, context, "get") {
         Ok(()) => result.to_string(),
         Err(_) => patch.value.to_string(),
     };

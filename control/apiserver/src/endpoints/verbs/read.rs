@@ -6,27 +6,36 @@
 
 use crate::connection::body::Body;
 use crate::conversion;
+use crate::conversion::Converter;
 use crate::encoding::cached::Cacheable;
 use crate::encoding::cost::encoding_cost;
 use crate::encoding::respond;
 use crate::encoding::shape::{self, Include};
+use crate::endpoints::pages::Pages;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::{Encoding, Shape};
 use crate::request::offload;
 use crate::request::target::Target;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
-use caravel_store::Snapshot;
+use caravel_store::{Snapshot, Store};
 use http::{Response, StatusCode};
+use std::sync::Arc;
+
+/// The inputs of get and list.
+pub(crate) struct Reader {
+    pub store: Store,
+    pub converter: Arc<Converter>,
+    pub pages: Arc<Pages>,
+}
 
 /// Answers a get.
 pub(crate) async fn get(
-    api: &ApiServer,
+    reader: &Reader,
     context: &RequestContext,
     target: &Target,
 ) -> Result<Response<Body>, ApiError> {
-    let snapshot = snapshot(api, context).await?;
+    let snapshot = snapshot(&reader.store, context).await?;
     let entry = snapshot
         .entry(&target.key())
         .ok_or_else(|| ApiError::not_found(&target.resource_type, &target.name))?;
@@ -45,7 +54,7 @@ pub(crate) async fn get(
     let json = if let Some(cacheable) = cacheable {
         cacheable.json()
     } else {
-        let json = conversion::read(api, &target.version, entry.json.clone()).await?;
+        let json = conversion::read(&reader.converter, &target.version, entry.json.clone()).await?;
         shape::versioned(&target.version, json, entry.revision)?
     };
     let json = shape::one(&target.version, json, context.accepted.shape, include)?;
@@ -54,10 +63,9 @@ pub(crate) async fn get(
 
 /// A state that is as new as the request asks for.
 pub(crate) async fn snapshot(
-    api: &ApiServer,
+    store: &Store,
     context: &RequestContext,
 ) -> Result<Snapshot, ApiError> {
-    let store = &api.store;
     match context.query.text("resourceVersion") {
         None => freshness::current(store).await,
         Some("0") => Ok(store.snapshot()),

@@ -9,6 +9,7 @@ use crate::connection::coalescer::Coalescer;
 use crate::connection::holder::Holder;
 use crate::connection::outbox::Pace;
 use crate::connection::rare::rare;
+use crate::conversion::Converter;
 use crate::encoding::{frame, respond};
 use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
@@ -17,12 +18,11 @@ use crate::request::offload;
 use crate::request::options::refuse;
 use crate::request::query::Query;
 use crate::request::selection::Selection;
-use crate::server::ApiServer;
 use bytes::{BufMut, Bytes, BytesMut};
 use caravel_api::{ApiError, FieldError, Path, ResourceType, ResourceTypeRef, Revision};
 use caravel_exporter::prometheus::IntCounter;
-use caravel_exporter::{Guard, Observation};
-use caravel_store::{Entry, Event, EventKind, Snapshot, Watch, WatchError, WatchItem};
+use caravel_exporter::{Guard, Observation, RequestMetrics};
+use caravel_store::{Entry, Event, EventKind, Snapshot, Store, Watch, WatchError, WatchItem};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use http::{Response, StatusCode};
@@ -32,6 +32,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 mod converted;
 mod definition;
@@ -54,15 +55,25 @@ struct Start {
     mark_end: bool,
 }
 
+/// The inputs of a watch.
+pub(crate) struct Watches {
+    pub store: Store,
+    pub converter: Arc<Converter>,
+    pub coalescer: Coalescer,
+    pub metrics: RequestMetrics,
+    /// It is cancelled when the server shuts down.
+    pub ending: CancellationToken,
+}
+
 /// Answers a watch.
 pub(crate) async fn watch(
-    api: &Arc<ApiServer>,
+    watches: &Watches,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
 ) -> Result<Response<Body>, ApiError> {
     let selection = Selection::of(resource_type, context)?;
     let bookmarks = context.query.flag("allowWatchBookmarks");
-    let start = start(api, &context.query, bookmarks).await?;
+    let start = start(watches, &context.query, bookmarks).await?;
     let range = selection.range(&context.info.namespace);
     let filter = selection.watch_filter();
     let form = Form::new(resource_type, context)?;
@@ -71,39 +82,39 @@ pub(crate) async fn watch(
         form,
         selection,
         bookmarks,
-        ended: ended(api, timeout(&context.query)?),
+        ended: ended(&watches.store, &watches.ending, timeout(&context.query)?),
         initial: VecDeque::new(),
         end_mark: None,
         ready: VecDeque::new(),
         waiting: 0,
         spent: 0,
-        coalescer: api.coalescer.clone(),
+        coalescer: watches.coalescer.clone(),
         held_until: None,
         source: None,
-        converter: crate::conversion::applies(resource_type).then(|| api.clone()),
-        definition: Definition::behind(resource_type, &api.store).await,
-        sent: api.metrics.watch_events(
+        converter: crate::conversion::applies(resource_type).then(|| watches.converter.clone()),
+        definition: Definition::behind(resource_type, &watches.store).await,
+        sent: watches.metrics.watch_events(
             &resource_type.group,
             &resource_type.version,
             &resource_type.kind,
         ),
-        _counted: counted(api, resource_type, context),
+        _counted: counted(watches, resource_type, context),
     };
-    match api
+    match watches
         .store
         .watch_where(range.clone(), filter, start.after)
         .await
     {
         Ok(source) => stream.source = Some(source),
         Err(WatchError::Gone) => {
-            let oldest = api.store.snapshot().revision();
+            let oldest = watches.store.snapshot().revision();
             stream.push_made(Err(ApiError::too_old(start.after, oldest)));
             return Ok(stream.response());
         }
         Err(WatchError::NotYet) => {
             return Err(ApiError::too_new(
                 start.after,
-                api.store.snapshot().revision(),
+                watches.store.snapshot().revision(),
             ));
         }
     }
@@ -119,8 +130,12 @@ pub(crate) async fn watch(
 }
 
 /// Until the clock or the server ends a watch. Made once, so that no timer is set for each event.
-pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()> {
-    let (ending, mut contact) = (api.ending.clone(), api.store.contact());
+pub(crate) fn ended(
+    store: &Store,
+    ending: &CancellationToken,
+    timeout: Duration,
+) -> BoxFuture<'static, ()> {
+    let (ending, mut contact) = (ending.clone(), store.contact());
     let deadline = tokio::time::sleep(timeout);
     rare(async move {
         tokio::select! {
@@ -133,8 +148,8 @@ pub(crate) fn ended(api: &ApiServer, timeout: Duration) -> BoxFuture<'static, ()
     .boxed()
 }
 
-fn counted(api: &ApiServer, resource_type: &ResourceType, context: &RequestContext) -> Guard {
-    api.metrics.long_running(&Observation {
+fn counted(watches: &Watches, resource_type: &ResourceType, context: &RequestContext) -> Guard {
+    watches.metrics.long_running(&Observation {
         verb: "WATCH",
         group: &resource_type.group,
         version: &resource_type.version,
@@ -165,7 +180,7 @@ fn timeout(query: &Query) -> Result<Duration, ApiError> {
     })))
 }
 
-async fn start(api: &ApiServer, query: &Query, bookmarks: bool) -> Result<Start, ApiError> {
+async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Start, ApiError> {
     let version = query.text("resourceVersion");
     let wanted = query.text("resourceVersionMatch");
     let send = query
@@ -196,7 +211,7 @@ async fn start(api: &ApiServer, query: &Query, bookmarks: bool) -> Result<Start,
     let mark_end = send == Some(true) && bookmarks;
     if send == Some(false) {
         let after = if revision == Revision(0) {
-            api.store.snapshot().revision()
+            watches.store.snapshot().revision()
         } else {
             revision
         };
@@ -214,8 +229,8 @@ async fn start(api: &ApiServer, query: &Query, bookmarks: bool) -> Result<Start,
         });
     }
     let snapshot = match version {
-        None => freshness::current(&api.store).await?,
-        Some(_) => freshness::at_least(&api.store, revision).await?,
+        None => freshness::current(&watches.store).await?,
+        Some(_) => freshness::at_least(&watches.store, revision).await?,
     };
     Ok(Start {
         after: snapshot.revision(),
@@ -268,7 +283,7 @@ struct Stream {
     source: Option<Watch>,
     definition: Option<Definition>,
     /// Set if a conversion webhook converts the objects.
-    converter: Option<Arc<ApiServer>>,
+    converter: Option<Arc<Converter>>,
     sent: IntCounter,
     _counted: Guard,
 }

@@ -1,5 +1,6 @@
 //! Reserves the memory for decoding a request's body and the object that it names, before the request takes a seat.
 
+use super::Limits;
 use crate::connection::body::{self, Body};
 use crate::connection::holder::Holder;
 use crate::connection::retry_after::too_many_requests;
@@ -8,7 +9,6 @@ use crate::request::context::RequestContext;
 use crate::request::decoding::{Account, EXPANSION, MAX_PRICED, Reservation, SMALL};
 use crate::request::info::Route;
 use crate::request::offload;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_host::memory::{Turn, large_object_turn};
 use caravel_store::Entry;
@@ -47,7 +47,7 @@ impl Reserved {
 
 /// Waits for a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
 pub(crate) async fn reserve(
-    api: &ApiServer,
+    limits: &Limits,
     context: &RequestContext,
     holder: &Holder,
     request: &mut Request<Body>,
@@ -60,7 +60,7 @@ pub(crate) async fn reserve(
     let stored = || {
         let key =
             (!info.name.is_empty()).then(|| resource_type.key(&info.namespace, &info.name))?;
-        api.store.snapshot().entry(&key)
+        limits.store.snapshot().entry(&key)
     };
     let mut is_huge = false;
     let (account, bytes) = match info.verb.as_str() {
@@ -102,10 +102,10 @@ pub(crate) async fn reserve(
         return Ok(Reserved::default());
     }
     // Bounds the number of requests that wait, including those without a body.
-    let waiting = api.inbox.open(holder.clone(), &context.headers);
+    let waiting = limits.inbox.open(holder.clone(), &context.headers);
     let waiting = waiting.map_err(|_| too_many_requests(1))?;
     let reservation = async {
-        let own = api.decoding.reserve(account, &info.namespace, bytes);
+        let own = limits.decoding.reserve(account, &info.namespace, bytes);
         let own = tokio::time::timeout(deadline / 4, own).await;
         let _own = own.map_err(|_| too_many_requests(1))?;
         Ok(Reserved { _own, is_huge })

@@ -1,5 +1,6 @@
 //! Charges an authorized request to the pools of responses, streams and request bodies (`docs/project/pools.md`).
 
+use super::Limits;
 use crate::aggregation;
 use crate::connection::body::{self, Body, ReadError};
 use crate::connection::holder::Holder;
@@ -8,7 +9,6 @@ use crate::connection::streams::{Kind, StreamSlot};
 use crate::outbound::kubelet::wants_upgrade;
 use crate::request::context::RequestContext;
 use crate::request::info::Route;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use futures::future::OptionFuture;
 use http::Request;
@@ -16,7 +16,7 @@ use http_body::Body as _;
 
 /// A holder with too many unread responses gets no more. Nodes and administrators lose only lists and watches.
 pub(crate) fn admit_response(
-    api: &ApiServer,
+    limits: &Limits,
     context: &RequestContext,
     holder: &Holder,
 ) -> Result<(), ApiError> {
@@ -26,12 +26,12 @@ pub(crate) fn admit_response(
     if is_trusted && !is_collection {
         return Ok(());
     }
-    api.outbox.admit(holder)
+    limits.outbox.admit(holder)
 }
 
 /// The slot of a request that outlasts its seat.
 pub(crate) fn open_stream(
-    api: &ApiServer,
+    limits: &Limits,
     context: &RequestContext,
     holder: &Holder,
     request: &mut Request<Body>,
@@ -46,7 +46,7 @@ pub(crate) fn open_stream(
     if let Some(revocable) = &context.revocable {
         request.extensions_mut().insert(revocable.clone());
     }
-    let slot = api
+    let slot = limits
         .streams
         .open(kind, holder.clone(), request.extensions())?;
     if let Some(slot) = &slot {
@@ -57,7 +57,7 @@ pub(crate) fn open_stream(
 
 /// Reads the body of a write into memory. That of an aggregated API is streamed to its server instead.
 pub(crate) async fn read_body<'a>(
-    api: &'a ApiServer,
+    limits: &'a Limits,
     context: &RequestContext,
     holder: Holder,
     request: &mut Request<Body>,
@@ -70,11 +70,11 @@ pub(crate) async fn read_body<'a>(
     }
     if !matches!(info.place, Route::Kind(..))
         && let Some((group, version)) = info.extension()
-        && aggregation::remote(&api.store.snapshot(), group, version).is_some()
+        && aggregation::remote(&limits.store.snapshot(), group, version).is_some()
     {
         return Ok(None);
     }
-    let charge = api.inbox.open(holder, &context.headers);
+    let charge = limits.inbox.open(holder, &context.headers);
     let mut charge = charge.map_err(|_| ReadError::OverShare)?;
     let sent = std::mem::take(request.body_mut());
     *request.body_mut() = body::full(body::read_charged(sent, Some(&mut charge)).await?);

@@ -108,8 +108,11 @@ impl Write<'_> {
             Some((json, converted)) if *json == encoded.json => converted.clone(),
             _ => {
                 transaction.end_turn();
-                let converted =
-                    conversion::for_storage(self.writer.api, resource_type, encoded.clone());
+                let converted = conversion::for_storage(
+                    &self.writer.pipeline.converter,
+                    resource_type,
+                    encoded.clone(),
+                );
                 let converted = Box::pin(converted).await?;
                 results.converted = Some((encoded.json.clone(), converted.clone()));
                 converted

@@ -50,7 +50,9 @@ impl<'a> Write<'a> {
             let is_whole = request.reads_managed_fields || review.is_some();
             stored = Some(if is_whole || !stored::is_cacheable(target) {
                 let json = entry.json.clone();
-                let json = conversion::read(writer.api, &target.resource_type, json).await?;
+                let json =
+                    conversion::read(&writer.pipeline.converter, &target.resource_type, json)
+                        .await?;
                 let object = target.resource().decode_stored(&json);
                 Stored::whole(entry, json, object.map_err(ApiError::internal)?)
             } else {

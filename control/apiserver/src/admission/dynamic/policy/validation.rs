@@ -94,7 +94,7 @@ pub(in crate::admission::dynamic) async fn validate(
                 } else {
                     &binding.actions[..]
                 } {
-                    request.caller.api.dynamic_metrics.policy(
+                    request.caller.dynamic.metrics.policy(
                         &policy.name,
                         &binding.name,
                         *errored,

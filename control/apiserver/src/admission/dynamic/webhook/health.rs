@@ -2,8 +2,9 @@
 //!
 //! It opens a TLS connection to each and sends no review. A webhook that connects and then fails shows by its latest call.
 
+use crate::admission::dynamic::Dynamic;
+use crate::outbound::Outbound;
 use crate::outbound::webhook::Client;
-use crate::server::ApiServer;
 use caravel_api::ApiError;
 use caravel_registry::admissionregistration::client_config::of_conversion;
 use caravel_registry::extension::custom;
@@ -16,9 +17,12 @@ const PARALLEL: usize = 64;
 /// An older failure says little about a webhook that has not been called since.
 const RECENT: Duration = Duration::from_secs(300);
 
-pub(crate) async fn report(api: &ApiServer) -> Result<Value, ApiError> {
-    let (snapshot, mut probes) = (api.store.snapshot(), Vec::new());
-    let configuration = api.dynamic.current(&snapshot)?.unwrap_or_default();
+pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {
+    let (snapshot, mut probes) = (dynamic.store.snapshot(), Vec::new());
+    let configuration = dynamic
+        .configuration
+        .current(&snapshot)?
+        .unwrap_or_default();
     for hook in configuration
         .mutating
         .webhooks
@@ -42,13 +46,17 @@ pub(crate) async fn report(api: &ApiServer) -> Result<Value, ApiError> {
             "failurePolicy": hook.spec.failure_policy,
             "error": failure.map(|(_, why)| why),
         });
-        probes.push(probe(api, hook.spec.client_config.clone(), item));
+        probes.push(probe(
+            &dynamic.outbound,
+            hook.spec.client_config.clone(),
+            item,
+        ));
     }
     for resource_type in snapshot.catalog().stored() {
         let webhook = custom::rules(resource_type).and_then(custom::Rules::conversion_webhook);
         if let Some(config) = webhook.and_then(|webhook| webhook.client_config.as_ref()) {
             let item = json!({"kind": "CustomResourceDefinition", "name": resource_type.group_resource(), "error": null});
-            probes.push(probe(api, of_conversion(config), item));
+            probes.push(probe(&dynamic.outbound, of_conversion(config), item));
         }
     }
     let items: Vec<Value> = futures::stream::iter(probes)
@@ -58,11 +66,11 @@ pub(crate) async fn report(api: &ApiServer) -> Result<Value, ApiError> {
     Ok(json!({ "items": items }))
 }
 
-async fn probe(api: &ApiServer, config: WebhookClientConfig, mut item: Value) -> Value {
+async fn probe(outbound: &Outbound, config: WebhookClientConfig, mut item: Value) -> Value {
     let connected = match Client::new(&config) {
         Ok(client) => client
             .backend
-            .connect(api)
+            .connect(outbound)
             .await
             .map(drop)
             .map_err(|error| client.explain(error)),

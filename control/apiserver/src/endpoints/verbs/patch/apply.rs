@@ -33,7 +33,7 @@ pub(super) async fn apply(
     let applied = &version::typed(&target.version, patch.value.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
 
-    let authorize = || authorization::also(writer.api, context, "create");
+    let authorize = || authorization::also(&writer.pipeline.store, context, "create");
     let mut request = Request::update(target).with_managed_fields();
     if target.subresource.is_empty() {
         request.verb = Verb::UpdateOrCreate(&authorize);

@@ -2,8 +2,8 @@
 
 use super::Stream;
 use crate::conversion;
+use crate::conversion::Converter;
 use crate::request::offload;
-use crate::server::ApiServer;
 use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_store::{Event, EventKind, Gone, WatchItem};
@@ -14,7 +14,7 @@ const BATCH_BYTES: usize = 256 * 1024;
 impl Stream {
     /// Queues the next initial objects. Returns whether there were any to convert.
     pub(super) async fn convert_initial(&mut self) -> bool {
-        let Some(api) = self
+        let Some(converter) = self
             .converter
             .as_ref()
             .filter(|_| !self.initial.is_empty())
@@ -30,7 +30,7 @@ impl Stream {
             revisions.push(entry.revision);
             stored.push(entry.json.clone());
         }
-        let convert = conversion::read_all(&api, &self.form.resource_type, stored);
+        let convert = conversion::read_all(&converter, &self.form.resource_type, stored);
         match offload::run_future(bytes, convert).await {
             Err(error) => self.push_made(Err(error)),
             Ok(objects) => {
@@ -46,11 +46,13 @@ impl Stream {
     }
 
     pub(super) async fn take_converted(&mut self, item: Result<WatchItem, Gone>) {
-        let (Some(api), Ok(WatchItem::Event(event))) = (self.converter.clone(), &item) else {
+        let (Some(converter), Ok(WatchItem::Event(event))) = (self.converter.clone(), &item) else {
             return self.take(item).await;
         };
-        let convert =
-            offload::run_future(event.entry.json.len(), self.converted_frame(&api, event));
+        let convert = offload::run_future(
+            event.entry.json.len(),
+            self.converted_frame(&converter, event),
+        );
         if let Some(frame) = convert.await.transpose() {
             self.push_made(frame);
         }
@@ -59,7 +61,7 @@ impl Stream {
     /// An object that enters or leaves the selection is added or deleted.
     async fn converted_frame(
         &mut self,
-        api: &ApiServer,
+        converter: &Converter,
         event: &Event,
     ) -> Result<Option<Bytes>, ApiError> {
         let (resource_type, selection) = (&self.form.resource_type, &self.selection);
@@ -70,14 +72,14 @@ impl Stream {
         };
         let mut now = None;
         if let Some(entry) = current.filter(|entry| selection.matches(entry)) {
-            now = Some(conversion::read(api, resource_type, entry.json.clone()).await?)
+            now = Some(conversion::read(converter, resource_type, entry.json.clone()).await?)
                 .filter(|json| selection.matches_converted(json));
         }
         let mut before = previous
             .filter(|entry| selection.matches(entry))
             .map(|entry| entry.encoded().at(event.revision));
         if let Some(json) = before.take_if(|_| now.is_none() || selection.needs_conversion()) {
-            before = Some(conversion::read(api, resource_type, json).await?)
+            before = Some(conversion::read(converter, resource_type, json).await?)
                 .filter(|json| selection.matches_converted(json));
         }
         let (kind, json) = match (before, now) {

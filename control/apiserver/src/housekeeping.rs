@@ -1,0 +1,50 @@
+//! Aborts the responses that clients stopped reading and the requests of revoked machines, and expires cached state.
+
+use crate::authentication::revocation::OpenRequests;
+use crate::connection::outbox::Outbox;
+use crate::connection::wrong_clocks::WrongClocks;
+use crate::endpoints::pages::Pages;
+use caravel_store::Store;
+use caravel_tunnel::Dialer;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::MissedTickBehavior;
+
+const PERIOD: Duration = Duration::from_secs(1);
+
+pub(crate) struct Housekeeping {
+    pub store: Store,
+    pub pages: Arc<Pages>,
+    pub dialer: Dialer,
+    pub machine_requests: Arc<OpenRequests>,
+    pub outbox: Arc<Outbox>,
+    pub wrong_clocks: Arc<WrongClocks>,
+}
+
+impl Housekeeping {
+    /// Never returns.
+    pub(crate) async fn run(&self) {
+        let mut ticks = tokio::time::interval(PERIOD);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.wrong_clocks.expire(std::time::Instant::now());
+            let aborted = self.sweep();
+            if aborted > 0 {
+                tracing::warn!(
+                    answers = aborted,
+                    "aborted responses that clients stopped reading"
+                );
+            }
+        }
+    }
+
+    /// Returns the number of aborted responses. If memory is short, the snapshots of paginated lists are dropped first.
+    fn sweep(&self) -> usize {
+        self.pages.expire();
+        self.dialer.sweep();
+        self.machine_requests.sweep(&self.store.snapshot());
+        while self.outbox.is_over(self.store.superseded()) && self.pages.forget_oldest() {}
+        self.outbox.sweep(self.store.superseded())
+    }
+}

@@ -1,0 +1,175 @@
+//! Writes by callers in this process, which pass through no request filter. Each reserves its own memory for decoding.
+
+use super::input::Input;
+use super::{Current, DeleteOptions, Origin, Pipeline, Request, Target, Writer, Written};
+use crate::conversion;
+use crate::request::decoding::Reservation;
+use crate::request::offload;
+use crate::request::options::{Validation, WriteOptions};
+use caravel_api::{ApiError, ResourceTypeRef};
+use caravel_auth::UserInfo;
+use caravel_registry::Object;
+use caravel_store::Epoch;
+use futures::future::BoxFuture;
+
+/// Boxed in a function that is not generic, so that the callers' crates do not compile the write path again.
+pub(crate) type Writing<'a> = BoxFuture<'a, Result<Written, ApiError>>;
+
+/// The identity of a caller in this process.
+#[derive(Clone, Copy)]
+pub(crate) struct InProcess<'a> {
+    pub pipeline: &'a Pipeline,
+    pub user: &'a UserInfo,
+    pub epoch: Option<Epoch>,
+    pub manager: &'a str,
+}
+
+impl<'a> InProcess<'a> {
+    pub(crate) fn new(pipeline: &'a Pipeline, user: &'a UserInfo, epoch: Option<Epoch>) -> Self {
+        Self {
+            pipeline,
+            user,
+            epoch,
+            manager: default_manager(user),
+        }
+    }
+
+    pub(crate) fn writer(self) -> Writer<'a> {
+        let options = WriteOptions {
+            validation: Validation::Ignore,
+            manager: self.manager.to_owned(),
+            ..WriteOptions::default()
+        };
+        Writer {
+            pipeline: self.pipeline,
+            user: self.user,
+            epoch: self.epoch,
+            annotations: None,
+            options,
+        }
+    }
+
+    /// Waits until `added` bytes of JSON and the stored object, if there is one, may be decoded.
+    pub(crate) async fn reserve(self, target: &Target, added: usize) -> Option<[Reservation; 2]> {
+        let stored = self.pipeline.store.snapshot().entry(&target.key());
+        let bytes = added + stored.map_or(0, |entry| entry.json.len());
+        let budgets = &self.pipeline.decoding;
+        budgets
+            .reserve_for_controller(self.user, &target.namespace, bytes)
+            .await
+    }
+
+    pub(crate) fn create(self, mut target: Target, mut input: Input) -> Writing<'a> {
+        Box::pin(offload::scope(async move {
+            let _reservation = self.reserve(&target, input.cost()).await;
+            offload::reserve(input.cost()).await;
+            target.name = std::mem::take(&mut input.name);
+            self.writer()
+                .create(&target, || input.object(&target.resource_type))
+                .await
+        }))
+    }
+
+    pub(crate) fn replace(self, mut target: Target, mut input: Input) -> Writing<'a> {
+        target.name = std::mem::take(&mut input.name);
+        Box::pin(offload::scope(async move {
+            let _reservation = self.reserve(&target, input.cost()).await;
+            offload::reserve(input.cost()).await;
+            let object = input.object(&target.resource_type)?;
+            if target.subresource.is_empty() && conversion::applies(&target.resource_type) {
+                return Box::pin(self.replace_metadata(target, &*object)).await;
+            }
+            let mut first = Some(object);
+            let edit = |_: &Current<'_>| {
+                first
+                    .take()
+                    .map_or_else(|| input.object(&target.resource_type), Ok)
+            };
+            self.writer()
+                .update(Request::update(&target), Origin::Client, edit)
+                .await
+        }))
+    }
+
+    /// Controllers read custom resources as they are stored, and change only their metadata. That needs no conversion webhook.
+    /// A write that changes neither owners nor finalizers is converted to the storage version.
+    async fn replace_metadata(
+        self,
+        target: Target,
+        object: &dyn Object,
+    ) -> Result<Written, ApiError> {
+        let (meta, entry) = (
+            object.meta(),
+            self.pipeline.store.snapshot().entry(&target.key()),
+        );
+        let stored = entry.and_then(|entry| target.resource().decode_stored(&entry.json).ok());
+        let collects = stored.is_some_and(|it| {
+            it.meta().finalizers != meta.finalizers
+                || it.meta().owner_references != meta.owner_references
+        });
+        let origin = if collects {
+            Origin::Server
+        } else {
+            Origin::Client
+        };
+        let edit = |current: &Current<'_>| {
+            let mut new = current.old.clone_object();
+            *new.meta_mut() = meta.clone();
+            Ok(new)
+        };
+        let target = self.as_stored(target);
+        self.writer()
+            .update(Request::update(&target), origin, edit)
+            .await
+    }
+
+    /// The target in the version that its object is stored in, if reaching another would need a conversion webhook.
+    fn as_stored(self, target: Target) -> Target {
+        let entry = conversion::rules(&target.resource_type)
+            .and_then(|_| self.pipeline.store.snapshot().entry(&target.key()));
+        match entry.and_then(|entry| {
+            conversion::stored_type(&self.pipeline.converter, &target.resource_type, &entry.json)
+        }) {
+            Some(resource_type) => Target::new(
+                &resource_type,
+                target.namespace,
+                target.name,
+                target.subresource,
+            ),
+            None => target,
+        }
+    }
+
+    pub(crate) fn delete(self, target: Target, options: &'a DeleteOptions) -> Writing<'a> {
+        Box::pin(offload::scope(async move {
+            let mut writer = self.writer();
+            writer.options.dry_run = options.dry_run;
+            let target = self.as_stored(target);
+            let _reservation = self.reserve(&target, 0).await;
+            writer.delete(&target, options).await
+        }))
+    }
+}
+
+/// The name of a user in managedFields.
+pub(crate) fn default_manager(user: &UserInfo) -> &str {
+    match user.as_service_account() {
+        // Upstream's controllers are one process, and one manager.
+        Some(("kube-system", _)) => "kube-controller-manager",
+        _ => user.name.rsplit(':').next().unwrap_or_default(),
+    }
+}
+
+pub(crate) fn target(
+    resource_type: ResourceTypeRef,
+    namespace: &str,
+    name: &str,
+    subresource: &'static str,
+) -> Target {
+    let namespace = if resource_type.is_namespaced() {
+        namespace
+    } else {
+        ""
+    };
+    Target::new(&resource_type, namespace, name, subresource)
+}
