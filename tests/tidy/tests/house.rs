@@ -276,12 +276,26 @@ fn yaml_has_one_reader() {
 }
 
 #[test]
-fn the_agents_modules_import_only_downward() {
-    let texts = product_texts("node/agent");
-    let violations = layers::violations(&texts[circles::ROOT], &circles::graph(&texts));
+fn layered_crates_import_only_downward() {
+    for member in ["control/apiserver", "node/agent"] {
+        let texts = product_texts(member);
+        let violations = layers::violations(&texts[circles::ROOT], &circles::graph(&texts));
+        assert!(
+            violations.is_empty(),
+            "against the layers in {member}/src/lib.rs: {violations:#?}"
+        );
+    }
+}
+
+#[test]
+fn only_the_top_layers_name_the_api_server() {
+    let top_layers = [circles::ROOT, "offline", "assembly", "server"];
+    let mut texts = product_texts("control/apiserver");
+    texts.retain(|file, text| !top_layers.contains(&file.as_str()) && text.contains("ApiServer"));
+    let offenders = Vec::from_iter(texts.into_keys());
     assert!(
-        violations.is_empty(),
-        "against the layers in node/agent/src/lib.rs: {violations:#?}"
+        offenders.is_empty(),
+        "take a struct of the inputs that the code reads, not ApiServer: {offenders:?}"
     );
 }
 
