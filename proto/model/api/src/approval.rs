@@ -1,11 +1,12 @@
-//! Groups under `k8s.io` and `kubernetes.io` are the community's: a definition there says who approved it.
+//! The approval annotation that a CRD needs in a protected group (`k8s.io`, `kubernetes.io` and
+//! their subdomains).
 //!
 //! Follows `apiextensions-apiserver/pkg/apihelpers/helpers.go`.
 
-/// The annotation that says so.
+/// Holds the URL of the API review, or a reason that starts with `unapproved`.
 pub const ANNOTATION: &str = "api-approved.kubernetes.io";
 
-/// What a definition's annotation says.
+/// The state of a CRD's approval annotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Approval {
     Missing,
@@ -14,7 +15,7 @@ pub enum Approval {
     Invalid,
 }
 
-/// Is it a group of the community?
+/// Whether the group is reserved for the Kubernetes project.
 pub fn is_protected(group: &str) -> bool {
     ["k8s.io", "kubernetes.io"].iter().any(|domain| {
         let rest = group.strip_suffix(domain);
@@ -38,7 +39,7 @@ impl Approval {
         }
     }
 
-    /// Why the state is what it is, as users are told.
+    /// The message that explains this state to users.
     pub fn reason(self, annotation: &str) -> String {
         let must = format!("protected groups must have approval annotation {ANNOTATION:?}");
         let see = "see https://github.com/kubernetes/enhancements/pull/1111";
@@ -58,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_may_use_a_group() {
+    fn protected_groups_and_approval_annotations() {
         for (group, protected) in [
             ("k8s.io", true),
             ("gateway.networking.k8s.io", true),

@@ -1,7 +1,8 @@
-//! Every kind that is served at one state of the cluster: the built-in ones and those that definitions make.
+//! The catalog: every resource type that is served at one revision, both built-in and custom.
 //!
-//! A value: who holds one sees the same kinds as long as it holds it. Router, discovery, OpenAPI, garbage collection and the deletion
-//! of namespaces ask it. The built-in table comes first, whatever a definition says.
+//! A catalog is immutable, so its holder sees a consistent set of types. The router, discovery,
+//! OpenAPI, garbage collection and namespace deletion read it. A built-in type takes precedence
+//! over a CRD with the same name.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -12,28 +13,28 @@ use crate::definition::{Definition, Source, priority};
 use crate::key::{Key, ROOT, Revision};
 use crate::kinds::{KINDS, ResourceType, ResourceTypeRef, split_api_version};
 
-/// The kinds of one state.
+/// The resource types of one store snapshot. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Catalog(Arc<Kinds>);
 
 #[derive(Debug)]
 struct Kinds {
     resource_types: Vec<ResourceTypeRef>,
-    /// Places in `resource_types`, by plural, group and version.
+    /// Indexes into `resource_types`, sorted by plural, group and version.
     by_name: Vec<u32>,
-    /// What was read of each definition, by its name.
-    read: BTreeMap<String, Read>,
+    /// The parsed CRDs, by name.
+    read: BTreeMap<String, ParsedCrd>,
 }
 
-/// One definition and the rows that it makes, if any.
+/// A parsed CRD and the resource types that it serves, if any.
 #[derive(Clone, Debug)]
-struct Read {
+struct ParsedCrd {
     definition: Arc<Definition>,
     source: Source,
     resource_types: Vec<Arc<ResourceType>>,
 }
 
-/// A definition as it is stored.
+/// A CRD as it is stored.
 pub struct Stored<'a> {
     pub name: &'a str,
     pub json: &'a Bytes,
@@ -49,8 +50,8 @@ impl Catalog {
             .clone()
     }
 
-    /// The kinds of a state that has these definitions. What did not change since `before` is taken from there, with all that was
-    /// worked out of it.
+    /// Builds the catalog for these CRDs. Unchanged CRDs are reused from `before`, together with
+    /// their compiled schemas. A CRD that cannot be parsed is skipped.
     pub fn with<'a>(
         definitions: impl Iterator<Item = Stored<'a>>,
         before: Option<&Catalog>,
@@ -63,13 +64,13 @@ impl Catalog {
             let definition = Definition::read(stored.json).ok()?;
             Some((
                 stored.name.to_owned(),
-                Read::new(definition, &stored, known),
+                ParsedCrd::new(definition, &stored, known),
             ))
         });
         Catalog::of(read.collect())
     }
 
-    fn of(read: BTreeMap<String, Read>) -> Catalog {
+    fn of(read: BTreeMap<String, ParsedCrd>) -> Catalog {
         let mut resource_types: Vec<ResourceTypeRef> = KINDS
             .iter()
             .map(|resource_type| ResourceTypeRef::BuiltIn(resource_type))
@@ -90,7 +91,8 @@ impl Catalog {
                 .map(|resource_type| ResourceTypeRef::Made(resource_type.clone())),
         );
         let mut by_name: Vec<u32> = (0..).take(resource_types.len()).collect();
-        // Stable: of two rows with one name the first in the table is found.
+        // The sort is stable, so a lookup finds a built-in type before a custom one of the same
+        // name.
         by_name.sort_by(|a, b| {
             name(&resource_types[*a as usize]).cmp(&name(&resource_types[*b as usize]))
         });
@@ -101,17 +103,18 @@ impl Catalog {
         }))
     }
 
-    /// Every row; of each group the preferred version comes first.
+    /// Every resource type. Within a group, the preferred version comes first.
     pub fn resource_types(&self) -> impl Iterator<Item = &ResourceTypeRef> {
         self.0.resource_types.iter()
     }
 
-    /// Are these the kinds of the same state?
+    /// Whether both are clones of the same catalog.
     pub fn is(&self, other: &Catalog) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
-    /// The row that serves `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the empty group).
+    /// The type served at `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the core
+    /// group).
     pub fn by_resource(
         &self,
         group: &str,
@@ -129,7 +132,7 @@ impl Catalog {
         (name(resource_type) == wanted).then_some(resource_type)
     }
 
-    /// The row of an object that says `apiVersion` and `kind`.
+    /// The type of an object with this `apiVersion` and `kind`.
     pub fn by_api_version(&self, api_version: &str, kind: &str) -> Option<&ResourceTypeRef> {
         let (group, version) = split_api_version(api_version);
         self.resource_types().find(|resource_type| {
@@ -139,7 +142,7 @@ impl Catalog {
         })
     }
 
-    /// The row whose objects lie under this key, in their storage version where that is served.
+    /// The type of the object stored at `key`, in its storage version if that is served.
     pub fn by_key(&self, key: &Key) -> Option<&ResourceTypeRef> {
         let (group, plural) = key
             .kind_prefix()
@@ -153,7 +156,7 @@ impl Catalog {
             .or_else(|| self.resource_types().find(here))
     }
 
-    /// Every definition, whether its kind is served or not.
+    /// Every CRD, whether or not it is served.
     pub fn definitions(&self) -> impl Iterator<Item = &Arc<Definition>> {
         self.0.read.values().map(|read| &read.definition)
     }
@@ -162,7 +165,7 @@ impl Catalog {
         Some(&self.0.read.get(name)?.definition)
     }
 
-    /// A row by which a definition's objects are reached, even if no version is served.
+    /// A type through which a CRD's objects can be accessed, even if no version is served.
     pub fn reaching(&self, definition: &str) -> Option<ResourceTypeRef> {
         let read = self.0.read.get(definition)?;
         match read.resource_types.first() {
@@ -174,12 +177,12 @@ impl Catalog {
         }
     }
 
-    /// The rows by which every stored object is reached exactly once.
+    /// One type for each stored resource, so that listing them all visits every object once.
     pub fn stored(&self) -> impl Iterator<Item = &ResourceTypeRef> {
         self.resource_types()
             .filter(|resource_type| match &resource_type.made {
                 None => resource_type.is_stored() && resource_type.is_storage_version(),
-                // The version that objects are stored in need not be served.
+                // A CRD's storage version need not be served, so take its first served version.
                 Some(made) => {
                     let mut versions = made.definition.spec.versions.iter();
                     versions.position(|version| version.served) == Some(made.version)
@@ -196,8 +199,8 @@ fn name(resource_type: &ResourceType) -> (&str, &str, &str) {
     )
 }
 
-impl Read {
-    fn new(definition: Definition, stored: &Stored<'_>, before: Option<&Read>) -> Read {
+impl ParsedCrd {
+    fn new(definition: Definition, stored: &Stored<'_>, before: Option<&ParsedCrd>) -> ParsedCrd {
         let same = before.filter(|before| {
             let (old, new) = (&before.definition.metadata, &definition.metadata);
             old.uid == new.uid && old.generation == new.generation
@@ -207,11 +210,11 @@ impl Read {
             revision: stored.revision,
             since: same.map_or(stored.revision, |before| before.source.since),
         };
-        // A status that says nothing new leaves the rows, and what was made of their schemas, as they are.
+        // If no parsed field changed, keep the resource types and their compiled schemas.
         if let Some(before) = same
             && *before.definition == definition
         {
-            return Read {
+            return ParsedCrd {
                 definition: before.definition.clone(),
                 source,
                 resource_types: before.resource_types.clone(),
@@ -219,7 +222,7 @@ impl Read {
         }
         let definition = Arc::new(definition);
         let resource_types = definition.resource_types(&source);
-        Read {
+        ParsedCrd {
             definition,
             source,
             resource_types,
@@ -272,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn built_in_kinds_and_made_ones() {
+    fn built_in_and_custom_kinds_are_served() {
         let stored = [
             (
                 "xs.e.com",
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_did_not_change_is_kept() {
+    fn unchanged_crds_are_reused() {
         let first = catalog(
             &[("xs.e.com", definition("xs", "e.com", &["v1"], 1), 7)],
             None,

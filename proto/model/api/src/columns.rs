@@ -1,4 +1,4 @@
-//! The printers of the built-in kinds, a file per neighbourhood.
+//! The `kubectl get` columns of the built-in kinds, with one file for each area of the API.
 
 use crate::printer::Printers;
 

@@ -1,14 +1,15 @@
-//! What a version without a Rust type consists of.
+//! The conversion between a served API version and the storage version.
 
 use serde_json::{Map, Value};
 
-/// How objects of a version become stored ones, and back. Both ways work in place on the members that are there, since
-/// an applied configuration is only a part of an object; what has a wrong type is left for the decoder to refuse.
+/// Converts JSON objects to and from the storage version. Both directions work in place and only on
+/// the fields that are present, because a server-side apply sends a partial object. A field of the
+/// wrong type is left for the decoder to reject.
 #[derive(Debug)]
 pub struct Conversion {
-    /// Fails where the version keeps something in a text (an annotation) that cannot be read.
+    /// Fails if the object cannot be converted, such as for an annotation with malformed JSON.
     pub to_storage: fn(&mut Map<String, Value>) -> Result<(), String>,
     pub from_storage: fn(&mut Map<String, Value>),
-    /// The releases of Kubernetes that deprecated the version and dropped it: `1.22`, `1.25`.
+    /// The Kubernetes releases that deprecated and removed the version, such as `1.22` and `1.25`.
     pub ended: Option<(&'static str, &'static str)>,
 }

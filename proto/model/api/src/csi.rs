@@ -7,7 +7,7 @@ pub fn digest(parts: &[&str]) -> String {
     format!("{:x}", Sha256::digest(parts.concat()))
 }
 
-/// As in a Node's `volumesAttached` and `volumesInUse`.
+/// The volume's name in a Node's `volumesAttached` and `volumesInUse`.
 pub fn unique_name(driver: &str, handle: &str) -> String {
     format!("kubernetes.io/csi/{driver}^{handle}")
 }
@@ -17,12 +17,12 @@ pub fn split_unique_name(name: &str) -> Option<(&str, &str)> {
     name.strip_prefix("kubernetes.io/csi/")?.split_once('^')
 }
 
-/// Of the VolumeAttachment.
+/// The name of the volume's VolumeAttachment.
 pub fn attachment_name(driver: &str, handle: &str, node: &str) -> String {
     format!("csi-{}", digest(&[handle, driver, node]))
 }
 
-/// The handle of a volume that is declared in its pod.
+/// The volume handle of a CSI ephemeral inline volume.
 pub fn inline_handle(pod_uid: &str, volume: &str) -> String {
     format!("csi-{}", digest(&[pod_uid, volume]))
 }

@@ -1,5 +1,5 @@
-//! A CustomResourceDefinition as the catalog reads it: names, versions, and what is served of each. Schemas stay text until
-//! somebody needs them.
+//! The part of a CustomResourceDefinition (CRD) that the catalog needs: names, versions,
+//! subresources and printer columns. Schemas stay unparsed until they are first used.
 //!
 //! Follows `k8s.io/apiextensions-apiserver/pkg/apiserver` (`customresource_handler.go`, `customresource_discovery_controller.go`).
 
@@ -17,10 +17,10 @@ use crate::key::{Revision, Uid};
 use crate::kinds::{NameList, ResourceType, Scope, Storage, Subresource, Text};
 use crate::printer;
 
-/// Group and plural of definitions themselves.
+/// The group and plural of CRDs themselves.
 pub const DEFINITIONS: (&str, &str) = ("apiextensions.k8s.io", "customresourcedefinitions");
 
-/// One definition, read as far as is needed to know what exists.
+/// A CRD without its schemas.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Definition {
@@ -41,7 +41,7 @@ pub struct Metadata {
     pub annotations: Option<Annotations>,
 }
 
-/// The only one that counts here; others can be large.
+/// Only the approval annotation is parsed, because the others can be large.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub struct Annotations {
@@ -59,7 +59,7 @@ pub struct Spec {
     pub preserve_unknown_fields: Option<bool>,
 }
 
-/// `spec.names`, and what became of it in `status.acceptedNames`.
+/// The shape of `spec.names` and `status.acceptedNames`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, serde::Serialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Names {
@@ -95,7 +95,7 @@ pub struct Subresources {
     pub scale: Option<Scale>,
 }
 
-/// Where the replicas of a kind that can be scaled stand.
+/// The JSON paths behind the `scale` subresource.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Scale {
@@ -141,11 +141,12 @@ pub struct Condition {
 }
 
 impl Definition {
-    /// From the stored object.
+    /// Parses a stored CRD.
     pub fn read(json: &[u8]) -> Result<Definition, serde_json::Error> {
         serde_json::from_slice(json)
     }
 
+    /// Whether the condition of this type is `True`.
     pub fn has(&self, condition: &str) -> bool {
         self.status
             .conditions
@@ -154,7 +155,7 @@ impl Definition {
             .any(|found| found.kind == condition && found.status == "True")
     }
 
-    /// Is it on its way out? Its objects can be deleted then, not made.
+    /// Whether the CRD is being deleted. Its objects can then be deleted but not created.
     pub fn is_terminating(&self) -> bool {
         self.metadata.deletion_timestamp.is_some() || self.has("Terminating")
     }
@@ -163,7 +164,7 @@ impl Definition {
         self.spec.scope == "Namespaced"
     }
 
-    /// The rows of the versions that are served, in the definition's order; none before its names are accepted.
+    /// A resource type for each served version, in the CRD's order. Empty until it is established.
     pub(crate) fn resource_types(self: &Arc<Self>, source: &Source) -> Vec<Arc<ResourceType>> {
         if !self.has("Established") || !self.has_own_objects() {
             return Vec::new();
@@ -185,7 +186,8 @@ impl Definition {
         !plural.is_empty() && !crate::kinds::KINDS.iter().any(is_taken)
     }
 
-    /// A row for objects that nobody is served any more; none if there never were any.
+    /// The type of the storage version, for accessing objects when no version is served. `None` if
+    /// the CRD cannot have objects of its own.
     pub(crate) fn hidden_type(self: &Arc<Self>, source: &Source) -> Option<ResourceType> {
         let at = self
             .spec
@@ -224,9 +226,9 @@ impl Definition {
             verbs: VERBS,
             subresources: match (has_status, has_scale) {
                 (false, false) => &[],
-                (true, false) => &PARTS[..1],
-                (false, true) => &PARTS[1..],
-                (true, true) => &PARTS,
+                (true, false) => &SUBRESOURCES[..1],
+                (false, true) => &SUBRESOURCES[1..],
+                (true, true) => &SUBRESOURCES,
             },
             storage: Storage {
                 group: text(&self.spec.group),
@@ -256,13 +258,13 @@ const VERBS: &[&str] = &[
     "update",
     "watch",
 ];
-/// Of a kind whose definition is on its way out.
-const VERBS_AT_THE_END: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
-/// Of a kind that has moved to another group. Its collection is still served, but a tool that lists all that it discovers would
-/// find each object twice.
+/// The verbs in discovery while the CRD is being deleted.
+const TERMINATING_VERBS: &[&str] = &["delete", "deletecollection", "get", "list", "watch"];
+/// The verbs in discovery for the `extensions` group, whose kinds have moved. Lists are still
+/// served, but a tool that lists everything it discovers would find each object twice.
 const SINGLE_OBJECT_VERBS: &[&str] = &["create", "delete", "get", "patch", "update"];
 
-const PARTS: [Subresource; 2] = [
+const SUBRESOURCES: [Subresource; 2] = [
     Subresource {
         name: "status",
         verbs: &["get", "patch", "update"],
@@ -282,24 +284,25 @@ pub fn schema_name(group: &str, version: &str, kind: &str) -> String {
     parts.join(".")
 }
 
-/// Where a definition was read.
+/// The stored CRD that a resource type was built from.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Source {
     /// The stored object.
     pub json: Bytes,
     pub revision: Revision,
-    /// Objects that are newer were written under this very specification.
+    /// The revision at which the CRD's current generation was first seen. Objects with a later
+    /// revision were written under the current spec.
     pub since: Revision,
 }
 
 /// The additional data of a resource type that a CRD defines.
 pub struct CustomResourceInfo {
     pub definition: Arc<Definition>,
-    /// Which of the definition's versions the row is.
+    /// The index of this type's version in the CRD's `spec.versions`.
     pub version: usize,
     pub source: Source,
     columns: Vec<(Value, JsonPath)>,
-    /// What others worked out of the schema, when they first needed it.
+    /// Caches the compiled schema. Its type is erased because another crate defines it.
     rules: OnceLock<Box<dyn Any + Send + Sync>>,
 }
 
@@ -332,12 +335,13 @@ impl CustomResourceInfo {
         self.version().subresources.as_ref()?.scale.as_ref()
     }
 
-    /// What is worked out of the schema: made at the first call, kept as long as the row. `T` is always the same.
+    /// The compiled schema, which `make` builds on the first call. Every caller must use the same
+    /// `T`; any other type gives `None`.
     pub fn rules<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Option<&T> {
         self.rules.get_or_init(|| Box::new(make())).downcast_ref()
     }
 
-    /// What users of a deprecated version are told.
+    /// The warning for clients of a deprecated version.
     pub fn warning(&self) -> Option<String> {
         let version = self.version();
         if version.deprecated != Some(true) {
@@ -361,7 +365,7 @@ impl CustomResourceInfo {
         Some(text)
     }
 
-    /// As `columnDefinitions` has them.
+    /// The `columnDefinitions` of a Table.
     pub(crate) fn columns(&self) -> Vec<Value> {
         let own = self.columns.iter().map(|(column, _)| column.clone());
         std::iter::once(printer::NAME.definition())
@@ -383,13 +387,14 @@ impl ResourceType {
     /// The verbs that discovery shows.
     pub fn shown_verbs(&self) -> &'static [&'static str] {
         match &self.made {
-            Some(made) if made.definition.is_terminating() => VERBS_AT_THE_END,
+            Some(made) if made.definition.is_terminating() => TERMINATING_VERBS,
             None if self.group == "extensions" => SINGLE_OBJECT_VERBS,
             _ => self.verbs,
         }
     }
 
-    /// Is an object that was written at this revision stored just as this row shows it?
+    /// Whether an object written at this revision can be served as stored: this is the storage
+    /// version and, for a custom resource, the CRD's spec has not changed since.
     pub fn shows_as_it_lies(&self, written: Revision) -> bool {
         self.is_storage_version()
             && self
@@ -398,7 +403,7 @@ impl ResourceType {
                 .is_none_or(|made| written > made.source.since)
     }
 
-    /// `CronTabList`
+    /// The kind of a list of these objects, such as `CronTabList`.
     pub fn list_kind(&self) -> String {
         match &self.made {
             Some(made) => made.definition.status.accepted_names.list_kind.clone(),
@@ -420,7 +425,7 @@ fn columns(version: &Version) -> Vec<(Value, JsonPath)> {
         ..PrinterColumn::default()
     }];
     let columns = if given.is_empty() { &age } else { given };
-    // From a path that cannot be read on, upstream prints only the columns before it.
+    // Like upstream, drop the first column with an invalid path and all that follow it.
     let read = columns
         .iter()
         .map_while(|column| Some((column, JsonPath::parse(&column.json_path).ok()?)));
@@ -463,7 +468,7 @@ fn cell(kind: &str, value: &Value, now: Timestamp) -> Value {
     }
 }
 
-/// How a version stands to others: `v2` > `v1` > `v1beta1` > `v1alpha1` > anything else, as upstream compares them.
+/// A sort key in upstream's order: `v2` > `v1` > `v1beta1` > `v1alpha1` > anything else.
 pub fn priority(version: &str) -> (u8, u64, u64, std::cmp::Reverse<String>) {
     let other = || (0, 0, 0, std::cmp::Reverse(version.to_owned()));
     let Some(rest) = version.strip_prefix('v') else {

@@ -1,4 +1,4 @@
-//! What is served, as clients discover it: the legacy documents and the aggregated ones (apidiscovery.k8s.io/v2).
+//! API discovery documents, both legacy and aggregated (apidiscovery.k8s.io/v2).
 //!
 //! Derived from the catalog of kinds, nothing else. Follows `k8s.io/apiserver/pkg/endpoints/discovery`.
 
@@ -284,7 +284,7 @@ mod tests {
     fn each_stored_kind_is_discovered_for_listing_in_one_group() {
         let catalog = Catalog::built_in();
         let mut repeated = Vec::new();
-        for served in catalog.resource_types().filter(|it| it.is_stored()) {
+        for served in catalog.resource_types().filter(|kind| kind.is_stored()) {
             let verbs = &resources(served)[0]["verbs"];
             assert_eq!(*verbs, aggregated_resource(served)["verbs"]);
             let offers = |verb: &str| verbs.as_array().unwrap().contains(&verb.into());

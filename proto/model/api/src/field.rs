@@ -1,4 +1,4 @@
-//! What is wrong with an object, field by field, in upstream's words.
+//! Field validation errors, with upstream's messages.
 //!
 //! Follows `k8s.io/apimachinery/pkg/util/validation/field`: `spec.x[0].y: Invalid value: "v": detail`.
 
@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde_json::Value;
 
-/// Errors kept for one object. A body can hold a million mistakes; the first ones are enough to refuse it.
+/// The most errors kept for one object. A body can hold a million, and the first few suffice.
 const MAX_ERRORS: usize = 500;
 /// Longest key, and longest path, that a message shows in full. Each error below a key repeats it.
 const MAX_SHOWN: usize = 1024;
@@ -24,7 +24,7 @@ pub fn abbreviated(text: &str) -> Cow<'_, str> {
     ))
 }
 
-/// The way to a field, as upstream prints it: `spec.containers[0].env[key].name`.
+/// A field path as upstream prints it: `spec.containers[0].env[key].name`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Path(String);
 
@@ -33,7 +33,7 @@ impl Path {
         Path(name.to_owned())
     }
 
-    /// The object itself: messages about it begin with the member's name.
+    /// The empty path, which refers to the whole object.
     pub fn root() -> Self {
         Path::default()
     }
@@ -66,7 +66,7 @@ impl fmt::Display for Path {
     }
 }
 
-/// What is wrong, in upstream's classes.
+/// Upstream's `field.ErrorType`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FieldErrorKind {
     NotFound,
@@ -120,12 +120,12 @@ impl FieldErrorKind {
     }
 }
 
-/// One thing wrong with one field.
+/// A validation error of one field.
 #[derive(Clone, Debug, PartialEq)]
 pub struct FieldError {
     pub kind: FieldErrorKind,
     pub path: String,
-    /// What stood there; `None` where upstream shows no value.
+    /// The rejected value, or `None` if upstream shows none.
     pub value: Option<Value>,
     pub detail: String,
 }
@@ -219,7 +219,7 @@ impl FieldError {
         Self::new(FieldErrorKind::Internal, path, None, detail)
     }
 
-    /// The message without the path, as it stands in a Status's cause.
+    /// The message without the path, as in a cause of a Status.
     pub fn body(&self) -> String {
         let mut text = self.kind.text().to_owned();
         if self.kind.shows_value()
@@ -245,7 +245,7 @@ impl fmt::Display for FieldError {
     }
 }
 
-/// Everything wrong with an object; empty means valid.
+/// The validation errors of an object. Empty means valid.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct FieldErrors(pub Vec<FieldError>);
 
@@ -282,7 +282,7 @@ impl FieldErrors {
         self.0.iter()
     }
 
-    /// As upstream's aggregate: one message, or `[a, b]`; equal messages once.
+    /// Formats like upstream's aggregate error: one message, or `[a, b]`, without duplicates.
     pub fn message(&self) -> String {
         let mut seen = HashSet::new();
         let texts = self.0.iter().map(FieldError::to_string);

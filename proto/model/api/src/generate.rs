@@ -1,4 +1,4 @@
-//! Names and identities that the server makes up.
+//! Generates object names and UIDs.
 //!
 //! Follows `k8s.io/apiserver/pkg/storage/names` and `k8s.io/apimachinery/pkg/util/rand`: no vowels, so no words.
 

@@ -1,21 +1,21 @@
-//! The paths by which definitions name parts of objects: printer columns, selectable fields, replicas.
+//! JSONPath, as CRDs use it for printer columns, selectable fields and the scale subresource.
 //!
-//! Follows `k8s.io/client-go/util/jsonpath` as far as definitions use it: fields, `['quoted']`, `[0]`, `[1:3]`, `[*]`, `..field` and
-//! `[?(@.type=="Ready")]`. A path that is not understood is an error when it is read, never when it is used.
+//! Follows the subset of `k8s.io/client-go/util/jsonpath` that CRDs need: fields, `['quoted']`,
+//! `[0]`, `[1:3]`, `[*]`, `..field` and `[?(@.type=="Ready")]`. Only parsing can fail.
 
 use serde_json::Value;
 
-/// What is found at most: a path over a large object does not make it larger.
+/// The most matches that a path yields, which bounds its cost on a large object.
 const MAX_FOUND: usize = 1024;
-/// Brackets inside brackets: filters are parsed and evaluated by recursion.
+/// The deepest nesting of brackets, because filters are parsed and evaluated recursively.
 const MAX_NESTING: usize = 4;
 
-/// Why a text is no path.
+/// A path that cannot be parsed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("unrecognized path {0:?}")]
 pub struct BadPath(String);
 
-/// A path that was read.
+/// A parsed path.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JsonPath(Vec<Segment>);
 
@@ -25,7 +25,7 @@ enum Segment {
     Index(i64),
     Slice(Option<i64>, Option<i64>),
     All,
-    /// Every value below, and this one.
+    /// Recursive descent (`..`): this value and all its descendants.
     Below,
     Filter(Filter),
 }
@@ -33,8 +33,8 @@ enum Segment {
 #[derive(Clone, Debug, PartialEq)]
 struct Filter {
     path: JsonPath,
-    /// Nothing: the path leads somewhere.
-    than: Option<(Compare, Value)>,
+    /// The operator and its right-hand side. `None` tests only that `path` exists.
+    comparison: Option<(Compare, Value)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ enum Compare {
     GreaterOrEqual,
 }
 
-/// Longer signs first: `<=` begins like `<`.
+/// Longer operators come first, because `<` is a prefix of `<=`.
 const SIGNS: &[(&str, Compare)] = &[
     ("==", Compare::Equal),
     ("!=", Compare::NotEqual),
@@ -58,7 +58,7 @@ const SIGNS: &[(&str, Compare)] = &[
 ];
 
 impl JsonPath {
-    /// Reads `.spec.replicas`; braces around it may be there.
+    /// Parses a path such as `.spec.replicas`, optionally in braces.
     pub fn parse(text: &str) -> Result<JsonPath, BadPath> {
         let inner = text
             .strip_prefix('{')
@@ -69,7 +69,7 @@ impl JsonPath {
             .ok_or_else(|| BadPath(text.to_owned()))
     }
 
-    /// Everything that the path leads to, in order.
+    /// All matches, in order.
     pub fn find<'v>(&self, value: &'v Value) -> Vec<&'v Value> {
         let mut found = vec![value];
         for step in &self.0 {
@@ -85,7 +85,7 @@ impl JsonPath {
         found
     }
 
-    /// The first thing that the path leads to.
+    /// The first match.
     pub fn first<'v>(&self, value: &'v Value) -> Option<&'v Value> {
         self.find(value).into_iter().next()
     }
@@ -95,7 +95,6 @@ impl Segment {
     fn take<'v>(&self, value: &'v Value, found: &mut Vec<&'v Value>) {
         match (self, value) {
             (Segment::Field(name), Value::Object(members)) => found.extend(members.get(name)),
-            // A field of a list is that of its items, as upstream reads `..name`.
             (Segment::Index(at), Value::Array(items)) => {
                 found.extend(place(*at, items.len()).and_then(|at| items.get(at)));
             }
@@ -131,7 +130,7 @@ fn below<'v>(value: &'v Value, found: &mut Vec<&'v Value>) {
     }
 }
 
-/// An index from the end where it is negative.
+/// Resolves an index. A negative one counts from the end.
 fn place(at: i64, length: usize) -> Option<usize> {
     let length = i64::try_from(length).ok()?;
     let at = if at < 0 { at + length } else { at };
@@ -143,7 +142,7 @@ fn place(at: i64, length: usize) -> Option<usize> {
 impl Filter {
     fn holds(&self, item: &Value) -> bool {
         let found = self.path.first(item);
-        let Some((compare, wanted)) = &self.than else {
+        let Some((compare, wanted)) = &self.comparison else {
             return found.is_some();
         };
         let Some(found) = found else { return false };
@@ -192,7 +191,7 @@ fn steps(mut text: &str) -> Option<Vec<Segment>> {
     Some(steps)
 }
 
-/// A plain field, in which a backslash takes the meaning from a dot.
+/// Parses a field name, in which `\.` is a literal dot, and returns the remaining text.
 fn field<'t>(text: &'t str, steps: &mut Vec<Segment>) -> Option<&'t str> {
     let (mut name, mut escaped) = (String::new(), false);
     let mut end = text.len();
@@ -222,7 +221,7 @@ fn field<'t>(text: &'t str, steps: &mut Vec<Segment>) -> Option<&'t str> {
     Some(&text[end..])
 }
 
-/// Where the bracket that opens `text` is closed, outside of quotes.
+/// The offset of the `]` that matches the opening bracket. Quoted brackets are ignored.
 fn closing(text: &str) -> Option<usize> {
     let (mut depth, mut quote) = (0, None);
     for (at, character) in text.char_indices() {
@@ -273,7 +272,7 @@ fn filter(text: &str) -> Option<Filter> {
         .iter()
         .filter_map(|(sign, compare)| Some((rest.find(sign)?, sign.len(), *compare)))
         .min_by_key(|(at, length, _)| (*at, std::cmp::Reverse(*length)));
-    let (path, than) = match sign {
+    let (path, comparison) = match sign {
         None => (rest, None),
         Some((at, length, compare)) => (
             &rest[..at],
@@ -281,10 +280,10 @@ fn filter(text: &str) -> Option<Filter> {
         ),
     };
     let path = JsonPath(steps(path.trim())?);
-    Some(Filter { path, than })
+    Some(Filter { path, comparison })
 }
 
-/// `'text'`, `"text"`, a number or a truth value.
+/// Parses `'text'`, `"text"`, a number or a boolean.
 fn literal(text: &str) -> Option<Value> {
     for quote in ['\'', '"'] {
         if text.len() >= 2

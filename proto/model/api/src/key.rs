@@ -1,4 +1,4 @@
-//! Names of things: keys of the revision log, ranges of them, revisions, object names.
+//! Store keys, key ranges, revisions and object names.
 //!
 //! A key is `/registry/<group or core>/<plural>/<namespace>/<name>`, without the namespace for cluster-scoped
 //! kinds, as upstream's etcd layout. Never parse a key anywhere else.
@@ -44,7 +44,7 @@ macro_rules! shared_str {
 }
 
 shared_str! {
-    /// Where one object lies in the revision log.
+    /// The key of one object in the store.
     Key
 }
 shared_str! {
@@ -57,7 +57,8 @@ shared_str! {
 }
 
 impl Key {
-    /// `/registry/<group>/<plural>/`: what rings, indexes and counts are kept by. The whole key when it is not of that form.
+    /// The prefix `/registry/<group>/<plural>/`, by which the store groups its watch history,
+    /// indexes and counts. Returns the whole key if it has another form.
     pub fn kind_prefix(&self) -> &str {
         let mut slashes = self
             .0
@@ -111,7 +112,7 @@ impl KeyRange {
         }
     }
 
-    /// The whole log.
+    /// Every key.
     pub fn all() -> Self {
         KeyRange::prefix(ROOT)
     }
@@ -120,7 +121,7 @@ impl KeyRange {
         self.start <= *key && *key < self.end
     }
 
-    /// The same range, beginning at `start` (a continue token's key) when that lies further on.
+    /// The rest of this range from `start`, such as the key in a continue token.
     pub fn from_start(&self, start: Key) -> Self {
         KeyRange {
             start: start.max(self.start.clone()),

@@ -1,5 +1,6 @@
-//! The table of kinds. Discovery, routes, RBAC names, printer columns and tests are derived from it: adding a kind
-//! is one line in `kinds/`, one strategy and at most one controller.
+//! The table of built-in kinds. Each row is a [`ResourceType`]: one kind in one API version.
+//! Discovery, routes, RBAC names, printer columns and tests are derived from it. To add a kind, see
+//! `CONTRIBUTING.md`.
 //!
 //! Follows upstream's API resource lists (names, short names, categories, verbs, subresources) of Kubernetes 1.37.
 
@@ -29,7 +30,7 @@ mod workload;
 pub use handle::ResourceTypeRef;
 pub use text::{NameList, Text};
 
-/// The neighbourhoods of the table, in discovery's order of groups.
+/// The rows of each file in `kinds/`, in the order in which discovery lists groups.
 const PARTS: &[&[ResourceType]] = &[
     core::RESOURCE_TYPES,
     core::COMPONENT_STATUS,
@@ -81,7 +82,7 @@ pub enum Scope {
     Namespaced,
 }
 
-/// A part of an object with a URL of its own.
+/// A subresource, such as `pods/status`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Subresource {
     pub name: &'static str,
@@ -101,8 +102,8 @@ impl Subresource {
     }
 }
 
-/// Where objects of a kind lie: the directory of a group (`core` for the empty one) and a plural. Both are empty for kinds that are
-/// only asked (reviews).
+/// The group (`core` for the empty one) and plural in a kind's store keys. Both are empty for kinds
+/// that are never stored, such as TokenReview.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Storage {
     pub group: Text,
@@ -124,7 +125,7 @@ impl PartialEq<(&str, &str)> for Storage {
     }
 }
 
-/// One kind in one version. Whoever keeps one keeps a [`ResourceTypeRef`].
+/// One kind in one API version. To hold one beyond a borrow, use a [`ResourceTypeRef`].
 #[derive(Debug)]
 pub struct ResourceType {
     pub group: Text,
@@ -140,9 +141,9 @@ pub struct ResourceType {
     pub storage: Storage,
     /// Name in the OpenAPI document, `io.k8s.api.apps.v1.Deployment`.
     pub definition: Text,
-    /// For a version without a Rust type: how its objects follow from those of the version that is stored.
+    /// For a version without a Rust type, the conversion to and from the storage version.
     pub conversion: Option<&'static Conversion>,
-    /// Where a CustomResourceDefinition made this row.
+    /// Set if this is a custom resource.
     pub made: Option<Box<CustomResourceInfo>>,
 }
 
@@ -174,7 +175,7 @@ impl ResourceType {
         self.scope == Scope::Namespaced
     }
 
-    /// Are objects of this kind kept? Reviews are answered and forgotten.
+    /// Whether objects of this kind are persisted. Reviews, for example, are not.
     pub fn is_stored(&self) -> bool {
         !self.storage.group.is_empty()
     }
@@ -195,7 +196,8 @@ impl ResourceType {
         self.storage == (directory, &*self.plural)
     }
 
-    /// The row of the version that objects of this kind are stored in: this row, for all but converted kinds.
+    /// The type of a built-in kind's storage version. Custom resources and kinds that are not
+    /// stored return `self`.
     pub fn storage_type(&self) -> &ResourceType {
         if self.is_storage_version() || !self.is_stored() || self.made.is_some() {
             return self;
@@ -209,7 +211,8 @@ impl ResourceType {
             .unwrap_or(self)
     }
 
-    /// The row whose rules stand for this version: this row, for all but those that are converted at the edge.
+    /// The version whose Rust type and validation apply: the storage version if this one has a
+    /// `conversion`, otherwise `self`.
     pub fn typed_version(&self) -> &ResourceType {
         if self.conversion.is_some() {
             self.storage_type()
@@ -271,7 +274,8 @@ pub trait Kind:
     fn resource_type() -> &'static ResourceType;
 }
 
-/// The row that serves `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the empty group).
+/// The built-in type served at `/apis/<group>/<version>/<plural>` (`/api/v1/<plural>` for the core
+/// group).
 pub fn by_resource(group: &str, version: &str, plural: &str) -> Option<&'static ResourceType> {
     KINDS.iter().copied().find(|resource_type| {
         resource_type.plural == plural
@@ -280,7 +284,7 @@ pub fn by_resource(group: &str, version: &str, plural: &str) -> Option<&'static 
     })
 }
 
-/// The row of an object that says `apiVersion` and `kind`.
+/// The built-in type with this group, version and kind.
 pub fn by_kind(group: &str, version: &str, kind: &str) -> Option<&'static ResourceType> {
     KINDS.iter().copied().find(|resource_type| {
         resource_type.kind == kind
@@ -295,7 +299,7 @@ pub fn by_api_version(api_version: &str, kind: &str) -> Option<&'static Resource
     by_kind(group, version, kind)
 }
 
-/// The row whose objects lie under this key, in their storage version.
+/// The built-in type of the object stored at `key`, in its storage version.
 pub fn by_key(key: &Key) -> Option<&'static ResourceType> {
     let (group, plural) = key
         .kind_prefix()

@@ -1,8 +1,8 @@
-//! What crosses a wire and what everybody agrees on: the table of kinds, keys and revisions, the small parser
-//! that reads any object's metadata, quantities, selectors, error statuses, printer columns, discovery.
+//! The API vocabulary that all components share: the table of kinds, keys and revisions, the
+//! metadata parser, quantities, selectors, API errors, printer columns and discovery.
 //!
-//! Nothing here knows a socket, a clock (except [`time::now`]) or a disk. Behaviour follows
-//! `k8s.io/apimachinery` and `k8s.io/api`; each file names the upstream rule it keeps to.
+//! Nothing here uses the network or the disk, and only [`time`] reads the clock. Behaviour follows
+//! `k8s.io/apimachinery` and `k8s.io/api`; each file names its upstream counterpart.
 
 pub mod approval;
 pub mod catalog;

@@ -1,5 +1,11 @@
-//! Reads what selectors, garbage collection and indexes need from any object, custom ones too, and finds the one
-//! slot in its JSON where the revision is spliced in.
+//! Parses the metadata that selectors, garbage collection and indexes need from any object's JSON.
+//!
+//! It also finds the *slot*: the bytes between the quotes of `metadata.resourceVersion`. The
+//! revision is only known at commit, and is then spliced into the slot without parsing again:
+//!
+//! ```text
+//! {"metadata":{"resourceVersion":""}}  ->  {"metadata":{"resourceVersion":"42"}}
+//! ```
 //!
 //! Never decodes a whole object and never panics on what it is given: bad JSON, or JSON nested deeper than
 //! serde_json's limit (128), is an error.
@@ -17,7 +23,7 @@ use serde_json::value::RawValue;
 use crate::key::{Revision, Uid};
 use crate::shared::Shared;
 
-/// Why bytes are not an object.
+/// Why an object's metadata cannot be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum MetaError {
     #[error("reading the object's metadata: {0}")]
@@ -26,7 +32,7 @@ pub enum MetaError {
     NoMetadata,
 }
 
-/// All that is known about an object without decoding it.
+/// The fields of an object that are available without decoding it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Meta {
     pub name: String,
@@ -78,7 +84,7 @@ pub struct Owner {
     pub block_owner_deletion: bool,
 }
 
-/// An object's JSON with the place of its revision known.
+/// An object's JSON, with its parsed metadata and the position of its `resourceVersion`.
 #[derive(Clone, Debug)]
 pub struct Encoded {
     pub json: Bytes,
@@ -127,7 +133,7 @@ impl Encoded {
         Bytes::from(json)
     }
 
-    /// This object at `revision`: the JSON spliced and the slot moved with it.
+    /// A copy at `revision`, with the slot resized to match.
     pub fn stamped(&self, revision: Revision) -> Encoded {
         let json = self.at(revision);
         let end = self.slot.start + json.len() - (self.json.len() - self.slot.len());
@@ -151,7 +157,7 @@ fn read(json: &[u8]) -> Result<(Meta, VersionSlot), MetaError> {
     let outline = Outline::deserialize(&mut deserializer)?;
     deserializer.end()?;
     let metadata = outline.metadata.ok_or(MetaError::NoMetadata)?;
-    // What `Wire` does not name it passes over without a depth limit; this holds it to serde_json's.
+    // `Wire` skips unknown fields without a depth limit, so enforce serde_json's limit first.
     let _: Skip = serde_json::from_str(metadata.get())?;
     let wire: Wire = serde_json::from_str(metadata.get())?;
     let offset = |raw: &RawValue| raw.get().as_ptr() as usize - json.as_ptr() as usize;
@@ -307,7 +313,7 @@ struct Skip;
 /// A value that is kept only where it is a string.
 struct MaybeText(Option<String>);
 
-/// `nodeName` of an object; anything else that stands for a spec has none.
+/// `spec.nodeName`, or `None` if `spec` is not an object.
 struct NodeOfSpec(Option<String>);
 
 macro_rules! any_value {
@@ -461,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_is_refused() {
+    fn json_that_is_not_an_object_is_rejected() {
         let deep = |open: &str, close: &str| {
             format!(
                 r#"{{"metadata":{{}},"spec":{}{}}}"#,

@@ -1,4 +1,4 @@
-//! Which names are allowed, and upstream's words for what is wrong with one.
+//! Validates names, with upstream's error messages.
 //!
 //! Follows `k8s.io/apimachinery/pkg/util/validation`. Every function returns the list of problems; empty means valid.
 

@@ -1,4 +1,4 @@
-//! What a kind's printer is made of: columns, and the reading of cells from an object's JSON.
+//! The building blocks of Table printers: columns, and helpers that read cells from JSON.
 
 use jiff::Timestamp;
 use serde_json::{Value, json};
@@ -53,7 +53,7 @@ impl Column {
         }
     }
 
-    /// As it stands in a Table's `columnDefinitions`.
+    /// The column's entry in a Table's `columnDefinitions`.
     pub fn definition(&self) -> Value {
         json!({"name": self.name, "type": self.kind, "format": self.format, "description": self.description, "priority": self.priority})
     }
@@ -78,7 +78,7 @@ pub(crate) const CREATED_AT: Column = Column {
     priority: 0,
 };
 
-/// How one kind is printed. The cells are as many as the columns.
+/// How one kind is printed. `cells` returns one value for each column.
 pub(crate) struct Printer {
     pub columns: &'static [Column],
     pub cells: fn(&Value, Timestamp) -> Vec<Value>,
@@ -87,6 +87,7 @@ pub(crate) struct Printer {
 /// Group, kind and printer, as each file of `columns/` lists its own.
 pub(crate) type Printers = &'static [(&'static str, &'static str, &'static Printer)];
 
+/// The value at a dotted path, or null.
 pub(crate) fn at<'a>(object: &'a Value, path: &str) -> &'a Value {
     path.split('.').fold(object, |value, name| &value[name])
 }

@@ -9,7 +9,7 @@ use std::fmt;
 const NANO: i128 = 1_000_000_000;
 const MAX: i128 = i64::MAX as i128 * NANO;
 
-/// How an amount is written.
+/// The suffix family: `Ki`, `k` or `e3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Format {
     Binary,
@@ -24,7 +24,7 @@ pub struct Quantity {
     format: Format,
 }
 
-/// Text that is no quantity.
+/// A string that is not a valid quantity.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "quantities must match the regular expression '^([+-]?[0-9.]+)([eEinumkKMGTP]*[-+]?[0-9]*)$'"
@@ -106,7 +106,7 @@ impl Quantity {
         self.nanos < 0
     }
 
-    /// The sum, written as `self` is (as `other` when `self` is zero).
+    /// The sum, in the format of `self` (or of `other` if `self` is zero).
     pub fn add(&self, other: &Quantity) -> Quantity {
         let format = if self.is_zero() {
             other.format
@@ -198,7 +198,7 @@ fn scale(suffix: &str) -> Result<(i128, i32, Format), BadQuantity> {
 
 /// `whole.fraction * base^exponent` in billionths, rounded up, at most [`MAX`].
 fn product(whole: &str, fraction: &str, base: i128, exponent: i32) -> i128 {
-    // 128 characters at most; digits that cannot matter are folded into "a little more".
+    // Digits beyond the precision only set `inexact`, which rounds the result up.
     let mut digits: i128 = 0;
     let (mut shift, mut inexact) = (0i32, false);
     for (at, byte) in whole.bytes().chain(fraction.bytes()).enumerate() {

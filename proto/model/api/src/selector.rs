@@ -1,4 +1,4 @@
-//! Which objects are meant: label selectors, in both their forms, and field selectors.
+//! Label selectors, in string and structured form, and field selectors.
 //!
 //! Follows `k8s.io/apimachinery/pkg/labels` and `pkg/fields`: `a in (x,y),!b`; an absent key satisfies `!=` and `notin`.
 
@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::names;
 
-/// Why a selector cannot be read; the message is what the client is told.
+/// A selector that cannot be parsed. The message is returned to the client.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadSelector(pub String);
@@ -189,7 +189,8 @@ impl Selector {
         Ok(all)
     }
 
-    /// As a workload's `spec.selector` is written: structured, or, in kinds of old, as plain labels.
+    /// Parses a workload's `spec.selector`: a LabelSelector, or a plain map of labels as in a
+    /// ReplicationController.
     pub fn from_written(selector: &Value) -> Result<Self, BadSelector> {
         let labels = BTreeMap::<String, String>::deserialize(selector);
         if let Ok(labels) = labels {
@@ -226,7 +227,7 @@ impl fmt::Display for Selector {
     }
 }
 
-/// What came instead of what was wanted: a word, or a sign.
+/// The error for an unexpected token at the start of `text`.
 fn unexpected(text: &str, wanted: &str) -> BadSelector {
     let (name, _) = word(text);
     let sign = text.chars().take_while(|c| "=!<>".contains(*c)).count();

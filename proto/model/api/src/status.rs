@@ -1,4 +1,4 @@
-//! How a request fails: code, reason and message, as `metav1.Status` in upstream's words.
+//! API errors: the code, reason and message of a `metav1.Status`, in upstream's wording.
 //!
 //! Follows `k8s.io/apimachinery/pkg/api/errors`. Clients act on code and reason; people read the message.
 
@@ -9,7 +9,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{
 use crate::field::FieldErrors;
 use crate::kinds::ResourceType;
 
-/// A refusal, before it is put on the wire.
+/// A failed request, before it is encoded as a Status.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 #[error("{message}")]
 pub struct ApiError {
@@ -17,7 +17,7 @@ pub struct ApiError {
     pub reason: &'static str,
     pub message: String,
     pub details: Option<Box<StatusDetails>>,
-    /// Where a list that expired can go on, inconsistently.
+    /// For an expired continue token, a new one that resumes the list without consistency.
     pub continue_at: Option<String>,
 }
 
@@ -64,7 +64,7 @@ impl ApiError {
         Self::not_found_in(&resource_type.group, &resource_type.plural, name)
     }
 
-    /// As [`ApiError::not_found`] for what has no row: custom resources, subresources, bound objects.
+    /// Like [`ApiError::not_found`], for callers without a [`ResourceType`].
     pub fn not_found_in(group: &str, plural: &str, name: &str) -> Self {
         Self::new(
             404,
@@ -133,7 +133,7 @@ impl ApiError {
         Self::invalid_kind(&resource_type.group, &resource_type.kind, name, errors)
     }
 
-    /// As [`ApiError::invalid`] for what has no row.
+    /// Like [`ApiError::invalid`], for callers without a [`ResourceType`].
     pub fn invalid_kind(group: &str, kind: &str, name: &str, errors: &FieldErrors) -> Self {
         let message = format!(
             "{} {name:?} is invalid: {}",
@@ -146,7 +146,7 @@ impl ApiError {
         })
     }
 
-    /// What an admission check refuses: `pods "x" is forbidden: <why>`.
+    /// An admission denial: `pods "x" is forbidden: <why>`.
     pub fn forbidden_because(
         group: &str,
         resource: &str,
@@ -164,7 +164,8 @@ impl ApiError {
         Self::new(403, "Forbidden", message).about(group, resource, name)
     }
 
-    /// What authorization refuses. `resource` may carry a subresource (`pods/log`); `namespace` empty means the cluster scope.
+    /// An authorization denial. `resource` may include a subresource (`pods/log`). An empty
+    /// `namespace` means the cluster scope.
     pub fn forbidden(
         user: &str,
         verb: &str,
@@ -189,7 +190,7 @@ impl ApiError {
         Self::forbidden_because(group, plural, name, text)
     }
 
-    /// As [`ApiError::forbidden`], for a path that is no resource.
+    /// Like [`ApiError::forbidden`], for a non-resource URL.
     pub fn forbidden_path(user: &str, verb: &str, path: &str) -> Self {
         let mut error = Self::new(
             403,
@@ -208,7 +209,7 @@ impl ApiError {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
 
-    /// A watch or continue token from before what is remembered.
+    /// A watch or continue token whose revision has been compacted.
     pub fn gone(message: impl Into<String>) -> Self {
         Self::new(410, "Expired", message)
     }
@@ -281,7 +282,7 @@ impl ApiError {
         .about(&resource_type.group, &resource_type.plural, "")
     }
 
-    /// A method that no resource lies under.
+    /// An HTTP method that the path does not support.
     pub fn method_not_allowed_here() -> Self {
         Self::new(
             405,
@@ -299,7 +300,8 @@ impl ApiError {
         .cause("", why.to_string(), "")
     }
 
-    /// Nothing happened, and it may soon be otherwise: clients in Go send the request again by themselves, writes too.
+    /// A transient failure that changed nothing. It sets `Retry-After`, so client-go retries
+    /// automatically, even for writes.
     pub fn unavailable(message: impl Into<String>) -> Self {
         Self::new(503, "ServiceUnavailable", message).retry_after(1)
     }
@@ -325,14 +327,14 @@ impl ApiError {
         self.reason == "AlreadyExists"
     }
 
-    /// The whole seconds after which to try again, where the error says so.
+    /// The `Retry-After` delay, if the error has one.
     pub fn retry_after_seconds(&self) -> Option<i32> {
         self.details
             .as_ref()
             .and_then(|details| details.retry_after_seconds)
     }
 
-    /// As it goes over the wire.
+    /// The Status that is sent to the client.
     pub fn to_status(&self) -> Status {
         Status {
             code: Some(i32::from(self.code)),

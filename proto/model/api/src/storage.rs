@@ -1,6 +1,7 @@
-//! What volumes, claims and classes say of each other in annotations, and how it is read.
+//! The annotations and finalizers of PersistentVolumes, claims and StorageClasses, with accessors.
 //!
-//! Follows `k8s.io/component-helpers/storage/volume`. Decides nothing: binding is the controllers' and the scheduler's.
+//! Follows `k8s.io/component-helpers/storage/volume`. The controllers and the scheduler do the
+//! binding.
 
 use std::collections::BTreeMap;
 
@@ -10,18 +11,18 @@ use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-/// The claim was bound once and for all.
+/// On a claim: binding has completed.
 pub const BIND_COMPLETED: &str = "pv.kubernetes.io/bind-completed";
-/// The cluster chose the other side, not its user.
+/// The controller chose the binding, rather than the user.
 pub const BOUND_BY_CONTROLLER: &str = "pv.kubernetes.io/bound-by-controller";
-/// Who made the volume, and takes it away.
+/// On a volume: the provisioner that created it and will delete it.
 pub const PROVISIONED_BY: &str = "pv.kubernetes.io/provisioned-by";
-/// Who is to make a volume for the claim.
+/// On a claim: the provisioner that should create its volume.
 pub const PROVISIONER: &str = "volume.kubernetes.io/storage-provisioner";
 pub const OLD_PROVISIONER: &str = "volume.beta.kubernetes.io/storage-provisioner";
-/// Where the claim's first pod will run: a volume can now be made for it.
+/// On a claim: the node that the scheduler chose for its first pod. Provisioning can then start.
 pub const SELECTED_NODE: &str = "volume.kubernetes.io/selected-node";
-/// The class, as it was written before `spec.storageClassName`; it still comes first.
+/// The predecessor of `spec.storageClassName`, which still takes precedence.
 pub const OLD_CLASS: &str = "volume.beta.kubernetes.io/storage-class";
 const DEFAULT: [&str; 2] = [
     "storageclass.kubernetes.io/is-default-class",
@@ -31,7 +32,7 @@ const DEFAULT: [&str; 2] = [
 pub const CLAIM_PROTECTION: &str = "kubernetes.io/pvc-protection";
 pub const VOLUME_PROTECTION: &str = "kubernetes.io/pv-protection";
 
-/// The built-in provisioner: directories on nodes. It goes by the name that k3s' users know.
+/// The built-in provisioner, whose volumes are directories on nodes. The name is the one in k3s.
 pub const LOCAL_PATH: &str = "rancher.io/local-path";
 
 /// On a local-path volume: the `nodePath` of its class, if that had one.
@@ -105,14 +106,14 @@ pub fn volume_bytes(volume: &PersistentVolume) -> u64 {
 /// The size that the claim requests.
 pub fn claim_bytes(claim: &PersistentVolumeClaim) -> u64 {
     let resources = claim.spec.as_ref().and_then(|spec| spec.resources.as_ref());
-    bytes(resources.and_then(|it| it.requests.as_ref()))
+    bytes(resources.and_then(|requirements| requirements.requests.as_ref()))
 }
 
 pub fn annotation<'a>(meta: &'a ObjectMeta, name: &str) -> Option<&'a str> {
     meta.annotations.as_ref()?.get(name).map(String::as_str)
 }
 
-/// The class that a claim asks for; empty: volumes without a class.
+/// The claim's StorageClass. Empty means that it binds only volumes without a class.
 pub fn claim_class(claim: &PersistentVolumeClaim) -> &str {
     let named = claim.spec.as_ref();
     let named = named.and_then(|spec| spec.storage_class_name.as_deref());
@@ -121,7 +122,7 @@ pub fn claim_class(claim: &PersistentVolumeClaim) -> &str {
         .unwrap_or_default()
 }
 
-/// Does the claim say anything of classes, if only that it wants none?
+/// Whether the claim specifies a class, even the empty one.
 pub fn has_class(claim: &PersistentVolumeClaim) -> bool {
     annotation(&claim.metadata, OLD_CLASS).is_some()
         || claim
@@ -144,7 +145,7 @@ pub fn is_default(meta: &ObjectMeta) -> bool {
         .any(|name| annotation(meta, name) == Some("true"))
 }
 
-/// The class of claims that name none: of several the newest, of those the first by name.
+/// The default StorageClass. Of several, the newest wins, and then the first by name.
 pub fn default_class<'a>(
     classes: impl IntoIterator<Item = &'a StorageClass>,
 ) -> Option<&'a StorageClass> {
@@ -159,12 +160,12 @@ pub fn default_class<'a>(
         })
 }
 
-/// Does the claim's class wait with binding until a pod shows where?
+/// Whether binding is delayed until a pod that uses the claim is scheduled.
 pub fn waits_for_consumer(class: &StorageClass) -> bool {
     class.volume_binding_mode.as_deref() == Some("WaitForFirstConsumer")
 }
 
-/// The claim of one of a pod's volumes. A generic ephemeral volume has one by its own and the pod's name.
+/// The name of the claim behind a pod's volume: `<pod>-<volume>` for a generic ephemeral volume.
 pub fn claim_of(pod: &ObjectMeta, volume: &Volume) -> Option<String> {
     if let Some(source) = &volume.persistent_volume_claim {
         return Some(source.claim_name.clone());
@@ -224,7 +225,9 @@ mod tests {
         ] {
             let class = json!({"provisioner": LOCAL_PATH, "parameters": parameters});
             let found = local_path_parameters(&serde_json::from_value(class).unwrap()).ok();
-            let found = found.as_ref().map(|it| (&*it.node_path, it.overcommit));
+            let found = found
+                .as_ref()
+                .map(|parsed| (&*parsed.node_path, parsed.overcommit));
             assert_eq!(found, expected, "{parameters}");
         }
     }

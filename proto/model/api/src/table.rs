@@ -1,4 +1,4 @@
-//! Rows as `kubectl get` prints them: which columns a kind has, and what stands in them.
+//! The columns and cells of the Tables that `kubectl get` prints.
 //!
 //! Follows `pkg/printers/internalversion/printers.go`. Cells are made from an object's JSON in any served version.
 
@@ -36,7 +36,7 @@ pub fn columns(resource_type: &ResourceType) -> Vec<Value> {
     }
 }
 
-/// What stands in the columns for `object`, in their order.
+/// The cells of `object`, in column order.
 pub fn cells(resource_type: &ResourceType, object: &Value, now: Timestamp) -> Vec<Value> {
     match &resource_type.made {
         Some(made) => made.cells(object, now),

@@ -1,29 +1,30 @@
 //! Time as the API writes it: whole seconds (`metav1.Time`) or microseconds (`metav1.MicroTime`), always UTC.
 //!
-//! Decisions take the time as a value. Servers read [`now`], which they may correct by each other's [`clock`]s. Nodes read
-//! [`local`] and [`now_micro`], since they compare it with the times that their shims record, also in a server's process.
+//! Pure functions take the time as an argument. Servers read [`now`], which may be corrected
+//! against the other servers' [`clock`]s. Nodes read [`local`] and [`now_micro`], even inside a
+//! server's process, because they compare the time with their shims' timestamps.
 
 use crate::clock;
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{MicroTime, Time};
 
-/// The present, cut to the second, as `metadata.creationTimestamp` is.
+/// The current time, truncated to seconds like `metadata.creationTimestamp`.
 pub fn now() -> Timestamp {
     seconds(clock::now())
 }
 
-/// The present by this machine's clock, cut to the second.
+/// This machine's uncorrected time, truncated to seconds.
 pub fn local() -> Timestamp {
     seconds(now_micro())
 }
 
-/// The present by this machine's clock, cut to the microsecond, as a Lease's `renewTime` is.
+/// This machine's uncorrected time, truncated to microseconds like a Lease's `renewTime`.
 pub fn now_micro() -> Timestamp {
     let now = clock::machine_now();
     Timestamp::from_microsecond(now.as_microsecond()).unwrap_or(now)
 }
 
-/// Cuts off what is less than a second.
+/// Truncates to whole seconds.
 pub fn seconds(at: Timestamp) -> Timestamp {
     Timestamp::from_second(at.as_second()).unwrap_or(at)
 }
@@ -46,7 +47,7 @@ pub fn micro_time(at: Timestamp) -> MicroTime {
     MicroTime(at)
 }
 
-/// `at` plus whole seconds, at the end of time where that overflows.
+/// Adds seconds to `at`. Returns `Timestamp::MAX` on overflow.
 pub fn after(at: Timestamp, seconds: i64) -> Timestamp {
     at.checked_add(SignedDuration::from_secs(seconds))
         .unwrap_or(Timestamp::MAX)

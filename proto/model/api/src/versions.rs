@@ -1,8 +1,9 @@
-//! Kinds that are served in more than one version over one storage, converted at the edge: rules, field ownership and
-//! the store know one version.
+//! Converts built-in kinds between their served versions and the storage version. Conversion
+//! happens on the way in and out, so field ownership and the store see only one version.
 //!
-//! What no conversion here names passes through. `kinds/older.rs` lists the versions that have no Rust type;
-//! `events.k8s.io/v1` has one, and rules of its own. Follows upstream's conversions (`pkg/apis/*/*/conversion.go`).
+//! Fields that a conversion does not mention pass through. `kinds/older.rs` lists the versions
+//! without a Rust type; `events.k8s.io/v1` has a type and its own validation. Follows upstream's
+//! `pkg/apis/*/*/conversion.go`.
 
 use serde_json::{Map, Value};
 
@@ -14,10 +15,10 @@ pub mod beta;
 mod events;
 pub mod ingress;
 
-/// An object of `resource_type`'s version, as it is stored.
+/// Converts an object from `resource_type`'s version to the storage version.
 ///
 /// # Errors
-/// Why what the object keeps in an annotation is no part of an object.
+/// The object cannot be converted, such as for an annotation with malformed JSON.
 pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<(), String> {
     let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) else {
         return Ok(());
@@ -27,7 +28,7 @@ pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<()
     Ok(())
 }
 
-/// A stored object, as `resource_type`'s version shows it.
+/// Converts a stored object to `resource_type`'s version.
 pub fn from_storage(resource_type: &ResourceType, object: &mut Value) {
     if let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) {
         (conversion.from_storage)(members);
@@ -35,7 +36,7 @@ pub fn from_storage(resource_type: &ResourceType, object: &mut Value) {
     }
 }
 
-/// What users of a deprecated version are told, as upstream words it.
+/// Upstream's warning for clients of a deprecated version.
 pub fn warning(resource_type: &ResourceType) -> Option<String> {
     if let Some(made) = &resource_type.made {
         return made.warning();
@@ -53,7 +54,7 @@ pub fn warning(resource_type: &ResourceType) -> Option<String> {
 
 fn conversion(resource_type: &ResourceType) -> Option<&'static Conversion> {
     match resource_type.conversion {
-        // What a definition makes converts by itself: only its version changes.
+        // Custom resources are converted elsewhere, which leaves only `events.k8s.io/v1`.
         None if resource_type.is_stored()
             && !resource_type.is_storage_version()
             && resource_type.made.is_none() =>
@@ -103,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn users_of_what_was_dropped_are_told() {
+    fn removed_versions_have_a_deprecation_warning() {
         let resource_type =
             crate::kinds::by_kind("autoscaling", "v2beta1", "HorizontalPodAutoscaler");
         assert_eq!(

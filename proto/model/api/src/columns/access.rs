@@ -1,4 +1,4 @@
-//! Columns of configuration and of who may do what.
+//! Columns of ConfigMaps, Secrets, ServiceAccounts and role bindings.
 
 use serde_json::Value;
 

@@ -6,7 +6,7 @@ use crate::printer::{AGE, Column, NAME, Printer, Printers, age, at, list, name, 
 
 pub(crate) const PRINTERS: Printers = &[("autoscaling", "HorizontalPodAutoscaler", &AUTOSCALER)];
 
-/// Metrics that are shown; the rest is counted.
+/// How many metrics are written out before `+ N more...`.
 const SHOWN: usize = 2;
 
 const AUTOSCALER: Printer = Printer {

@@ -136,7 +136,7 @@ const EVENT: Printer = Printer {
     cells: event,
 };
 
-/// Reads either version's name of a field.
+/// Reads a field by its name in `core/v1`, or else by its name in `events.k8s.io/v1`.
 fn either<'a>(event: &'a Value, core: &str, events: &str) -> &'a Value {
     let value = at(event, core);
     if value.is_null() {

@@ -1,4 +1,4 @@
-//! Columns of Services and what lies behind them.
+//! Columns of Services, Endpoints, EndpointSlices, ServiceCIDRs and IPAddresses.
 
 use serde_json::Value;
 
@@ -105,7 +105,7 @@ fn ports(service: &Value) -> Value {
     or_none(&ports.join(","))
 }
 
-/// The first few, then how many more there are; `nothing` where there are none.
+/// Joins the first few items and counts the rest. Returns `nothing` for an empty list.
 fn abridged(all: &[String], nothing: &str) -> Value {
     match all.len() {
         0 => nothing.into(),

@@ -1,4 +1,4 @@
-//! READY, STATUS and RESTARTS of a Pod: the one word that tells people what is going on.
+//! Columns of Pods, including the computed READY, STATUS and RESTARTS.
 //!
 //! Follows `printPod` in `pkg/printers/internalversion/printers.go`.
 
@@ -83,7 +83,7 @@ fn last_finished(status: &Value) -> Option<Timestamp> {
     text(status, "lastState.terminated.finishedAt").parse().ok()
 }
 
-/// `reason`, or `Signal:9`, or `ExitCode:1`.
+/// Describes a terminated container by its reason, or else as `Signal:9` or `ExitCode:1`.
 fn terminated(state: &Value) -> String {
     match (text(state, "reason"), number(state, "signal")) {
         ("", 0) => format!("ExitCode:{}", number(state, "exitCode")),
@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn status_tells_what_is_going_on() {
+    fn the_status_column_matches_upstream() {
         let running = |name: &str| json!({"name": name, "ready": true, "state": {"running": {}}, "restartCount": 0});
         let ended = |name: &str, code: i32, reason: &str| json!({"name": name, "state": {"terminated": {"exitCode": code, "reason": reason}}, "restartCount": 0});
         let waiting = |name: &str, reason: &str| {

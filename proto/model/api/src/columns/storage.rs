@@ -124,7 +124,7 @@ fn volume(object: &Value, now: Timestamp) -> Vec<Value> {
 
 fn claim(object: &Value, now: Timestamp) -> Vec<Value> {
     let volume = text(object, "spec.volumeName");
-    // What a volume has is told only of a claim that has one.
+    // Capacity and access modes are shown only for a claim that names a volume.
     let (capacity, access) = if volume.is_empty() {
         ("".into(), "".into())
     } else {

@@ -1,4 +1,4 @@
-//! Columns of what keeps pods running.
+//! Columns of the workload kinds, PodTemplates and ControllerRevisions.
 
 use jiff::Timestamp;
 use serde_json::Value;
@@ -180,7 +180,7 @@ const CONTROLLER_REVISION: Printer = Printer {
     },
 };
 
-/// `daemonset.apps/name`
+/// The controlling owner, such as `daemonset.apps/name`.
 fn controller(object: &Value) -> String {
     let owners = list(object, "metadata.ownerReferences");
     let Some(owner) = owners.iter().find(|owner| owner["controller"] == true) else {
@@ -232,6 +232,7 @@ const STATEFUL_SET: Printer = Printer {
     },
 };
 
+/// The Age, Containers, Images and Selector cells of a workload.
 fn template(object: &Value, now: Timestamp) -> [Value; 4] {
     let [containers, images, selector] = pods(at(object, "spec"));
     [age(object, now), containers, images, selector]
@@ -272,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn others_are_too() {
+    fn other_workloads_are_printed_as_upstream() {
         let template = json!({"metadata": {"labels": {"app": "a"}}, "spec": {"nodeSelector": {"disk": "ssd"}, "containers": [{"name": "c", "image": "i"}]}});
         let owner = json!([{"apiVersion": "apps/v1", "kind": "DaemonSet", "name": "logs", "controller": true}]);
         let object = json!({

@@ -1,4 +1,4 @@
-//! Who is who, and may do what.
+//! Kinds for authentication, authorization, certificates and RBAC.
 
 use super::line::*;
 use super::*;

@@ -1,4 +1,4 @@
-//! Who decides how many pods there are.
+//! The kinds of the `autoscaling` group.
 
 use super::line::*;
 use super::*;

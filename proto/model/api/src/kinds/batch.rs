@@ -1,4 +1,4 @@
-//! Work that ends: Jobs and what starts them by the clock.
+//! The kinds of the `batch` group: Jobs and CronJobs.
 
 use super::line::*;
 use super::*;

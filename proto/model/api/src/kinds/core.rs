@@ -1,4 +1,4 @@
-//! Pods and what they stand on: nodes, namespaces, configuration, Services and their endpoints, events, leases.
+//! Most kinds of the core group, plus Events, Leases and EndpointSlices.
 
 use super::line::*;
 use super::*;

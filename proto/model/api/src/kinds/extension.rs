@@ -1,4 +1,4 @@
-//! What extends the API, and the kinds whose Rust type is not under `k8s_openapi::api`.
+//! CRDs, APIServices and PodPresets, whose Rust types are not under `k8s_openapi::api`.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;

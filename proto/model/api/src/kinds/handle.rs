@@ -1,4 +1,4 @@
-//! What is kept of a row by those who outlive the catalog that it is from.
+//! An owned handle to a resource type, which can outlive the catalog that it came from.
 
 use std::fmt;
 use std::ops::Deref;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::ResourceType;
 
-/// A row, built in or made at run time. Cheap to clone; reads as the [`ResourceType`] that it stands for.
+/// A built-in or custom (`Made`) resource type. Cheap to clone; derefs to [`ResourceType`].
 #[derive(Clone)]
 pub enum ResourceTypeRef {
     BuiltIn(&'static ResourceType),
@@ -14,7 +14,7 @@ pub enum ResourceTypeRef {
 }
 
 impl ResourceTypeRef {
-    /// As [`ResourceType::typed_version`], to be kept.
+    /// Like [`ResourceType::typed_version`], but returns an owned handle.
     pub fn typed(&self) -> ResourceTypeRef {
         match self {
             ResourceTypeRef::BuiltIn(resource_type) => {

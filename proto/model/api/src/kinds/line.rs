@@ -1,4 +1,13 @@
-//! How a line of the table is written: the verbs that kinds have in common, and the macro that makes rows of lines.
+//! The `kinds!` macro, which declares rows of the table of kinds, and the common sets of verbs.
+//!
+//! ```text
+//! kind Deployment "deployments" "deployment" Namespaced ["deploy"] ["all"] ALL
+//!     stored("apps", "deployments") { own "status" GPU other "scale" GPU SCALE; }
+//! ```
+//!
+//! A `kind` gives its plural, singular, scope, short names, categories, verbs, storage and
+//! subresources. The body of an `own` subresource is the object itself, and that of an `other` is
+//! the given kind. A `review` can only be created, and is never stored.
 
 pub(super) const ALL: &[&str] = &[
     "create",
@@ -17,13 +26,14 @@ pub(super) const NO_COLLECTION: &[&str] = &[
 pub(super) const CREATE: &[&str] = &["create"];
 pub(super) const UPDATE: &[&str] = &["update"];
 pub(super) const GET: &[&str] = &["get"];
+/// Get, patch and update.
 pub(super) const GPU: &[&str] = &["get", "patch", "update"];
 pub(super) const CONNECT: &[&str] = &["create", "get"];
 pub(super) const PROXY: &[&str] = &["create", "delete", "get", "patch", "update"];
 
 pub(super) const SCALE: (&str, &str, &str) = ("autoscaling", "v1", "Scale");
 
-/// Writes the rows of one neighbourhood, `RESOURCE_TYPES`, and the [`Kind`] of each stored type.
+/// Defines a file's `RESOURCE_TYPES`, and implements [`Kind`] for each stored type.
 macro_rules! kinds {
     ($( $module:ident $version:ident $group:literal in $dir:literal {
         $( kind $Kind:ident $plural:literal $singular:literal $scope:ident [$($short:literal)*] [$($category:literal)*] $verbs:ident

@@ -1,4 +1,4 @@
-//! How traffic is led, and which addresses are given out.
+//! The kinds of the `networking.k8s.io` group.
 
 use super::line::*;
 use super::*;

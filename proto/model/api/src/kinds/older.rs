@@ -1,14 +1,15 @@
-//! Versions that are served beside the one that is stored, and have no Rust type: a line each, newest first.
+//! Older API versions that are served by conversion and have no Rust type, newest first.
 //!
-//! A line names the group's module in the published schema, the version, the group, and how objects convert
-//! (`versions/`). Their types are in `caravel_schema`'s `data/older.tsv`, unless `k8s-openapi` knows them. Everything
-//! else is as the stored kind's row has it. Other groups' lines come after the groups that people mean.
+//! Each line gives the group's module in the OpenAPI schema, the version, the group and the
+//! conversion (see `versions/`). The schemas are in `caravel_schema`'s `data/older.tsv`, unless
+//! `k8s-openapi` has them. Everything else is copied from the storage version's row. A kind's
+//! former groups, such as `extensions`, come last so that clients prefer the current one.
 
 use super::{NameList, ResourceType, Storage, Text};
 use crate::conversion::Conversion;
 use crate::versions::{autoscaling as hpa, beta, ingress};
 
-/// Writes rows of the lines of each stored kind.
+/// Defines `RESOURCE_TYPES` with one row for each older version.
 macro_rules! older {
     ($( $stored:ident $kind:literal { $( $module:literal $version:literal $group:literal $conversion:path; )* } )*) => {
         pub(super) const RESOURCE_TYPES: &[ResourceType] = &[$($(
@@ -90,7 +91,8 @@ impl ResourceType {
         definition: &'static str,
         conversion: &'static Conversion,
     ) -> ResourceType {
-        // In another group they would name, and list, everything twice.
+        // In a second group, short names would be ambiguous and categories would list objects
+        // twice.
         let (short_names, categories): (&[_], &[_]) = if same(group, self.group.fixed()) {
             (self.short_names.fixed(), self.categories.fixed())
         } else {

@@ -1,4 +1,4 @@
-//! Limits of a namespace, disruptions, priorities, runtimes, admission and flow control.
+//! Kinds for quotas, disruption budgets, priorities, runtimes, admission and flow control.
 
 use super::line::*;
 use super::*;

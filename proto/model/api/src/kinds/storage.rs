@@ -1,4 +1,4 @@
-//! Volumes that outlive pods, devices, and the drivers that provide them.
+//! Kinds for persistent volumes, CSI, storage migration and dynamic resource allocation.
 
 use super::line::*;
 use super::*;

@@ -1,4 +1,4 @@
-//! The words of a row: constants for built-in kinds, made at run time for those that a definition brings.
+//! The strings of a resource type: static for built-in kinds, and owned for custom resources.
 
 use std::borrow::{Borrow, Cow};
 use std::fmt;
@@ -6,7 +6,7 @@ use std::ops::Deref;
 
 use serde::{Serialize, Serializer};
 
-/// A word that belongs to a row. It reads as a `str`; `to_owned` and `to_string` give a `String`.
+/// A static or owned string. It derefs to `str`; `to_owned` and `to_string` give a `String`.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Text(Cow<'static, str>);
 
@@ -19,7 +19,7 @@ impl Text {
         &self.0
     }
 
-    /// The word of a built-in row, while the table is put together.
+    /// The static string, for building the table at compile time. Panics if it is owned.
     pub(super) const fn fixed(&self) -> &'static str {
         match &self.0 {
             Cow::Borrowed(text) => text,

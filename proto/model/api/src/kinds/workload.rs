@@ -1,4 +1,4 @@
-//! What keeps pods running: Deployments, ReplicaSets, StatefulSets, DaemonSets, and the revisions of templates.
+//! The kinds of the `apps` group.
 
 use super::line::*;
 use super::*;

@@ -1,8 +1,9 @@
 //! HorizontalPodAutoscalers of the versions before `autoscaling/v2`.
 //!
-//! v1 and v2beta1 name each metric's target in the metric itself. v1 says the CPU's utilization alone; everything else it
-//! keeps in annotations, in upstream's form, so that an object read and written back in v1 has lost nothing. v2beta2 reads
-//! as v2 does. Follows `pkg/apis/autoscaling/{v1,v2beta1,v2beta2}/conversion.go`.
+//! v1 and v2beta1 have flat metric fields, such as `targetAverageValue` for `target.averageValue`.
+//! v1 has fields only for CPU utilization and keeps the rest in upstream's annotations, so a round
+//! trip loses nothing. v2beta2 has the shape of v2. Follows
+//! `pkg/apis/autoscaling/{v1,v2beta1,v2beta2}/conversion.go`.
 
 use serde_json::{Map, Value, json};
 
@@ -31,10 +32,10 @@ const CURRENT_METRICS: &str = "autoscaling.alpha.kubernetes.io/current-metrics";
 const CONDITIONS: &str = "autoscaling.alpha.kubernetes.io/conditions";
 const BEHAVIOR: &str = "autoscaling.alpha.kubernetes.io/behavior";
 
-/// Annotations that only stand for fields, in versions that lack these: never stored, as in upstream.
+/// The annotations that carry fields which older versions lack. As upstream, they are never stored.
 pub const STAND_INS: [&str; 4] = [METRICS, CURRENT_METRICS, CONDITIONS, BEHAVIOR];
 
-/// For each source of a metric: where a member lies in v2, and where before.
+/// For each metric source, pairs of a field's path in v2 and its name in the older versions.
 type Moves = &'static [(&'static str, &'static [(&'static str, &'static str)])];
 
 const SPEC: Moves = &[
@@ -111,11 +112,11 @@ const CURRENT: &[(&str, &str)] = &[
 
 fn v1_to_storage(hpa: &mut Members) -> Result<(), String> {
     let (mut metrics, mut current) = (
-        kept(hpa, METRICS)?.unwrap_or_default(),
-        kept(hpa, CURRENT_METRICS)?,
+        take_annotation(hpa, METRICS)?.unwrap_or_default(),
+        take_annotation(hpa, CURRENT_METRICS)?,
     );
-    gather(metrics.as_array_mut(), SPEC);
-    gather(current.as_mut().and_then(Value::as_array_mut), STATUS);
+    nest_metrics(metrics.as_array_mut(), SPEC);
+    nest_metrics(current.as_mut().and_then(Value::as_array_mut), STATUS);
     let utilization = |hpa: &mut Members, part: &str, name: &str| {
         let percent = hpa.get_mut(part)?.as_object_mut()?.remove(name)?;
         (!percent.is_null()).then_some(percent)
@@ -135,14 +136,14 @@ fn v1_to_storage(hpa: &mut Members) -> Result<(), String> {
         Some(json!([{"type": "Resource", "resource": {"name": "cpu", "current": current}}]))
     });
     set(hpa, "status", "currentMetrics", current);
-    let conditions = kept(hpa, CONDITIONS)?;
+    let conditions = take_annotation(hpa, CONDITIONS)?;
     set(hpa, "status", "conditions", conditions);
     read_behavior(hpa)
 }
 
 fn v1_from_storage(hpa: &mut Members) {
     keep_behavior(hpa);
-    let mut metrics = taken(hpa, "spec", "metrics");
+    let mut metrics = take_list(hpa, "spec", "metrics");
     let is_cpu =
         |metric: &Value| metric["type"] == "Resource" && metric["resource"]["name"] == "cpu";
     let percent = |metric: &Value| metric["resource"]["target"]["averageUtilization"].clone();
@@ -151,24 +152,24 @@ fn v1_from_storage(hpa: &mut Members) {
         .position(|metric| is_cpu(metric) && !percent(metric).is_null());
     let cpu = cpu.map(|at| percent(&metrics.remove(at)));
     set(hpa, "spec", "targetCPUUtilizationPercentage", cpu);
-    scatter(&mut metrics, SPEC);
+    flatten_metrics(&mut metrics, SPEC);
     keep(hpa, METRICS, metrics);
 
-    let mut current = taken(hpa, "status", "currentMetrics");
+    let mut current = take_list(hpa, "status", "currentMetrics");
     let percent = current
         .iter()
         .rfind(|metric| is_cpu(metric))
         .map(|metric| metric["resource"]["current"]["averageUtilization"].clone());
     set(hpa, "status", "currentCPUUtilizationPercentage", percent);
-    scatter(&mut current, STATUS);
+    flatten_metrics(&mut current, STATUS);
     keep(hpa, CURRENT_METRICS, current);
-    let conditions = taken(hpa, "status", "conditions");
+    let conditions = take_list(hpa, "status", "conditions");
     keep(hpa, CONDITIONS, conditions);
 }
 
 fn v2beta1_to_storage(hpa: &mut Members) -> Result<(), String> {
-    gather(list(hpa, "spec", "metrics"), SPEC);
-    gather(list(hpa, "status", "currentMetrics"), STATUS);
+    nest_metrics(list(hpa, "spec", "metrics"), SPEC);
+    nest_metrics(list(hpa, "status", "currentMetrics"), STATUS);
     read_behavior(hpa)
 }
 
@@ -179,7 +180,7 @@ fn v2beta1_from_storage(hpa: &mut Members) {
         ("status", "currentMetrics", STATUS),
     ] {
         if let Some(metrics) = list(hpa, part, name) {
-            scatter(metrics, moves);
+            flatten_metrics(metrics, moves);
         }
     }
 }
@@ -188,8 +189,8 @@ fn list<'a>(hpa: &'a mut Members, part: &str, name: &str) -> Option<&'a mut Vec<
     hpa.get_mut(part)?.get_mut(name)?.as_array_mut()
 }
 
-/// Takes a list out of a part of the object.
-fn taken(hpa: &mut Members, part: &str, name: &str) -> Vec<Value> {
+/// Removes and returns the list `hpa[part][name]`.
+fn take_list(hpa: &mut Members, part: &str, name: &str) -> Vec<Value> {
     let part = hpa.get_mut(part).and_then(Value::as_object_mut);
     match part.and_then(|part| part.remove(name)) {
         Some(Value::Array(items)) => items,
@@ -197,7 +198,7 @@ fn taken(hpa: &mut Members, part: &str, name: &str) -> Vec<Value> {
     }
 }
 
-/// Sets a member of a part, which is made where there is none; nothing for null.
+/// Sets `hpa[part][name]`, creating `part` if needed. Does nothing for `None` or null.
 fn set(hpa: &mut Members, part: &str, name: &str, value: Option<Value>) {
     let Some(value) = value.filter(|value| !value.is_null()) else {
         return;
@@ -207,8 +208,8 @@ fn set(hpa: &mut Members, part: &str, name: &str, value: Option<Value>) {
     }
 }
 
-/// Takes what an annotation stands for out of it.
-fn kept(hpa: &mut Members, annotation: &str) -> Result<Option<Value>, String> {
+/// Removes an annotation and parses its value as JSON.
+fn take_annotation(hpa: &mut Members, annotation: &str) -> Result<Option<Value>, String> {
     let Some(metadata) = hpa.get_mut("metadata").and_then(Value::as_object_mut) else {
         return Ok(None);
     };
@@ -226,7 +227,7 @@ fn kept(hpa: &mut Members, annotation: &str) -> Result<Option<Value>, String> {
         .map_err(|error| format!("metadata.annotations[{annotation}]: {error}"))
 }
 
-/// Keeps a list in an annotation; an empty one is none.
+/// Stores a list in an annotation, unless it is empty.
 fn keep(hpa: &mut Members, annotation: &str, items: Vec<Value>) {
     if !items.is_empty() {
         annotate(hpa, annotation, &Value::Array(items));
@@ -242,9 +243,10 @@ fn annotate(hpa: &mut Members, annotation: &str, value: &Value) {
     }
 }
 
-/// Upstream writes the behavior as its internal type has it, with capital letters, and reads either.
+/// Moves the behavior annotation into the spec. Upstream writes its keys capitalized, as in its
+/// internal type, and accepts either case.
 fn read_behavior(hpa: &mut Members) -> Result<(), String> {
-    let mut behavior = kept(hpa, BEHAVIOR)?;
+    let mut behavior = take_annotation(hpa, BEHAVIOR)?;
     if let Some(behavior) = &mut behavior {
         recase(behavior, char::to_ascii_lowercase);
     }
@@ -279,8 +281,8 @@ fn recase(value: &mut Value, case: fn(&char) -> char) {
     }
 }
 
-/// Old metrics as v2's: what belongs together comes together.
-fn gather(metrics: Option<&mut Vec<Value>>, moves: Moves) {
+/// Nests the flat fields of older metrics into v2's `metric`, `target` and `current`.
+fn nest_metrics(metrics: Option<&mut Vec<Value>>, moves: Moves) {
     for (name, moves, source) in sources(metrics.into_iter().flatten(), moves) {
         let found: Vec<_> = moves
             .iter()
@@ -302,7 +304,7 @@ fn gather(metrics: Option<&mut Vec<Value>>, moves: Moves) {
     }
 }
 
-/// Says of which type a target is, which older versions leave to its members.
+/// Sets a target's `type`, which older versions imply by the fields that are present.
 fn name_target(source: &str, target: &mut Members) {
     let has = |name: &str| target.get(name).is_some_and(|value| !value.is_null());
     let kind = match source {
@@ -311,15 +313,15 @@ fn name_target(source: &str, target: &mut Members) {
         "external" if has("value") => "Value",
         _ => "AverageValue",
     };
-    // The older object source always has a value, which is zero where the average counts.
+    // The older object source always has a `value`, which is zero if the average is the target.
     if source == "object" && kind == "AverageValue" {
         target.remove("value");
     }
     target.insert("type".to_owned(), kind.into());
 }
 
-/// v2's metrics as the older versions'.
-fn scatter(metrics: &mut [Value], moves: Moves) {
+/// Flattens v2's metrics into the form of the older versions.
+fn flatten_metrics(metrics: &mut [Value], moves: Moves) {
     for (_, moves, source) in sources(metrics.iter_mut(), moves) {
         let found: Vec<_> = moves
             .iter()
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_lost_on_the_way_out_and_back() {
+    fn a_round_trip_loses_nothing() {
         for version in ["v1", "v2beta1", "v2beta2"] {
             let mut object = all();
             from_storage(resource_type(version), &mut object);
@@ -406,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn v1_says_the_cpu_and_keeps_the_rest_in_annotations() {
+    fn v1_has_cpu_fields_and_keeps_the_rest_in_annotations() {
         let mut object = all();
         from_storage(resource_type("v1"), &mut object);
         let spec = json!({"scaleTargetRef": {"kind": "Deployment", "name": "a"}, "maxReplicas": 3, "targetCPUUtilizationPercentage": 50});
@@ -421,7 +423,7 @@ mod tests {
             r#"{"ScaleDown":{"Policies":[{"PeriodSeconds":60,"Type":"Pods","Value":1}],"StabilizationWindowSeconds":0}}"#
         );
         assert!(annotation(METRICS).contains(r#"{"object":{"metricName":"o","target":{"kind":"Service","name":"s"},"targetValue":"2"},"type":"Object"}"#));
-        // Only what is there is said: an applied configuration is a part of an object.
+        // No fields are added, because an applied configuration is a partial object.
         assert_eq!(
             stored("v1", json!({"spec": {"minReplicas": 2}}))["spec"],
             json!({"minReplicas": 2})

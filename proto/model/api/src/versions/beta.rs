@@ -50,7 +50,8 @@ pub const EXTENSIONS_DEPLOYMENT: Conversion = Conversion {
     ..REPLICA_SET
 };
 
-/// An empty selector chose no pod in `policy/v1beta1`, and chooses all in `policy/v1`. Each is spelled with a label that no pod has.
+/// An empty selector matches no pods in `policy/v1beta1`, but all pods in `policy/v1`. Conversion
+/// keeps the meaning with `Exists` or `DoesNotExist` on a label that no pod has.
 pub const BUDGET: Conversion = Conversion {
     to_storage: |object| {
         respell(object, "Exists", "DoesNotExist");
@@ -80,7 +81,8 @@ fn respell(budget: &mut Members, of_empty: &str, becomes_empty: &str) {
     }
 }
 
-/// The template's labels stand in for a missing selector. A part of an object, which has no template, gets no defaults.
+/// Applies `defaults`, and defaults a missing selector to the template's labels. A partial object
+/// without template labels is left alone.
 fn workload(object: &mut Members, defaults: &Value) -> Result<(), String> {
     let Some(spec) = object.get_mut("spec") else {
         return Ok(());
