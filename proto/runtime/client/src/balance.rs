@@ -1,13 +1,13 @@
-//! One address for all servers of a cluster: connections go to a server that is ready, and leave one that no longer is.
+//! A TCP load balancer that gives all API servers of a cluster one address, like that of k3s'
+//! agent. TLS passes through unchanged.
 //!
-//! Each server is asked `/readyz` every second. It counts as gone when it says itself that it is not
-//! ready, or has not answered for a while; then its connections are closed, as are those of a server that left the list, so
-//! that clients connect again and land elsewhere. One that refuses connections may be ending in order, and is given the time to
-//! answer what it was asked. Connections made while nobody was ready last until somebody is. What passes
-//! through is not looked into: TLS ends at the server. As k3s' agent load balancer.
+//! Each server's `/readyz` is probed every second. A server is *gone* after two failed probes in a
+//! row. Once another server is ready, the connections to a server that is gone or no longer listed
+//! are closed, so that their clients reconnect elsewhere. A server that refuses connections may be
+//! shutting down gracefully, and first gets time to finish its responses.
 //!
-//! Whoever leads is taken last of those that are ready: it has the most to do, and when it dies the others' clients only see a
-//! write that takes a little longer. Among the others chance decides, so that load spreads.
+//! New connections go to a random ready follower. The leader comes last among the ready servers: it
+//! is the busiest, and if it dies, the followers' clients only see a slower write.
 //!
 //! A server that the [`Fence`] refuses gets no connection, even if no other is left.
 
@@ -29,18 +29,19 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-const CONNECT: Duration = Duration::from_secs(2);
-const ASK: Duration = Duration::from_secs(1);
-const ANSWER: Duration = Duration::from_secs(2);
-/// Questions in a row that a server may leave unanswered, or answer with no.
-const MISSED: u32 = 2;
-/// Of one listener, with a share for each source address. The node's daemon has a listener apart from the pods'.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of consecutive failed probes after which a server is gone.
+const FAILURE_THRESHOLD: u32 = 2;
+/// The limit for one listener, shared fairly among source addresses. The node's daemon and the pods
+/// have separate listeners.
 const MAX_CONNECTIONS: usize = 4096;
-/// While no server can be reached, a client waits for so long: one that restarts is soon back.
-const PATIENCE: Duration = Duration::from_secs(1);
-const AGAIN: Duration = Duration::from_millis(50);
-/// How long a server that ends goes on answering.
-const LAST_WORDS: Duration = Duration::from_secs(10);
+/// How long a client waits while no server can be reached, in case one is restarting.
+const MAX_CLIENT_WAIT: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_millis(50);
+/// How long a server that is shutting down may take to finish its responses.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);
 
 /// What is known of one server.
 #[derive(Clone)]
@@ -64,15 +65,15 @@ impl KnownServer {
     }
 }
 
-/// In the order in which they are tried.
+/// A server's health, in order of preference for new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum State {
     Ready,
-    /// Ready, and leads the others.
+    /// Ready, and the leader.
     Leads,
-    /// Not asked yet.
+    /// Not probed yet.
     Unknown,
-    /// Nobody listens any more.
+    /// The server refuses connections.
     Refuses,
     Gone,
 }
@@ -85,8 +86,8 @@ impl State {
 
 type ServerList = Arc<watch::Sender<Vec<KnownServer>>>;
 
-/// Takes connections until `end`, and returns when the last of them has ended. `servers` are URLs, which may change; `ca` is the
-/// cluster's, PEM.
+/// Accepts connections until `end`, and returns when the last one has closed. `servers` are URLs,
+/// which may change. `ca` is the cluster's CA, as PEM.
 pub async fn run(
     listeners: Vec<TcpListener>,
     servers: watch::Receiver<Vec<String>>,
@@ -111,28 +112,28 @@ pub async fn run_with_changing_ca(
     fence: watch::Sender<Fence>,
     end: CancellationToken,
 ) {
-    let places: ServerList = Arc::new(watch::Sender::new(Vec::new()));
+    let backends: ServerList = Arc::new(watch::Sender::new(Vec::new()));
     let accepting = listeners
         .into_iter()
-        .map(|listener| accept(listener, MAX_CONNECTIONS, places.clone(), &end));
+        .map(|listener| accept(listener, MAX_CONNECTIONS, backends.clone(), &end));
     tokio::select! {
-        () = probe_all(servers, ca, fence, places.clone()) => {}
+        () = probe_all(servers, ca, fence, backends.clone()) => {}
         _ = join_all(accepting) => {}
     }
 }
 
-/// Keeps one prober for every server there is.
+/// Runs one prober for each listed server.
 async fn probe_all(
     mut servers: watch::Receiver<Vec<String>>,
     ca: watch::Receiver<String>,
     fence: watch::Sender<Fence>,
-    places: ServerList,
+    backends: ServerList,
 ) {
     let mut probers: BTreeMap<String, (KnownServer, JoinSet<()>)> = BTreeMap::new();
     loop {
         let urls = servers.borrow_and_update().clone();
         probers.retain(|url, _| urls.contains(url));
-        let is_listed = |address: &str| probers.values().any(|(it, _)| it.address == address);
+        let is_listed = |address: &str| probers.values().any(|(known, _)| known.address == address);
         fence.send_modify(|fence| fence.retain(is_listed));
         for url in &urls {
             if probers.contains_key(url) {
@@ -142,21 +143,21 @@ async fn probe_all(
                 tracing::warn!(url, "not a server's URL");
                 continue;
             };
-            let place = KnownServer {
+            let backend = KnownServer {
                 address,
                 state: Arc::new(watch::Sender::new(State::Unknown)),
                 source: watch::Sender::default(),
                 fence: fence.clone(),
             };
-            let probing = probe(url.clone(), ca.clone(), place.clone());
-            probers.insert(url.clone(), (place, spawn::owned(probing)));
+            let probing = probe(url.clone(), ca.clone(), backend.clone());
+            probers.insert(url.clone(), (backend, spawn::owned(probing)));
         }
         let now = urls
             .iter()
             .filter_map(|url| Some(probers.get(url)?.0.clone()));
-        places.send_replace(now.collect());
+        backends.send_replace(now.collect());
         if servers.changed().await.is_err() {
-            // The list is final; the probers go on.
+            // The list can no longer change, but the probers must keep running.
             std::future::pending::<()>().await;
         }
     }
@@ -194,7 +195,7 @@ async fn probe_with(url: String, ca: String, server: &KnownServer) {
     };
     let mut missed = 0;
     loop {
-        let answer = timeout(ANSWER, ask(&client, server)).await;
+        let answer = timeout(PROBE_TIMEOUT, check_readyz(&client, server)).await;
         missed = if matches!(answer, Ok(Ok(_))) {
             0
         } else {
@@ -206,21 +207,21 @@ async fn probe_with(url: String, ca: String, server: &KnownServer) {
         let is = match answer {
             _ if !server.is_admitted() => State::Gone,
             Ok(Ok(answer)) => answer,
-            Ok(Err(NotReady)) | Err(_) if missed >= MISSED => State::Gone,
-            // As it was, until it is sure.
+            Ok(Err(NotReady)) | Err(_) if missed >= FAILURE_THRESHOLD => State::Gone,
+            // Keep the state until enough probes have failed.
             Ok(Err(NotReady)) | Err(_) => *state.borrow(),
         };
         if state.send_if_modified(|was| std::mem::replace(was, is) != is) {
             tracing::info!(server = %url, state = ?is, "the API server");
         }
-        sleep(ASK).await;
+        sleep(PROBE_INTERVAL).await;
     }
 }
 
 struct NotReady;
 
-/// How it is ready, or that it refuses to be asked.
-async fn ask(client: &kube::Client, server: &KnownServer) -> Result<State, NotReady> {
+/// Requests `/readyz`, and updates the fence and the source address from the response.
+async fn check_readyz(client: &kube::Client, server: &KnownServer) -> Result<State, NotReady> {
     let request = http::Request::get("/readyz")
         .body(kube::client::Body::empty())
         .map_err(|_| NotReady)?;
@@ -246,7 +247,7 @@ async fn ask(client: &kube::Client, server: &KnownServer) -> Result<State, NotRe
         let source = header.and_then(|header| header.to_str().ok()?.parse().ok());
         (server.source).send_replace(source.map_or(Source::NotReported, Source::Address));
     }
-    // Read to its end, so that the connection serves the next question, too.
+    // Drain the body, so that the next probe can reuse the connection.
     let whole = body.collect_bytes().await;
     match (whole, answer.headers.contains_key(caravel_rpc::LEADS)) {
         (Ok(_), leads) if answer.status.is_success() => {
@@ -268,8 +269,8 @@ fn refused(error: &(dyn std::error::Error + 'static)) -> bool {
     false
 }
 
-/// Takes connections until `end`, `most` at once, and returns when the last of them has ended.
-async fn accept(listener: TcpListener, most: usize, places: ServerList, end: &CancellationToken) {
+/// Accepts up to `most` concurrent connections until `end`, and returns when the last has closed.
+async fn accept(listener: TcpListener, most: usize, backends: ServerList, end: &CancellationToken) {
     let pool = Pool::new(most);
     let mut connections = JoinSet::new();
     loop {
@@ -279,7 +280,7 @@ async fn accept(listener: TcpListener, most: usize, places: ServerList, end: &Ca
             Some(Ok(accepted)) => accepted,
             Some(Err(error)) => {
                 tracing::warn!(%error, "accepting a connection");
-                sleep(ASK).await;
+                sleep(PROBE_INTERVAL).await;
                 continue;
             }
         };
@@ -287,75 +288,88 @@ async fn accept(listener: TcpListener, most: usize, places: ServerList, end: &Ca
             tracing::debug!(%source, "the source has its share of connections: closing another");
             continue;
         };
-        let places = places.subscribe();
+        let backends = backends.subscribe();
         spawn::spawn(&mut connections, async move {
             tokio::select! {
-                () = serve(client, places) => {}
+                () = serve(client, backends) => {}
                 () = permit.revoked() => {}
             }
         });
     }
-    // Whoever listens beside it takes what comes from now on.
+    // Close the listener first, so that another one on the same port gets the new connections.
     drop(listener);
     while connections.join_next().await.is_some() {}
 }
 
-async fn serve(mut client: TcpStream, places: watch::Receiver<Vec<KnownServer>>) {
+async fn serve(mut client: TcpStream, backends: watch::Receiver<Vec<KnownServer>>) {
     let begun = Instant::now();
-    let (mut server, place) = loop {
-        let known = places.borrow().clone();
-        match reach(&known).await {
+    let (mut server, backend) = loop {
+        let known = backends.borrow().clone();
+        match connect_to_best(&known).await {
             Some(reached) => break reached,
-            None if begun.elapsed() >= PATIENCE => return,
-            None => sleep(AGAIN).await,
+            None if begun.elapsed() >= MAX_CLIENT_WAIT => return,
+            None => sleep(RECONNECT_DELAY).await,
         }
     };
-    // Small messages; a socket that cannot be set is only slower.
+    // Messages are small. A failure to set the option only adds latency.
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
     // The node's own daemons connect from loopback, and pods from their addresses.
-    let is_daemon = client.peer_addr().is_ok_and(|it| it.ip().is_loopback());
-    // The copy borrows the stream, so this has a second descriptor until the server has responded to a probe.
+    let is_daemon = client.peer_addr().is_ok_and(|peer| peer.ip().is_loopback());
+    // The copy borrows the stream, so keepalive uses a second descriptor until the server has
+    // responded to a probe.
     let socket = SockRef::from(&server).try_clone();
     let keepalive =
-        async { keepalive::behind_nat(&socket?, place.source.subscribe(), is_daemon).await };
+        async { keepalive::behind_nat(&socket?, backend.source.subscribe(), is_daemon).await };
     tokio::select! {
-        // Either end may close or break; that is their affair.
+        // Either side may close or fail, and neither case needs handling.
         _ = copy_bidirectional(&mut client, &mut server) => {}
-        () = to_be_left(&place, places) => {}
-        () = place.fenced_off() => {}
+        () = should_fail_over(&backend, backends) => {}
+        () = backend.fenced_off() => {}
         () = keepalive.then(|_| std::future::pending()) => {}
     }
 }
 
-/// The first server that takes a connection, of those that are ready if one of them does.
-async fn reach(places: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
-    let mut places: Vec<_> = places.iter().filter(|it| it.is_admitted()).collect();
-    places
-        .sort_by_cached_key(|place| (*place.state.borrow(), caravel_host::random::value::<u32>()));
-    for place in places {
-        if let Ok(Ok(stream)) = timeout(CONNECT, caravel_host::net::connect(&place.address)).await {
-            return Some((stream, place.clone()));
+/// Connects to the most preferred admitted server that accepts.
+async fn connect_to_best(backends: &[KnownServer]) -> Option<(TcpStream, KnownServer)> {
+    let mut backends: Vec<_> = backends
+        .iter()
+        .filter(|server| server.is_admitted())
+        .collect();
+    backends.sort_by_cached_key(|backend| {
+        (
+            *backend.state.borrow(),
+            caravel_host::random::value::<u32>(),
+        )
+    });
+    for backend in backends {
+        if let Ok(Ok(stream)) = timeout(
+            CONNECT_TIMEOUT,
+            caravel_host::net::connect(&backend.address),
+        )
+        .await
+        {
+            return Some((stream, backend.clone()));
         }
     }
     None
 }
 
-/// Returns when `place` is gone, or no longer listed, and some other server is ready: where nobody is, any is as good.
-async fn to_be_left(place: &KnownServer, mut places: watch::Receiver<Vec<KnownServer>>) {
-    let same = |other: &KnownServer| Arc::ptr_eq(&other.state, &place.state);
+/// Returns when `backend` is gone or no longer listed, and another server is ready to take over.
+async fn should_fail_over(backend: &KnownServer, mut backends: watch::Receiver<Vec<KnownServer>>) {
+    let same = |other: &KnownServer| Arc::ptr_eq(&other.state, &backend.state);
     loop {
-        let mut listed = places.clone();
+        let mut listed = backends.clone();
         tokio::select! {
-            () = gone(place.state.subscribe()) => {}
+            () = gone(backend.state.subscribe()) => {}
             _ = listed.wait_for(|known| !known.iter().any(same)) => {}
         }
-        let known = places.borrow_and_update().clone();
+        let known = backends.borrow_and_update().clone();
         tokio::select! {
-            () = somebody_ready(&known) => {}
-            Ok(()) = places.changed() => continue,
+            () = any_ready(&known) => {}
+            Ok(()) = backends.changed() => continue,
         }
-        // It may be the one that is ready again.
-        if !place.state.borrow().is_ready() || !known.iter().any(same) {
+        // The server that became ready may be this one.
+        if !backend.state.borrow().is_ready() || !known.iter().any(same) {
             return;
         }
     }
@@ -364,16 +378,16 @@ async fn to_be_left(place: &KnownServer, mut places: watch::Receiver<Vec<KnownSe
 async fn gone(mut state: watch::Receiver<State>) {
     let ends = state.wait_for(|state| matches!(state, State::Refuses | State::Gone));
     if ends.await.is_ok_and(|state| *state == State::Refuses) {
-        // What was killed has closed its connections already.
-        sleep(LAST_WORDS).await;
+        // Allow for a graceful shutdown. A killed server has already closed its connections.
+        sleep(SHUTDOWN_GRACE).await;
     }
 }
 
-async fn somebody_ready(places: &[KnownServer]) {
-    if places.is_empty() {
+async fn any_ready(backends: &[KnownServer]) {
+    if backends.is_empty() {
         return std::future::pending().await;
     }
-    let mut each: Vec<_> = places.iter().map(|one| one.state.subscribe()).collect();
+    let mut each: Vec<_> = backends.iter().map(|one| one.state.subscribe()).collect();
     let ready = each
         .iter_mut()
         .map(|one| one.wait_for(|state| state.is_ready()).boxed());
@@ -388,13 +402,13 @@ mod tests {
     async fn server() -> (KnownServer, TcpListener) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let place = KnownServer {
+        let backend = KnownServer {
             address,
             state: Arc::new(watch::Sender::new(State::Ready)),
             source: watch::Sender::default(),
             fence: watch::Sender::default(),
         };
-        (place, listener)
+        (backend, listener)
     }
 
     #[tokio::test]
@@ -404,10 +418,10 @@ mod tests {
         second.state.send_replace(State::Leads);
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = front.local_addr().unwrap();
-        let places: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
+        let backends: ServerList = Arc::new(watch::Sender::new(vec![first.clone(), second]));
         let mut running = JoinSet::new();
         let end = CancellationToken::new();
-        running.spawn(async move { accept(front, 9, places, &end).await });
+        running.spawn(async move { accept(front, 9, backends, &end).await });
         let mut client = TcpStream::connect(address).await.unwrap();
         let (mut there, _) = at_first.accept().await.unwrap();
         there.write_all(b"1").await.unwrap();
@@ -422,12 +436,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_pod_that_holds_all_connections_loses_one_to_another() {
-        let (place, server) = server().await;
+        let (backend, server) = server().await;
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = front.local_addr().unwrap();
-        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
         let mut running = JoinSet::new();
-        running.spawn(async move { accept(front, 2, places, &CancellationToken::new()).await });
+        running.spawn(async move { accept(front, 2, backends, &CancellationToken::new()).await });
         let connect = async |host: u8| {
             let socket = tokio::net::TcpSocket::new_v4().unwrap();
             socket.bind(([127, 0, 0, host], 0).into()).unwrap();
@@ -443,13 +457,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_ends_takes_no_more_also_when_it_is_full() {
-        let (place, server) = server().await;
+    async fn a_stopping_balancer_closes_its_listener_even_when_full() {
+        let (backend, server) = server().await;
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = front.local_addr().unwrap();
-        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
         let end = CancellationToken::new();
-        let mut accepting = Box::pin(accept(front, 1, places, &end));
+        let mut accepting = Box::pin(accept(front, 1, backends, &end));
         let client = async {
             let client = TcpStream::connect(address).await.unwrap();
             (client, server.accept().await.unwrap())
@@ -466,17 +480,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_ready_is_tried_first_and_all_are_tried() {
+    async fn ready_servers_are_tried_first_and_all_are_tried() {
         use State::{Gone, Leads, Ready, Refuses, Unknown};
         let (first, at_first) = server().await;
         let (second, at_second) = server().await;
-        let places = [first, second];
+        let backends = [first, second];
         let reached = async |states: [State; 2]| {
-            for (place, state) in places.iter().zip(states) {
-                place.state.send_replace(state);
+            for (backend, state) in backends.iter().zip(states) {
+                backend.state.send_replace(state);
             }
-            let (_, place) = reach(&places).await?;
-            places.iter().position(|one| one.address == place.address)
+            let (_, backend) = connect_to_best(&backends).await?;
+            backends
+                .iter()
+                .position(|one| one.address == backend.address)
         };
         let mut both = [false; 2];
         while both != [true; 2] {
@@ -494,12 +510,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_is_left_for_a_server_that_is_ready() {
+    async fn a_connection_fails_over_to_a_ready_server() {
         use State::{Gone, Ready, Unknown};
         let (first, _) = server().await;
         let (second, _) = server().await;
         let (list, known) = watch::channel(vec![first.clone(), second.clone()]);
-        // A connection to the first, made while nobody was ready.
+        // A connection to the first server, opened while none was ready.
         for steps in [
             vec![
                 ((Gone, Gone), false),
@@ -519,7 +535,7 @@ mod tests {
                 ((Gone, Ready), true),
             ],
         ] {
-            let mut left = Box::pin(to_be_left(&first, known.clone()));
+            let mut left = Box::pin(should_fail_over(&first, known.clone()));
             for (states, expected) in steps {
                 first.state.send_replace(states.0);
                 second.state.send_replace(states.1);
@@ -529,7 +545,7 @@ mod tests {
         first.state.send_replace(Gone);
         second.state.send_replace(Ready);
         list.send_replace(vec![first.clone()]);
-        let mut left = Box::pin(to_be_left(&first, known.clone()));
+        let mut left = Box::pin(should_fail_over(&first, known.clone()));
         assert!(
             (&mut left).now_or_never().is_none(),
             "the other is not listed yet"
@@ -538,39 +554,39 @@ mod tests {
         assert!((&mut left).now_or_never().is_some());
 
         first.state.send_replace(Ready);
-        let mut left = Box::pin(to_be_left(&first, known.clone()));
+        let mut left = Box::pin(should_fail_over(&first, known.clone()));
         assert!((&mut left).now_or_never().is_none());
         list.send_replace(vec![second]);
         assert!((&mut left).now_or_never().is_some(), "no longer listed");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_ends_is_heard_to_the_end() {
-        let (place, _) = server().await;
+    async fn a_server_that_shuts_down_may_finish_its_responses() {
+        let (backend, _) = server().await;
         let begun = Instant::now();
-        place.state.send_replace(State::Refuses);
-        gone(place.state.subscribe()).await;
-        assert_eq!(begun.elapsed(), LAST_WORDS);
-        place.state.send_replace(State::Gone);
-        gone(place.state.subscribe()).await;
-        assert_eq!(begun.elapsed(), LAST_WORDS, "at once");
+        backend.state.send_replace(State::Refuses);
+        gone(backend.state.subscribe()).await;
+        assert_eq!(begun.elapsed(), SHUTDOWN_GRACE);
+        backend.state.send_replace(State::Gone);
+        gone(backend.state.subscribe()).await;
+        assert_eq!(begun.elapsed(), SHUTDOWN_GRACE, "at once");
     }
 
     #[tokio::test]
     async fn a_server_that_restarts_is_waited_for() {
-        let (place, listener) = server().await;
-        let address = place.address.clone();
+        let (backend, listener) = server().await;
+        let address = backend.address.clone();
         drop(listener);
         let front = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(front.local_addr().unwrap())
             .await
             .unwrap();
-        let places: ServerList = Arc::new(watch::Sender::new(vec![place]));
+        let backends: ServerList = Arc::new(watch::Sender::new(vec![backend]));
         let mut running = JoinSet::new();
         let end = CancellationToken::new();
-        running.spawn(async move { accept(front, 9, places, &end).await });
+        running.spawn(async move { accept(front, 9, backends, &end).await });
         client.write_all(b"1").await.unwrap();
-        sleep(AGAIN).await;
+        sleep(RECONNECT_DELAY).await;
         let back = TcpListener::bind(address).await.unwrap();
         let (mut there, _) = back.accept().await.unwrap();
         assert_eq!(there.read_u8().await.unwrap(), b'1');

@@ -1,6 +1,7 @@
-//! One `kube` client for a cluster of several servers: the first that answers.
+//! Builds `kube` clients for a cluster with several servers.
 //!
-//! A client stays with its server. Who sees its requests fail connects again, and so moves to a living one.
+//! A client stays with the first server that accepted a connection. To fail over, the caller
+//! connects again when its requests fail.
 
 pub use crate::error::ConnectError;
 use crate::error::{parse_url, setup_failed};
@@ -17,16 +18,16 @@ use tower::buffer::BufferLayer;
 use tower::retry::{Policy, RetryLayer};
 use tower::{BoxError, Service};
 
-/// Servers are asked in order, each for this long.
-const PROBE: Duration = Duration::from_secs(3);
-/// What is refused for the moment (429, 503) is asked again so often, after pauses between these.
-const TRIES: u32 = 3;
-const SOONEST: Duration = Duration::from_millis(100);
-const LATEST: Duration = Duration::from_secs(1);
+/// The connect timeout for each server. Servers are tried in order.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The retry limit after a 429 or 503, followed by the bounds of the back-off.
+const MAX_RETRIES: u32 = 3;
+const MIN_RETRY_DELAY: Duration = Duration::from_millis(100);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Requests of one client that may wait to be sent.
-const UNDER_WAY: usize = 1024;
+const MAX_QUEUED_REQUESTS: usize = 1024;
 
-/// Who the client is. Everything is PEM text, not a path.
+/// The client's credentials. Certificates and keys are PEM text, not paths.
 #[derive(Clone, Debug)]
 pub enum Credential {
     Certificate {
@@ -61,7 +62,7 @@ pub struct Config {
     pub namespace: Option<String>,
 }
 
-/// Makes ring the process's TLS provider; calling it again does no harm.
+/// Installs ring as the process's TLS provider. Idempotent.
 pub fn install_crypto() {
     let _ = caravel_tls::provider().install_default();
 }
@@ -147,7 +148,7 @@ fn kube_config(config: &Config, server: &str) -> Result<kube::Config, ConnectErr
     }
     kube.root_cert = Some(cas);
     kube.connect_timeout = Some(CONNECT_TIMEOUT);
-    // It would go on for minutes at a server out of touch.
+    // kube's own retries would go on for minutes against a server that has lost its quorum.
     kube.default_retry = false;
     kube.headers.push(user_agent());
     namespace(config).clone_into(&mut kube.default_namespace);
@@ -170,18 +171,20 @@ where
     B: hyper::body::Body<Data = hyper::body::Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
 {
-    let again = RetryPolicy::new(SOONEST, LATEST, TRIES, true).map_err(setup_failed)?;
+    let again = RetryPolicy::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY, MAX_RETRIES, true)
+        .map_err(setup_failed)?;
     Ok(stack
-        .with_layer(&BufferLayer::new(UNDER_WAY))
-        .with_layer(&RetryLayer::new(Refused(again)))
+        .with_layer(&BufferLayer::new(MAX_QUEUED_REQUESTS))
+        .with_layer(&RetryLayer::new(RetryExceptTimeout(again)))
         .build())
 }
 
-/// As kube's, but for 504: what became of the request is unknown then, and whoever made it decides whether it is made again.
+/// kube's retry policy, except that 504 is not retried: the request's outcome is unknown, so the
+/// caller must decide.
 #[derive(Clone)]
-struct Refused(RetryPolicy);
+struct RetryExceptTimeout(RetryPolicy);
 
-impl<B> Policy<Request<Body>, Response<B>, BoxError> for Refused {
+impl<B> Policy<Request<Body>, Response<B>, BoxError> for RetryExceptTimeout {
     type Future = tokio::time::Sleep;
 
     fn retry(
@@ -211,12 +214,12 @@ async fn first_reachable(servers: &[String]) -> Result<String, ConnectError> {
     let mut refused = Vec::new();
     for server in servers {
         let address = authority(server)?;
-        match tokio::time::timeout(PROBE, caravel_host::net::connect(&address)).await {
+        match tokio::time::timeout(PROBE_TIMEOUT, caravel_host::net::connect(&address)).await {
             Ok(Ok(_)) => return Ok(server.clone()),
             Ok(Err(error)) => refused.push(format!("{server}: {error}")),
             Err(_) => refused.push(format!(
                 "{server}: no response within {} s",
-                PROBE.as_secs()
+                PROBE_TIMEOUT.as_secs()
             )),
         }
     }
@@ -255,7 +258,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_what_was_not_done_is_asked_again() {
+    async fn only_requests_that_had_no_effect_are_retried() {
         for (status, again) in [
             (429_u16, true),
             (503, true),
@@ -263,7 +266,9 @@ mod tests {
             (500, false),
             (200, false),
         ] {
-            let mut policy = Refused(RetryPolicy::new(SOONEST, LATEST, TRIES, true).unwrap());
+            let mut policy = RetryExceptTimeout(
+                RetryPolicy::new(MIN_RETRY_DELAY, MAX_RETRY_DELAY, MAX_RETRIES, true).unwrap(),
+            );
             let answer = Response::builder().status(status).body(()).unwrap();
             let asked = policy.retry(&mut Request::new(Body::empty()), &mut Ok(answer));
             assert_eq!(asked.is_some(), again, "{status}");

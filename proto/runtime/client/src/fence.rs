@@ -1,6 +1,9 @@
-//! Keeps a machine from the servers of a cluster that was replaced by a restore or a reset (ADR 52).
+//! Keeps a machine away from the servers of a cluster that was replaced by a restore or a reset
+//! (ADR 52).
 //!
-//! Both clusters have the same CA, so TLS does not tell them apart. The highest generation wins.
+//! Both clusters have the same CA, so TLS cannot tell them apart. Instead, each server reports its
+//! cluster's ID and *generation*, which a restore or reset raises. The machine adopts the highest
+//! generation that it sees, and the *fence* admits only that cluster's servers.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -23,11 +26,12 @@ impl Cluster {
     }
 }
 
-/// The own cluster, and that of each server.
+/// The cluster that this machine belongs to, and the one that each server has reported.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Fence {
     pub own: Option<Cluster>,
-    /// By address. `None` is a server of an earlier release, which reports no cluster.
+    /// Each server's cluster, by address. `None` is a server of an earlier release, which reports
+    /// none.
     servers: BTreeMap<String, Option<Cluster>>,
 }
 
@@ -55,15 +59,20 @@ impl Fence {
         };
         match self.servers.get(address) {
             Some(Some(cluster)) => cluster == own,
-            // An earlier release runs the replaced cluster, unless all servers were downgraded.
-            Some(None) => !self.servers.values().flatten().any(|it| it == own),
+            // Assume that such a server runs the replaced cluster, unless all servers were
+            // downgraded.
+            Some(None) => !self
+                .servers
+                .values()
+                .flatten()
+                .any(|reported| reported == own),
             None => false,
         }
     }
 
     /// Records a server's response. True if that changed anything.
     pub(crate) fn responded(&mut self, address: &str, cluster: Option<Cluster>) -> bool {
-        let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|it| it.generation);
+        let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|known| known.generation);
         let is_newer = generation(&cluster) > generation(&self.own);
         if is_newer {
             self.own.clone_from(&cluster);
@@ -71,7 +80,8 @@ impl Fence {
         self.servers.insert(address.to_owned(), cluster.clone()) != Some(cluster) || is_newer
     }
 
-    /// Records that a server is down. An admitted one stays so, so that clients need not wait for a probe after its restart.
+    /// Records that a server is down. An admitted server stays admitted, so that clients need not
+    /// wait for a probe after its restart.
     pub(crate) fn failed(&mut self, address: &str) -> bool {
         !self.admits(address) && self.servers.remove(address).is_some()
     }

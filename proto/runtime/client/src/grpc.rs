@@ -13,18 +13,19 @@ use tower::util::BoxCloneSyncService;
 /// A channel that sends the client's credentials with every call.
 pub type Channel = BoxCloneSyncService<http::Request<Body>, http::Response<Body>, tonic::Status>;
 
-/// For a connection and, again, for its handshake: a server that is stopped takes connections, and says nothing.
+/// The timeout for connecting and for the handshake. A stopped server process accepts TCP
+/// connections but never responds.
 const CONNECT: Duration = Duration::from_secs(3);
 
-/// A channel to the first server that shakes hands.
+/// A channel to the first server that completes a handshake.
 ///
 /// # Errors
-/// No server that answers, or a certificate that cannot be used.
+/// No server responds, or a certificate cannot be used.
 pub async fn channel(config: &Config) -> Result<Channel, ConnectError> {
     Ok(first(config).await?.1)
 }
 
-/// The first server that shakes hands.
+/// The URL of the first server that completes a handshake.
 ///
 /// # Errors
 /// As [`channel`].
@@ -60,7 +61,7 @@ fn dial(session: &Session, server: &str) -> Result<Dialing, ConnectError> {
     // With an https endpoint, tonic would add its own TLS to the connector's.
     let endpoint = Endpoint::from_shared(format!("http://{}", connect::authority(server)?));
     let endpoint = endpoint.map_err(setup_failed)?;
-    // A channel connects again by itself.
+    // The channel reconnects by itself.
     let endpoint = endpoint.origin(url.clone()).connect_timeout(CONNECT);
     let connector = session.connector(server, "h2")?;
     let connector = connector.map_request(move |_: http::Uri| url.clone());

@@ -1,7 +1,8 @@
-//! Joining a cluster: shows a server the token, and believes only a server whose CA has the hash that the token names.
+//! Joins a cluster with a token, which contains the hash of the cluster's CA.
 //!
-//! The server sends its CA at the end of its TLS chain. That certificate is trusted if and only if its SHA-256 is the
-//! expected one, and the chain and the server's name are then checked as always; the secret leaves only after that.
+//! The server sends its CA at the end of its TLS chain. That certificate is trusted only if its
+//! SHA-256 matches the hash. The chain and the server's name are then verified as usual, and only
+//! after that is the token's secret sent.
 
 mod survey;
 
@@ -90,14 +91,15 @@ impl JoinError {
     }
 }
 
-/// Where to join, and how to know that it is the right place.
+/// The servers to join, and the CA hash that authenticates them.
 #[derive(Clone, Debug, Default)]
 pub struct JoinTarget {
-    /// `https://ADDRESS:PORT`, asked in order.
+    /// `https://ADDRESS:PORT`, tried in order.
     pub servers: Vec<String>,
     /// SHA-256 of the cluster CA's certificate (DER), hex.
     pub ca_hash: String,
-    /// Has the cluster that the machine belongs to, if any, and learns a newer one from the servers.
+    /// Holds the machine's current cluster, if any, and is updated when a server reports a newer
+    /// one.
     pub fence: watch::Sender<Fence>,
 }
 
@@ -110,13 +112,14 @@ pub async fn join(
     request: SignNodeRequest,
 ) -> Result<SignNodeResponse, JoinError> {
     let request = &request;
-    let ask = move |mut client: JoinClient<Channel>| async move {
+    let call = move |mut client: JoinClient<Channel>| async move {
         client.sign_node(request.clone()).await
     };
-    first_that_answers(target, None, ask).await
+    call_first_responding(target, None, call).await
 }
 
-/// Exchanges a node's certificates for new ones: as joining, without a token, by the client certificate (PEM) that it has.
+/// Renews a node's certificates. Like [`join`], but it authenticates with the current client
+/// certificate (PEM) instead of a token.
 ///
 /// # Errors
 /// See [`JoinError`].
@@ -127,10 +130,10 @@ pub async fn renew(
     request: SignNodeRequest,
 ) -> Result<SignNodeResponse, JoinError> {
     let request = &request;
-    let ask = move |mut client: JoinClient<Channel>| async move {
+    let call = move |mut client: JoinClient<Channel>| async move {
         client.sign_node(request.clone()).await
     };
-    first_that_answers(target, Some((cert, key)), ask).await
+    call_first_responding(target, Some((cert, key)), call).await
 }
 
 /// Joins as a server.
@@ -142,10 +145,10 @@ pub async fn join_server(
     request: SignServerRequest,
 ) -> Result<SignServerResponse, JoinError> {
     let request = &request;
-    let ask = move |mut client: JoinClient<Channel>| async move {
+    let call = move |mut client: JoinClient<Channel>| async move {
         client.sign_server(request.clone()).await
     };
-    first_that_answers(target, None, ask).await
+    call_first_responding(target, None, call).await
 }
 
 /// Fails if none of `servers` is a valid URL, which no retry would change.
@@ -166,10 +169,10 @@ pub fn check_servers(servers: &[String]) -> Result<(), JoinError> {
 /// A client certificate and its key, in PEM.
 type ClientCertificate<'a> = Option<(&'a str, &'a str)>;
 
-async fn first_that_answers<A, F>(
+async fn call_first_responding<A, F>(
     target: &JoinTarget,
-    shown: ClientCertificate<'_>,
-    ask: impl Fn(JoinClient<Channel>) -> F,
+    identity: ClientCertificate<'_>,
+    call: impl Fn(JoinClient<Channel>) -> F,
 ) -> Result<A, JoinError>
 where
     F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
@@ -177,9 +180,9 @@ where
     check_servers(&target.servers)?;
     let mut last = JoinError::NoServers;
     for candidate in Box::pin(survey::candidates(target)).await {
-        // Only such servers are left.
+        // Servers of a replaced cluster come last, so an error means that no others are left.
         let server = candidate?;
-        match tokio::time::timeout(DEADLINE, join_at(server, target, shown, &ask)).await {
+        match tokio::time::timeout(DEADLINE, join_at(server, target, identity, &call)).await {
             Ok(Ok(response)) => return Ok(response),
             Ok(Err(error)) if error.is_temporary() => last = error,
             Ok(Err(error)) => return Err(error),
@@ -197,7 +200,7 @@ where
 async fn channel(
     server: &str,
     ca_hash: &str,
-    shown: ClientCertificate<'_>,
+    identity: ClientCertificate<'_>,
 ) -> Result<Channel, JoinError> {
     let address =
         authority(server).map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
@@ -214,13 +217,14 @@ async fn channel(
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
     let name = ServerName::try_from(host)
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
-    let connector = pinned(ca_hash, shown).map_err(|e| JoinError::Refused {
+    let connector = pinned(ca_hash, identity).map_err(|e| JoinError::Refused {
         server: server.to_owned(),
         message: format!("the client certificate cannot be used: {e}"),
     })?;
     let tls = connector.connect(name, tcp).await;
     let tls = tls.map_err(|error| JoinError::of_handshake(server, &error))?;
-    // The connection is made already; the connector hands it out once. The scheme is http because TLS is below it.
+    // The connector hands out the established connection once. The scheme is http because the
+    // stream is already TLS.
     let mut connection = Some(TokioIo::new(tls));
     let connector = tower::service_fn(move |_: http::Uri| {
         let connection = connection
@@ -239,21 +243,21 @@ async fn channel(
 async fn join_at<A, F>(
     server: &str,
     target: &JoinTarget,
-    shown: ClientCertificate<'_>,
-    ask: impl Fn(JoinClient<Channel>) -> F,
+    identity: ClientCertificate<'_>,
+    call: impl Fn(JoinClient<Channel>) -> F,
 ) -> Result<A, JoinError>
 where
     F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
 {
-    let channel = channel(server, &target.ca_hash, shown).await?;
+    let channel = channel(server, &target.ca_hash, identity).await?;
     let refused = |message: String| JoinError::Refused {
         server: server.to_owned(),
         message,
     };
-    let answer = ask(JoinClient::new(channel))
+    let answer = call(JoinClient::new(channel))
         .await
         .map_err(|status| match status.code() {
-            // What the server itself says has no cause on this side.
+            // A status that the server sent has no source, unlike a transport error.
             tonic::Code::Unavailable if std::error::Error::source(&status).is_none() => {
                 JoinError::Later {
                     server: server.to_owned(),
@@ -268,14 +272,14 @@ where
     survey::verify(target, server, answer)
 }
 
-fn pinned(ca_hash: &str, shown: ClientCertificate<'_>) -> Result<TlsConnector, rustls::Error> {
+fn pinned(ca_hash: &str, identity: ClientCertificate<'_>) -> Result<TlsConnector, rustls::Error> {
     let provider = Arc::new(caravel_tls::provider());
     let config = ClientConfig::builder_with_provider(provider.clone())
         .with_safe_default_protocol_versions()
         .expect("ring serves TLS 1.2 and 1.3")
         .dangerous()
         .with_custom_certificate_verifier(pinned_ca(ca_hash.to_ascii_lowercase(), provider));
-    let mut config = match shown {
+    let mut config = match identity {
         None => config.with_no_client_auth(),
         Some((cert, key)) => {
             let unreadable =

@@ -1,6 +1,8 @@
-//! Finds a dead path to a server within seconds, as after a NAT has dropped its table. The probes also keep a NAT's entry alive.
+//! TCP keepalive that detects a dead path to a server within seconds, as after a NAT has dropped
+//! its table. The probes also keep the NAT's entry alive.
 //!
-//! Packet loss looks the same, so only tunnels and connections through NAT use this. Others are probed slowly.
+//! Packet loss looks the same as a dead path, so only tunnels and connections through NAT get the
+//! fast probes.
 
 use socket2::{SockRef, Socket, TcpKeepalive};
 use std::io;
@@ -15,18 +17,19 @@ const RETRIES: u32 = 5;
 /// Allows four retransmissions with a round trip of 400 ms.
 const UNACKNOWLEDGED: Duration = Duration::from_secs(8);
 
-/// Without NAT. The probe gets a reset from a server that has rebooted, and two minutes of packet loss are tolerated.
+/// The keepalive without NAT. It detects a rebooted server by its reset, and tolerates two minutes
+/// of packet loss.
 const SLOW: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(15))
     .with_retries(9);
 
-/// Where a server sees this machine's connections come from.
+/// The source address that a server sees on this machine's connections. It reveals NAT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Source {
     #[default]
     Unknown,
-    /// By a server of an earlier release.
+    /// The server is of an earlier release, which does not report it.
     NotReported,
     Address(IpAddr),
 }
@@ -61,8 +64,9 @@ pub(crate) fn when_idle(stream: &impl AsFd) -> io::Result<()> {
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-/// Also if sent data is not acknowledged. A closed receive window counts as that too, so this is not for bulk data, such as
-/// a tunnel or the input of an `exec`.
+/// As `when_idle`, and also closes the connection if sent data stays unacknowledged. A closed
+/// receive window counts as that too, so this is not for bulk data, such as a tunnel or the input
+/// of an `exec`.
 fn always(stream: &impl AsFd) -> io::Result<()> {
     when_idle(stream)?;
     SockRef::from(stream).set_tcp_user_timeout(Some(UNACKNOWLEDGED))
@@ -76,7 +80,8 @@ mod tests {
     #[tokio::test]
     async fn only_connections_through_nat_have_short_deadlines() {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let [own, router] = [[127, 0, 0, 1], [192, 0, 2, 1]].map(|it| Source::Address(it.into()));
+        let [own, router] =
+            [[127, 0, 0, 1], [192, 0, 2, 1]].map(|octets| Source::Address(octets.into()));
         for (source, is_daemon, expected) in [
             (own, true, (false, false)),
             (own, false, (false, false)),

@@ -1,6 +1,7 @@
-//! The kubeconfig file: written for people and nodes, and read back. One cluster, one user, one context.
+//! Reads and writes kubeconfig files with one cluster, one user and one context.
 //!
-//! The format has room for one server. The others are named in an extension, which other programs pass over and keep.
+//! The format allows one server per cluster. The others are listed in an extension, which other
+//! programs ignore and preserve.
 //!
 //! Format as `client-go/tools/clientcmd/api/v1`. [`Kubeconfig::parse`] is for the files that Caravel writes, and never runs an exec
 //! plugin. Commands read a user's files with [`Files`].
@@ -16,7 +17,7 @@ use crate::connect::{Config, ConnectError, Credential};
 use base64::Engine as _;
 use serde_json::json;
 
-/// The extension of a cluster's entry that names its servers.
+/// The cluster extension that lists the other servers.
 const SERVERS: &str = "caravel.dev/servers";
 
 #[derive(Debug, thiserror::Error)]
@@ -43,13 +44,13 @@ pub enum KubeconfigError {
     Session(#[from] ConnectError),
 }
 
-/// What a kubeconfig is made from.
+/// The contents of a kubeconfig with one context.
 #[derive(Clone, Debug)]
 pub struct Kubeconfig {
     pub cluster: String,
     pub user: String,
     pub server: String,
-    /// More servers of the cluster, to be asked where that one does not answer.
+    /// The cluster's other servers, which are tried if `server` does not respond.
     pub others: Vec<String>,
     pub ca: String,
     pub credential: Credential,
@@ -93,7 +94,7 @@ impl Kubeconfig {
         Ok(file)
     }
 
-    /// The same cluster and user at this address alone (a load balancer's, another server's).
+    /// The same cluster and user with this address only, such as a load balancer's.
     #[must_use]
     pub fn at(mut self, server: &str) -> Self {
         server.clone_into(&mut self.server);

@@ -1,6 +1,7 @@
-//! How programs reach a cluster: a `kube` client from PEM or a kubeconfig, and the call by which a machine joins.
+//! Clients of a cluster: `kube` and gRPC clients from PEM or a kubeconfig, the API load balancer,
+//! and the calls by which a machine joins.
 //!
-//! Connecting is all it does; retries of requests and caching belong to the callers.
+//! Callers do their own caching, and reconnect after a failure.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod api;

@@ -122,7 +122,7 @@ impl RawApi {
         self.api.list(params).boxed()
     }
 
-    /// `below` names a subresource and its object.
+    /// `below` is a subresource and the name of its object.
     pub(crate) fn create(
         &self,
         below: Option<(&str, &str)>,

@@ -1,15 +1,15 @@
-//! Tasks of this crate; each ends with its owner.
+//! Spawns this crate's tasks, each of which stops with its owner.
 
 use tokio::task::JoinSet;
 
-/// A task that ends when the set is dropped.
+/// Spawns a task that is aborted when the returned set is dropped.
 pub(crate) fn owned(task: impl Future<Output = ()> + Send + 'static) -> JoinSet<()> {
     let mut set = JoinSet::new();
     set.spawn(task);
     set
 }
 
-/// One more task of a set.
+/// Adds a task to a set.
 pub(crate) fn spawn(set: &mut JoinSet<()>, task: impl Future<Output = ()> + Send + 'static) {
     set.spawn(task);
 }

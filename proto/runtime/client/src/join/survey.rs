@@ -1,4 +1,5 @@
-//! Keeps joining and renewal from the servers of a replaced cluster (ADR 52): all servers report their generation before any gets a request.
+//! Keeps joins and renewals away from the servers of a replaced cluster (ADR 52), by probing every
+//! server's generation before any gets the request.
 
 use super::{JoinError, JoinTarget, channel};
 use crate::fence::{Cluster, Fence};
@@ -8,7 +9,7 @@ use tower::ServiceExt as _;
 
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// The servers to try, in order. `Err` is one of a replaced cluster.
+/// The servers to try, in order. An `Err` stands for a server of a replaced cluster.
 pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinError>> {
     let probes = target.servers.iter().map(|server| async {
         let probe = tokio::time::timeout(DEADLINE, probe(server, &target.ca_hash));
@@ -25,7 +26,7 @@ pub(super) async fn candidates(target: &JoinTarget) -> Vec<Result<&String, JoinE
 /// A server's cluster; `None` from an earlier release.
 type Report = Option<Cluster>;
 
-/// Without a client certificate, since an expired one would be refused.
+/// Probes without a client certificate, since an expired one would be rejected.
 async fn probe(server: &str, ca_hash: &str) -> Option<Report> {
     let channel = channel(server, ca_hash, None).await.ok()?;
     let request = http::Request::get("/readyz").body(tonic::body::Body::empty());
@@ -39,7 +40,7 @@ fn reported(headers: &http::HeaderMap) -> Report {
     Cluster::parse(headers.get(caravel_rpc::CLUSTER)?.to_str().ok()?)
 }
 
-/// Admitted servers, then silent ones, then refused ones.
+/// Orders the servers: admitted ones, then unresponsive ones, then those that the fence refuses.
 fn order<'a>(
     fence: &mut Fence,
     servers: &'a [String],
@@ -55,14 +56,16 @@ fn order<'a>(
             None => silent.push(server),
         }
     }
-    let (admitted, refused): (Vec<_>, Vec<_>) =
-        responding.into_iter().partition(|it| fence.admits(it));
+    let (admitted, refused): (Vec<_>, Vec<_>) = responding
+        .into_iter()
+        .partition(|server| fence.admits(server));
     let refused = refused.into_iter().cloned().map(JoinError::Replaced);
     let tried = admitted.into_iter().chain(silent);
     tried.map(Ok).chain(refused.map(Err)).collect()
 }
 
-/// Checks the response itself: its server may have been silent, or its address may have moved since.
+/// Checks the fence against the response itself, because its server may have missed the probe, or
+/// the address may have moved since.
 pub(super) fn verify<A>(
     target: &JoinTarget,
     server: &str,
@@ -94,9 +97,11 @@ mod tests {
             ("y/5", ["y/5", "z/6", "-"], "bc!"),
         ] {
             let mut fence = Fence::new(Cluster::parse(own));
-            let reports = headers.map(|it| (it != "-").then(|| Cluster::parse(it)));
+            let reports = headers.map(|header| (header != "-").then(|| Cluster::parse(header)));
             let ordered = order(&mut fence, &servers, reports.into()).into_iter();
-            let ordered: String = ordered.map(|it| it.map_or("!", String::as_str)).collect();
+            let ordered: String = ordered
+                .map(|candidate| candidate.map_or("!", String::as_str))
+                .collect();
             assert_eq!(ordered, expected, "{own} {headers:?}");
         }
     }

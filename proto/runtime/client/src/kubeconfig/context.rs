@@ -176,7 +176,7 @@ fn single(cluster: Cluster, user: AuthInfo) -> config::Kubeconfig {
     }
 }
 
-/// The field that a user lacks who has only one of a client certificate and its key.
+/// The missing field, if the user has only one of a client certificate and its key.
 pub(super) fn missing_half(user: &AuthInfo) -> Option<&'static str> {
     let is_set = |fields: [Option<&str>; 2]| fields.iter().flatten().any(|text| !text.is_empty());
     let key = user.client_key_data.as_ref().map(|key| key.expose_secret());

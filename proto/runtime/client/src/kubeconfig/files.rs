@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 
 pub struct Files {
     merged: config::Kubeconfig,
-    /// The text of the only file, if it means the same in any directory.
+    /// The original text, if there is only one file, it has no relative paths and its context is
+    /// not overridden.
     verbatim: Option<String>,
 }
 
@@ -63,7 +64,7 @@ impl Files {
         Context::current(&self.merged)?.without_plugins()
     }
 
-    /// All files as one.
+    /// The merged files as YAML.
     pub fn to_yaml(&self) -> String {
         let merged = || caravel_yaml::to_string(&json!(self.merged));
         self.verbatim.clone().unwrap_or_else(merged)
