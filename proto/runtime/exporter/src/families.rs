@@ -1,4 +1,5 @@
-//! Creates the metric families of a component, and collects them as one. They count whether they are registered or not.
+//! Creates a component's metric families, and collects them as one. They record values even if they
+//! are not registered.
 
 use prometheus::core::{Collector, Desc};
 use prometheus::proto::MetricFamily;

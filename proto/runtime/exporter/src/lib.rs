@@ -1,7 +1,8 @@
-//! Prometheus metrics of Caravel's own processes: one registry a process, upstream's names where upstream has them.
+//! Prometheus metrics of Caravel's own processes, with one registry per process and upstream's
+//! names where they exist.
 //!
-//! A metric is created once and handed to the part that counts. Nothing here may block a hot path: label
-//! lookups are done per request at most once, and text is made only when somebody scrapes.
+//! A metric is created once and passed to the code that updates it. Nothing here may slow a hot
+//! path: labels are looked up at most once per request, and text is only encoded for a scrape.
 
 mod families;
 mod process;
@@ -17,7 +18,7 @@ pub use prometheus;
 pub use queues::{QueueMetric, QueueMetrics};
 pub use requests::{Guard, Observation, RequestMetrics};
 
-/// Why a metric could not be made or shown.
+/// Why a metric could not be registered or encoded.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
     /// Two metrics of one name, or a malformed one: a programming error found at start.
@@ -55,7 +56,7 @@ impl Registry {
             .map_err(MetricsError::Register)
     }
 
-    /// Everything as Prometheus text (version 0.0.4), with the process's own figures.
+    /// All metrics in Prometheus' text format (version 0.0.4), including the `process_*` ones.
     ///
     /// # Errors
     /// When a collector gives inconsistent families.

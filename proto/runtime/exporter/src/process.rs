@@ -1,11 +1,11 @@
-//! The process's own figures from `/proc/self`, under the names every Prometheus client library uses.
-//! Absent where `/proc` is not readable; never an error.
+//! The standard `process_*` metrics, read from `/proc/self`. They are omitted if `/proc` is not
+//! readable.
 
 use prometheus::core::Collector;
 use prometheus::proto::MetricFamily;
 use prometheus::{Counter, Gauge};
 
-/// Clock ticks of `/proc/self/stat` a second: fixed at 100 on every Linux that Caravel supports.
+/// The clock ticks per second in `/proc/self/stat`: 100 on every Linux that Caravel supports.
 const TICKS: f64 = 100.0;
 
 pub(crate) fn families() -> Vec<MetricFamily> {

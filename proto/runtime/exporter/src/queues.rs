@@ -1,10 +1,11 @@
-//! The controllers' queues of work under upstream's names (component-base/metrics/prometheus/workqueue).
+//! The metrics of the controllers' work queues, under upstream's names
+//! (component-base/metrics/prometheus/workqueue).
 
 use crate::{Families, MetricsError, Registry};
 use prometheus::{Gauge, GaugeVec, Histogram, HistogramVec, IntCounter, IntCounterVec};
 use std::time::Duration;
 
-/// Of all queues of this process. Cheap to clone; counts whether it is registered or not.
+/// The metrics of all queues in this process. Cheap to clone, and usable without registering.
 #[derive(Clone, Debug)]
 pub struct QueueMetrics {
     families: Families,
@@ -17,7 +18,7 @@ pub struct QueueMetrics {
     longest: GaugeVec,
 }
 
-/// Of one queue. Its depth is zero again when this is dropped.
+/// The metrics of one queue. Dropping this resets its gauges to zero.
 #[derive(Debug)]
 pub struct QueueMetric {
     depth: Gauge,
@@ -75,10 +76,10 @@ impl Default for QueueMetrics {
 }
 
 impl QueueMetrics {
-    /// Shows them in `registry`.
+    /// Adds the metrics to `registry`.
     ///
     /// # Errors
-    /// When it has them already.
+    /// They are already registered.
     pub fn register(&self, registry: &Registry) -> Result<(), MetricsError> {
         registry.register(self.families.clone())
     }
@@ -99,17 +100,19 @@ impl QueueMetrics {
 }
 
 impl QueueMetric {
-    /// How many keys wait, and how many were added and tried again since this was told last.
+    /// Records the current depth, and the adds and retries since the last call.
     pub fn tell(&self, depth: usize, adds: u64, retries: u64) {
         self.depth.set(depth as f64);
         self.adds.inc_by(adds);
         self.retries.inc_by(retries);
     }
 
+    /// Records how long a key waited in the queue.
     pub fn waited(&self, took: Duration) {
         self.wait.observe(took.as_secs_f64());
     }
 
+    /// Records the ages of the reconciles that are running.
     pub fn in_progress(&self, ages: &[Duration]) {
         self.unfinished
             .set(ages.iter().sum::<Duration>().as_secs_f64());
@@ -117,6 +120,7 @@ impl QueueMetric {
             .set(ages.iter().max().map_or(0.0, Duration::as_secs_f64));
     }
 
+    /// Records how long a reconcile took.
     pub fn worked(&self, took: Duration) {
         self.work.observe(took.as_secs_f64());
     }

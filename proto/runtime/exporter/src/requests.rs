@@ -16,7 +16,7 @@ pub struct RequestMetrics {
     watch_events: IntCounterVec,
 }
 
-/// What one finished request was.
+/// The labels and duration of one request.
 #[derive(Clone, Copy, Debug)]
 pub struct Observation<'a> {
     /// Upper-case verb as upstream counts it: `GET`, `LIST`, `WATCH`, `POST`, `PUT`, `PATCH`, `APPLY`, `DELETE`, ...
@@ -45,13 +45,13 @@ const BUCKETS: &[f64] = &[
 ];
 
 impl RequestMetrics {
-    /// Makes and registers the metrics.
+    /// Creates and registers the metrics.
     ///
     /// # Errors
-    /// When the registry has them already.
+    /// They are already registered.
     pub fn new(registry: &Registry) -> Result<Self, MetricsError> {
         let bad = MetricsError::Register;
-        let made = Self {
+        let metrics = Self {
             total: IntCounterVec::new(
                 Opts::new(
                     "apiserver_request_total",
@@ -100,57 +100,57 @@ impl RequestMetrics {
             )
             .map_err(bad)?,
         };
-        registry.register(made.watch_events.clone())?;
-        registry.register(made.total.clone())?;
-        registry.register(made.duration.clone())?;
-        registry.register(made.sli_duration.clone())?;
-        registry.register(made.inflight.clone())?;
-        registry.register(made.watching.clone())?;
-        Ok(made)
+        registry.register(metrics.watch_events.clone())?;
+        registry.register(metrics.total.clone())?;
+        registry.register(metrics.duration.clone())?;
+        registry.register(metrics.sli_duration.clone())?;
+        registry.register(metrics.inflight.clone())?;
+        registry.register(metrics.watching.clone())?;
+        Ok(metrics)
     }
 
     /// Counts a finished request.
-    pub fn observe(&self, seen: &Observation<'_>) {
-        let dry_run = if seen.dry_run { "All" } else { "" };
-        let code = seen.code.to_string();
+    pub fn observe(&self, request: &Observation<'_>) {
+        let dry_run = if request.dry_run { "All" } else { "" };
+        let code = request.code.to_string();
         self.total
             .with_label_values(&[
                 code.as_str(),
                 "apiserver",
                 dry_run,
-                seen.group,
-                seen.resource,
-                seen.scope,
-                seen.subresource,
-                seen.verb,
-                seen.version,
+                request.group,
+                request.resource,
+                request.scope,
+                request.subresource,
+                request.verb,
+                request.version,
             ])
             .inc();
         self.duration
             .with_label_values(&[
                 "apiserver",
                 dry_run,
-                seen.group,
-                seen.resource,
-                seen.scope,
-                seen.subresource,
-                seen.verb,
-                seen.version,
+                request.group,
+                request.resource,
+                request.scope,
+                request.subresource,
+                request.verb,
+                request.version,
             ])
-            .observe(seen.took.as_secs_f64());
-        if !seen.dry_run && seen.verb != "WATCH" {
+            .observe(request.took.as_secs_f64());
+        if !request.dry_run && request.verb != "WATCH" {
             let labels = [
                 "apiserver",
-                seen.group,
-                seen.resource,
-                seen.scope,
-                seen.subresource,
-                seen.verb,
-                seen.version,
+                request.group,
+                request.resource,
+                request.scope,
+                request.subresource,
+                request.verb,
+                request.version,
             ];
             self.sli_duration
                 .with_label_values(&labels)
-                .observe(seen.took.as_secs_f64());
+                .observe(request.took.as_secs_f64());
         }
     }
 
@@ -164,7 +164,7 @@ impl RequestMetrics {
         }]))
     }
 
-    /// Where the events of watches of one kind are counted.
+    /// The counter of watch events for one kind.
     #[must_use]
     pub fn watch_events(&self, group: &str, version: &str, kind: &str) -> IntCounter {
         self.watch_events.with_label_values(&[group, kind, version])
@@ -172,20 +172,20 @@ impl RequestMetrics {
 
     /// Counts a watch (or another long-running request) until the guard is dropped.
     #[must_use]
-    pub fn long_running(&self, seen: &Observation<'_>) -> Guard {
+    pub fn long_running(&self, request: &Observation<'_>) -> Guard {
         Guard::new(self.watching.with_label_values(&[
             "apiserver",
-            seen.group,
-            seen.resource,
-            seen.scope,
-            seen.subresource,
-            seen.verb,
-            seen.version,
+            request.group,
+            request.resource,
+            request.scope,
+            request.subresource,
+            request.verb,
+            request.version,
         ]))
     }
 }
 
-/// Holds a gauge up by one.
+/// Increments a gauge, and decrements it when dropped.
 #[derive(Debug)]
 pub struct Guard(prometheus::IntGauge);
 

@@ -9,7 +9,7 @@ pub fn family(out: &mut String, name: &str, kind: &str, help: impl Display) {
     let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} {kind}");
 }
 
-/// Each label with a comma before it, and its value escaped.
+/// Formats labels as `,name="value"` each, with the values escaped.
 pub fn labels(pairs: &[(&str, &str)]) -> String {
     let mut out = String::new();
     for (name, value) in pairs {

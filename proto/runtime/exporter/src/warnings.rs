@@ -22,13 +22,14 @@ type Entries = Mutex<BTreeMap<u64, Entry>>;
 static ACTIVE: PerHost<Entries> = PerHost::new(Mutex::default);
 static CHECK: PerHost<OnceLock<Check>> = PerHost::new(OnceLock::new);
 
-/// Finds a fault that nothing in the process would notice by itself. It must limit its own time and concurrency.
+/// A check that runs for each report, for faults that the process would not otherwise notice. It
+/// must limit its own time and concurrency.
 pub type Check = fn() -> Pin<Box<dyn Future<Output = Option<Warning>> + Send>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Severity {
-    /// Something that was asked for does not work.
+    /// A configured feature does not work.
     Problem,
     /// It works, but probably not as intended.
     Notice,
@@ -43,12 +44,12 @@ pub struct Entry {
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Report {
-    /// The same for the server and the node of one `caravel up`.
+    /// A random ID of the process, which the server and the node of one `caravel up` share.
     pub process: String,
     pub items: Vec<Entry>,
 }
 
-/// Withdrawn when dropped.
+/// An active warning, which is withdrawn when this is dropped.
 #[derive(Debug)]
 #[must_use = "a warning is withdrawn when it is dropped"]
 pub struct Warning {
