@@ -1,7 +1,8 @@
-//! A table that is encoded once, and serves both a node that has nothing and one that has any earlier revision.
+//! A checkpoint is a table that is encoded once, and serves nodes at any earlier revision or none.
 //!
-//! The objects are sorted by revision, so a node needs only the first chunks. It finds deletions from the list of all keys. Neither
-//! needs any history, so this works after a restart and on every server.
+//! Its objects are sorted newest first, so a node needs only the first chunks. The node finds
+//! deletions from the list of all keys. No history is needed, so this works after a restart and on
+//! every server.
 
 use std::cmp::Reverse;
 
@@ -15,7 +16,7 @@ const FIRST_CHUNK: usize = 4 << 10;
 pub(crate) struct Checkpoint {
     pub table: Table,
     keys: Vec<Chunk>,
-    /// Each with the highest revision of its objects, in descending order.
+    /// Groups of chunks, each with the highest revision of its objects, newest first.
     objects: Vec<(u64, Vec<Chunk>)>,
 }
 

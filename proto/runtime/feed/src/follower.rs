@@ -1,4 +1,5 @@
-//! Follows the stream across connections: keeps the position, and spaces the retries. It decodes nothing.
+//! A node's client of the feed. It reconnects with back-off, resumes at its last revision, and
+//! decodes nothing.
 
 use std::time::Duration;
 
@@ -16,7 +17,7 @@ type Body = Box<dyn AsyncBufRead + Send + Unpin>;
 
 #[derive(Default)]
 pub struct Follower {
-    /// That of the last batch.
+    /// The revision of the last batch.
     revision: u64,
     body: Option<Body>,
     /// The connections that were tried since one delivered more than its first batch.

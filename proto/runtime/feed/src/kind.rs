@@ -1,6 +1,6 @@
 //! The kinds that the feed carries.
 
-/// The discriminants are sent.
+/// The discriminants are part of the wire format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
     Node = 0,

@@ -1,7 +1,11 @@
 //! The node feed: one stream with the Services, EndpointSlices and Nodes that a node routes by (ADR 87).
 //!
-//! On a server, [`project`] reduces the objects, and a [`Publisher`] encodes them once for all nodes. On a node, a [`Follower`] reads
-//! the stream without decoding it, and [`Table::apply`] decodes each [`Batch`].
+//! A [`Table`] holds the objects at one revision. A [`Batch`] takes a node from one table to a
+//! later one, and consists of compressed *chunks* of operations.
+//!
+//! On a server, [`project`] reduces the objects, and a [`Publisher`] encodes them once for all
+//! nodes. On a node, a [`Follower`] reads the stream without decoding it, and [`Table::apply`]
+//! decodes each batch.
 
 mod checkpoint;
 mod error;

@@ -18,7 +18,7 @@ pub(crate) type Chunk = Arc<Bytes>;
 pub(crate) enum Action<'a> {
     Put(&'a [u8]),
     Remove,
-    /// In a batch that replaces the table: the node's object stays, if it has one.
+    /// In a batch that replaces the table: keep the node's copy of the object, if it has one.
     Keep,
     /// Replaces all but the first `prefix` and the last `suffix` bytes of the node's object.
     Splice {

@@ -10,15 +10,16 @@ use serde_json::value::RawValue;
 use crate::kind::Kind;
 use Shape::{All, Each, Fields, Keys, OfType};
 
+/// Selects the parts of a JSON value to keep.
 #[derive(Clone, Copy)]
 enum Shape {
     All,
     Fields(&'static [(&'static str, Shape)]),
-    /// The entries of a map whose keys pass.
+    /// The entries of a map whose keys satisfy the predicate.
     Keys(fn(&str) -> bool),
     /// The items of a list.
     Each(&'static Shape),
-    /// An object whose `type` is this one.
+    /// An object, but only if its `type` field has this value.
     OfType(&'static str, &'static Shape),
 }
 
@@ -57,7 +58,8 @@ const NODE: Shape = Fields(&[
     ("status", Fields(&[("addresses", All), ("daemonEndpoints", All), ("conditions", READY)])),
 ]);
 
-/// A node that shares its images. Their names are most of a Node, so only these list them.
+/// A Node that shares its images with peers. Image names are most of a Node's size, so other Nodes
+/// omit them.
 #[rustfmt::skip] // a table
 const IMAGE_PEER: Shape = Fields(&[
     ("metadata", NODE_METADATA),

@@ -1,6 +1,18 @@
-//! Decides what each stream is sent, and encodes it once for all streams that need the same. Pure.
+//! Decides what to send on each stream, and encodes it once for all streams that need it. No I/O.
 //!
-//! Streams refer to tables and chunks only weakly, so one that is not read holds no memory beyond the limits here.
+//! A *version* is a published table. Its *churn* is the total size of all changes up to it, so the
+//! difference of two churns measures a stream's lag. A new stream gets the *checkpoint* (an encoded
+//! recent table) and the *tail* (the changes since). After that, it gets a *delta* from its version
+//! to the current one.
+//!
+//! ```text
+//! open(since) -> checkpoint + tail, cursor at v7
+//! publish v8, publish v9
+//! advance(v7) -> one delta v7..v9, cursor at v9
+//! ```
+//!
+//! Streams hold only weak references to tables and chunks, so a stalled one pins no memory beyond
+//! the limits here.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -14,7 +26,7 @@ use crate::table::Table;
 
 /// A stream ends when the objects that have changed since its last batch have this many bytes.
 pub(crate) const MAX_LAG: u64 = 32 << 20;
-/// The limit on earlier tables that lagging streams are at.
+/// The most earlier versions that are kept for lagging streams.
 pub(crate) const MAX_VERSIONS: usize = 256;
 /// Outdated chunks that are still being sent may use this many bytes, plus the size of the table.
 const MAX_IN_FLIGHT: usize = 16 << 20;
@@ -30,7 +42,7 @@ struct Version {
     churn: u64,
 }
 
-/// The table that a stream's node has.
+/// A stream's position: the version that its node has.
 pub struct Cursor(Weak<Version>);
 
 /// One batch for one stream.
@@ -66,12 +78,12 @@ impl Delivery {
 
 #[derive(Default)]
 pub struct Publisher {
-    /// It also advances while the table stays the same.
+    /// The store's revision, which also advances while the table stays the same.
     revision: u64,
     current: Arc<Version>,
-    /// Oldest first.
+    /// The versions that lagging streams are at, oldest first.
     earlier: Vec<Arc<Version>>,
-    /// With the churn of its table.
+    /// The checkpoint, with the churn of its table.
     checkpoint: Option<(u64, Checkpoint)>,
     /// The changes from the checkpoint to the current table, as whole objects.
     tail: Option<Vec<Chunk>>,
