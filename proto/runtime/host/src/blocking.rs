@@ -7,7 +7,7 @@ use std::future::poll_fn;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 
-/// Below this many bytes of input, the work is cheaper than handing the worker over.
+/// Below this input size, the work costs less than moving the worker's tasks to another thread.
 const LARGE: usize = 128 << 10;
 
 pub fn blocking<T>(work: impl FnOnce() -> T) -> T {

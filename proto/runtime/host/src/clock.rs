@@ -1,7 +1,7 @@
 //! The wall clock.
 //!
-//! It may jump, and differ between machines, so consensus, leases and deadlines must not depend on it. A server overrules a wrong
-//! clock with [`expect`] (docs/adr/058).
+//! It may jump, and differ between machines, so consensus, leases and deadlines must not depend on
+//! it. A server that finds its machine's clock wrong overrides it with [`expect`] (docs/adr/058).
 //!
 //! In a build with test hooks, `CARAVEL_TEST_CLOCK` may name a file with seconds to add. The machine's clock is never set.
 
@@ -12,12 +12,12 @@ use jiff::Timestamp;
 
 use crate::per_host::PerHost;
 
-/// Clocks that differ by no more than this agree. It is also the leeway for a token's start.
+/// The largest difference at which two clocks agree. Also the leeway for a token's `nbf`.
 pub const TOLERANCE: Duration = Duration::from_secs(60);
 
 static EXPECTED: PerHost<RwLock<Option<Reading>>> = PerHost::new(RwLock::default);
 
-/// A time of day, carried forward by the monotonic clock.
+/// A wall-clock time that advances with the monotonic clock, and so never jumps.
 #[derive(Clone, Copy, Debug)]
 pub struct Reading {
     time: SystemTime,
@@ -36,7 +36,7 @@ impl Reading {
     }
 }
 
-/// The time of day.
+/// The current time: the machine's clock, unless it disagrees with what [`expect`] set.
 pub fn now() -> Timestamp {
     Timestamp::try_from(system()).unwrap_or(Timestamp::MAX)
 }
@@ -66,7 +66,8 @@ pub fn kernel() -> SystemTime {
     SystemTime::now()
 }
 
-/// Says that it is `time`. From now on, the machine's clock is used only while it agrees.
+/// Sets the expected time. From then on, the machine's clock is used only while it is within
+/// [`TOLERANCE`] of that.
 pub fn expect(time: SystemTime) {
     *EXPECTED.write().unwrap_or_else(PoisonError::into_inner) = Some(Reading::new(time));
 }
@@ -127,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn it_can_be_moved_either_way() {
+    fn the_test_clock_moves_in_both_directions() {
         let noon = SystemTime::UNIX_EPOCH + Duration::from_secs(43_200);
         let seconds = |time: SystemTime| {
             time.duration_since(SystemTime::UNIX_EPOCH)

@@ -1,4 +1,11 @@
-//! A semaphore whose waiters are served round-robin by holder, so that one holder's backlog does not delay another (`docs/project/pools.md`).
+//! A fair semaphore (`docs/project/pools.md`).
+//!
+//! A *holder* is the key that a permit is requested for, such as a namespace. Waiters are served
+//! round-robin by holder, so one holder's backlog does not delay another:
+//!
+//! ```text
+//! waiting: a1 a2 a3 b1    served: a1 b1 a2 a3
+//! ```
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -6,12 +13,12 @@ use tokio::sync::oneshot;
 
 pub struct FairSemaphore<K: Ord + Clone>(Arc<Mutex<State<K>>>);
 
-/// Passed to the next holder in turn on drop.
+/// Dropping the permit passes it to the next holder in turn.
 pub struct FairPermit<K: Ord + Clone>(Option<Arc<Mutex<State<K>>>>);
 
 struct State<K: Ord + Clone> {
     free: usize,
-    /// No queue is empty.
+    /// Each holder's waiters, oldest first. Empty queues are removed.
     waiting: BTreeMap<K, VecDeque<oneshot::Sender<FairPermit<K>>>>,
     /// The holders in `waiting`, the next one first.
     turns: VecDeque<K>,

@@ -1,6 +1,11 @@
-//! Divides a server's memory among the pools and caches that its clients can fill (ADR 47, `docs/project/pools.md`).
+//! Divides a server's memory among the pools and caches that its clients can fill (ADR 47,
+//! `docs/project/pools.md`).
 //!
-//! The rest is for Raft, the controllers and the allocator. Until the memory is set, each pool has its own maximum.
+//! Each has a [`Budget`], a percentage of the total. The rest is for Raft, the controllers and the
+//! allocator. Until [`set_total`] is called, only each pool's own maximum applies.
+//!
+//! A [`Turn`] is a permit to work on one large decoded object. Turns limit how many such objects
+//! are in memory at once.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use crate::fair::{FairPermit, FairSemaphore};
 use crate::per_host::PerHost;
 
-/// With less, the pools would not hold a few of the largest objects.
+/// The lowest total. With less, the pools could not hold a few of the largest objects.
 const MIN_TOTAL: usize = 512 << 20;
 
 static TOTAL: PerHost<AtomicUsize> = PerHost::new(|| AtomicUsize::new(usize::MAX));
@@ -21,7 +26,7 @@ const MAX_TURNS: usize = 64;
 static TURNS: PerHost<Mutex<(usize, Arc<FairSemaphore<TurnHolder>>)>> =
     PerHost::new(|| Mutex::new((0, Arc::new(FairSemaphore::new(0)))));
 
-/// A part of the server, and the namespace that it works for.
+/// A component of the server, and the namespace that it is working for.
 type TurnHolder = (&'static str, String);
 /// The right to hold copies of a large decoded object, until it is dropped.
 pub type Turn = FairPermit<TurnHolder>;
@@ -33,7 +38,7 @@ pub struct Budget(usize);
 pub const CONNECTIONS: Budget = Budget(10);
 pub const UNFINISHED_HEADERS: Budget = Budget(2);
 pub const REQUEST_BODIES: Budget = Budget(6);
-/// For each user.
+/// The budget for decoding request bodies, which applies to each user separately.
 pub const DECODING: Budget = Budget(10);
 pub const RESPONSES: Budget = Budget(8);
 pub const WATCHES: Budget = Budget(8);
@@ -45,7 +50,7 @@ pub const REGULAR_EXPRESSIONS: Budget = Budget(3);
 /// The default of `datastore-quota`.
 pub const STORED_OBJECTS: Budget = Budget(25);
 
-/// Sets the bytes that this process may use. Pools follow from their next use on.
+/// Sets the bytes that this process may use. Each pool adapts at its next use.
 pub fn set_total(bytes: usize) {
     TOTAL.store(bytes.max(MIN_TOTAL), Relaxed);
 }

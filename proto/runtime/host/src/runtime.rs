@@ -12,14 +12,16 @@ use crate::watchdog;
 
 const SIMULATED_CORES: usize = 2;
 
-/// Parsing the most deeply nested schema that a request can hold takes more than the default.
+/// The stack size. Parsing the most deeply nested schema that a request can hold overflows the
+/// default.
 const STACK: usize = if cfg!(debug_assertions) {
     32 << 20
 } else {
     8 << 20
 };
 
-/// Idle threads take turns, so periodic file reads keep as many alive as there are reads within this time, each with its memory.
+/// How long an idle blocking thread lives. It is short because idle threads are reused in rotation,
+/// so periodic file reads would keep many alive, each with its memory.
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 /// The CPUs that this process may use: those of its affinity mask, or fewer if its cgroup (v1 or v2) has a CPU quota.

@@ -1,17 +1,25 @@
-//! A pool of connections, bytes or slots with a share for each holder (`docs/project/pools.md`).
+//! A pool of connections, bytes or slots that is shared fairly (`docs/project/pools.md`).
 //!
-//! A lone holder may use the whole pool. When it is full, the largest holder loses: its newest permits are revoked for a smaller
-//! holder, and its own requests are refused. A revoked permit no longer counts, so its owner must end its work at once.
+//! A *holder* is the key that usage is charged to, such as a user or an address. A lone holder may
+//! use the whole pool. When the pool is full, the largest holder's newest permits are revoked to
+//! make room for a smaller holder, and its own requests are refused. A revoked permit no longer
+//! counts, so its owner must stop its work at once.
+//!
+//! ```text
+//! total 4, and a holds four permits of 1
+//! b takes 1 -> a's newest permit is revoked
+//! a takes 1 -> OverShare
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// The pool is full, and no other holder has more than this one would.
+/// The pool is full, and no other holder has more than the requester would have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OverShare;
 
-/// Clones refer to the same pool.
+/// A pool that is shared among holders of type `K`. Clones refer to the same pool.
 pub struct Pool<K>(Arc<Mutex<Ledger<K>>>);
 
 /// A part of a pool, returned on drop.
@@ -33,7 +41,8 @@ struct Ledger<K> {
 #[derive(Default)]
 struct Holding {
     size: usize,
-    /// Oldest first. Empty permits are not listed.
+    /// Each permit's size and revocation token, by ID and so oldest first. Empty permits are left
+    /// out.
     permits: BTreeMap<u64, (usize, CancellationToken)>,
 }
 
@@ -90,7 +99,8 @@ impl<K: Ord + Clone> Pool<K> {
         }
     }
 
-    /// As [`Pool::take`]. Revoking the permit cancels `revoked`, with which its owner already ends a connection or a stream.
+    /// As [`Pool::take`], but revoking the permit cancels `revoked`, such as the token that already
+    /// closes the owner's connection.
     pub fn take_cancelling(
         &self,
         holder: K,
