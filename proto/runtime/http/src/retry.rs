@@ -8,7 +8,7 @@ use reqwest::{RequestBuilder, Response};
 
 const MAX_FAILURES: u32 = 5;
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), MAX_RETRY_AFTER);
-/// A server that asks for a longer pause gets it from the caller's own back-off.
+/// The longest `Retry-After` that is honoured here. A longer one is left to the caller's back-off.
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]

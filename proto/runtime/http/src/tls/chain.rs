@@ -83,7 +83,7 @@ impl Issuers<'_> {
     }
 }
 
-/// Before version 3, certificates could not say so.
+/// Whether the certificate is a CA. X.509 versions before 3 have no such flag, and count as CAs.
 pub(super) fn is_ca(der: &CertificateDer<'_>) -> bool {
     parse(der)
         .is_ok_and(|certificate| certificate.version() != X509Version::V3 || certificate.is_ca())

@@ -1,4 +1,4 @@
-//! Verifies a server's certificate: by webpki, and what that refuses once more by Go's more lenient rules.
+//! Verifies a server's certificate with webpki, and falls back to Go's more lenient rules.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -79,7 +79,8 @@ impl Pool {
         };
         match chain::verify(leaf, intermediates, &self.certificates, name, now) {
             Ok(()) => Ok(()),
-            // webpki's own reason, such as a CA certificate used as a leaf, is not what stands in the way.
+            // webpki's reason, such as a CA certificate used as a leaf, would mislead: report the
+            // fallback's.
             Err(reason)
                 if matches!(error, Error::InvalidCertificate(CertificateError::Other(_))) =>
             {
