@@ -1,4 +1,4 @@
-//! An entry of a daemon's list: its name, how it starts, and what its end means.
+//! Declares a component: its name, how it starts, and what happens when it exits.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -40,7 +40,8 @@ impl Component {
         }
     }
 
-    /// After a panic, an error or a return, it starts again from its inputs, with back-off.
+    /// A component that is restarted from its inputs, with back-off, after a panic, an error or a
+    /// return.
     pub fn restarting<I, F>(
         name: &'static str,
         inputs: I,
@@ -53,7 +54,7 @@ impl Component {
         Self::new(name, move || boxed(run(inputs.clone())))
     }
 
-    /// Its end stops the daemon with an error.
+    /// A component whose exit stops the daemon with an error.
     pub fn essential(
         name: &'static str,
         work: impl Future<Output: Outcome> + Send + 'static,
@@ -68,7 +69,8 @@ impl Component {
         component
     }
 
-    /// As [`Self::restarting`], but it runs only while `leadership` holds an epoch, and starts anew with each.
+    /// As [`Self::restarting`], but it runs only while `leadership` holds an epoch, and restarts
+    /// with each new one.
     pub fn while_leader<E, I, F>(
         name: &'static str,
         leadership: watch::Receiver<Option<E>>,
@@ -90,31 +92,32 @@ impl Component {
         self.monitor.name
     }
 
-    /// It starts once `gate` is true.
+    /// Delays the start until `gate` is true.
     pub fn after(mut self, gate: watch::Receiver<bool>) -> Self {
         self.lifecycle.gates.push(gate);
         self
     }
 
-    /// It watches the stop token itself, and is given time to finish. Other components are dropped at shutdown.
+    /// Gives the component time to finish at shutdown; it must watch the stop token itself. Other
+    /// components are dropped.
     pub fn graceful(mut self) -> Self {
         self.lifecycle.is_graceful = true;
         self
     }
 
-    /// It has finished when it returns without an error.
+    /// Treats a return without an error as completion rather than failure.
     pub fn finite(mut self) -> Self {
         self.lifecycle.is_finite = true;
         self
     }
 
-    /// Its health does not affect the node's readiness.
+    /// Excludes the component's health from the node's readiness.
     pub fn auxiliary(mut self) -> Self {
         self.monitor.is_auxiliary = true;
         self
     }
 
-    /// A single poll may take any time, as when it unpacks a large archive.
+    /// Lets a single poll take any time without counting as a stall, as when unpacking an archive.
     pub fn may_block(mut self) -> Self {
         self.monitor.may_block = true;
         self

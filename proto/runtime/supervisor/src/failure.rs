@@ -1,4 +1,4 @@
-//! The ways in which a loop ends.
+//! The ways in which a component can exit.
 
 use std::any::Any;
 use std::convert::Infallible;
@@ -26,7 +26,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Runs `work` to its end, whichever that is.
+    /// Runs `work`, and reports whether it returned, failed or panicked.
     pub(crate) async fn of(work: impl Future<Output: Outcome>) -> Self {
         let result = AssertUnwindSafe(work).catch_unwind().await;
         match result.map(Outcome::into_result) {
@@ -42,7 +42,7 @@ impl Failure {
         Self::Panicked(message.unwrap_or("no message").to_owned())
     }
 
-    /// Whether it is a panic, or is caused by that of a task.
+    /// Whether this is a panic, or an error caused by a task's panic.
     pub(crate) fn is_panic(&self) -> bool {
         let Self::Error(error) = self else {
             return matches!(self, Self::Panicked(_));

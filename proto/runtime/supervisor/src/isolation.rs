@@ -1,4 +1,5 @@
-//! Tasks that each serve one object. A panic in one is counted for its component, but fails neither that nor the other tasks.
+//! Isolates tasks that each serve one object, such as a pod. A panic in one is counted for its
+//! component, but fails neither the component nor the other tasks.
 
 use std::panic::AssertUnwindSafe;
 
@@ -8,7 +9,8 @@ use crate::failure::Failure;
 use crate::monitor::Monitor;
 use crate::supervise::RESTART;
 
-/// Yields `None` after a panic. The rounds of `work` count as the calling component's. Its polls do not, since a tenant can prolong them.
+/// Runs `work`, and yields `None` if it panics. Its explicit rounds count towards the calling
+/// component's health. Its polls do not, since a tenant can prolong them.
 pub fn isolated<F: Future>(work: F) -> impl Future<Output = Option<F::Output>> + use<F> {
     let (monitor, work) = (Monitor::current().unwrap_or_default(), Box::pin(work));
     async move {

@@ -1,4 +1,16 @@
-//! Runs a daemon's list of named components, and notices when one ends or stalls (ADR 83).
+//! Runs a daemon's components, and notices when one exits or stalls (ADR 83).
+//!
+//! A *component* is a named, long-running loop. A *round* is one unit of its work with a deadline:
+//! each poll of its future, or the lifetime of a [`busy`] guard. A component is *stalled* while a
+//! round is overdue.
+//!
+//! ```text
+//! loop {
+//!     let event = events.next().await;   // may wait for any time
+//!     let _round = busy();               // stalled unless dropped within three minutes
+//!     handle(event).await;
+//! }
+//! ```
 
 mod component;
 mod failure;

@@ -11,10 +11,11 @@ use tokio::time::Instant;
 use crate::failure::Failure;
 use crate::status::{State, Status};
 
-/// The kubelet allows its pod lifecycle event generator as much.
+/// The default deadline of a round, which is the threshold of the kubelet's PLEG health check.
 const ROUND_LIMIT: Duration = Duration::from_secs(180);
 /// A component that has run for this long is no longer failing.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
+/// The number of consecutive failures that counts as a crash loop.
 const CRASH_LOOP: u32 = 3;
 
 tokio::task_local! {
@@ -64,12 +65,13 @@ impl Monitor {
         CURRENT.try_with(Arc::clone).ok()
     }
 
-    /// Makes the rounds of `work` count as this component's.
+    /// Attributes the rounds that `work` begins to this component.
     pub fn scope<F: Future>(self: Arc<Self>, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }
 
-    /// Runs `work` as this component's. Each poll is a round, which finds a deadlock or an endless loop.
+    /// As `scope`, and also times each poll as a round, which detects a deadlock or an endless
+    /// loop.
     pub async fn observe<T>(self: Arc<Self>, work: impl Future<Output = T>) -> T {
         let mut work = pin!(CURRENT.scope(self.clone(), work));
         poll_fn(|context| {
@@ -133,7 +135,8 @@ impl Monitor {
     }
 }
 
-/// Makes the polls and rounds of `work` count as the calling component's, in whichever task or thread it runs.
+/// Attributes the polls and rounds of `work` to the calling component, in whichever task or thread
+/// it runs.
 pub fn monitored<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F> {
     let (monitor, work) = (Monitor::current(), Box::pin(work));
     async move {
@@ -144,7 +147,7 @@ pub fn monitored<F: Future>(work: F) -> impl Future<Output = F::Output> + use<F>
     }
 }
 
-/// A round of a component's work. It may be moved to the task that does the work.
+/// A guard for one round of a component's work. It may be moved to the task that does the work.
 #[must_use = "the round ends when this is dropped"]
 pub struct Busy(Option<(Arc<Monitor>, Instant)>);
 

@@ -14,7 +14,7 @@ pub enum State {
     /// It has failed, and waits for its back-off.
     Restarting,
     Finished,
-    /// A state of a later release.
+    /// A state that only a later release knows.
     #[serde(other)]
     Unknown,
 }
@@ -24,7 +24,7 @@ pub enum State {
 pub struct Status {
     pub name: String,
     pub state: State,
-    /// Its end is the daemon's.
+    /// The daemon stops if this component exits.
     pub essential: bool,
     /// It does not affect the node's readiness.
     pub auxiliary: bool,

@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use crate::monitor::Monitor;
 use crate::status::Status;
 
-/// Several supervisors may share one. Cheap to clone.
+/// The registry of components. Several supervisors may share one. Cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct Statuses {
     monitors: Arc<Mutex<Vec<Arc<Monitor>>>>,
@@ -37,7 +37,7 @@ impl Statuses {
             .or_else(|| self.past_panic.get().cloned())
     }
 
-    /// Why a node with these components is not Ready. A single restart is no reason.
+    /// Why a node with these components is not Ready. A single restart does not count.
     pub fn unready(&self) -> Option<String> {
         let problems: Vec<_> = (self.list().iter())
             .filter(|status| status.is_down() && !status.auxiliary)

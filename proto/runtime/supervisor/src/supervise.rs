@@ -48,7 +48,8 @@ pub async fn supervise(
     let all = async { while tasks.join_next().await.is_some() {} };
     if timeout(GRACE, all).await.is_err() {
         tracing::warn!("some components did not stop in time and were aborted");
-        // A task in blocking work goes on until that returns, and should not overlap a restart of the daemon within this process.
+        // A task in blocking work cannot be aborted. Wait for it, so that it does not overlap a
+        // restart of the daemon within this process.
         _ = timeout(GRACE, tasks.shutdown()).await;
     }
     stopped.map_or(Ok(()), Err)
@@ -103,7 +104,7 @@ async fn run(
             return None;
         }
         if monitor.is_essential {
-            // The others may take their time to stop.
+            // Log now, because the other components may take a while to stop.
             tracing::error!("the component {name} stopped: {}", failure.summary());
             return Some(Stopped { name, failure });
         }

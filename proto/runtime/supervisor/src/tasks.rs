@@ -1,11 +1,11 @@
-//! Several loops of one component, which fails when any of them ends.
+//! Runs several tasks as one component, which fails when any of them exits.
 
 use tokio::task::JoinSet;
 
 use crate::failure::{BoxError, Failure, Outcome};
 use crate::monitor::monitored;
 
-/// Dropping it cancels its tasks.
+/// A set of tasks. Dropping it cancels them.
 #[derive(Default)]
 pub struct Tasks(JoinSet<TaskEnded>);
 
