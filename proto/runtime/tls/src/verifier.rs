@@ -1,4 +1,5 @@
-//! Makes a rustls verifier from a check of the server's certificate. The handshake's signatures are always verified.
+//! Builds a rustls verifier from a closure that checks the server's certificate. The handshake's
+//! signatures are always verified.
 
 use std::sync::Arc;
 
