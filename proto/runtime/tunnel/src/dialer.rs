@@ -18,7 +18,7 @@ use tokio_rustls::TlsConnector;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 const PROBE: Duration = Duration::from_secs(3);
-/// For a failed tunnel to be marked as such.
+/// After an error in a tunnel, the time to wait for it to be marked as failed.
 const SETTLE: Duration = Duration::from_secs(1);
 
 pub type Stream = Box<dyn Io>;
@@ -43,7 +43,7 @@ pub struct Connection {
 pub struct Dialer {
     tls: TlsConnector,
     tunnels: Tunnels,
-    /// The address at which a probe has reached a node, and until when that counts.
+    /// For each node, the address at which a probe reached it, and when that result expires.
     probed: Arc<Mutex<HashMap<String, (String, Instant)>>>,
     #[cfg(feature = "test-hooks")]
     fake: Option<crate::fake::Nodes>,
@@ -160,7 +160,8 @@ impl Dialer {
         })
     }
 
-    /// Decides on an offer that came from `source` and is repeated every `period`. `None` if no new tunnel is needed.
+    /// Decides whether to accept a tunnel offer that came from `source` and is repeated every
+    /// `period`. Returns `None` if no new tunnel is needed.
     ///
     /// Only the offer's own source is probed, so a node cannot direct the probe at another machine. The exception is an offer from
     /// loopback, and so from this server's machine, for which the node's address is probed.
@@ -188,7 +189,7 @@ impl Dialer {
             return Ok(None);
         }
         let current = self.tunnels.get(&node.name);
-        if current.is_some_and(|it| it.sender.is_some() && offer.open.contains(&it.id)) {
+        if current.is_some_and(|entry| entry.sender.is_some() && offer.open.contains(&entry.id)) {
             return Ok(None);
         }
         self.tunnels.reserve(&node.name, offer.id).map(Some)

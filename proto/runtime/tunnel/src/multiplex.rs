@@ -21,10 +21,11 @@ const STREAM_WINDOW: u32 = 128 << 10;
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * (MAX_STREAMS + 1);
 const SEND_BUFFER: usize = 32 << 10;
 const MAX_HEADERS: u32 = 4 << 10;
-/// The server's pings, whose replies may queue behind data on a slow link. The node relies on TCP keepalive, which a ping would postpone.
+/// The server pings after this much silence. Replies may queue behind data on a slow link. The node
+/// relies on TCP keepalive, which its own ping would postpone.
 const PING_AFTER: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(15);
-/// The only target.
+/// The authority of every `CONNECT`. The node ignores it.
 const TARGET: &str = "kubelet:0";
 
 pub(crate) type Sender = client::conn::http2::SendRequest<Empty<Bytes>>;

@@ -17,7 +17,7 @@ pub enum Outcome {
     Refused(StatusCode),
 }
 
-/// Closed on drop.
+/// The node's end of a tunnel. Dropping it closes the tunnel.
 pub struct Tunnel {
     closed: CancellationToken,
     _close: DropGuard,
@@ -40,14 +40,15 @@ impl Tunnel {
         }
     }
 
-    /// Is cancelled when the tunnel closes.
+    /// A token that is cancelled when the tunnel closes.
     #[must_use]
     pub fn closed(&self) -> &CancellationToken {
         &self.closed
     }
 }
 
-/// `io` is TLS to the server `host`, with the node's certificate. The tunnel leads to `api` only. The caller sets the deadline.
+/// Offers a tunnel over `io`, a TLS connection to the server `host` with the node's certificate.
+/// The tunnel leads only to `api`. The caller sets the deadline.
 ///
 /// # Errors
 /// A failed connection.

@@ -1,4 +1,5 @@
-//! Stands in a node's certificate for an address that another machine has too, as happens behind NAT.
+//! A placeholder IP address for a node's certificate. It replaces an address that another machine
+//! also has, as happens behind NAT.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -12,7 +12,7 @@ pub const ROUTE: &str = "caravel-route";
 pub const VALIDITY: &str = "caravel-certificate-validity";
 /// On a Node whose external IPs are its own setting, and not a cloud controller's. Only those are advised as a server's URLs.
 pub const SETS_EXTERNAL_IP: &str = "network.caravel.io/sets-external-ip";
-/// Of one node, to all servers.
+/// The most tunnels that one node has open, across all servers.
 pub const MAX_TUNNELS: usize = 32;
 
 const IDS: &str = "caravel-tunnels";
@@ -26,7 +26,7 @@ const PERIOD_PER_NODE: Duration = Duration::from_millis(40);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Offer {
-    /// Of the tunnel, if it is accepted.
+    /// The ID that the tunnel gets if it is accepted.
     pub id: u64,
     /// The node's open tunnels. Two URLs may lead to one server, which needs only one.
     pub open: Vec<u64>,
@@ -35,7 +35,9 @@ pub struct Offer {
 impl Offer {
     #[must_use]
     pub fn parse(headers: &HeaderMap) -> Option<Self> {
-        headers.get(header::UPGRADE).filter(|it| *it == PROTOCOL)?;
+        headers
+            .get(header::UPGRADE)
+            .filter(|value| *value == PROTOCOL)?;
         let ids = headers.get(IDS)?.to_str().ok()?.split(',');
         let mut ids = ids.take(1 + MAX_TUNNELS).map(|id| id.parse().ok());
         Some(Self {
@@ -53,10 +55,10 @@ impl Offer {
     }
 }
 
-/// The headers of both responses.
+/// The server's instructions to the node, in the headers of both 101 and 204.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advice {
-    /// Until the next offer.
+    /// The time until the node's next offer.
     pub period: Duration,
     /// The public URLs of servers, for a node outside their network.
     pub servers: Vec<String>,
@@ -65,8 +67,8 @@ pub struct Advice {
 impl Advice {
     #[must_use]
     pub fn parse(headers: &HeaderMap) -> Self {
-        let text = |name: &str| headers.get(name).and_then(|it| it.to_str().ok());
-        let seconds = text("retry-after").and_then(|it| it.parse().ok());
+        let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+        let seconds = text("retry-after").and_then(|value| value.parse().ok());
         let servers = text(SERVERS).unwrap_or_default().split(',');
         let servers = servers.filter(|url| url.starts_with("https://"));
         Self {
@@ -84,7 +86,7 @@ impl Advice {
     }
 }
 
-/// Between a node's offers to one server, in a cluster of this size.
+/// The interval between a node's offers to one server, in a cluster of this size.
 #[must_use]
 pub fn period(nodes: usize) -> Duration {
     let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
@@ -129,7 +131,9 @@ mod tests {
             headers.insert(IDS, ids.parse().unwrap());
             assert_eq!(Offer::parse(&headers), expected, "{ids}");
             assert_eq!(
-                expected.as_ref().and_then(|it| Offer::parse(&it.headers())),
+                expected
+                    .as_ref()
+                    .and_then(|sent| Offer::parse(&sent.headers())),
                 expected
             );
             headers.insert(header::UPGRADE, "websocket".parse().unwrap());

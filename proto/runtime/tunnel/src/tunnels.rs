@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// The memory of a tunnel with the two streams for metrics.
+/// The bytes of memory that a tunnel uses with its two streams for metrics.
 const TUNNEL: usize = 256 << 10;
 /// After a tunnel has failed, connections wait this long for the next one before they are tried directly.
 const RECONNECT: Duration = Duration::from_secs(15);
@@ -52,7 +52,7 @@ impl Tunnels {
         let _ = entries.wait_for(|all| version(all.get(node)) != from).await;
     }
 
-    /// The tunnel gets no new streams, and closes after its last one.
+    /// Stops opening streams on the node's tunnel, which closes after its last one.
     pub fn retire(&self, node: &str) {
         self.entries
             .send_if_modified(|all| all.remove(node).is_some());
@@ -84,7 +84,7 @@ impl Tunnels {
     }
 }
 
-/// A place for one tunnel.
+/// A reserved slot for one tunnel in the server's memory budget.
 pub struct Reservation {
     tunnels: Tunnels,
     node: String,
@@ -94,7 +94,8 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Makes `io` the node's tunnel in place of any other, until it closes or is `revoked`.
+    /// Serves `io` as the node's tunnel, replacing any other, until it closes or `revoked`
+    /// completes.
     pub async fn run(self, io: impl Io, revoked: impl Future<Output = ()>) {
         let Self {
             tunnels,
