@@ -1,4 +1,5 @@
-//! Reaps the children that a daemon has from before it executed another program, such as a node's old DNS server.
+//! Reaps the child processes that a daemon inherited across `exec`, such as a node's old DNS
+//! server.
 
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::{Pid, getpid};

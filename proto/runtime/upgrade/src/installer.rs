@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// Where a lab's host installs a program, since all hosts start from one file.
+/// The variable that overrides the install path in a test lab, where all hosts start from one file.
 pub const INSTALL_PATH: &str = "CARAVEL_INSTALL_PATH";
 
 static INSTALLER: PerHost<OnceLock<Installer>> = PerHost::new(OnceLock::new);
@@ -27,7 +27,7 @@ static INSTALLER: PerHost<OnceLock<Installer>> = PerHost::new(OnceLock::new);
 pub struct Settings {
     /// `server`, `node` or `up`.
     pub daemon: &'static str,
-    /// The file that the machine starts.
+    /// The path of the binary that the machine starts.
     pub installed: PathBuf,
     pub disabled: bool,
     /// The highest datastore level that this program reads.
@@ -44,7 +44,7 @@ pub struct Installer {
     restart: CancellationToken,
 }
 
-/// Makes this process accept upgrades, and deletes what an interrupted one has left.
+/// Makes this process accept upgrades, and deletes the files of an interrupted one.
 pub fn start(settings: Settings) -> &'static Installer {
     let installer = INSTALLER.get_or_init(|| Installer::new(settings));
     if Trial::current().is_none()
@@ -55,7 +55,7 @@ pub fn start(settings: Settings) -> &'static Installer {
     installer
 }
 
-/// Deletes what daemons that have exited received for the program `installed`.
+/// Deletes the uploads beside the binary `installed`, once its daemons have exited.
 ///
 /// # Errors
 /// A directory cannot be deleted.
@@ -72,7 +72,7 @@ pub async fn restart_requested() {
     }
 }
 
-/// Why this process runs the old program again.
+/// The reason for the rollback, if this process runs the old binary again after a failed trial.
 pub fn rollback() -> Option<String> {
     std::env::var(ROLLBACK).ok()
 }
@@ -213,8 +213,10 @@ impl Installer {
         checksum: &Checksum,
         timeout: Duration,
     ) -> Result<(), CallError> {
-        if !upload.is_some_and(|it| it.sha256 == checksum.as_str() && it.version.is_some()) {
-            // The call is repeated if the old program exits before it responds.
+        if !upload
+            .is_some_and(|staged| staged.sha256 == checksum.as_str() && staged.version.is_some())
+        {
+            // The client repeats the call if the old binary exits before it responds.
             if self.running()? == checksum {
                 return Ok(());
             }
@@ -241,7 +243,8 @@ impl Installer {
             ));
         }
         if self.must_lead() {
-            // The command of release 0.4.0 repeats the call, but would stop at a refusal.
+            // The client of release 0.4.0 repeats the call after a success, but would stop at an
+            // error.
             return Ok(());
         }
         let Some(trial) = Trial::current() else {

@@ -1,17 +1,18 @@
-//! Finds the package manager that owns a file. Its files are never replaced: it would put its own version back.
+//! Finds the package manager that owns a file. Such a file is never replaced, because the package
+//! manager would restore its own version.
 
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::process::Command;
 
-/// Directories that have one owner.
+/// Directories that belong entirely to one package manager.
 const STORES: &[(&str, &str)] = &[
     ("/nix/store", "Nix"),
     ("/gnu/store", "Guix"),
     ("/snap", "snap"),
 ];
-/// Each succeeds if a package has the file.
+/// Commands that succeed if a package owns the file.
 const QUERIES: &[(&str, &[&str])] = &[
     ("dpkg", &["--search"]),
     ("rpm", &["--query", "--file"]),
@@ -31,7 +32,7 @@ pub(crate) async fn owner(file: &Path) -> Result<Option<&'static str>, &'static 
         command.args(*arguments).arg(file).kill_on_drop(true);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let status = tokio::time::timeout(TIMEOUT, command.status()).await;
-        if status.or(Err(*program))?.is_ok_and(|it| it.success()) {
+        if status.or(Err(*program))?.is_ok_and(|exit| exit.success()) {
             return Ok(Some(program));
         }
     }

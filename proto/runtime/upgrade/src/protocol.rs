@@ -1,4 +1,5 @@
-//! The requests of an upgrade and their responses. Both ends run different releases, so fields are only ever added.
+//! The requests of an upgrade and their responses. The two ends run different releases, so fields
+//! are only ever added.
 
 use crate::program::Checksum;
 use http::Method;
@@ -27,7 +28,7 @@ pub enum Call {
         offset: u64,
         size: u64,
     },
-    /// Checks the upload's checksum, and lets it read the daemon's configuration.
+    /// Verifies the upload's checksum, and runs it once on the daemon's configuration.
     Verify(Checksum),
     /// Restarts the daemon with the upload, and rolls back unless that is confirmed within the time.
     Start(Checksum, Duration),
@@ -41,7 +42,7 @@ pub struct Status {
     pub instance: String,
     pub version: String,
     pub architecture: String,
-    /// Of the running program.
+    /// The checksum of the running binary.
     pub sha256: String,
     pub on_trial: bool,
     /// This process has run a container, replaced the node's services and reported its node Ready.
@@ -60,15 +61,16 @@ pub struct Status {
 pub struct Upload {
     pub sha256: String,
     pub bytes: u64,
-    /// Known once it is verified.
+    /// The uploaded binary's version, known once it is verified.
     pub version: Option<String>,
 }
 
-/// Why the machine takes no program.
+/// Why the machine does not accept an upgrade.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Obstacle {
-    /// Its owner upgrades it in another way.
+    /// True if this is deliberate: remote upgrades are disabled, or a package manager owns the
+    /// binary.
     pub intended: bool,
     pub message: String,
 }

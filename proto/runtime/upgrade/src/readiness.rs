@@ -1,4 +1,5 @@
-//! What a daemon has shown since it started. The Node's Ready condition outlives a daemon, so it cannot confirm a new one.
+//! Records the evidence that this process works, which a trial needs before it is confirmed. The
+//! Node's Ready condition outlives a daemon, so it proves nothing about a new one.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,7 +17,7 @@ static RUNS_CONTAINERS: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static REPORTED_READY: PerHost<AtomicBool> = PerHost::new(AtomicBool::default);
 static STARTING: PerHost<Mutex<BTreeSet<&'static str>>> = PerHost::new(Mutex::default);
 
-/// This server has been the leader, and has run the controllers and the scheduler.
+/// Records that this server has been the leader, and has run the controllers and the scheduler.
 pub fn has_led() {
     HAS_LED.store(true, Ordering::Relaxed);
 }
@@ -40,18 +41,18 @@ pub(crate) fn check_panics() -> Result<(), CallError> {
     }
 }
 
-/// The result of the last trial container.
+/// Records whether the last test container ran.
 pub fn runs_containers(runs: bool) {
     RUNS_CONTAINERS.store(runs, Ordering::Relaxed);
 }
 
-/// The Ready condition that the API last accepted from this process.
+/// Records the Ready condition that the API last accepted from this process.
 pub fn reported_ready(ready: bool) {
     REPORTED_READY.store(ready, Ordering::Relaxed);
 }
 
-/// Whether DNS, the Ingress proxy or the API load balancer runs from this program, or is not needed. The Node stays Ready while an
-/// earlier program's process still serves.
+/// Records whether a node service (DNS, the Ingress proxy or the API load balancer) runs from this
+/// binary or is not needed. The Node stays Ready while the old binary's process still serves.
 pub fn service_runs(name: &'static str, runs: bool) {
     let mut starting = STARTING.lock().unwrap_or_else(PoisonError::into_inner);
     if runs {

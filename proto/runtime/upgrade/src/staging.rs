@@ -8,7 +8,7 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
-/// Stays free after an upload.
+/// The disk space that must remain free after an upload.
 const RESERVE: u64 = 64 << 20;
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -76,7 +76,7 @@ impl Staging {
         let file = File::options().write(true).open(self.program());
         let written = file.and_then(|file| {
             file.write_all_at(chunk, offset)?;
-            // In small steps: one large flush would delay Raft's on the same disk.
+            // Flush each chunk, because one large flush would delay Raft's on the same disk.
             file.sync_data()
         });
         written.map_err(self.failed("write"))

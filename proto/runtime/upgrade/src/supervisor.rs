@@ -21,11 +21,11 @@ use tokio::signal::unix::{SignalKind, signal};
 const ORDER: &str = "CARAVEL_UPGRADE_ORDER";
 /// Why the process that has this variable runs the old program again.
 pub(crate) const ROLLBACK: &str = "CARAVEL_UPGRADE_ROLLBACK";
-/// For a daemon to exit after SIGTERM.
+/// How long a daemon may take to exit after SIGTERM.
 const GRACE: Duration = Duration::from_secs(20);
 const MAX_ERROR: u64 = 1024;
 
-/// Passed from a daemon to the supervisor, which is the same program.
+/// The instructions for a trial, which a daemon passes to the supervisor that it executes.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Order {
     pub(crate) staging: Staging,

@@ -12,7 +12,7 @@ pub(crate) const CONFIRMED: Signal = Signal::SIGUSR1;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Trial {
-    /// Its process ID.
+    /// The supervisor's process ID.
     pub(crate) supervisor: i32,
     /// The highest datastore level that the old program reads. A server must not offer more while it can be rolled back.
     pub level: u32,
@@ -20,13 +20,15 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// `None` also in the processes that a daemon on trial starts, which inherit the variable.
+    /// The trial that this process is on, if any. Its child processes inherit the variable, but get
+    /// `None`.
     pub fn current() -> Option<Self> {
         let trial: Self = serde_json::from_str(&std::env::var(VARIABLE).ok()?).ok()?;
         (getppid().as_raw() == trial.supervisor).then_some(trial)
     }
 
-    /// Leaves the reason of an exit for the administrator's terminal. It is in the log too.
+    /// Records why this process exits, so that the upgrade command can show it. It is also in the
+    /// log.
     pub fn record_error(&self, message: &str) {
         _ = std::fs::write(&self.error_file, message);
     }

@@ -1,4 +1,5 @@
-//! Lets a new program read this daemon's flags and configuration before anything is stopped. This also shows that it can run here.
+//! Runs the new binary on this daemon's flags and configuration before anything is stopped. This
+//! also shows that it can run on this machine.
 
 use crate::protocol::CallError;
 use std::path::Path;
