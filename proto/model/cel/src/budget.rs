@@ -1,5 +1,8 @@
-//! How much work evaluation may do. Work is counted in ticks, ten to upstream's unit of cost; a byte read or written is one tick.
-//! A time limit stands beside the ticks, for work whose price is too low.
+//! Limits the work of evaluating expressions.
+//!
+//! Work is counted in *ticks*: ten make one unit of upstream's cost, and reading or writing a byte
+//! costs one. There is a limit for each expression (a *call*), and one for all expressions of an
+//! object. A time limit also catches work whose cost is underestimated.
 
 use std::time::{Duration, Instant};
 
@@ -9,12 +12,12 @@ pub(crate) const UNIT: usize = 10;
 const PER_CALL: usize = 1_000_000 * UNIT;
 /// Upstream's `RuntimeCELCostBudget`.
 const PER_OBJECT: usize = 10_000_000 * UNIT;
-/// For all expressions of one object. A debug build is several times slower.
+/// The time limit for all expressions of one object. A debug build is several times slower.
 const TIME_LIMIT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 60 } else { 5 });
 /// Ticks between two readings of the clock.
 const CLOCK_EVERY: usize = 100_000;
 
-/// Why an expression has no value.
+/// Why the evaluation of an expression failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Failure {
     #[error("{0}")]
@@ -35,7 +38,7 @@ pub enum Failure {
 }
 
 impl Failure {
-    /// Messages quote values, so they are cut short.
+    /// Truncates the message, because it may quote large values.
     pub(crate) fn of(message: impl ToString) -> Failure {
         Failure::Error(message.to_string().chars().take(512).collect())
     }
@@ -58,14 +61,15 @@ pub struct Budget {
     deadline: Option<Instant>,
     /// The `total` at which the clock is read again.
     next_reading: usize,
-    /// Whether a tenant wrote the expressions, so that their literal regular expressions are charged too.
+    /// Whether a tenant wrote the expressions, in which case compiling their literal regular
+    /// expressions is charged too.
     pub(crate) charges_literals: bool,
     /// The regular expressions used so far. Those that come from the object are not known when the rule is checked.
     pub(crate) patterns: crate::pattern::Patterns,
 }
 
 impl Budget {
-    /// A budget of `cost` units, at most the default.
+    /// A budget of `cost` units, capped at the default.
     pub fn of(cost: usize) -> Budget {
         Budget {
             total: PER_OBJECT.saturating_sub(cost * UNIT),
@@ -73,7 +77,7 @@ impl Budget {
         }
     }
 
-    /// Ends evaluation at `deadline` instead of the default time limit.
+    /// A default budget that expires at `deadline` instead of after the default time limit.
     pub fn until(deadline: Option<Instant>) -> Budget {
         Budget {
             deadline,
@@ -99,7 +103,7 @@ impl Budget {
         self.spend_of_total(ticks)
     }
 
-    /// For work that the object's expressions share.
+    /// Charges only the object's total, for work that its expressions share.
     pub(crate) fn spend_of_total(&mut self, ticks: usize) -> Result<(), Failure> {
         self.total = self.total.saturating_add(ticks);
         if self.call > PER_CALL {

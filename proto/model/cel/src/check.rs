@@ -1,4 +1,5 @@
-//! The type of an expression, and an estimate of its cost on the largest values that its variables can have.
+//! Type-checks an expression, and estimates its cost for the largest values that its variables can
+//! have.
 //!
 //! The estimate follows upstream's and errs low, so that what Kubernetes accepts is accepted. The budget is what bounds the work.
 
@@ -36,14 +37,14 @@ struct Checker<'a> {
 }
 
 impl<'a> Checker<'a> {
-    /// The type of a node, whose cost is added to `cost`.
+    /// Returns the type of `node`, and adds its cost to `cost`.
     fn part(&mut self, node: &'a Node, cost: &mut u64) -> Result<Type, String> {
         let checked = self.node(node)?;
         *cost = cost.saturating_add(checked.cost);
         Ok(checked.result)
     }
 
-    /// The common type of a literal's parts.
+    /// The common type of the elements of a list or map literal.
     fn common(
         &mut self,
         parts: impl Iterator<Item = (&'a Node, bool)>,
@@ -53,7 +54,9 @@ impl<'a> Checker<'a> {
         for (node, optional) in parts {
             let part = self.part(node, cost)?;
             let part = if optional { part.element() } else { part };
-            common = Some(common.map_or(part.clone(), |it| it.join(&part).unwrap_or(Type::DYN)));
+            common = Some(common.map_or(part.clone(), |so_far| {
+                so_far.join(&part).unwrap_or(Type::DYN)
+            }));
         }
         Ok(common.unwrap_or(Type::DYN))
     }
@@ -75,16 +78,17 @@ impl<'a> Checker<'a> {
                 select(&self.part(operand, &mut cost)?, field, *access)?
             }
             Node::List(items) => {
-                let item = self.common(items.iter().map(|it| (&it.0, it.1)), &mut cost)?;
+                let item = self.common(items.iter().map(|entry| (&entry.0, entry.1)), &mut cost)?;
                 Type::List(item.into(), items.len() as u64)
             }
             Node::Map(entries) => {
-                let key = self.common(entries.iter().map(|it| (&it.0, false)), &mut cost)?;
-                let value = self.common(entries.iter().map(|it| (&it.1, it.2)), &mut cost)?;
+                let key = self.common(entries.iter().map(|entry| (&entry.0, false)), &mut cost)?;
+                let value =
+                    self.common(entries.iter().map(|entry| (&entry.1, entry.2)), &mut cost)?;
                 Type::Map(key.name(), value.into(), entries.len() as u64)
             }
             Node::Struct(name, fields) => self.construct(name, fields, &mut cost)?,
-            Node::Loop(it) => self.repeat(it, &mut cost)?,
+            Node::Loop(comprehension) => self.check_loop(comprehension, &mut cost)?,
             Node::Call(name, arguments) => return self.call(name, arguments),
         };
         Ok(Checked { result, cost })
@@ -99,7 +103,7 @@ impl<'a> Checker<'a> {
     ) -> Result<Type, String> {
         let root = format!("{}{{}}", name.split('.').next().unwrap_or_default());
         let declared = self.variables.iter().find(|(known, _)| *known == root);
-        let declared = declared.map(|(_, it)| it.clone());
+        let declared = declared.map(|(_, declared_type)| declared_type.clone());
         let declared = declared
             .ok_or_else(|| format!("{}: this type cannot be constructed here", undeclared(name)))?;
         for (field, value, optional) in fields {
@@ -117,9 +121,9 @@ impl<'a> Checker<'a> {
         Ok(declared)
     }
 
-    fn repeat(&mut self, it: &'a Loop, cost: &mut u64) -> Result<Type, String> {
-        let range = self.part(&it.range, cost)?;
-        let optional = matches!(it.fold, Fold::OptMap | Fold::OptFlatMap);
+    fn check_loop(&mut self, comprehension: &'a Loop, cost: &mut u64) -> Result<Type, String> {
+        let range = self.part(&comprehension.range, cost)?;
+        let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
         let key = match &range {
             Type::List(..) if !optional => Type::named("int"),
             Type::Map(key, ..) if !optional => Type::Simple(key, 0),
@@ -133,20 +137,20 @@ impl<'a> Checker<'a> {
             }
         };
         let outer = self.variables.len();
-        let skipped = usize::from(it.names.len() == 1 && range.name() != "map");
+        let skipped = usize::from(comprehension.names.len() == 1 && range.name() != "map");
         let bound = [key.clone(), range.element()].into_iter().skip(skipped);
         self.variables
-            .extend(it.names.iter().map(String::as_str).zip(bound));
+            .extend(comprehension.names.iter().map(String::as_str).zip(bound));
         let mut each = 2;
-        let filter = it
+        let filter = comprehension
             .filter
             .as_ref()
             .map(|filter| self.part(filter, &mut each))
             .transpose()?;
-        let body = self.part(&it.body, &mut each)?;
+        let body = self.part(&comprehension.body, &mut each)?;
         self.variables.truncate(outer);
         *cost = cost.saturating_add(each.saturating_mul(range.size().max(1)));
-        let (condition, result) = match it.fold {
+        let (condition, result) = match comprehension.fold {
             Fold::All | Fold::Exists | Fold::ExistsOne => (Some(body), Type::BOOL),
             Fold::List => (filter, Type::List(body.into(), range.size())),
             Fold::Map => (filter, Type::Map(key.name(), body.into(), range.size())),
@@ -161,7 +165,7 @@ impl<'a> Checker<'a> {
             Fold::OptMap => (None, Type::Optional(body.into())),
             Fold::OptFlatMap => (None, body),
         };
-        match condition.filter(|it| !it.may_be("bool")) {
+        match condition.filter(|given| !given.may_be("bool")) {
             Some(other) => Err(format!("expected type 'bool' but found '{}'", other.name())),
             None => Ok(result),
         }
@@ -173,7 +177,7 @@ impl<'a> Checker<'a> {
         }
         let checked = arguments
             .iter()
-            .map(|it| self.node(it).map(|it| (it.result, it.cost)));
+            .map(|argument| self.node(argument).map(|node| (node.result, node.cost)));
         let (types, costs): (Vec<_>, Vec<_>) = checked.collect::<Result<_, _>>()?;
         let result = result(name, &types).ok_or_else(|| {
             let names: Vec<_> = types.iter().map(Type::name).collect();
@@ -244,8 +248,9 @@ fn result(name: &str, types: &[Type]) -> Option<Type> {
         _ => {}
     }
     let fits = |(wanted, given): (&&str, &Type)| wanted.split('|').any(|name| given.may_be(name));
-    let mut matching = signatures::of(name).iter().filter(|it| {
-        it.parameters.len() == types.len() && it.parameters.iter().zip(types).all(fits)
+    let mut matching = signatures::of(name).iter().filter(|signature| {
+        signature.parameters.len() == types.len()
+            && signature.parameters.iter().zip(types).all(fits)
     });
     let result = matching.next()?.result;
     let first = types.first().cloned().unwrap_or(Type::DYN);
@@ -262,7 +267,7 @@ fn result(name: &str, types: &[Type]) -> Option<Type> {
     })
 }
 
-/// What a call costs beside its arguments.
+/// The cost of a call itself, without that of its arguments.
 fn own_cost(name: &str, types: &[Type]) -> u64 {
     let size = |at: usize| types.get(at).map_or(0, Type::size);
     let scan = |at| size(at).div_ceil(10);

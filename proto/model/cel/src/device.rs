@@ -9,9 +9,9 @@ use crate::budget::{Budget, Failure, UNIT};
 use crate::value::{COMPARED, Key, Value};
 use crate::{Patterns, Program, Type};
 
-/// Compiled selectors that are kept. The cache is emptied when it is full.
+/// How many compiled selectors are cached. The cache is cleared when it is full.
 const CACHED: usize = 256;
-/// A device has no more attributes and capacities.
+/// The most attributes and capacities that a device can have.
 const ENTRIES: u64 = 32;
 
 #[derive(Clone, Debug, thiserror::Error)]
@@ -27,7 +27,7 @@ pub enum SelectorError {
 pub struct Device(Value);
 
 impl Device {
-    /// A name without a domain is in the driver's.
+    /// An attribute or capacity without a domain belongs to the driver's domain.
     pub fn new<'a>(
         driver: &str,
         allows_multiple_allocations: bool,
@@ -116,8 +116,9 @@ fn compile(expression: &str) -> Compiled {
         ("attributes", map(map(Type::DYN))),
         ("capacity", map(map(Type::named("kubernetes.Quantity")))),
     ];
-    let device =
-        Type::Object(BTreeMap::from(fields.map(|(name, it)| (name.to_owned(), it))).into());
+    let device = Type::Object(
+        BTreeMap::from(fields.map(|(name, field_type)| (name.to_owned(), field_type))).into(),
+    );
     let failed = |why| format!("compilation failed: {why}");
     let program = Program::parse(expression).map_err(failed)?;
     let checked = program.check(&[("device", device)], &mut Patterns::deferred());
@@ -181,7 +182,7 @@ mod tests {
             ("lists.range(1000).all(a, lists.range(1000).all(b, true))", "CEL runtime error: operation cancelled: actual cost limit exceeded"),
         ] {
             let got = matches(expression, &device, &mut Budget::default());
-            assert_eq!(got.map_or_else(|it| it.to_string(), |it| it.to_string()), expected, "{expression}");
+            assert_eq!(got.map_or_else(|error| error.to_string(), |result| result.to_string()), expected, "{expression}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Walks an expression, and pays for every node before it is evaluated.
+//! Evaluates an expression tree, and charges the budget for each node before evaluating it.
 
 use std::collections::BTreeMap;
 
@@ -87,18 +87,19 @@ impl<'a> Evaluator<'a> {
                 Ok(Value::Map(map.into()))
             }
             Node::Call(name, arguments) => self.call(name, arguments),
-            Node::Loop(it) => self.repeat(it),
+            Node::Loop(comprehension) => self.evaluate_loop(comprehension),
         }
     }
 
-    /// The host, if `operand` is its `variables` and no loop hides that name.
+    /// Returns the host if `operand` is a policy's `variables`, and no loop variable shadows that
+    /// name.
     fn composer(&self, operand: &Node) -> Option<&'a dyn Host> {
         let named = matches!(operand, Node::Variable(name) if name == "variables");
         self.host
             .filter(|_| named && self.variables.iter().all(|(name, _)| *name != "variables"))
     }
 
-    /// A node's value, or what it holds if it is `optional`.
+    /// Evaluates an element of a literal. An `optional` one is unwrapped, and may be absent.
     fn entry(&mut self, node: &'a Node, optional: bool) -> Result<Option<Value>, Failure> {
         match self.node(node)? {
             value if !optional => Ok(Some(value)),
@@ -109,9 +110,10 @@ impl<'a> Evaluator<'a> {
 
     fn call(&mut self, name: &str, arguments: &'a [Node]) -> Evaluated {
         match (name, arguments) {
-            ("_&&_" | "_||_", _) => {
-                decide(name == "_||_", arguments.iter().map(|it| self.node(it)))
-            }
+            ("_&&_" | "_||_", _) => decide(
+                name == "_||_",
+                arguments.iter().map(|argument| self.node(argument)),
+            ),
             ("_?_:_", [condition, yes, no]) => {
                 let chosen = if self.node(condition)?.truth()? {
                     yes
@@ -128,13 +130,13 @@ impl<'a> Evaluator<'a> {
             _ => {
                 let values = arguments
                     .iter()
-                    .map(|it| self.node(it))
+                    .map(|argument| self.node(argument))
                     .collect::<Result<Vec<_>, _>>()?;
-                if let (Some(host), [Value::Authorization(it), rest @ ..]) =
+                if let (Some(host), [Value::Authorization(authorization), rest @ ..]) =
                     (self.host, &values[..])
                     && name.starts_with('.')
                 {
-                    return it.call(name, rest, host, self.budget);
+                    return authorization.call(name, rest, host, self.budget);
                 }
                 if takes_pattern(name)
                     && let Some(Value::Text(text)) = values.get(1)
@@ -147,28 +149,34 @@ impl<'a> Evaluator<'a> {
         }
     }
 
-    /// A loop's body for one element; nothing where the filter leaves it out.
-    fn turn(&mut self, it: &'a Loop, bound: &[Value]) -> Result<Option<Value>, Failure> {
+    /// Evaluates a loop's body for one element. Returns `None` if the filter rejects the element.
+    fn iteration(
+        &mut self,
+        comprehension: &'a Loop,
+        bound: &[Value],
+    ) -> Result<Option<Value>, Failure> {
         self.budget.spend(2 * UNIT)?;
         let outer = self.variables.len();
         self.variables.extend(
-            it.names
+            comprehension
+                .names
                 .iter()
                 .map(String::as_str)
                 .zip(bound.iter().cloned()),
         );
-        let wanted = it
+        let wanted = comprehension
             .filter
             .as_ref()
             .map_or(Ok(true), |filter| self.node(filter)?.truth());
-        let value = wanted.and_then(|wanted| wanted.then(|| self.node(&it.body)).transpose());
+        let value =
+            wanted.and_then(|wanted| wanted.then(|| self.node(&comprehension.body)).transpose());
         self.variables.truncate(outer);
         value
     }
 
-    fn repeat(&mut self, it: &'a Loop) -> Evaluated {
-        let range = self.node(&it.range)?;
-        let optional = matches!(it.fold, Fold::OptMap | Fold::OptFlatMap);
+    fn evaluate_loop(&mut self, comprehension: &'a Loop) -> Evaluated {
+        let range = self.node(&comprehension.range)?;
+        let optional = matches!(comprehension.fold, Fold::OptMap | Fold::OptFlatMap);
         let pairs: Box<dyn Iterator<Item = [Value; 2]>> = match (&range, optional) {
             (Value::List(items, _), false) => Box::new(
                 (0..)
@@ -180,22 +188,24 @@ impl<'a> Evaluator<'a> {
                     .map(|(key, value)| [Value::of_key(key), value.clone()]),
             ),
             (Value::Optional(inner), true) => {
-                Box::new(inner.iter().map(|it| [Value::Null, (**it).clone()]))
+                Box::new(inner.iter().map(|held| [Value::Null, (**held).clone()]))
             }
             _ => return Err(Failure::Overload),
         };
         // A single variable is a map's key, but a list's item.
         let first = usize::from(
-            it.names.len() == 1
+            comprehension.names.len() == 1
                 && !matches!(range, Value::Map(_) | Value::Object(_) | Value::Domains(_)),
         );
-        let mut turns = pairs.filter_map(|pair| {
-            let value = self.turn(it, &pair[first..]).transpose()?;
+        let mut iterations = pairs.filter_map(|pair| {
+            let value = self.iteration(comprehension, &pair[first..]).transpose()?;
             Some(value.map(|value| (value, pair[first].clone())))
         });
-        let mut values = turns.by_ref().map(|turn| turn.map(|(value, _)| value));
-        match it.fold {
-            Fold::All | Fold::Exists => decide(it.fold == Fold::Exists, values),
+        let mut values = iterations
+            .by_ref()
+            .map(|iteration| iteration.map(|(value, _)| value));
+        match comprehension.fold {
+            Fold::All | Fold::Exists => decide(comprehension.fold == Fold::Exists, values),
             Fold::ExistsOne => {
                 let count: Result<usize, _> =
                     values.map(|value| value?.truth().map(usize::from)).sum();
@@ -204,12 +214,12 @@ impl<'a> Evaluator<'a> {
             Fold::List => Ok(Value::list(values.collect::<Result<Vec<_>, _>>()?)),
             Fold::OptMap => Ok(Value::optional(values.next().transpose()?)),
             Fold::OptFlatMap => values.next().unwrap_or(Ok(Value::Optional(None))),
-            Fold::SortBy => library::sort(turns.collect::<Result<_, _>>()?, self.budget),
-            Fold::MapEntries => united(values.collect::<Result<_, _>>()?, self.budget),
+            Fold::SortBy => library::sort(iterations.collect::<Result<_, _>>()?, self.budget),
+            Fold::MapEntries => merge_maps(values.collect::<Result<_, _>>()?, self.budget),
             Fold::Map => {
-                let turns: Vec<_> = turns.collect::<Result<_, _>>()?;
+                let iterations: Vec<_> = iterations.collect::<Result<_, _>>()?;
                 self.budget.spend(30 * UNIT)?;
-                let entries = turns
+                let entries = iterations
                     .into_iter()
                     .map(|(value, key)| Ok((key.key(self.budget)?, value)));
                 Ok(Value::Map(
@@ -220,8 +230,8 @@ impl<'a> Evaluator<'a> {
     }
 }
 
-/// One map of the entries of all.
-fn united(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
+/// Merges maps, and fails on a duplicate key.
+fn merge_maps(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
     let mut all = BTreeMap::new();
     for map in maps {
         let Value::Map(entries) = map else {
@@ -239,7 +249,8 @@ fn united(maps: Vec<Value>, budget: &mut Budget) -> Evaluated {
     Ok(Value::Map(all.into()))
 }
 
-/// `||` or `&&` over operands: one that is `decisive` wins over the errors of others.
+/// Evaluates `||` (`decisive` is true) or `&&` (false). An operand equal to `decisive` overrides
+/// the non-fatal errors of the others.
 fn decide(decisive: bool, operands: impl Iterator<Item = Evaluated>) -> Evaluated {
     let mut result = Ok(Value::Bool(!decisive));
     for operand in operands {
@@ -265,13 +276,15 @@ fn select(operand: &Value, field: &str, access: Access) -> Evaluated {
             operand.member(field).or(Some(&empty))
         }
         Value::Optional(Some(inner)) => return select(inner, field, access),
-        Value::Authorization(it) if it.type_name == AUTHORIZER && field == "requestResource" => {
-            return Ok(it.request_resource());
+        Value::Authorization(authorization)
+            if authorization.type_name == AUTHORIZER && field == "requestResource" =>
+        {
+            return Ok(authorization.request_resource());
         }
         // A field that is null counts as absent.
         Value::Object(_) => operand
             .member(&unescape(field))
-            .filter(|it| access == Access::Plain || !matches!(it, Value::Null)),
+            .filter(|member_value| access == Access::Plain || !matches!(member_value, Value::Null)),
         _ => operand.member(field),
     };
     match access {

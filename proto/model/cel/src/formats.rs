@@ -1,4 +1,5 @@
-//! `format` of a text: the ones that upstream checks, and how. Others are ignored. Schemas and rules share them.
+//! Validates the string formats of OpenAPI schemas that upstream checks; others are ignored.
+//! Schemas and CEL rules share this.
 //!
 //! Follows `k8s.io/kube-openapi/pkg/validation/strfmt` and `apiextensions-apiserver/pkg/apiserver/validation/formats.go`.
 
@@ -59,12 +60,12 @@ const KNOWN: &[&str] = &[
     "k8slongname",
 ];
 
-/// Is this a format of texts that is checked? Dashes do not count.
+/// Whether this format is validated. Dashes in its name are ignored.
 pub fn is_known(format: &str) -> bool {
     KNOWN.contains(&format.replace('-', "").as_str())
 }
 
-/// Does the text have a known format?
+/// Whether `text` is valid in `format`. An unknown format accepts anything.
 pub fn holds(format: &str, text: &str) -> bool {
     let like = |regex: &Option<Regex>| regex.as_ref().is_some_and(|regex| regex.is_match(text));
     match format.replace('-', "").as_str() {
@@ -208,7 +209,7 @@ fn luhn(digits: &str) -> bool {
 fn is_date_time(text: &str) -> bool {
     let bytes = text.as_bytes();
     let shaped = bytes.len() >= 19 && matches!(bytes[10], b'T' | b't') && bytes[13] == b':';
-    // The zone may be missing, as go-openapi has it.
+    // As in go-openapi, the time zone may be missing.
     shaped
         && (text.parse::<jiff::Timestamp>().is_ok()
             || text.parse::<jiff::civil::DateTime>().is_ok())

@@ -90,7 +90,7 @@ impl Authorization {
             (RESOURCE_CHECK, ".namespace", [text]) => check.namespace = text.to_string(),
             (RESOURCE_CHECK, ".name", [text]) => check.name = text.to_string(),
             (RESOURCE_CHECK, ".fieldSelector", [text]) => check.field_selector = text.to_string(),
-            // No authorizer decides by labels.
+            // No authorizer uses label selectors.
             (RESOURCE_CHECK, ".labelSelector", [_]) => {}
             (RESOURCE_CHECK | PATH_CHECK, ".check", [verb]) => {
                 budget.spend(CHECK_COST)?;

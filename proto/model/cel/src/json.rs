@@ -16,12 +16,12 @@ impl Value {
     pub fn from_json(json: &Json) -> Value {
         match json {
             Json::Null => Value::Null,
-            Json::Bool(it) => Value::Bool(*it),
-            Json::Number(it) => it.as_i64().map_or_else(
-                || Value::Double(it.as_f64().unwrap_or_default()),
+            Json::Bool(inner) => Value::Bool(*inner),
+            Json::Number(inner) => inner.as_i64().map_or_else(
+                || Value::Double(inner.as_f64().unwrap_or_default()),
                 Value::Int,
             ),
-            Json::String(it) => Value::text(it),
+            Json::String(inner) => Value::text(inner),
             Json::Array(items) => Value::list(items.iter().map(Value::from_json)),
             Json::Object(members) => {
                 let members = members
@@ -32,7 +32,8 @@ impl Value {
         }
     }
 
-    /// Values share their parts and JSON does not, so the result's size is charged to the last expression.
+    /// Converts to JSON. CEL values can share their parts but JSON cannot, so the result's size is
+    /// charged to the last expression.
     pub fn to_json(&self, budget: &mut Budget) -> Result<Json, Failure> {
         self.json_at(0, budget)
     }
@@ -44,12 +45,12 @@ impl Value {
         }
         Ok(match self {
             Value::Null => Json::Null,
-            Value::Bool(it) => (*it).into(),
-            Value::Int(it) => (*it).into(),
-            Value::Uint(it) => (*it).into(),
-            Value::Double(it) if it.is_finite() => (*it).into(),
-            Value::Text(it) => it.as_str().into(),
-            Value::Bytes(it) => STANDARD.encode(&**it).into(),
+            Value::Bool(inner) => (*inner).into(),
+            Value::Int(inner) => (*inner).into(),
+            Value::Uint(inner) => (*inner).into(),
+            Value::Double(inner) if inner.is_finite() => (*inner).into(),
+            Value::Text(inner) => inner.as_str().into(),
+            Value::Bytes(inner) => STANDARD.encode(&**inner).into(),
             Value::List(items, _) => {
                 let items = items.iter().map(|item| item.json_at(depth + 1, budget));
                 Json::Array(items.collect::<Result<_, _>>()?)

@@ -1,4 +1,4 @@
-//! CEL as Kubernetes has it: parsed, checked against types, and evaluated within a budget.
+//! Kubernetes' dialect of CEL: parsing, type checking, and evaluation within a cost budget.
 //!
 //! The `cel` crate parses, and supplies arithmetic, conversions and the functions on strings and times. It has no type checker and
 //! its evaluator cannot be metered or stopped, so the tree is walked here.

@@ -1,4 +1,5 @@
-//! Operators and functions on evaluated arguments. Each pays for its work and its result before it makes them.
+//! Operators and functions on evaluated arguments. Each charges the budget before it does its work
+//! or allocates its result.
 
 use crate::budget::{Budget, Failure};
 use crate::value::{COMPARED, Evaluated, Value};
@@ -14,7 +15,7 @@ mod versions;
 
 pub(crate) use lists::sort;
 
-/// Answers nothing to a call that is not its own.
+/// A group of functions. It returns `None` for a call that it does not implement.
 type Library = fn(&str, &[Value], &mut Budget) -> Result<Option<Value>, Failure>;
 
 const LIBRARIES: [Library; 7] = [
@@ -37,19 +38,19 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         ("_<=_", [a, b]) => Bool(a.compare(b, budget)?.is_le()),
         ("_>_", [a, b]) => Bool(a.compare(b, budget)?.is_gt()),
         ("_>=_", [a, b]) => Bool(a.compare(b, budget)?.is_ge()),
-        // The most common arithmetic spares the call into the `cel` crate.
+        // A fast path for the most common arithmetic, which avoids calling the `cel` crate.
         ("_+_", [Int(a), Int(b)]) => Int(a.checked_add(*b).ok_or_else(overflow)?),
         ("_-_", [Int(a), Int(b)]) => Int(a.checked_sub(*b).ok_or_else(overflow)?),
         ("_*_", [Int(a), Int(b)]) => Int(a.checked_mul(*b).ok_or_else(overflow)?),
-        ("!_", [Bool(it)]) => Bool(!it),
+        ("!_", [Bool(truth)]) => Bool(!truth),
         ("@in", [item, List(items, _)]) => Bool(item.position(items.iter(), budget)?.is_some()),
         ("@in", [key, Map(map) | Object(map) | Domains(map)]) => {
             Bool(map.contains_key(&key.key(budget)?))
         }
         ("_[_]" | "_[?_]", [container, key]) => index(container, key, name == "_[?_]", budget)?,
-        ("size" | ".size", [it]) => {
-            budget.spend(it.byte_length() / COMPARED)?;
-            Int(match it {
+        ("size" | ".size", [operand]) => {
+            budget.spend(operand.byte_length() / COMPARED)?;
+            Int(match operand {
                 Text(text) => text.chars().count(),
                 Bytes(bytes) => bytes.len(),
                 List(items, _) => items.len(),
@@ -65,13 +66,15 @@ pub(crate) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
                 text.starts_with(&**part)
             })
         }
-        ("type", [it]) => Type(it.type_name()),
-        ("dyn", [it]) => it.clone(),
+        ("type", [operand]) => Type(operand.type_name()),
+        ("dyn", [operand]) => operand.clone(),
         ("optional.none", []) => Optional(None),
-        ("optional.of", [it]) => Value::optional(Some(it.clone())),
-        ("optional.ofNonZeroValue", [it]) => Value::optional((!is_zero(it)).then(|| it.clone())),
-        (".hasValue", [Optional(it)]) => Bool(it.is_some()),
-        (".value", [Optional(it)]) => it
+        ("optional.of", [operand]) => Value::optional(Some(operand.clone())),
+        ("optional.ofNonZeroValue", [operand]) => {
+            Value::optional((!is_zero(operand)).then(|| operand.clone()))
+        }
+        (".hasValue", [Optional(held)]) => Bool(held.is_some()),
+        (".value", [Optional(held)]) => held
             .as_deref()
             .cloned()
             .ok_or_else(|| Failure::of("optional.none() dereference"))?,
@@ -122,7 +125,7 @@ fn is_zero(value: &Value) -> bool {
         Value::Text(_) | Value::Bytes(_) => value.byte_length() == 0,
         Value::List(items, _) => items.is_empty(),
         Value::Map(map) | Value::Object(map) | Value::Domains(map) => map.is_empty(),
-        Value::Duration(it) => it.is_zero(),
+        Value::Duration(duration) => duration.is_zero(),
         _ => false,
     }
 }

@@ -1,4 +1,4 @@
-//! From text to a tree of bounded depth.
+//! Parses source text into a syntax tree of bounded depth.
 
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue};
@@ -38,7 +38,7 @@ fn too_deep() -> String {
 /// Bounds the depth from the tokens alone: the parser limits brackets, but not chains such as `a + b + ...`.
 fn measure(source: &str) -> Result<(), String> {
     use TokenKind::*;
-    /// What stands between a pair of brackets.
+    /// The state of the scan within one pair of brackets.
     #[derive(Default)]
     struct Group {
         chain: usize,
@@ -74,11 +74,13 @@ fn measure(source: &str) -> Result<(), String> {
     Err(format!("expression has more than {MAX_TOKENS} tokens"))
 }
 
-/// `a.b.c`, where an expression is no more than that.
+/// The dotted name, such as `a.b.c`, if the expression is only that.
 fn dotted(expression: &IdedExpr) -> Option<String> {
     match &expression.expr {
         Expr::Ident(name) => Some(name.clone()),
-        Expr::Select(it) if !it.test => Some(dotted(&it.operand)? + "." + &it.field),
+        Expr::Select(select) if !select.test => {
+            Some(dotted(&select.operand)? + "." + &select.field)
+        }
         _ => None,
     }
 }
@@ -103,11 +105,15 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
             Node::Literal(Value::import(&value.map_err(|why| why.to_string())?))
         }
         Expr::Ident(name) => Node::Variable(name.clone()),
-        Expr::Select(it) => match dotted(expression).and_then(|name| named_type(&name)) {
+        Expr::Select(select) => match dotted(expression).and_then(|name| named_type(&name)) {
             Some(named) => Node::Literal(named),
             None => {
-                let access = if it.test { Access::Test } else { Access::Plain };
-                Node::Select(below(&it.operand)?.into(), it.field.clone(), access)
+                let access = if select.test {
+                    Access::Test
+                } else {
+                    Access::Plain
+                };
+                Node::Select(below(&select.operand)?.into(), select.field.clone(), access)
             }
         },
         Expr::List(list) => {
@@ -118,48 +124,53 @@ fn lower(expression: &IdedExpr, depth: usize) -> Result<Node, String> {
         }
         Expr::Map(map) => {
             let entries = map.entries.iter().map(|entry| match &entry.expr {
-                EntryExpr::MapEntry(it) => Ok((below(&it.key)?, below(&it.value)?, it.optional)),
+                EntryExpr::MapEntry(pair) => {
+                    Ok((below(&pair.key)?, below(&pair.value)?, pair.optional))
+                }
                 EntryExpr::StructField(_) => Err(unsupported()),
             });
             Node::Map(entries.collect::<Result<_, _>>()?)
         }
-        Expr::Comprehension(it) => {
-            let (fold, filter, body) = standard_macro(it).ok_or("unsupported macro")?;
+        Expr::Comprehension(comprehension) => {
+            let (fold, filter, body) = standard_macro(comprehension).ok_or("unsupported macro")?;
             Node::Loop(Box::new(Loop {
                 fold,
-                range: below(&it.iter_range)?,
-                names: vec![it.iter_var.clone()],
+                range: below(&comprehension.iter_range)?,
+                names: vec![comprehension.iter_var.clone()],
                 filter: filter.map(below).transpose()?,
                 body: below(body)?,
             }))
         }
-        Expr::Call(it) => call(it, depth)?,
-        Expr::Struct(it) => {
-            let fields = it.entries.iter().map(|entry| match &entry.expr {
-                EntryExpr::StructField(it) => {
-                    Ok((it.field.clone(), below(&it.value)?, it.optional))
+        Expr::Call(call_expr) => call(call_expr, depth)?,
+        Expr::Struct(literal) => {
+            let fields = literal.entries.iter().map(|entry| match &entry.expr {
+                EntryExpr::StructField(member) => {
+                    Ok((member.field.clone(), below(&member.value)?, member.optional))
                 }
                 EntryExpr::MapEntry(_) => Err(unsupported()),
             });
-            Node::Struct(it.type_name.clone(), fields.collect::<Result<_, _>>()?)
+            Node::Struct(literal.type_name.clone(), fields.collect::<Result<_, _>>()?)
         }
         Expr::Unspecified => return Err(unsupported()),
     })
 }
 
-/// The macro that the parser expanded, told by its step: fold, filter and body.
-fn standard_macro(it: &ComprehensionExpr) -> Option<(Fold, Option<&IdedExpr>, &IdedExpr)> {
+/// Recognizes the macro that the parser expanded by its loop step, and returns its fold, filter and
+/// body.
+fn standard_macro(
+    comprehension: &ComprehensionExpr,
+) -> Option<(Fold, Option<&IdedExpr>, &IdedExpr)> {
     fn parts(expression: &IdedExpr) -> Option<(&str, &[IdedExpr])> {
         match &expression.expr {
             Expr::Call(call) => Some((&call.func_name, &call.args)),
             _ => None,
         }
     }
-    let (filter, addition) = match parts(&it.loop_step)? {
+    let (filter, addition) = match parts(&comprehension.loop_step)? {
         ("_&&_", [_, body]) => return Some((Fold::All, None, body)),
         ("_||_", [_, body]) => return Some((Fold::Exists, None, body)),
         ("_?_:_", [filter, addition, _]) => (Some(filter), addition),
-        _ => (None, &it.loop_step),
+        _ => (None, &comprehension.loop_step),
     };
     match &parts(addition)?.1.last()?.expr {
         Expr::List(added) => Some((Fold::List, filter, added.elements.first()?)),
@@ -192,7 +203,7 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         let Expr::Ident(variable) = &variable.expr else {
             return Err("cel.bind() variable names must be simple identifiers".to_owned());
         };
-        // `optional.of(value).optMap(variable, body).value()`
+        // Lower `cel.bind` to `optional.of(value).optMap(variable, body).value()`.
         let bound = Node::Loop(Box::new(Loop {
             fold: Fold::OptMap,
             range: Node::Call("optional.of".to_owned(), vec![below(value)?]),
@@ -214,11 +225,12 @@ fn call(call: &CallExpr, depth: usize) -> Result<Node, String> {
         ("optFlatMap", 2) => (Fold::OptFlatMap, 1),
         _ => {
             let qualified = dotted(target).map(|library| format!("{library}.{name}"));
-            // A variable may be named `ip`, and `ip.isCanonical()` is then no call of the library.
+            // A variable may be named `ip`, so `ip.f()` is a library call only if such a signature
+            // exists.
             return match qualified.filter(|name| {
                 signatures::of(name)
                     .iter()
-                    .any(|it| it.parameters.len() == arguments.len())
+                    .any(|signature| signature.parameters.len() == arguments.len())
             }) {
                 Some(name) => plain(name, None),
                 None => plain(format!(".{name}"), Some(target)),

@@ -1,4 +1,4 @@
-//! Regular expressions as definitions write them: Go's syntax, matched in time linear in the text.
+//! Regular expressions in CRDs and policies: Go's syntax, matched in linear time.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashSet};
@@ -9,17 +9,19 @@ use parking_lot::Mutex;
 use regex::{Regex, RegexBuilder};
 
 const MAX_TEXT: usize = 32 << 10;
-/// A compiled expression may take this much; what is larger is refused when the definition is made. Each repetition of a
-/// class such as `\p{L}` takes some 50 KB, and `{1,256}` of it is common.
+/// The size limit of a compiled expression. A CRD with a larger one is rejected. Each repetition of
+/// a class such as `\p{L}` takes some 50 KB, and `{1,256}` of it is common.
 const MAX_COMPILED: usize = 16 << 20;
-/// The distinct expressions of one definition together.
+/// The size limit of all distinct expressions of one CRD.
 const MAX_TOTAL: usize = 64 << 20;
-/// When the cache holds more, tenants' expressions are evicted, and those of definitions only if they fill most of it.
+/// Above this cache size, tenants' expressions are evicted. Administrators' are evicted too if they
+/// fill most of it.
 const MAX_CACHED: usize = 128 << 20;
-/// What a search may remember between calls.
+/// The memory allowed for each expression's lazy DFA.
 const SEARCH_MEMORY: usize = 64 << 10;
 
-/// Compiled expressions by their text, and the sum of their sizes. Schemas hold none, so this bounds them for the process.
+/// Compiled expressions by their text. Schemas hold only the text, so this cache bounds the
+/// process's memory for them.
 static CACHE: LazyLock<Mutex<Cache>> = LazyLock::new(Mutex::default);
 
 #[derive(Default)]
@@ -32,7 +34,7 @@ struct Cache {
 
 #[derive(Clone, Copy, PartialEq)]
 enum Author {
-    /// Of a CRD or a policy.
+    /// The author of a CRD or an admission policy.
     Administrator,
     Tenant,
 }
@@ -61,11 +63,11 @@ impl Cache {
     }
 }
 
-/// An expression that is compiled when it is used.
+/// A regular expression that is compiled on first use.
 #[derive(Debug)]
 pub struct Pattern(Box<str>);
 
-/// Why a text is no regular expression, in one line.
+/// Why a regular expression is invalid, in one line.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("error parsing regexp: {0}")]
 pub struct BadPattern(String);
@@ -87,13 +89,13 @@ impl Pattern {
             .is_ok_and(|regex| regex.is_match(text))
     }
 
-    /// Whether a text is an expression within the limits.
+    /// Checks that `text` is a valid regular expression within the size limits.
     pub fn check(text: &str) -> Result<(), BadPattern> {
         Patterns::default().add(text)
     }
 }
 
-/// Counts the expressions of one definition, or of one object.
+/// Tracks the total compiled size of the regular expressions of one CRD or one object.
 #[derive(Debug, Default)]
 pub struct Patterns {
     seen: HashSet<Box<str>>,
@@ -102,7 +104,7 @@ pub struct Patterns {
 }
 
 impl Patterns {
-    /// Compiles nothing: evaluation does, within its budget.
+    /// A tracker that compiles nothing, and leaves that to evaluation and its budget.
     pub(crate) fn deferred() -> Patterns {
         Patterns {
             is_deferred: true,
@@ -145,7 +147,7 @@ impl Patterns {
 
 pub(crate) struct Compiled {
     pub regex: Result<Regex, BadPattern>,
-    /// Rounded up.
+    /// The compiled size in bytes, rounded up.
     pub size: usize,
 }
 
@@ -161,12 +163,12 @@ fn cached(text: &str, author: Author) -> Arc<Compiled> {
     if let Some((known, _)) = CACHE.lock().by_text.get(text) {
         return known.clone();
     }
-    let made = Arc::new(caravel_host::blocking(|| compile(&translated(text))));
-    CACHE.lock().insert(text, made.clone(), author);
-    made
+    let fresh = Arc::new(caravel_host::blocking(|| compile(&translated(text))));
+    CACHE.lock().insert(text, fresh.clone(), author);
+    fresh
 }
 
-/// The library does not tell an expression's size, so limits are tried from a small one upwards.
+/// The `regex` crate does not report a compiled size, so try increasing limits until one fits.
 fn compile(text: &str) -> Compiled {
     let mut size = 16 << 10;
     let regex = loop {
@@ -183,7 +185,7 @@ fn compile(text: &str) -> Compiled {
             }
             Err(other) => {
                 let text = other.to_string();
-                // The parser draws a picture over several lines; the last one says what is wrong.
+                // The error spans several lines, of which the last gives the cause.
                 let last = text.lines().last().unwrap_or_default().trim();
                 break Err(last.trim_start_matches("error: ").to_owned());
             }
@@ -195,8 +197,8 @@ fn compile(text: &str) -> Compiled {
     }
 }
 
-/// Where the two syntaxes differ: in Go a brace that counts nothing and brackets inside of a class stand for themselves, and
-/// `\d`, `\w` and `\s` are ASCII.
+/// Translates Go's syntax to that of the `regex` crate. In Go, a brace that starts no repetition
+/// and a bracket inside a class are literals, and `\d`, `\w` and `\s` are ASCII.
 fn translated(text: &str) -> Cow<'_, str> {
     if !text.contains(['{', '[', '\\']) {
         return Cow::Borrowed(text);
@@ -237,7 +239,7 @@ fn translated(text: &str) -> Cow<'_, str> {
                     out.push('^');
                     taken += 1;
                 }
-                // A bracket that closes at once is a member.
+                // A `]` at the start of a class is a literal.
                 if rest[taken..].starts_with(']') {
                     out.push_str("\\]");
                     taken += 1;
@@ -257,7 +259,7 @@ fn translated(text: &str) -> Cow<'_, str> {
                 out.push(']');
                 class = None;
             }
-            ('{', None) if !counts(&rest[1..]) => out.push_str("\\{"),
+            ('{', None) if !is_repetition(&rest[1..]) => out.push_str("\\{"),
             _ => out.push(character),
         }
         rest = &rest[taken..];
@@ -265,8 +267,8 @@ fn translated(text: &str) -> Cow<'_, str> {
     Cow::Owned(out)
 }
 
-/// Does `2}`, `2,}` or `2,5}` follow?
-fn counts(rest: &str) -> bool {
+/// Whether `rest` starts with the remainder of a repetition: `2}`, `2,}` or `2,5}`.
+fn is_repetition(rest: &str) -> bool {
     let Some((inner, _)) = rest.split_once('}') else {
         return false;
     };
@@ -282,7 +284,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gos_expressions() {
+    fn go_syntax_is_accepted() {
         for (pattern, yes, no) in [
             ("^[a-z]{2,3}$", "abc", "abcd"),
             ("^{{.+}}$", "{{x}}", "{}"),
@@ -319,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn what_explodes_elsewhere_does_not_here() {
+    fn pathological_expressions_stay_bounded() {
         let pattern = Pattern::new("^(a+)+$");
         assert!(!pattern.matches(&format!("{}!", "a".repeat(100_000))));
     }

@@ -1,4 +1,5 @@
-//! The price of compiling a tenant's regular expression: parsing by its text, beforehand, and the automaton by its size.
+//! The cost of compiling a tenant's regular expression. Parsing is charged in advance from the
+//! text, and the automaton afterwards by its size.
 
 use std::convert::Infallible;
 
@@ -39,7 +40,8 @@ fn count(text: &str, parts: &[&str]) -> usize {
     parts.iter().map(|part| text.matches(part).count()).sum()
 }
 
-/// At most how many wide classes a regular expression folds to ignore case. `also_wide` are further escapes that stand for one.
+/// An upper bound on the wide character classes that must be case-folded. `also_wide` lists further
+/// escapes that count as wide.
 pub fn folded_classes(text: &str, also_wide: &[&str]) -> usize {
     let ignores_case = text.split("(?").skip(1).any(|group| {
         let mut flags = group

@@ -1,4 +1,4 @@
-//! The functions that expressions may call. What is not listed is refused by name.
+//! The signatures of the functions that expressions may call. Any other function is rejected.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

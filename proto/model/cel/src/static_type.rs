@@ -1,11 +1,11 @@
-//! Types as the checker knows them, each with the largest size of its values.
+//! The type checker's types. Each carries the maximum size of its values, for the cost estimate.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 #[derive(Clone, Debug)]
 pub enum Type {
-    /// A type without parts, by its name in `signatures`, and its size.
+    /// A scalar or opaque type: its name in `signatures`, and its maximum size.
     Simple(&'static str, u64),
     List(Rc<Type>, u64),
     /// The name of the keys' type, the values' type, and the size.
@@ -54,10 +54,10 @@ impl Type {
         }
     }
 
-    /// The type of a value that is of either type; none if they conflict.
+    /// The common supertype, or `None` if the types conflict.
     pub(crate) fn join(&self, other: &Type) -> Option<Type> {
         let size = self.size().max(other.size());
-        let open = |it: &Type| matches!(it.name(), "dyn" | "null_type");
+        let open = |candidate: &Type| matches!(candidate.name(), "dyn" | "null_type");
         Some(match (self, other) {
             _ if open(self) || open(other) => Type::DYN,
             (Type::Simple(a, _), Type::Simple(b, _)) if a == b => Type::Simple(a, size),

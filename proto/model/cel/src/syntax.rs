@@ -1,4 +1,4 @@
-//! The tree of an expression, and how it spells the names of fields.
+//! The syntax tree of an expression, and the unescaping of field names.
 
 use std::borrow::Cow;
 
@@ -28,18 +28,18 @@ pub(crate) enum Access {
     Test,
 }
 
-/// A macro that binds variables.
+/// A comprehension: a macro such as `all` or `map` that binds variables to each element of `range`.
 #[derive(Debug)]
 pub(crate) struct Loop {
     pub fold: Fold,
     pub range: Node,
-    /// One or two.
+    /// The names of the one or two loop variables.
     pub names: Vec<String>,
     pub filter: Option<Node>,
     pub body: Node,
 }
 
-/// What becomes of the values of a loop's body.
+/// How a loop combines the values of its body.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(crate) enum Fold {
     All,
@@ -47,7 +47,7 @@ pub(crate) enum Fold {
     ExistsOne,
     List,
     Map,
-    /// Each is a map, and no two have a key in common.
+    /// Merges maps, which must not have a key in common.
     MapEntries,
     SortBy,
     OptMap,
@@ -67,9 +67,15 @@ impl Node {
                 .iter()
                 .any(|(key, value, _)| uses(key) || uses(value)),
             Node::Struct(_, fields) => fields.iter().any(|(_, value, _)| uses(value)),
-            Node::Loop(it) => {
-                let hidden = it.names.iter().any(|name| name == variable);
-                uses(&it.range) || (!hidden && it.filter.iter().chain([&it.body]).any(uses))
+            Node::Loop(comprehension) => {
+                let hidden = comprehension.names.iter().any(|name| name == variable);
+                uses(&comprehension.range)
+                    || (!hidden
+                        && comprehension
+                            .filter
+                            .iter()
+                            .chain([&comprehension.body])
+                            .any(uses))
             }
         }
     }

@@ -12,7 +12,7 @@ fn run(source: &str) -> Result<bool, String> {
 }
 
 #[test]
-fn these_hold() {
+fn true_expressions_evaluate_to_true() {
     let all = r#"1 + 2 * 3 == 7 && 7 % 4 == 3 && -(1 + 1) < 1.5 && 2u > 1 && 'a' + 'b' == 'ab' && size('é') == 1
         (1 / 0 == 1 || true) && ![0, 1].all(x, 1 / x == 5) && [0, 1].exists(x, 1 / x == 1)
         [1, 2].exists_one(x, x > 1) && ![2, 2].exists_one(x, x > 1) && {'a': 1}.all(k, k == 'a')
@@ -51,7 +51,7 @@ fn these_hold() {
 }
 
 #[test]
-fn these_fail() {
+fn bad_expressions_fail() {
     for (source, expected) in [
         ("1 +", "<input>:1:"),
         ("é '\\é", "<input>:1:"),

@@ -1,4 +1,4 @@
-//! Values. Copies share their parts, so whatever visits the parts pays for each.
+//! Runtime values. Clones share their contents, so the budget is charged when contents are visited.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -18,7 +18,7 @@ pub use authorization::{AccessCheck, Authorization};
 
 pub(crate) type Evaluated = Result<Value, Failure>;
 
-/// Bytes that are compared for one tick.
+/// How many bytes can be compared for one tick.
 pub(crate) const COMPARED: usize = 16;
 
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ pub enum Value {
     Timestamp(DateTime<FixedOffset>),
     List(Arc<Vec<Value>>, ListKind),
     Map(Arc<BTreeMap<Key, Value>>),
-    /// Expressions escape the names of its fields.
+    /// An object with a schema. Expressions refer to its fields by their escaped names.
     Object(Arc<BTreeMap<Key, Value>>),
     /// A device's attributes or capacities: a map in which a missing key holds an empty map.
     Domains(Arc<BTreeMap<Key, Value>>),
@@ -87,7 +87,7 @@ impl Value {
         Some(Value::Duration(TimeDelta::nanoseconds(nanos)))
     }
 
-    /// What an object or a map holds under a name.
+    /// A field of an object, or an entry of a map.
     pub fn member(&self, name: &str) -> Option<&Value> {
         match self {
             Value::Map(members) | Value::Object(members) | Value::Domains(members) => {
@@ -111,7 +111,7 @@ impl Value {
         }
     }
 
-    /// The length of what is stored as text.
+    /// The length of the value's string or bytes, for charging the budget. Zero for other values.
     pub(crate) fn byte_length(&self) -> usize {
         match self {
             Value::Text(text) | Value::Url(text) => text.len(),
@@ -124,10 +124,10 @@ impl Value {
     pub(crate) fn key(&self, budget: &mut Budget) -> Result<Key, Failure> {
         budget.spend(self.byte_length())?;
         Ok(match self {
-            Value::Bool(it) => Key::Bool(*it),
-            Value::Int(it) => Key::Int(*it),
-            Value::Uint(it) => Key::Uint(*it),
-            Value::Text(it) => Key::String(it.clone()),
+            Value::Bool(inner) => Key::Bool(*inner),
+            Value::Int(inner) => Key::Int(*inner),
+            Value::Uint(inner) => Key::Uint(*inner),
+            Value::Text(inner) => Key::String(inner.clone()),
             _ => return Err(Failure::Overload),
         })
     }
@@ -154,7 +154,7 @@ impl Value {
             Value::Quantity(_) => "kubernetes.Quantity",
             Value::Format(_) => "kubernetes.NamedFormat",
             Value::Semver(_) => "kubernetes.Semver",
-            Value::Authorization(it) => it.type_name,
+            Value::Authorization(inner) => inner.type_name,
         }
     }
 
@@ -230,7 +230,7 @@ impl Value {
         })
     }
 
-    /// Where this value first stands among `items`.
+    /// The index of the first item that equals this value.
     pub(crate) fn position<'a>(
         &self,
         items: impl Iterator<Item = &'a Value>,
@@ -248,35 +248,35 @@ impl Value {
         Value::import(&key.into())
     }
 
-    /// A literal of the `cel` crate, or the result of one of its functions.
+    /// Converts a literal or a function's result from the `cel` crate.
     pub(crate) fn import(value: &cel::Value) -> Value {
         match value {
-            cel::Value::Bool(it) => Value::Bool(*it),
-            cel::Value::Int(it) => Value::Int(*it),
-            cel::Value::UInt(it) => Value::Uint(*it),
-            cel::Value::Float(it) => Value::Double(*it),
-            cel::Value::String(it) => Value::Text(it.clone()),
-            cel::Value::Bytes(it) => Value::Bytes(it.clone()),
-            cel::Value::Duration(it) => Value::Duration(*it),
-            cel::Value::Timestamp(it) => Value::Timestamp(*it),
+            cel::Value::Bool(inner) => Value::Bool(*inner),
+            cel::Value::Int(inner) => Value::Int(*inner),
+            cel::Value::UInt(inner) => Value::Uint(*inner),
+            cel::Value::Float(inner) => Value::Double(*inner),
+            cel::Value::String(inner) => Value::Text(inner.clone()),
+            cel::Value::Bytes(inner) => Value::Bytes(inner.clone()),
+            cel::Value::Duration(inner) => Value::Duration(*inner),
+            cel::Value::Timestamp(inner) => Value::Timestamp(*inner),
             cel::Value::List(items) => Value::list(items.iter().map(Value::import)),
             _ => Value::Null,
         }
     }
 
-    /// An argument for a function of the `cel` crate, which copies it whole.
+    /// Converts an argument for a function of the `cel` crate, which needs a deep copy.
     pub(crate) fn export(&self, budget: &mut Budget) -> Result<cel::Value, Failure> {
         budget.spend(UNIT + self.byte_length())?;
         Ok(match self {
             Value::Null => cel::Value::Null,
-            Value::Bool(it) => cel::Value::Bool(*it),
-            Value::Int(it) => cel::Value::Int(*it),
-            Value::Uint(it) => cel::Value::UInt(*it),
-            Value::Double(it) => cel::Value::Float(*it),
-            Value::Text(it) => cel::Value::String(it.clone()),
-            Value::Bytes(it) => cel::Value::Bytes(it.clone()),
-            Value::Duration(it) => cel::Value::Duration(*it),
-            Value::Timestamp(it) => cel::Value::Timestamp(*it),
+            Value::Bool(inner) => cel::Value::Bool(*inner),
+            Value::Int(inner) => cel::Value::Int(*inner),
+            Value::Uint(inner) => cel::Value::UInt(*inner),
+            Value::Double(inner) => cel::Value::Float(*inner),
+            Value::Text(inner) => cel::Value::String(inner.clone()),
+            Value::Bytes(inner) => cel::Value::Bytes(inner.clone()),
+            Value::Duration(inner) => cel::Value::Duration(*inner),
+            Value::Timestamp(inner) => cel::Value::Timestamp(*inner),
             Value::Type(name) => (*name).into(),
             Value::List(items, _) => {
                 budget.spend(items.len() * 4 * UNIT)?;

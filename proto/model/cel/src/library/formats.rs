@@ -30,10 +30,10 @@ pub(super) fn call(
     })
 }
 
-/// What is wrong with a text; none if there is no such format.
+/// The validation errors of `text`, or `None` if there is no such format.
 fn problems(format: &str, text: &str) -> Option<Vec<String>> {
     let unless = |holds: bool, problem: &str| Vec::from_iter((!holds).then(|| problem.to_owned()));
-    // A prefix may end in a dash, since more follows.
+    // A prefix may end in a dash, since a suffix is appended to it.
     let continued = || match text.strip_suffix('-') {
         Some(start) if !start.is_empty() => format!("{start}a"),
         _ => text.to_owned(),

@@ -35,7 +35,10 @@ pub(super) fn call(
         }
         (".reverse", []) => Value::list(items.iter().rev().cloned()),
         (".sort", []) => sort(
-            items.iter().map(|it| (it.clone(), it.clone())).collect(),
+            items
+                .iter()
+                .map(|element| (element.clone(), element.clone()))
+                .collect(),
             budget,
         )?,
         (".isSorted", []) => {
@@ -105,7 +108,8 @@ fn shared(items: &[Value], others: &[Value], budget: &mut Budget) -> Result<usiz
         .sum()
 }
 
-/// Appends `more`; in a set or a map an item takes the place of one with its identity.
+/// Concatenates two lists. In a set or a map list, an item of `more` replaces an earlier one with
+/// the same identity.
 fn merge(
     items: &[Value],
     more: &[Value],
@@ -151,7 +155,7 @@ fn flatten(items: &[Value], depth: i64, budget: &mut Budget) -> Result<Vec<Value
     Ok(flat)
 }
 
-/// The second of each pair, in the order of the first.
+/// Sorts `(key, item)` pairs by key, and returns the items.
 pub(crate) fn sort(mut pairs: Vec<(Value, Value)>, budget: &mut Budget) -> Evaluated {
     let rounds = pairs.len().max(2).ilog2() as usize;
     for (key, _) in &pairs {

@@ -13,20 +13,20 @@ pub(super) fn call(
     _: &mut Budget,
 ) -> Result<Option<Value>, Failure> {
     use Value::*;
-    let whole = |it: &Amount| {
-        i64::try_from(it.nanos() / NANOS)
+    let whole = |amount: &Amount| {
+        i64::try_from(amount.nanos() / NANOS)
             .ok()
-            .filter(|_| it.nanos() % NANOS == 0)
+            .filter(|_| amount.nanos() % NANOS == 0)
     };
     Ok(Some(match (name, arguments) {
         ("quantity", [Text(text)]) => Quantity(Amount::parse(text).map_err(Failure::of)?.into()),
         ("isQuantity", [Text(text)]) => Bool(Amount::parse(text).is_ok()),
-        (".isInteger", [Quantity(it)]) => Bool(whole(it).is_some()),
-        (".asInteger", [Quantity(it)]) => {
-            Int(whole(it).ok_or_else(|| Failure::of("cannot convert value to integer"))?)
+        (".isInteger", [Quantity(amount)]) => Bool(whole(amount).is_some()),
+        (".asInteger", [Quantity(amount)]) => {
+            Int(whole(amount).ok_or_else(|| Failure::of("cannot convert value to integer"))?)
         }
-        (".asApproximateFloat", [Quantity(it)]) => Double(it.nanos() as f64 / NANOS as f64),
-        (".sign" | "sign", [Quantity(it)]) => Int(it.nanos().signum() as i64),
+        (".asApproximateFloat", [Quantity(amount)]) => Double(amount.nanos() as f64 / NANOS as f64),
+        (".sign" | "sign", [Quantity(amount)]) => Int(amount.nanos().signum() as i64),
         (".add", [Quantity(a), Quantity(b)]) => Quantity(a.add(b).into()),
         (".sub", [Quantity(a), Quantity(b)]) => Quantity(a.sub(b).into()),
         (".add", [Quantity(a), Int(b)]) => Quantity(a.add(&Amount::from_value(*b)).into()),

@@ -1,4 +1,4 @@
-//! What the `cel` crate computes: arithmetic, conversions, times, and its extension for strings.
+//! Delegates to the `cel` crate for arithmetic, conversions, times and its strings extension.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, LazyLock};
@@ -43,14 +43,14 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         Ok(Err(other)) => return Err(Failure::of(other)),
         Err(_) => return Err(Failure::of(format!("invalid argument of {name}"))),
     };
-    // Numbers can be written out at a multiple of what they cost as arguments.
+    // Formatting can make a number far longer than what it cost as an argument.
     if name == ".format" {
         budget.spend(value.byte_length())?;
     }
     Ok(value)
 }
 
-/// Work and results that grow faster than the arguments.
+/// The extra cost of functions whose work or result grows faster than their arguments.
 fn surcharge(name: &str, arguments: &[Value]) -> usize {
     use Value::{List, Text};
     match (name, arguments) {

@@ -1,4 +1,4 @@
-//! Regular expressions, and durations as Go reads them.
+//! String functions: regular expressions, `contains`, Go durations and JSON patch keys.
 
 use crate::budget::{Budget, Failure, UNIT};
 use crate::pattern;
@@ -29,7 +29,7 @@ pub(super) fn call(
         ("jsonpatch.escapeKey", [Text(key)]) => {
             Value::text(key.replace('~', "~0").replace('/', "~1"))
         }
-        ("string", [Bool(it)]) => Value::text(it.to_string()),
+        ("string", [Bool(truth)]) => Value::text(truth.to_string()),
         _ => return Ok(None),
     }))
 }

@@ -24,9 +24,9 @@ pub(super) fn call(
                 _ => Bool(version.is_ok()),
             }
         }
-        (".major", [Semver(it)]) => number(it.major)?,
-        (".minor", [Semver(it)]) => number(it.minor)?,
-        (".patch", [Semver(it)]) => number(it.patch)?,
+        (".major", [Semver(parsed)]) => number(parsed.major)?,
+        (".minor", [Semver(parsed)]) => number(parsed.minor)?,
+        (".patch", [Semver(parsed)]) => number(parsed.patch)?,
         (".isGreaterThan", [Semver(a), Semver(b)]) => Bool(a.cmp_precedence(b).is_gt()),
         (".isLessThan", [Semver(a), Semver(b)]) => Bool(a.cmp_precedence(b).is_lt()),
         (".compareTo", [Semver(a), Semver(b)]) => Int(a.cmp_precedence(b) as i64),
