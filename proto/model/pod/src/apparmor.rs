@@ -11,7 +11,8 @@ pub enum Profile<'a> {
     Localhost(&'a str),
 }
 
-/// The container's field comes first, then its annotation, then the pod's field. None is unconfined.
+/// The container's field takes precedence, then its annotation, then the pod's field. `None` means
+/// unconfined.
 pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profile<'a>> {
     let read = |profile: &'a AppArmorProfile| match profile.type_.as_str() {
         "RuntimeDefault" => Some(Profile::RuntimeDefault),
@@ -21,12 +22,12 @@ pub fn of_container<'a>(pod: &'a Pod, container: &'a Container) -> Option<Profil
         _ => None,
     };
     if let Some(own) =
-        (container.security_context.as_ref()).and_then(|it| it.app_armor_profile.as_ref())
+        (container.security_context.as_ref()).and_then(|context| context.app_armor_profile.as_ref())
     {
         return read(own);
     }
     let key = format!("{ANNOTATION}{}", container.name);
-    match (pod.metadata.annotations.as_ref()).and_then(|it| it.get(&key)) {
+    match (pod.metadata.annotations.as_ref()).and_then(|annotations| annotations.get(&key)) {
         Some(text) if text == "runtime/default" => Some(Profile::RuntimeDefault),
         Some(text) => text.strip_prefix("localhost/").map(Profile::Localhost),
         None => read(
@@ -46,8 +47,8 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_nearest_choice_counts() {
-        let context = |kind: Option<&str>| json!({"appArmorProfile": kind.map(|it| json!({"type": it, "localhostProfile": "field"}))});
+    fn the_most_specific_profile_wins() {
+        let context = |kind: Option<&str>| json!({"appArmorProfile": kind.map(|name| json!({"type": name, "localhostProfile": "field"}))});
         for (own, annotation, of_pod, expected) in [
             (None, None, None, None),
             (
@@ -72,7 +73,7 @@ mod tests {
             ),
         ] {
             let pod: Pod = serde_json::from_value(json!({
-                "metadata": {"annotations": annotation.map(|it| json!({format!("{ANNOTATION}c"): it}))},
+                "metadata": {"annotations": annotation.map(|profile| json!({format!("{ANNOTATION}c"): profile}))},
                 "spec": {"securityContext": context(of_pod), "containers": [{"name": "c", "securityContext": context(own)}]},
             }))
             .unwrap();

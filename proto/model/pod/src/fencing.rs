@@ -1,4 +1,8 @@
-//! A pod's opt-in to fencing, and the two annotations of a node's Lease by which node and leader agree on it (ADR 90).
+//! Fencing: a node stops a pod that opted in when it cannot renew its Lease, so that the pod can
+//! safely run elsewhere (ADR 90).
+//!
+//! The node and the leader agree through two annotations of the Lease: the node writes a
+//! [`Coverage`] with each renewal, and the leader writes a [`Revocation`] when that expires.
 
 use std::collections::BTreeSet;
 
@@ -7,12 +11,12 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-/// On a pod, with the value [`LEASE`].
+/// A pod opts in by setting this annotation to [`LEASE`].
 pub const ANNOTATION: &str = "caravel.io/fencing";
 pub const LEASE: &str = "lease";
 /// `NoSchedule`, on a Node from the revocation of its Lease until its next renewal.
 pub const TAINT: &str = "caravel.io/fenced";
-/// The longest silence that the leader can measure.
+/// The longest time without a renewal that the leader can measure.
 pub const MAX_SECONDS: u32 = 1800;
 
 /// Static pods cannot opt in: no other node would run them.
@@ -24,10 +28,11 @@ pub fn is_requested(pod: &Pod) -> bool {
 /// A node's promise that `pods` have stopped at most `seconds` after this renewal, unless another one follows.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Coverage {
-    /// UIDs.
+    /// The pods' UIDs.
     pub pods: BTreeSet<String>,
     pub seconds: u32,
-    /// The Lease's `renewTime` in microseconds, as an identifier. A release without fencing renews and leaves the annotation behind.
+    /// The Lease's `renewTime` in microseconds. It ties the promise to one renewal, because a
+    /// release without fencing renews but leaves the annotation behind.
     pub renewal: i64,
 }
 
@@ -46,7 +51,7 @@ impl Coverage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Revocation {
-    /// UIDs.
+    /// The pods' UIDs.
     pub pods: BTreeSet<String>,
     /// The PersistentVolumes that no other pod of the node used.
     pub volumes: BTreeSet<String>,

@@ -1,4 +1,5 @@
-//! What a pod asks for and what state it is in. The API server, scheduler, controllers and nodes all ask here, so they agree.
+//! A pod's resource requests and state, as the API server, scheduler, controllers and nodes must
+//! all compute them.
 //!
 //! Pure functions of a Pod or its spec.
 

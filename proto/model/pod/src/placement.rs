@@ -1,7 +1,8 @@
-//! Which nodes a pod may be on: what its nodeSelector and node affinity allow, and which taints it tolerates.
+//! Matches a pod's `nodeSelector`, node affinity and tolerations against nodes.
 //!
-//! Upstream: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`, `k8s.io/api/core/v1/toleration.go`. What cannot be
-//! read selects nothing; validation has refused it before.
+//! Upstream: `k8s.io/component-helpers/scheduling/corev1/nodeaffinity`,
+//! `k8s.io/api/core/v1/toleration.go`. An invalid term selects nothing; validation has already
+//! rejected it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,24 +12,24 @@ use k8s_openapi::api::core::v1::{
 
 use caravel_api::selector::{Operator, Requirement, Selector};
 
-/// Which nodes a pod must and would like to be on.
+/// A pod's parsed `nodeSelector` and node affinity.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct NodeRules {
-    /// `nodeSelector`: all of these labels.
+    /// The `nodeSelector`, all of which must match.
     selector: Vec<Requirement>,
-    /// Required terms: one of them, if there are any.
+    /// The required terms, if any. At least one must match.
     required: Option<Vec<NodeTerm>>,
-    /// Preferred terms by weight.
+    /// The preferred terms, with their weights.
     pub preferred: Vec<(i64, NodeTerm)>,
 }
 
-/// All of these.
+/// A node selector term. All of its requirements must match.
 #[derive(Clone, Debug, PartialEq)]
 pub struct NodeTerm {
     labels: Vec<Requirement>,
-    /// On `metadata.name`, the only field there is.
+    /// The `matchFields`, which can only refer to `metadata.name`.
     name: Vec<Requirement>,
-    /// An empty or unreadable term selects nothing.
+    /// False for an empty or invalid term, which selects nothing.
     valid: bool,
 }
 
@@ -68,12 +69,12 @@ impl NodeRules {
         }
     }
 
-    /// Are there no required rules?
+    /// Whether the pod has no required rules, and so fits any node.
     pub fn are_free(&self) -> bool {
         self.selector.is_empty() && self.required.is_none()
     }
 
-    /// May the pod be on the node of this name, with these labels?
+    /// Whether the required rules allow the node with this name and these labels.
     pub fn allow(&self, name: &str, labels: &BTreeMap<String, String>) -> bool {
         let required = |terms: &Vec<NodeTerm>| terms.iter().any(|term| term.matches(name, labels));
         self.selector
@@ -98,7 +99,8 @@ impl NodeRules {
         unmet
     }
 
-    /// The only nodes that can do, if every required term names them (upstream's `PreFilterResult`).
+    /// The only candidate nodes, if every required term lists nodes by name (upstream's
+    /// `PreFilterResult`).
     pub fn only(&self) -> Option<BTreeSet<&str>> {
         let terms = self.required.as_ref().filter(|terms| !terms.is_empty())?;
         let mut all = BTreeSet::new();
@@ -175,7 +177,7 @@ fn requirement(written: &NodeSelectorRequirement) -> Option<Requirement> {
     })
 }
 
-/// Does one of the tolerations cover the taint?
+/// Whether any of the tolerations tolerates the taint.
 pub fn is_tolerated(taint: &Taint, tolerations: &[Toleration]) -> bool {
     tolerations
         .iter()

@@ -18,7 +18,8 @@ pub const PATH: &str = "/caravel/v1/network-policy";
 /// An idle stream repeats its [`Update::Synced`] this often.
 pub const HEARTBEAT: Duration = Duration::from_secs(5);
 
-/// The first member is the object's key, `namespace/name` or a namespace's name. `None` removes the object.
+/// One line of the stream. The first field is the object's key: `namespace/name`, or a namespace's
+/// name. `None` removes the object.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Update {
@@ -29,12 +30,12 @@ pub enum Update {
     Synced(u64),
 }
 
-/// What a NetworkPolicy can match of a pod.
+/// The parts of a pod that a NetworkPolicy can match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
     pub namespace: String,
     pub ip: IpAddr,
-    /// Of a dual-stack pod, in the other family.
+    /// A dual-stack pod's address in the other family.
     #[serde(default, rename = "secondIP", skip_serializing_if = "Option::is_none")]
     pub second_ip: Option<IpAddr>,
     pub labels: BTreeMap<String, String>,
@@ -54,8 +55,8 @@ impl Peer {
         let status = pod.status.as_ref()?;
         let ip: IpAddr = status.pod_ip.as_ref()?.parse().ok()?;
         let all = status.pod_ips.iter().flatten();
-        let mut all = all.filter_map(|it| it.ip.parse::<IpAddr>().ok());
-        let second_ip = all.find(|it| it.is_ipv4() != ip.is_ipv4());
+        let mut all = all.filter_map(|pod_ip| pod_ip.ip.parse::<IpAddr>().ok());
+        let second_ip = all.find(|other| other.is_ipv4() != ip.is_ipv4());
         let on_host = pod.spec.as_ref()?.host_network == Some(true);
         (!on_host && !is_terminal(pod)).then(|| Self::at(pod, ip, second_ip))
     }

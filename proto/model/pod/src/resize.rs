@@ -58,12 +58,14 @@ pub fn container_status<'a>(pod: &'a Pod, name: &str) -> Option<&'a ContainerSta
         .into_iter()
         .flatten()
         .flatten()
-        .find(|it| it.name == name)
+        .find(|container| container.name == name)
 }
 
 /// Only a resize changes the resources of a spec, and it raises the generation.
 pub fn may_be_resized(pod: &Pod) -> bool {
-    pod.metadata.generation.is_some_and(|it| it > 1)
+    pod.metadata
+        .generation
+        .is_some_and(|generation| generation > 1)
 }
 
 /// The spec that schedulers and quotas count: until a resize is complete, the larger of the old and the new resources.
@@ -72,10 +74,11 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     let Some(status) = pod.status.as_ref().filter(|_| may_be_resized(pod)) else {
         return Some(Cow::Borrowed(spec));
     };
-    // A verdict on an earlier spec must not hide the current one from a quota.
-    let infeasible = condition(pod, PENDING).is_some_and(|it| {
-        it.reason.as_deref() == Some("Infeasible")
-            && it.observed_generation >= pod.metadata.generation
+    // An `Infeasible` condition from an earlier generation must not hide the current spec from
+    // quotas.
+    let infeasible = condition(pod, PENDING).is_some_and(|pending| {
+        pending.reason.as_deref() == Some("Infeasible")
+            && pending.observed_generation >= pod.metadata.generation
     });
     let reserve = |desired: &mut Option<ResourceRequirements>,
                    allocated: &List,
@@ -92,11 +95,11 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     };
     let mut spec = spec.clone();
     for container in containers_mut(&mut spec) {
-        if let Some(it) = container_status(pod, &container.name) {
+        if let Some(reported) = container_status(pod, &container.name) {
             reserve(
                 &mut container.resources,
-                &it.allocated_resources,
-                &it.resources,
+                &reported.allocated_resources,
+                &reported.resources,
             );
         }
     }
@@ -105,7 +108,7 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
     for (name, overhead) in read(spec.overhead.as_ref()) {
         allocated
             .entry(name)
-            .and_modify(|it| *it = it.sub(&overhead));
+            .and_modify(|total| *total = total.sub(&overhead));
     }
     reserve(
         &mut spec.resources,
@@ -128,7 +131,7 @@ pub fn reserved(pod: &Pod) -> Option<Cow<'_, PodSpec>> {
 fn raise(list: &mut List, to: &ResourceList) {
     let own = read(list.as_ref());
     for name in RESIZABLE {
-        if let Some(amount) = to.get(name).filter(|it| own.get(name) < Some(*it)) {
+        if let Some(amount) = to.get(name).filter(|wanted| own.get(name) < Some(*wanted)) {
             (list.get_or_insert_default()).insert(name.to_owned(), (*amount).into());
         }
     }
@@ -161,7 +164,8 @@ mod tests {
 
     #[test]
     fn the_largest_size_is_reserved() {
-        // desired, allocated, actual, the generation found infeasible, reserved
+        // Columns: desired, allocated, actual, the generation found infeasible, and the expected
+        // result.
         for (desired, allocated, actual, infeasible, expected) in [
             ("2", "1", "1", None, 2),
             ("1", "2", "2", None, 2),

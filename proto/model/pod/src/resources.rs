@@ -1,7 +1,8 @@
 //! A pod's effective requests and limits.
 //!
-//! Upstream: `k8s.io/component-helpers/resource`. The larger of all long-running containers together and of each init
-//! container with the sidecars before it; pod-level values replace that, and overhead is added.
+//! Upstream: `k8s.io/component-helpers/resource`. The total is the larger of the sum of all
+//! long-running containers, and the peak of any init container plus the sidecars before it.
+//! Pod-level values replace that, and the overhead is added.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,7 @@ use crate::spec::{containers, is_sidecar};
 /// Amounts by resource name.
 pub type ResourceList = BTreeMap<String, Quantity>;
 
-/// Parses a list of the API. Validation has refused what cannot be parsed.
+/// Parses an API resource list. Invalid quantities, which validation rejects, are skipped.
 pub fn read(list: Option<&BTreeMap<String, Written>>) -> ResourceList {
     let parsed = |(name, text): (&String, &Written)| Some((name.clone(), text.try_into().ok()?));
     list.into_iter().flatten().filter_map(parsed).collect()
@@ -47,7 +48,7 @@ pub fn limited(resources: Option<&ResourceRequirements>) -> ResourceList {
     read(resources.and_then(|resources| resources.limits.as_ref()))
 }
 
-/// What the pod needs at its peak.
+/// The pod's effective requests.
 pub fn requests(spec: &PodSpec) -> ResourceList {
     requests_assuming(spec, &ResourceList::new())
 }
@@ -61,7 +62,8 @@ pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList
     });
     let mut of_pod = requested(spec.resources.as_ref());
     if !of_pod.is_empty() {
-        // Never less than the containers ask for, or a small number would hide them from quotas.
+        // Use at least the containers' total, or a small pod-level request would hide them from
+        // quotas.
         let mut least = peak(spec, |container| requested(container.resources.as_ref()));
         least.retain(|name, _| of_pod.contains_key(name));
         merge(&mut of_pod, &least, Quantity::max);
@@ -85,7 +87,7 @@ pub fn limits(spec: &PodSpec) -> ResourceList {
     total
 }
 
-/// The most that the pod can use of a resource. There is none while one container is unlimited.
+/// The most that the pod can use of a resource, or `None` if it is unlimited.
 pub fn ceiling(spec: &PodSpec, name: &str) -> Option<Quantity> {
     let limits_it = |resources: &Option<ResourceRequirements>| {
         limited(resources.as_ref())

@@ -27,21 +27,21 @@ pub const NODE_FEATURE: &str = "RestartAllContainersOnContainerExits";
 
 /// Whether this exit restarts every container of the pod.
 pub fn restarts_all(container: &Container, exit_code: i32) -> bool {
-    rule(container, exit_code).is_some_and(|it| it.action == RESTART_ALL)
+    rule(container, exit_code).is_some_and(|matched| matched.action == RESTART_ALL)
 }
 
-/// Whether any exit could.
+/// Whether any container has a rule that restarts the whole pod.
 pub fn may_restart_all(spec: &PodSpec) -> bool {
-    let rules = crate::spec::containers(spec).flat_map(|it| &it.restart_policy_rules);
-    rules.flatten().any(|it| it.action == RESTART_ALL)
+    let rules = crate::spec::containers(spec).flat_map(|container| &container.restart_policy_rules);
+    rules.flatten().any(|rule| rule.action == RESTART_ALL)
 }
 
-/// The first that matches.
+/// The first restart rule that matches the exit code.
 fn rule(container: &Container, exit_code: i32) -> Option<&ContainerRestartRule> {
     let mut rules = container.restart_policy_rules.iter().flatten();
     rules.find(|rule| {
         rule.exit_codes.as_ref().is_some_and(|codes| {
-            codes.values.iter().flatten().any(|it| *it == exit_code) == (codes.operator == "In")
+            codes.values.iter().flatten().any(|code| *code == exit_code) == (codes.operator == "In")
         })
     })
 }

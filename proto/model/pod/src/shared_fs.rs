@@ -86,7 +86,7 @@ impl Share {
             "volumeMode",
             "Filesystem",
         )?;
-        // A pod does not say which mode it uses, so nothing would keep a second writer out.
+        // A pod does not say which access mode it uses, so nothing would keep out a second writer.
         require(
             !(is_read_only(volume) && has_mode(volume, "ReadWriteOnce")),
             "accessModes",

@@ -1,4 +1,5 @@
-//! What a pod's status says. Upstream: `pkg/api/v1/pod/util.go` and `pkg/controller/controller_utils.go`.
+//! Reads and updates a pod's status. Upstream: `pkg/api/v1/pod/util.go` and
+//! `pkg/controller/controller_utils.go`.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -15,7 +16,7 @@ pub fn is_terminal(pod: &Pod) -> bool {
     matches!(phase(pod), "Succeeded" | "Failed")
 }
 
-/// Counts towards the replicas of its controller.
+/// Whether the pod counts towards its controller's replicas: neither terminated nor being deleted.
 pub fn is_active(pod: &Pod) -> bool {
     !is_terminal(pod) && pod.metadata.deletion_timestamp.is_none()
 }
@@ -33,7 +34,7 @@ pub fn is_ready(pod: &Pod) -> bool {
     condition(pod, "Ready").is_some_and(|condition| condition.status == "True")
 }
 
-/// Since when the pod is ready.
+/// When the pod became ready, if it is.
 pub fn ready_since(pod: &Pod) -> Option<Timestamp> {
     let condition = condition(pod, "Ready").filter(|condition| condition.status == "True")?;
     condition.last_transition_time.as_ref().map(|time| time.0)
@@ -47,12 +48,12 @@ pub fn available_at(pod: &Pod, min_ready_seconds: i32) -> Option<Timestamp> {
     ready_since(pod).map(|since| time::after(since, i64::from(min_ready_seconds)))
 }
 
-/// The pod with the condition that tells why a controller deletes it.
+/// A copy of the pod with a `DisruptionTarget` condition that says why a controller deletes it.
 pub fn disrupted(pod: &Pod, reason: &str, message: &str, now: Timestamp) -> Pod {
     with_disruption(pod, reason, message, pod.metadata.generation, now)
 }
 
-/// The pod with the condition of the Eviction API, which names no generation.
+/// A copy of the pod with the Eviction API's `DisruptionTarget` condition, which has no generation.
 pub fn evicted(pod: &Pod, now: Timestamp) -> Pod {
     with_disruption(
         pod,
