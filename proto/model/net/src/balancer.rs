@@ -1,4 +1,5 @@
-//! How the leader tells the nodes what it has assigned to a LoadBalancer Service: by its addresses and one condition.
+//! The status of a LoadBalancer Service, through which the leader tells the nodes what it has
+//! assigned: the ingress addresses and one condition.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -14,17 +15,18 @@ pub const CLASS: &str = "caravel.io/load-balancer";
 /// The type of the condition on each Service that it manages.
 pub const CONDITION: &str = "caravel.io/LoadBalancer";
 
-/// The condition's message has its addresses, then optionally its ports and a warning.
+/// The prefixes of the parts of the condition's message: the addresses, then optionally the ports
+/// and a warning.
 pub const ADDRESSES: &str = "Addresses: ";
 pub const PORTS: &str = " Ports: ";
 pub const WARNING: &str = " Warning: ";
 
-/// The reason of the condition while it is true.
+/// How the Service is exposed. This is the condition's reason while it is true.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Each listed node serves the Service on its own address.
     Nodes,
-    /// One node announces each address, and every node translates it.
+    /// The addresses come from a pool. One node announces each, and every node translates it.
     Pool,
 }
 
@@ -40,31 +42,33 @@ impl Mode {
     pub fn of(service: &Service) -> Option<Self> {
         let reason = &condition(service)?.reason;
         let mut modes = [Self::Nodes, Self::Pool].into_iter();
-        modes.find(|it| it.reason() == reason)
+        modes.find(|mode| mode.reason() == reason)
     }
 }
 
 pub fn is_balanced(service: &Service) -> bool {
-    service.spec.as_ref().and_then(|it| it.type_.as_deref()) == Some("LoadBalancer")
+    service.spec.as_ref().and_then(|spec| spec.type_.as_deref()) == Some("LoadBalancer")
 }
 
 /// Whether traffic from outside stays on the node where it enters.
 pub fn is_local(service: &Service) -> bool {
     let spec = service.spec.as_ref();
-    spec.and_then(|it| it.external_traffic_policy.as_deref()) == Some("Local")
+    spec.and_then(|present| present.external_traffic_policy.as_deref()) == Some("Local")
 }
 
 pub fn condition(service: &Service) -> Option<&Condition> {
     let conditions = service.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().find(|it| it.type_ == CONDITION)
+    conditions
+        .iter()
+        .find(|condition| condition.type_ == CONDITION)
 }
 
 /// The ports that the Service was granted on the nodes' addresses. An edit of its spec does not add to them.
 pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
-    let facts = condition(service).and_then(|it| it.message.split(WARNING).next());
+    let facts = condition(service).and_then(|found| found.message.split(WARNING).next());
     let written = facts
-        .and_then(|it| it.split_once(PORTS))
-        .map_or("", |it| it.1);
+        .and_then(|text| text.split_once(PORTS))
+        .map_or("", |halves| halves.1);
     written
         .trim_end_matches('.')
         .split(", ")
@@ -74,20 +78,22 @@ pub fn granted_ports(service: &Service) -> BTreeSet<Port> {
 
 pub fn ingress(service: &Service) -> &[LoadBalancerIngress] {
     let status = service.status.as_ref();
-    let balancer = status.and_then(|it| it.load_balancer.as_ref());
-    (balancer.and_then(|it| it.ingress.as_deref())).unwrap_or_default()
+    let balancer = status.and_then(|present| present.load_balancer.as_ref());
+    (balancer.and_then(|present| present.ingress.as_deref())).unwrap_or_default()
 }
 
-/// The addresses in the status that packets still carry when they reach a node.
+/// The ingress addresses that are still a packet's destination when it reaches a node, which
+/// excludes `ipMode: Proxy`.
 ///
-/// Without any, those of the condition stay in service: MetalLB clears the status as soon as it runs, even before it has a pool.
+/// If the status has none, those in the condition stay in service, because MetalLB clears the
+/// status as soon as it runs, even before it has a pool.
 pub fn addresses(service: &Service) -> impl Iterator<Item = IpAddr> + '_ {
     let all = ingress(service).iter().filter(|_| is_balanced(service));
-    let direct = all.filter(|it| it.ip_mode.as_deref() != Some("Proxy"));
+    let direct = all.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
     let is_cleared = is_balanced(service) && ingress(service).is_empty();
     let assigned = condition(service).filter(|_| is_cleared).into_iter();
     direct
-        .filter_map(|it| it.ip.as_ref()?.parse().ok())
+        .filter_map(|entry| entry.ip.as_ref()?.parse().ok())
         .chain(assigned.flat_map(assigned_addresses))
 }
 
@@ -103,8 +109,12 @@ fn assigned_addresses(condition: &Condition) -> impl Iterator<Item = IpAddr> + '
 
 /// The primary family first. A Service that names none is IPv4.
 pub fn families(service: &Service) -> Vec<Family> {
-    let named = service.spec.iter().flat_map(|it| &it.ip_families).flatten();
-    let families: Vec<Family> = named.filter_map(|it| Family::named(it)).collect();
+    let named = service
+        .spec
+        .iter()
+        .flat_map(|spec| &spec.ip_families)
+        .flatten();
+    let families: Vec<Family> = named.filter_map(|name| Family::named(name)).collect();
     match families.is_empty() {
         true => vec![Family::V4],
         false => families,

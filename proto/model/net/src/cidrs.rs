@@ -93,7 +93,7 @@ mod tests {
             ("10.42.0.0", None),
             ("", None),
         ] {
-            let read = text.parse::<Cidrs>().ok().map(|it| it.to_string());
+            let read = text.parse::<Cidrs>().ok().map(|cidrs| cidrs.to_string());
             assert_eq!(read.as_deref(), expected, "{text}");
         }
     }

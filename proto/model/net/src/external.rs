@@ -1,4 +1,5 @@
-//! Since when a Service names each of its external IPs and ports. The API server records that in an annotation (ADR 42).
+//! Records since when a Service has claimed each of its external IPs and ports, so that the oldest
+//! claim wins a conflict. The API server keeps the record in an annotation (ADR 42).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -7,18 +8,19 @@ use k8s_openapi::api::core::v1::Service;
 
 use crate::{Family, Port, balancer};
 
-/// What edits have added, each with its Unix time: `192.0.2.7=1767225600,TCP/80=1767225900,ingress=1767225900`.
+/// Lists the claims that updates added, each with its Unix time:
+/// `192.0.2.7=1767225600,TCP/80=1767225900,ingress=1767225900`.
 pub const ANNOTATION: &str = "network.caravel.io/external-ips-since";
 /// The ports of the built-in Ingress proxy.
 pub const INGRESS_PORTS: [Port; 2] = [Port::tcp(80), Port::tcp(443)];
-/// Claims from its time on were made while built-in Ingresses existed.
+/// The key of the time from which claims were made while built-in Ingresses existed.
 const INGRESS: &str = "ingress";
-/// Stands for all addresses and ports, in place of more than [`MAX_ENTRIES`].
+/// The key that stands for all addresses and ports once there are more than [`MAX_ENTRIES`].
 const ALL: &str = "*";
 const MAX_ENTRIES: usize = 256;
 
 pub struct Record {
-    /// Of the Service, in Unix time.
+    /// The Service's creation time, in Unix time.
     pub created: i64,
     entries: BTreeMap<String, i64>,
 }
@@ -44,7 +46,8 @@ impl Record {
         }
     }
 
-    /// In Unix time. The earliest Service has the address and port.
+    /// The Unix time since which the Service has claimed this address and port. The earliest claim
+    /// wins.
     pub fn since(&self, ip: IpAddr, port: Port) -> i64 {
         let keys = [ip.to_string(), port.to_string(), ALL.to_owned()];
         let times = keys.iter().filter_map(|key| self.entries.get(key).copied());
@@ -59,7 +62,8 @@ impl Record {
     }
 }
 
-/// Replaces whatever the writer gave as the record. `has_ingresses` is asked only about a Service with one of their ports.
+/// Updates the annotation on `new`, overwriting what the client sent. `has_ingresses` is called
+/// only if the Service claims one of the Ingress ports.
 pub fn record(
     new: &mut Service,
     old: Option<&Service>,
@@ -72,7 +76,7 @@ pub fn record(
         named.contains(key) || !named.is_empty() && [ALL, INGRESS].contains(&key.as_str())
     });
     let has_added = !named.is_subset(&held);
-    // What a new Service names counts from its creation.
+    // A new Service's claims date from its creation.
     let now = if old.is_some() { now } else { 0 };
     if old.is_some() {
         entries.extend(named.difference(&held).map(|key| (key.clone(), now)));
@@ -100,7 +104,8 @@ pub fn record(
         .insert(ANNOTATION.to_owned(), text.join(","));
 }
 
-/// The external IPs that nodes can translate, and the ports if there is one. An address that lies idle gains no seniority.
+/// The Service's claims: the external IPs that nodes can translate and, if there are any, its
+/// ports. An address that is not in effect gains no seniority.
 fn keys(service: &Service) -> BTreeSet<String> {
     let has_cluster_ip = |ip: &Option<String>| ip.as_deref() != Some("None");
     let spec = service.spec.iter();

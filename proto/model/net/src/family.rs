@@ -19,7 +19,7 @@ impl Family {
         }
     }
 
-    /// As the API writes it.
+    /// The name in the API: `IPv4` or `IPv6`.
     pub fn name(self) -> &'static str {
         match self {
             Self::V4 => "IPv4",
@@ -28,7 +28,7 @@ impl Family {
     }
 
     pub fn named(name: &str) -> Option<Self> {
-        Self::BOTH.into_iter().find(|it| it.name() == name)
+        Self::BOTH.into_iter().find(|family| family.name() == name)
     }
 
     #[must_use]
@@ -45,7 +45,7 @@ impl Family {
 
     /// The first of `addresses` in this family.
     pub fn find(self, addresses: impl IntoIterator<Item = IpAddr>) -> Option<IpAddr> {
-        addresses.into_iter().find(|it| self.has(*it))
+        addresses.into_iter().find(|address| self.has(*address))
     }
 
     /// The inverse of [`number`]. IPv4 takes the low 32 bits.

@@ -1,5 +1,5 @@
-//! The network facts that servers, nodes and tools must read in the same way: IP families, a cluster's ranges, what a node publishes
-//! of its place in the network, and the marks of the built-in load balancer. Pure.
+//! Network facts that servers, nodes and tools must interpret alike: IP families, the cluster's
+//! CIDRs, a node's network annotations, and the status of the built-in load balancer. No I/O.
 
 pub mod balancer;
 mod cidrs;

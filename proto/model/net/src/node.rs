@@ -1,4 +1,5 @@
-//! A node's place in the network, as its Node object says. The node writes these fields itself, so every list has a limit.
+//! Reads a node's addresses, pod CIDRs and network annotations from its Node. The node writes most
+//! of these itself, so every list has a limit.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,9 +11,10 @@ use crate::cidrs::Cidrs;
 use crate::family::Family;
 use crate::port::Port;
 
-/// The ranges that the node reaches without a router. Absent on nodes of a release without VXLAN.
+/// The node's *segments*: the CIDRs that it reaches without a router. Absent on nodes of a release
+/// without VXLAN.
 pub const SEGMENTS: &str = "network.caravel.io/segments";
-/// `always` if the node uses VXLAN towards its neighbours too, `never` if towards nobody.
+/// `always` if the node uses VXLAN even within its segments, and `never` if it does not use VXLAN.
 pub const OVERLAY: &str = "network.caravel.io/overlay";
 /// The ports of load balancers and Ingresses that programs or host ports on the machine use.
 pub const PORTS_IN_USE: &str = "network.caravel.io/ports-in-use";
@@ -26,7 +28,8 @@ pub const WIREGUARD_PORT: &str = "network.caravel.io/wireguard-port";
 /// On the ServiceCIDR `kubernetes`, which every node watches: `wireguard` or `none` (ADR 66).
 pub const POD_ENCRYPTION: &str = "network.caravel.io/pod-encryption";
 
-/// Written by admission on a node whose pod range overlapped others when it was set: one more than the highest of theirs (ADR 42).
+/// Set by admission if the node's pod CIDR overlapped others when it was assigned: one more than
+/// their highest rank (ADR 42).
 pub const POD_CIDR_RANK: &str = "network.caravel.io/pod-cidr-rank";
 
 /// `true` on a Node that exchanges images with its peers. On the ServiceCIDR `kubernetes`, it tells all nodes to.
@@ -49,12 +52,12 @@ fn annotation<'a>(node: &'a Node, key: &str) -> Option<&'a str> {
 
 pub fn segments(node: &Node) -> Option<Vec<IpNet>> {
     let written = annotation(node, SEGMENTS)?.split(',').take(MAX_SEGMENTS);
-    Some(written.filter_map(|it| it.parse().ok()).collect())
+    Some(written.filter_map(|cidr| cidr.parse().ok()).collect())
 }
 
 pub fn is_on_segment_of(node: &Node, address: IpAddr) -> bool {
     let segments = segments(node).unwrap_or_default();
-    segments.iter().any(|it| it.contains(&address))
+    segments.iter().any(|segment| segment.contains(&address))
 }
 
 pub fn ports_in_use(node: &Node) -> BTreeSet<Port> {
@@ -68,16 +71,25 @@ pub fn is_excluded(node: &Node) -> bool {
 }
 
 pub fn is_ready(node: &Node) -> bool {
-    let conditions = node.status.iter().flat_map(|it| &it.conditions).flatten();
-    (conditions.into_iter()).any(|it| it.type_ == "Ready" && it.status == "True")
+    let conditions = node
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
+    (conditions.into_iter())
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 /// The first address of a type (`InternalIP`) in each family, IPv4 first.
 pub fn addresses(node: &Node, kind: &str) -> Vec<IpAddr> {
     let first = |family: Family| {
-        let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
-        let of_kind = all.filter(|it| it.type_ == kind);
-        family.find(of_kind.filter_map(|it| it.address.parse().ok()))
+        let all = node
+            .status
+            .iter()
+            .flat_map(|status| &status.addresses)
+            .flatten();
+        let of_kind = all.filter(|entry| entry.type_ == kind);
+        family.find(of_kind.filter_map(|entry| entry.address.parse().ok()))
     };
     Family::BOTH.into_iter().filter_map(first).collect()
 }
@@ -94,8 +106,8 @@ pub fn pod_ranges(node: &Node) -> Option<Cidrs> {
         None | Some([]) => spec.pod_cidr.as_slice(),
         Some(all) => all,
     };
-    let ranges = written.iter().filter_map(|it| it.parse::<IpNet>().ok());
-    Cidrs::new(&Vec::from_iter(ranges.map(|it| it.trunc()))).ok()
+    let ranges = written.iter().filter_map(|cidr| cidr.parse::<IpNet>().ok());
+    Cidrs::new(&Vec::from_iter(ranges.map(|range| range.trunc()))).ok()
 }
 
 /// Of nodes whose pod ranges overlap, the one with the lowest rank had its range first.
@@ -111,7 +123,7 @@ pub fn dns_address(node: &Node, family: Family) -> Option<IpAddr> {
     (annotation(node, SERVES_DNS)? == family.name()).then(|| crate::nth(range, 1))
 }
 
-/// What decides how two nodes reach each other's pods.
+/// The facts about a node that decide how it reaches another node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Site {
     pub addresses: Vec<IpAddr>,
@@ -141,7 +153,8 @@ impl Site {
         self.addresses.iter().min().copied()
     }
 
-    /// The path for pod traffic of one family. Both nodes come to the same kind of path, or both to none.
+    /// The path for pod traffic of one family. The result is symmetric: both nodes choose the same
+    /// kind of path, or none.
     pub fn path_to(&self, peer: &Self, family: Family) -> Option<Path> {
         let address = |site: &Self| family.find(site.addresses.iter().copied());
         if self.segments.is_none() || peer.segments.is_none() {
@@ -150,7 +163,7 @@ impl Site {
         let sees = |from: &Self, to: &Self| {
             let mut segments = from.segments.iter().flatten();
             !from.always_tunnels
-                && address(to).is_some_and(|to| segments.any(|it| it.contains(&to)))
+                && address(to).is_some_and(|to| segments.any(|segment| segment.contains(&to)))
         };
         if sees(self, peer) && sees(peer, self) {
             return address(peer).map(Path::Direct);
@@ -164,7 +177,9 @@ impl Site {
 pub fn other_machine(node: &Node, addresses: &[IpAddr], boot_id: &str) -> Option<IpAddr> {
     let status = node.status.as_ref()?;
     let reported = status.addresses.iter().flatten();
-    let reported: Vec<IpAddr> = reported.filter_map(|it| it.address.parse().ok()).collect();
+    let reported: Vec<IpAddr> = reported
+        .filter_map(|entry| entry.address.parse().ok())
+        .collect();
     let is_same = status.node_info.as_ref()?.boot_id == boot_id
         || addresses.iter().any(|address| reported.contains(address));
     reported.first().copied().filter(|_| !is_same)
@@ -175,7 +190,7 @@ pub fn is_alive(node: &Node) -> bool {
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
     conditions
         .flatten()
-        .any(|it| it.type_ == "Ready" && it.status != "Unknown")
+        .any(|condition| condition.type_ == "Ready" && condition.status != "Unknown")
 }
 
 #[cfg(test)]
@@ -185,9 +200,9 @@ mod tests {
     /// Addresses, then segments; `old` has no VXLAN.
     fn site(text: &str) -> Site {
         let words = || text.split(' ');
-        let segments = words().filter_map(|it| it.parse().ok()).collect();
+        let segments = words().filter_map(|word| word.parse().ok()).collect();
         Site {
-            addresses: words().filter_map(|it| it.parse().ok()).collect(),
+            addresses: words().filter_map(|word| word.parse().ok()).collect(),
             segments: (!text.contains("old")).then_some(segments),
             always_tunnels: text.contains("always"),
         }

@@ -27,7 +27,8 @@ impl Pool {
         self.first <= range.broadcast() && range.network() <= self.last
     }
 
-    /// In order, without those that are likely a subnet's own or its broadcast address. A pool of one address is taken as it is.
+    /// The usable addresses in order, without likely network and broadcast addresses. A pool of one
+    /// address is never filtered.
     pub fn addresses(self) -> impl Iterator<Item = IpAddr> {
         let all = (number(self.first)..=number(self.last)).map(move |n| self.family().address(n));
         all.filter(move |address| {
@@ -44,7 +45,7 @@ impl FromStr for Pool {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let address = |it: &str| it.trim().parse::<IpAddr>().ok();
+        let address = |part: &str| part.trim().parse::<IpAddr>().ok();
         let ends = match (text.trim().parse::<IpNet>(), text.split_once('-')) {
             (Ok(range), _) => Some((range.network(), range.broadcast())),
             (_, Some((first, last))) => address(first).zip(address(last)),
@@ -55,7 +56,7 @@ impl FromStr for Pool {
             .ok_or("expected a CIDR, an IP address, or a range such as 192.0.2.200-192.0.2.250")?;
         let pool = Self { first, last };
         let special = "0.0.0.0/8 127.0.0.0/8 224.0.0.0/3 ::/64 fe80::/10 ff00::/8".split(' ');
-        let mut special = special.filter_map(|it| it.parse().ok());
+        let mut special = special.filter_map(|cidr| cidr.parse().ok());
         match special.find(|range| pool.overlaps(*range)) {
             Some(range) => Err(format!("{range} cannot be announced on a network")),
             None => Ok(pool),
@@ -91,7 +92,8 @@ mod tests {
         ] {
             let first = text.parse::<Pool>().ok().map(|pool| {
                 assert_eq!(pool.to_string().parse(), Ok(pool));
-                Vec::from_iter(pool.addresses().take(2).map(|it| it.to_string())).join(" ")
+                Vec::from_iter(pool.addresses().take(2).map(|address| address.to_string()))
+                    .join(" ")
             });
             assert_eq!(first.as_deref(), expected, "{text}");
         }

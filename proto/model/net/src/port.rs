@@ -26,8 +26,8 @@ impl Port {
     pub fn new(protocol: Option<&str>, number: i32) -> Option<Self> {
         let mut known = ["TCP", "UDP", "SCTP"].into_iter();
         Some(Self {
-            protocol: known.find(|it| *it == protocol.unwrap_or("TCP"))?,
-            number: u16::try_from(number).ok().filter(|it| *it > 0)?,
+            protocol: known.find(|name| *name == protocol.unwrap_or("TCP"))?,
+            number: u16::try_from(number).ok().filter(|port| *port > 0)?,
         })
     }
 
@@ -37,8 +37,11 @@ impl Port {
     }
 
     pub fn of_service(service: &Service) -> impl Iterator<Item = Self> + '_ {
-        let ports = service.spec.iter().flat_map(|it| it.ports.iter().flatten());
-        ports.filter_map(|it| Self::new(it.protocol.as_deref(), it.port))
+        let ports = service
+            .spec
+            .iter()
+            .flat_map(|spec| spec.ports.iter().flatten());
+        ports.filter_map(|port| Self::new(port.protocol.as_deref(), port.port))
     }
 }
 

@@ -1,4 +1,5 @@
-//! The one reader of `resolv.conf`, for cluster DNS and for pods. It accepts whatever libc does, and never fails.
+//! Parses `resolv.conf` for cluster DNS and for pods. It accepts whatever libc does, and never
+//! fails.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -62,7 +63,7 @@ impl Nameserver {
         Some(Self { ip, scope })
     }
 
-    /// Whether the address means this server only in the host's network namespace.
+    /// Whether the address only reaches this server from the host's network namespace.
     pub fn is_host_local(&self) -> bool {
         let is_link_local = matches!(self.ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
         self.ip.is_loopback() || self.ip.is_unspecified() || is_link_local
