@@ -1,4 +1,5 @@
-//! Log search as clients, servers and nodes share it: the query, its limits, and the results (ADR 68). Pure.
+//! The types of log search that clients, servers and nodes share: the query, its limits and the
+//! results (ADR 68). No I/O.
 
 mod escapes;
 mod newest;

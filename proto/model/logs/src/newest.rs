@@ -9,7 +9,8 @@ use crate::results::{Limit, Line, MAX_BYTES, Truncated};
 
 pub struct Newest {
     max_lines: usize,
-    /// With their sizes. Logs are read backwards, so of two lines with one time, the later push is the older line.
+    /// The lines and their sizes, oldest first. Logs are read backwards, so of two lines with the
+    /// same time, the one pushed later is older.
     lines: BTreeMap<(Timestamp, Reverse<u64>), (Line, usize)>,
     pushes: u64,
     bytes: usize,
@@ -92,7 +93,7 @@ mod tests {
             newest.push(line(second, text));
         }
         let (lines, truncated) = newest.finish();
-        let texts: Vec<&str> = lines.iter().map(|it| it.text.as_str()).collect();
+        let texts: Vec<&str> = lines.iter().map(|line| line.text.as_str()).collect();
         assert_eq!(texts, ["b", "c", "d"]);
         let truncated = truncated.unwrap();
         assert_eq!(

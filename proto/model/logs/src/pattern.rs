@@ -5,7 +5,8 @@ use serde::{Deserialize, Serialize};
 
 const MAX_LENGTH: usize = 1024;
 const MAX_COMPILED: usize = 256 << 10;
-/// Each takes up to 13 ms to compile, and leaves no trace in the compiled size.
+/// The limit on case-folded Unicode classes. Each takes up to 13 ms to compile, which the compiled
+/// size does not show.
 const MAX_FOLDED_CLASSES: usize = 16;
 
 /// The empty pattern matches every line.
@@ -25,7 +26,7 @@ pub struct Matcher {
 }
 
 impl Pattern {
-    /// Can take a fraction of a second: not for an async worker.
+    /// Compiling can take a fraction of a second, so do not call this on an async worker.
     pub fn compile(&self) -> Result<Matcher, String> {
         if self.text.len() > MAX_LENGTH {
             return Err(format!("must be no more than {MAX_LENGTH} bytes"));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::pattern::Pattern;
 use crate::workload::Workload;
 
-/// In place of a pod's name in the path. No pod can have it.
+/// The pod name in the path that searches all pods. No pod can have it.
 pub const ALL_PODS: &str = "-";
 pub const DEFAULT_LINES: usize = 1000;
 pub const MAX_LINES: usize = 10_000;
@@ -130,7 +130,9 @@ mod tests {
 
     fn parse(parameters: &str) -> Result<Query, BadQuery> {
         let get = |name: &str| {
-            let mut pairs = parameters.split('&').filter_map(|it| it.split_once('='));
+            let mut pairs = parameters
+                .split('&')
+                .filter_map(|pair| pair.split_once('='));
             pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
         };
         Query::parse(ALL_PODS, &get, "2026-01-01T00:01:00Z".parse().unwrap())

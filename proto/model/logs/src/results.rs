@@ -3,9 +3,10 @@
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// The most that the lines of one response take as JSON.
+/// The size limit of one response's lines, as JSON.
 pub const MAX_BYTES: usize = 4 << 20;
-/// The JSON of a line without its strings, and a node's name, which the server adds.
+/// The bytes of a line's JSON apart from its strings, plus room for the node's name, which the
+/// server adds.
 const LINE_OVERHEAD: usize = 224;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,7 +16,7 @@ pub struct Results {
     pub lines: Vec<Line>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub truncated: Option<Truncated>,
-    /// Their lines are missing.
+    /// The nodes whose lines are missing.
     pub failed_nodes: Vec<FailedNode>,
     pub scanned_bytes: u64,
 }
@@ -43,7 +44,8 @@ pub enum Stream {
     Stderr,
 }
 
-/// Matches after `until` are complete. A search that ends at `until` finds the older ones.
+/// Marks incomplete results. All matches after `until` are included; a search that ends at `until`
+/// finds the older ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Truncated {
     pub limit: Limit,
@@ -85,9 +87,11 @@ impl Line {
 }
 
 impl Truncated {
-    /// The one that leaves less of the time range complete.
+    /// Of two truncations, the one with the later `until`.
     #[must_use]
     pub fn later(one: Option<Self>, other: Option<Self>) -> Option<Self> {
-        one.into_iter().chain(other).max_by_key(|it| it.until)
+        one.into_iter()
+            .chain(other)
+            .max_by_key(|truncated| truncated.until)
     }
 }

@@ -1,4 +1,5 @@
-//! Between a server and a node: `POST /searchLogs/NAMESPACE` with a [`Request`], answered by one [`Record`] a line.
+//! The protocol between a server and a node: `POST /searchLogs/NAMESPACE` with a [`Request`]. The
+//! response has one [`Record`] per line.
 
 use jiff::Timestamp;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -16,7 +17,7 @@ pub struct Request {
     pub query: Query,
 }
 
-/// A namespace as it is now. Another one may have had its name before.
+/// Identifies the current namespace of this name, as opposed to a deleted one that had it before.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespace {
     pub name: String,
@@ -31,7 +32,7 @@ pub struct Namespace {
 pub enum Record {
     /// Newest first.
     Line(Line),
-    /// Without it, the response is incomplete.
+    /// The last record. A response without it is incomplete.
     End(Summary),
 }
 
@@ -43,7 +44,7 @@ pub struct Summary {
 }
 
 impl Namespace {
-    /// `None` for an object that the API did not return.
+    /// `None` if a field that the API server sets is missing.
     #[must_use]
     pub fn of(metadata: &ObjectMeta) -> Option<Self> {
         Some(Self {
