@@ -1,4 +1,5 @@
-//! The requests by which the leader has a node work on a volume. Each can be repeated, and is cancelled when its connection closes.
+//! The jobs that the leader sends to a node to work on a volume. Each can be repeated, and is
+//! cancelled when its connection closes.
 //!
 //! A request's body is one [`Job`] on a line, followed by the archive for an import. The response is a [`Report`] on each line, or the
 //! archive for an export.
@@ -58,7 +59,7 @@ pub enum Work {
         /// The backup also reads this part of the repository's data, and repairs what a new backup can repair.
         #[serde(default)]
         read_data: Option<Subset>,
-        /// It saves a new backup and reads every file for it, because the last one cannot be trusted.
+        /// Forces a new backup that reads every file, because the last one cannot be trusted.
         #[serde(default)]
         saves_all_files: bool,
     },
@@ -124,7 +125,7 @@ pub struct Repository {
     pub claim: String,
     pub password: String,
     pub variables: BTreeMap<String, String>,
-    /// PEM
+    /// A CA bundle, as PEM.
     pub ca: Option<String>,
 }
 
@@ -132,8 +133,9 @@ pub struct Repository {
 pub enum Report {
     Progress(String),
     Done(Outcome),
-    /// The failure that follows shows that existing backups cannot be restored. A leader of 0.5.0 cannot parse this report, so
-    /// it answers only a job with `has_backups`, `read_data` or [`Work::Verify`].
+    /// Says that the failure that follows means that existing backups cannot be restored. A leader
+    /// of 0.5.0 cannot parse this report, so it is only sent for a job with `has_backups`,
+    /// `read_data` or [`Work::Verify`].
     Damaged,
     Failed(String),
 }
@@ -151,7 +153,8 @@ pub enum Outcome {
     },
     /// This earlier backup has the volume's present content.
     Unchanged(Backup),
-    /// As `Unchanged`, and the packs that the backup needs exist. It answers only a job with `has_backups` or `read_data`.
+    /// As `Unchanged`, and the packs that the backup needs exist. It is only sent for a job with
+    /// `has_backups` or `read_data`.
     Current {
         backup: Backup,
         warning: Option<String>,

@@ -1,4 +1,5 @@
-//! Backups, restores and moves of local volumes, as the command, the leader and the nodes describe them to each other (ADR 92). Pure.
+//! The types for backups, restores and moves of local volumes that the CLI, the leader and the
+//! nodes share (ADR 92). No I/O.
 
 pub mod job;
 pub mod operation;

@@ -69,7 +69,8 @@ impl Request {
     }
 }
 
-/// In their order. A backup, a listing and a verification finish after the first, and a restore skips `Copying`.
+/// The phases in order. A backup, a listing and a verification finish after the first, and a
+/// restore skips `Copying`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Phase {
     /// The work that is possible while the pods run.

@@ -1,4 +1,5 @@
-//! Decides which backups of a volume are kept. It counts backups and never their age, so none expires while new ones fail.
+//! Decides which backups of a volume are kept. It goes by count rather than age, so none expires
+//! while new ones fail.
 
 use std::collections::BTreeSet;
 

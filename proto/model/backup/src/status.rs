@@ -21,7 +21,7 @@ pub struct Status {
     /// The latest step of the rotating read of the repository's data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub read: Option<Read>,
-    /// No backup has succeeded since.
+    /// Set while backups are failing.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failure: Option<Failure>,
     /// A backup or a verification has failed since the last backup was checked.
@@ -64,7 +64,8 @@ pub struct Failure {
 }
 
 impl Status {
-    /// A leader of 0.5.0 renews [`crate::LAST_BACKUP`] without this record, so whatever a later backup has outdated is left out.
+    /// Reads the status. A leader of 0.5.0 updates [`crate::LAST_BACKUP`] without it, so the parts
+    /// that such a backup has outdated are dropped.
     pub fn of(volume: &PersistentVolume) -> Self {
         let text = annotation(&volume.metadata, STATUS).unwrap_or_default();
         let mut status: Self = serde_json::from_str(text).unwrap_or_default();
@@ -96,7 +97,8 @@ pub fn secret_value<'a>(secret: &'a Secret, key: &str) -> Option<&'a str> {
     Some(text.trim_end_matches('\n')).filter(|text| !text.is_empty())
 }
 
-/// It differs once the password does. The Secret's UID is part of it, so that a reader of PersistentVolumes cannot test guesses.
+/// A digest that changes with the password. It includes the Secret's UID, so that a reader of
+/// PersistentVolumes cannot test guesses.
 pub fn password_digest(secret: &Secret) -> Option<String> {
     let password = secret_value(secret, "password")?;
     let key = hmac::Key::new(hmac::HMAC_SHA256, password.as_bytes());
