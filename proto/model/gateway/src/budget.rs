@@ -1,26 +1,28 @@
-//! The budget for the Gateways and routes of one namespace (`docs/project/pools.md`). A unit is a byte of a proxy's memory, rounded up.
+//! The memory budget for the Gateways and routes of one namespace (`docs/project/pools.md`). Costs
+//! are upper estimates of the bytes that a proxy uses.
 
 use crate::config::{Config, Match, Path, Port, Route};
 use crate::pattern;
 
 pub const BUDGET: usize = 16 << 20;
-/// A second one, for [closed routes](Route::closed).
+/// A separate budget for [closed routes](Route::closed).
 pub const CLOSED_BUDGET: usize = 4 << 20;
-/// It must fit into a ConfigMap.
+/// The size limit of one config, which must fit into a ConfigMap.
 pub const MAX_JSON: usize = 900 << 10;
 
 const OBJECT: usize = 1024;
 const JSON_BYTE: usize = 4;
-/// A match, for one listener and one hostname.
+/// The cost of one match, for one listener and one hostname.
 const ENTRY: usize = 384;
 const SERVICE: usize = 512;
 const REGEX: usize = 2 * pattern::MAX_SIZE;
-/// So a namespace has as many as for its Ingresses.
+/// The cost of a Secret, chosen so that a namespace can have as many as for its Ingresses.
 const SECRET: usize = 32 << 10;
-/// A listening socket, with its cache of TLS sessions.
+/// The cost of a listening socket, with its cache of TLS sessions.
 const PORT: usize = 128 << 10;
 
-/// `json` is the length of its stored form. Every node port counts as five digits, or a Gateway could fit only until it has its Service.
+/// The size of a config whose JSON has `json` bytes. Every node port counts as five digits, so that
+/// a Gateway still fits once its ports are allocated.
 pub fn size(config: &Config, json: usize) -> usize {
     let Config::Gateway(gateway) = config else {
         return json;
@@ -42,7 +44,7 @@ fn of_route(route: &Route) -> usize {
     let regexes = |given: &Match| {
         let parameters = given.headers.iter().chain(&given.query);
         let is_path = matches!(given.path, Path::Regex(_));
-        parameters.filter(|it| it.is_regex).count() + usize::from(is_path)
+        parameters.filter(|parameter| parameter.is_regex).count() + usize::from(is_path)
     };
     let entries = route.parents.len() * route.hostnames.len().max(1) * matches().count();
     let compiled: usize = matches().filter(|_| !route.is_closed).map(regexes).sum();

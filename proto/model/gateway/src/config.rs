@@ -1,4 +1,5 @@
-//! What the proxies serve of one Gateway or route. It is stored as JSON in a ConfigMap; `tests/upgrade/gateway` has samples.
+//! The resolved config of one Gateway or route, which the proxies serve. It is stored as JSON in a
+//! ConfigMap; `tests/upgrade/gateway` has samples.
 //!
 //! Unknown fields are refused: a proxy of an earlier release must not serve a route without a filter that it does not know.
 
@@ -24,19 +25,19 @@ pub struct Gateway {
     pub name: ObjectName,
     pub uid: String,
     pub ports: Vec<Port>,
-    /// The Secret that it shows to backends.
+    /// The Secret with the client certificate that the Gateway presents to backends.
     pub client_certificate: Option<ObjectName>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct Port {
-    /// As clients see it.
+    /// The port that clients connect to.
     pub port: u16,
     /// Where the proxies listen: the node port of the Gateway's Service.
     pub node_port: u16,
     pub listeners: Vec<Listener>,
-    /// PEM. With it, clients of HTTPS listeners need a certificate.
+    /// A CA bundle, as PEM. If set, clients of HTTPS listeners need a certificate.
     pub client_ca: Option<String>,
 }
 
@@ -44,10 +45,11 @@ pub struct Port {
 #[serde(default, deny_unknown_fields)]
 pub struct Listener {
     pub name: String,
-    /// Empty for any.
+    /// Empty matches any host.
     pub hostname: String,
     pub mode: Mode,
-    /// Secrets. A listener that needs one and has none refuses its hosts, so that they do not reach a wider listener.
+    /// The TLS Secrets. A listener that needs one and has none rejects its hosts, so that they do
+    /// not reach a wider listener.
     pub certificates: Vec<ObjectName>,
 }
 
@@ -69,12 +71,12 @@ pub struct Route {
     /// Unix time. The older route wins a tie.
     pub created: i64,
     pub parents: Vec<Parent>,
-    /// Empty for those of the listener.
+    /// If empty, the listener's hostname applies.
     pub hostnames: Vec<String>,
     pub rules: Vec<Rule>,
-    /// Each once. Rules refer to them by position.
+    /// The distinct backend Services. Rules refer to them by index.
     pub services: Vec<Service>,
-    /// It stands for the guards of a route that is not accepted: see [`Route::closed`].
+    /// Whether this is the remainder of a route that was not accepted: see [`Route::closed`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_closed: bool,
 }
@@ -94,7 +96,7 @@ pub struct Rule {
     pub matches: Vec<Match>,
     pub filters: Vec<Filter>,
     pub backends: Vec<Backend>,
-    /// For the whole request. 0 for none; absent for the default.
+    /// The timeout of the whole request. 0 disables it, and `None` means the default.
     pub timeout_ms: Option<u64>,
 }
 
@@ -112,7 +114,7 @@ pub struct Match {
 #[serde(rename_all = "camelCase")]
 pub enum Path {
     Exact(String),
-    /// Without its last slash.
+    /// A path prefix without its trailing slash.
     Prefix(String),
     Regex(String),
 }
@@ -129,7 +131,8 @@ pub struct Parameter {
 #[serde(default, deny_unknown_fields)]
 pub struct Backend {
     pub weight: u32,
-    /// Absent if the reference is invalid: its share of the requests fails.
+    /// An index into the route's `services`. `None` if the reference is invalid, in which case this
+    /// backend's share of the requests fails.
     pub service: Option<usize>,
     pub filters: Vec<Filter>,
 }
@@ -147,7 +150,7 @@ pub struct Service {
 pub struct BackendTls {
     /// For SNI, and the name to verify unless there are others.
     pub hostname: String,
-    /// PEM. Absent for the machine's CAs.
+    /// A CA bundle, as PEM. `None` means the machine's CAs.
     pub ca: Option<String>,
     pub dns_names: Vec<String>,
     pub uris: Vec<String>,
@@ -174,8 +177,9 @@ impl Gateway {
 }
 
 impl Route {
-    /// What remains of a route that is not accepted: requests that its guards may match fail, instead of reaching a wider rule of its
-    /// namespace. `None` if it has no guard.
+    /// The *closed* form of a route that is not accepted. It keeps only the matches of its
+    /// [guards](Rule::is_guard) and fails those requests, so that they do not reach a wider rule in
+    /// its namespace. `None` if it has no guard.
     pub fn closed(&self) -> Option<Self> {
         let guards = self.rules.iter().filter(|rule| rule.is_guard());
         let rule = Rule {
@@ -193,7 +197,7 @@ impl Route {
 }
 
 impl Rule {
-    /// Whether it keeps its requests from every backend, as a rule that hides a path does.
+    /// Whether this rule is a *guard*: it sends no request to any backend, as when it hides a path.
     pub fn is_guard(&self) -> bool {
         let responds = |filters: &[Filter]| {
             filters
@@ -216,7 +220,9 @@ impl Port {
     }
 
     pub fn is_tls(&self) -> bool {
-        self.listeners.iter().any(|it| it.mode != Mode::Http)
+        self.listeners
+            .iter()
+            .any(|listener| listener.mode != Mode::Http)
     }
 }
 

@@ -14,7 +14,7 @@ pub struct Cors {
     pub allow_methods: Vec<String>,
     pub allow_headers: Vec<String>,
     pub expose_headers: Vec<String>,
-    /// Seconds.
+    /// How long a preflight response may be cached, in seconds.
     pub max_age: Option<u32>,
     /// An origin's wildcard stands for exactly one label, and `*` is sent as it is, as in ingress-nginx.
     #[serde(skip)]
@@ -55,7 +55,9 @@ impl Cors {
         let any = HeaderValue::from_static("*");
         let is_for_any = self.one_label && self.allow_origins == ["*"];
         let origin = is_for_any.then_some(&any).or(request.get(header::ORIGIN));
-        let Some(origin) = origin.filter(|it| it.to_str().is_ok_and(|it| self.allows(it))) else {
+        let Some(origin) =
+            origin.filter(|value| value.to_str().is_ok_and(|text| self.allows(text)))
+        else {
             return headers;
         };
         headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
@@ -66,7 +68,7 @@ impl Cors {
         // Browsers take `*` literally in a request with credentials, so it is replaced by what was requested.
         let mut list = |name: HeaderName, values: &[String], requested: Option<HeaderName>| {
             let value = match requested {
-                Some(requested) if values.iter().any(|it| it == "*") => {
+                Some(requested) if values.iter().any(|allowed| allowed == "*") => {
                     request.get(requested).cloned()
                 }
                 _ if values.is_empty() => None,
@@ -99,7 +101,7 @@ impl Cors {
     }
 }
 
-/// Replaces the backend's own decision, which may be wider.
+/// Adds the CORS headers to a response, replacing the backend's own, which may allow more.
 pub fn apply(cors: HeaderMap, response: &mut HeaderMap) {
     response.remove(header::ACCESS_CONTROL_ALLOW_ORIGIN);
     response.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);

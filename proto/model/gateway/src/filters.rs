@@ -1,11 +1,13 @@
-//! What a rule does to a request and its response. The settings have the fields of the Gateway API's own types.
+//! Route filters, which modify a request or its response. Their fields mirror the Gateway API's
+//! types.
 
 use http::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
 
 use crate::cors::Cors;
 
-/// They frame a message or belong to one connection. A route that set them could split requests on a backend's shared connection.
+/// Headers that routes must not modify, because they frame a message or belong to one connection.
+/// Setting them could smuggle requests on a backend's shared connection.
 const RESERVED: &[&str] = &[
     "connection",
     "content-length",
@@ -24,12 +26,13 @@ pub enum Filter {
     Redirect(Redirect),
     Rewrite(Rewrite),
     Cors(Cors),
-    /// Copies that share of the requests to a Service of the route.
+    /// Copies the fraction `share` of the requests to one of the route's Services.
     Mirror {
         service: usize,
         share: [u32; 2],
     },
-    /// Stands for a filter that is not supported, and may have guarded access. Requests fail.
+    /// Replaces an unsupported filter. Requests fail, because that filter may have restricted
+    /// access.
     Unsupported,
 }
 
@@ -90,7 +93,7 @@ pub(crate) fn header_name(name: &str) -> Result<HeaderName, String> {
 
 impl Filter {
     /// # Errors
-    /// What cannot be sent.
+    /// A header or path that is invalid, or a header that is reserved.
     pub fn validate(&self) -> Result<(), String> {
         match self {
             Self::RequestHeaders(headers) | Self::ResponseHeaders(headers) => headers.validate(),

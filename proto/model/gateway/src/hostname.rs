@@ -40,7 +40,8 @@ mod tests {
             ("a.test", "", false),
         ] {
             assert_eq!(matches(pattern, host), expected, "{pattern} {host}");
-            let is_candidate = candidates(host).any(|it| it == pattern.trim_start_matches('*'));
+            let is_candidate =
+                candidates(host).any(|candidate| candidate == pattern.trim_start_matches('*'));
             assert_eq!(is_candidate, expected, "{pattern} {host}");
         }
     }

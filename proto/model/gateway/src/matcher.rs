@@ -1,4 +1,5 @@
-//! A route's match, compiled: everything that it asks of a request except an exact path or a prefix, which the table looks up.
+//! A compiled route match. It checks everything except an exact path or a prefix, which the table
+//! looks up.
 
 use http::{HeaderMap, HeaderName};
 use std::borrow::Cow;
@@ -7,7 +8,7 @@ use crate::config::{Match, Parameter, Path};
 use crate::path::normal;
 use crate::pattern::{Pattern, TooCostly, Work, literal_start, respelled};
 
-/// The steps that trying a match counts for, beside the text that it reads.
+/// The fixed cost of trying a match, in addition to the bytes that it reads.
 const STEPS: usize = 32;
 
 #[derive(Clone, Copy)]
@@ -36,7 +37,7 @@ enum Subject {
 enum Expected {
     Exact(String),
     Regex(Pattern),
-    /// In place of an expression of a closed route.
+    /// A literal prefix, which replaces a regular expression in a closed route.
     Start(String),
 }
 
@@ -75,7 +76,7 @@ impl Matcher {
                 Expected::Start(normal(&start(expression)).into())
             } else {
                 let for_normal = respelled(expression, |text| normal(text).as_bytes().into());
-                // An error quotes the user's own text.
+                // If that fails, compile the original, so that an error quotes the user's own text.
                 Expected::Regex(Pattern::new(&for_normal).or_else(|_| Pattern::new(expression))?)
             };
             conditions.push((Subject::Path, expected));
@@ -90,7 +91,11 @@ impl Matcher {
 
     pub fn matches(&self, request: Request<'_>, work: &mut Work) -> Result<bool, TooCostly> {
         work.spend(STEPS)?;
-        if self.method.as_ref().is_some_and(|it| it != request.method) {
+        if self
+            .method
+            .as_ref()
+            .is_some_and(|method| method != request.method)
+        {
             return Ok(false);
         }
         for (subject, expected) in &self.conditions {

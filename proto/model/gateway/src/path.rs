@@ -1,6 +1,16 @@
-//! The one meaning of a request's path, for Ingresses and Gateways (ADR 78). An ordinary path is scanned once and never copied.
+//! Normalizes request paths for Ingresses and Gateways (ADR 78). An ordinary path is scanned once
+//! and never copied.
 //!
-//! A backend gets the [`resolved`] path, rules are compared with its [`normal`] form, and guards also hold for its [`other_readings`].
+//! A backend gets the [`resolved`] path, and rules are compared with its [`normal`] form. Guards
+//! (rules that block a path) are also checked against its [`other_readings`]: the ways in which a
+//! backend might interpret it.
+//!
+//! ```text
+//! sent       /a/./b/..//%63;x
+//! resolved   /a//%63;x
+//! normal     /a/c;x
+//! readings   /a/c
+//! ```
 
 #[cfg(test)]
 mod tests;
@@ -22,7 +32,7 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, &'static str> {
         match &*normal(segment) {
             "." => {}
             ".." => {
-                // As in nginx, repeated slashes are no level.
+                // As in nginx, an empty segment does not count as a level.
                 let parent = kept.iter().rposition(|name| !name.is_empty());
                 kept.truncate(parent.ok_or("the path must not lead above the root\n")?);
             }
@@ -41,9 +51,9 @@ pub fn resolved(sent: &str) -> Result<Cow<'_, str>, &'static str> {
     Ok(format!("/{}", kept.join("/")).into())
 }
 
-/// In any reading.
+/// Whether the path has a `.` or `..` segment in any of its readings.
 fn has_dot_segment(path: &str) -> bool {
-    // Those of the current segment, while it has nothing else.
+    // The number of dots in the current segment, or `None` once it has another character.
     let mut dots = Some(0_usize);
     for (byte, _) in decode(path).chain([(b'/', false)]) {
         dots = match byte {
@@ -81,7 +91,7 @@ fn is_literal(byte: u8) -> bool {
     byte.is_ascii_graphic() && !matches!(byte, b'%' | b'?' | b'#')
 }
 
-/// As nginx matches it: without any escape or repeated slash.
+/// The path as nginx matches it: percent-decoded, with repeated slashes merged.
 pub fn decoded(path: &str) -> Cow<'_, [u8]> {
     if !path.contains('%') && !path.contains("//") {
         return path.as_bytes().into();

@@ -1,5 +1,7 @@
-//! Tenants' regular expressions, in RE2's syntax. A match takes time in proportion to the pattern's size times the text's length, and
-//! keeps no cache. Both are bounded, the time for a whole request.
+//! Tenants' regular expressions, in RE2's syntax.
+//!
+//! Matching takes *steps* in proportion to the pattern's size times the text's length, and keeps no
+//! cache. Both the size of a pattern and the steps for one request are limited.
 
 mod search;
 mod text;
@@ -12,9 +14,9 @@ use regex_automata::{Anchored, Input};
 pub use search::Search;
 pub use text::{is_literal, literal_start, respelled};
 
-/// Bytes of a compiled pattern: a few hundred characters and repetitions.
+/// The size limit of a compiled pattern, enough for a few hundred characters and repetitions.
 pub(crate) const MAX_SIZE: usize = 16 << 10;
-/// Steps for routing one request: a few milliseconds.
+/// The steps allowed for routing one request, which take a few milliseconds.
 const MAX_WORK: usize = 1_000_000;
 /// When the namespaces of a host have taken this many steps together, each has at most [`MIN_SHARE`] more.
 const MAX_SHARED_WORK: usize = 4 * MAX_WORK;
@@ -23,14 +25,14 @@ const MIN_SHARE: usize = MAX_WORK / 10;
 #[derive(Debug)]
 pub struct Pattern {
     machine: PikeVM,
-    /// What every match begins with.
+    /// The literal prefix of every match.
     prefix: Vec<u8>,
 }
 
-/// What is left of a request's steps.
+/// The steps that a request has left.
 pub struct Work(usize);
 
-/// A request's steps for each namespace, so that none can spend another's.
+/// A request's separate allowance of steps for each namespace, so that none can spend another's.
 #[derive(Default)]
 pub struct Shares<'a> {
     left: BTreeMap<&'a str, Work>,
@@ -48,7 +50,7 @@ impl Default for Work {
 
 impl Work {
     /// # Errors
-    /// Fewer are left.
+    /// Fewer than `steps` are left.
     pub fn spend(&mut self, steps: usize) -> Result<(), TooCostly> {
         self.0 = self.0.checked_sub(steps).ok_or(TooCostly)?;
         Ok(())
@@ -79,7 +81,7 @@ impl Pattern {
         let mut builder = PikeVM::builder();
         builder.syntax(syntax::Config::new().unicode(false).utf8(false));
         builder.thompson(limits);
-        // Alone first: `a)|(b` would be valid within the group.
+        // Compile it on its own first, because `a)|(b` would be valid inside the group.
         let built = match builder.build(expression) {
             Ok(_) => builder.build(&format!("(?:{expression})$")),
             invalid => invalid,
@@ -151,7 +153,12 @@ mod tests {
         ] {
             let found = Pattern::new(expression).map_or_else(
                 |why| why,
-                |it| format!("{:?}", it.matches(text.as_bytes(), &mut Work::default())),
+                |pattern| {
+                    format!(
+                        "{:?}",
+                        pattern.matches(text.as_bytes(), &mut Work::default())
+                    )
+                },
             );
             assert!(found.contains(expected), "{expression}: {found}");
         }

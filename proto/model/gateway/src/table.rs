@@ -1,5 +1,10 @@
-//! The routes of all Gateways, by listener, hostname and path. A change costs as much as the route that changed, and a clone shares its
-//! memory. Precedence follows the Gateway API: hostname, path, method, headers, query, age, name, and the order of the rules.
+//! The routing table of all Gateways, by listener, hostname and path.
+//!
+//! Each match of a route is a *candidate*, and is stored in the *bucket* for its listener, hostname
+//! and path. A request tries the buckets from the most specific to the least. Precedence follows
+//! the Gateway API: hostname, path, method, headers, query, age, name, and the order of the rules.
+//!
+//! An update costs in proportion to the route that changed, and clones share memory.
 
 #[cfg(test)]
 mod tests;
@@ -22,12 +27,12 @@ const MAX_PATH: usize = 1024;
 pub struct Compiled<T> {
     pub route: Route,
     pub targets: T,
-    /// By rule and match.
+    /// Indexed by rule, then by match.
     matchers: Vec<Vec<Matcher>>,
 }
 
 pub struct Table<T> {
-    /// Each in the order of precedence.
+    /// Each bucket's candidates, in order of precedence.
     buckets: imbl::HashMap<Key, Arc<Vec<Candidate<T>>>>,
     /// The number of candidates for each hostname of a listener.
     hosts: imbl::HashMap<Key, usize>,
@@ -79,7 +84,7 @@ impl<T> Compiled<T> {
         })
     }
 
-    /// The keys of the host and of the bucket, the rule and the match of each of its entries.
+    /// The route's candidates, each as its host key, bucket key, rule index and match index.
     fn entries(&self) -> Vec<(Key, Key, usize, usize)> {
         let any = [String::new()];
         let hostnames = Some(&self.route.hostnames[..]).filter(|all| !all.is_empty());
@@ -155,7 +160,8 @@ impl<T> Table<T> {
             if cleaned.insert(key)
                 && let Some(bucket) = self.buckets.get_mut(&key)
             {
-                Arc::make_mut(bucket).retain(|it| !Arc::ptr_eq(&it.compiled, compiled));
+                Arc::make_mut(bucket)
+                    .retain(|candidate| !Arc::ptr_eq(&candidate.compiled, compiled));
                 if bucket.is_empty() {
                     self.buckets.remove(&key);
                 }
@@ -175,7 +181,7 @@ impl<T> Table<T> {
     ) -> Result<Option<Found<'_, T>>, TooCostly> {
         let (path, mut work) = (request.path, Work::default());
         let mut shares = Shares::default();
-        // For each namespace, what takes the place of its wider rules.
+        // For each namespace, the closed route or the error that overrides its wider rules.
         let mut blocked = BTreeMap::new();
         let hosts = hostname::candidates(host).map(|name| key((uid, listener, name)));
         for host in hosts.filter(|host| self.hosts.contains_key(host)) {
@@ -208,7 +214,8 @@ impl<T> Table<T> {
                         Ok(true) if !is_closed => {
                             return blocked.remove(namespace).unwrap_or(Ok(found)).map(Some);
                         }
-                        // It may hide a path of another namespace, and a long request must not get around it.
+                        // A guard may hide another namespace's path, and a long request must not
+                        // bypass it.
                         Err(TooCostly) if !is_closed && rule.is_guard() => return Err(TooCostly),
                         _ => _ = blocked.entry(namespace).or_insert(matches.map(|_| found)),
                     }

@@ -5,14 +5,14 @@ use regex_automata::util::syntax;
 
 use super::{MAX_SIZE, TooCostly, Work};
 
-/// Each state of a search holds a copy of them.
+/// The limit on capture groups, because each state of a search holds a copy of them.
 const MAX_GROUPS: usize = 16;
 
 #[derive(Debug)]
 pub struct Search {
     expression: Box<str>,
     machine: PikeVM,
-    /// What every matching text begins with, in any case.
+    /// The literal prefix of every matching text, ignoring case.
     prefix: Vec<u8>,
 }
 

@@ -1,4 +1,4 @@
-//! What can be told from the text of an expression, without compiling it.
+//! Analyses and rewrites the text of a regular expression without compiling it.
 
 use std::fmt::Write as _;
 
@@ -10,7 +10,7 @@ pub fn is_literal(expression: &str) -> bool {
     !expression.contains(SPECIAL)
 }
 
-/// What every match begins with.
+/// The literal prefix of every match.
 pub fn literal_start(expression: &str) -> &str {
     let mut depth = 0;
     for byte in expression.bytes() {
@@ -29,7 +29,8 @@ pub fn literal_start(expression: &str) -> &str {
     }
 }
 
-/// The expression for another form of paths. `spell` gets each percent escape and each character outside ASCII, except in a class.
+/// Rewrites the expression to match another form of paths. `spell` converts each percent escape and
+/// each non-ASCII character outside a class.
 pub fn respelled(expression: &str, spell: fn(&str) -> Vec<u8>) -> String {
     let mut result = String::new();
     let mut rest = expression;
