@@ -4,27 +4,28 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
-/// With `true`, an Ingress or a Gateway gets certificates.
+/// Set to `true` on an Ingress or a Gateway to request certificates for it.
 pub const ANNOTATION: &str = "caravel.io/acme";
-/// A new value ends the back-off after a failed order.
+/// Changing this annotation's value resets the back-off after a failed order.
 pub const RETRY: &str = "caravel.io/acme-retry";
 
-/// Of the ConfigMaps.
+/// The namespace of the ConfigMaps with the challenges.
 pub const NAMESPACE: &str = "kube-system";
-/// Marks those with challenges. Its value is the namespace that ordered.
+/// Marks a ConfigMap with challenges. Its value is the namespace that placed the order.
 pub const CHALLENGES: &str = "acme.caravel.io/challenges";
-/// The key of their data, which is a JSON list of [`Challenge`].
+/// The key in such a ConfigMap's data, which holds a JSON list of [`Challenge`].
 pub const KEY: &str = "json";
 
-/// Certificate authorities fetch it over HTTP, also before the host has a certificate.
+/// The path prefix of challenges. CAs fetch it over plain HTTP, even before the host has a
+/// certificate.
 pub const PATH: &str = "/.well-known/acme-challenge/";
 
-/// The ports at which a namespace may prove that it has a host.
+/// The listeners on which a challenge may be served.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Frontend {
     Ingress,
-    /// By UID.
+    /// A Gateway, by its UID.
     Gateway(String),
 }
 

@@ -1,7 +1,9 @@
-//! The budget for the Ingresses of one namespace (`docs/project/pools.md`). A unit is a byte of a proxy's memory, rounded up.
+//! The memory budget for the Ingresses of one namespace (`docs/project/pools.md`). Costs are upper
+//! estimates of the bytes that a proxy uses. The time to compile an Ingress and add it to the table
+//! grows with the same parts.
 //!
-//! The time to compile an Ingress and to add it to the table grows with the same parts.
-//! No price may rise, or an upgrade takes rules from a full namespace. Later features are [extras](crate::extras).
+//! No cost may ever rise, or an upgrade would take rules away from a namespace whose budget is
+//! full. Features that came later are charged as [extras](crate::extras).
 
 use std::collections::HashSet;
 
@@ -16,26 +18,29 @@ use crate::served;
 
 pub const BUDGET: usize = 16 << 20;
 
-// Each beside the bytes of its text.
+// Each cost below is in addition to the bytes of that part's text.
 const INGRESS: usize = 1024;
 const ANNOTATION: usize = 256;
-/// An invalid annotation is quoted in a message, with escapes.
+/// The cost of each byte of an annotation, since an invalid one is quoted in a message, with
+/// escapes.
 const ANNOTATION_BYTE: usize = 12;
-/// One of them turns on CORS, with its default lists.
+/// The cost of another controller's annotation. One of them turns on CORS, with its default lists.
 const FOREIGN_ANNOTATION: usize = 768;
 const HOST: usize = 704;
 const PATH: usize = 288;
-/// For time: each segment of a prefix is hashed and looked up.
+/// The cost of a path segment. It stands for time: each segment of a prefix is hashed and looked
+/// up.
 const SEGMENT: usize = 32;
-/// A port of a Service, with its counters.
+/// The cost of a Service port, with its counters.
 const BACKEND: usize = 1408;
 const SECRET: usize = 256;
-/// With another controller's annotation, a path may be a pattern or a canary's, or be guarded, and so may its host.
+/// The extra cost of a path in an Ingress with another controller's annotation, which can make the
+/// path a pattern or a canary's, or guard it or its host.
 pub(crate) const ANNOTATED_PATH: usize = 512;
 /// Twice the largest compiled expression.
 pub(crate) const REGEX: usize = 32 << 10;
 
-/// The cost of what is served.
+/// The cost of the served part of an Ingress.
 pub fn cost(ingress: &Ingress) -> usize {
     let Some((spec, rules)) = served::part(ingress) else {
         return 0;
@@ -43,9 +48,10 @@ pub fn cost(ingress: &Ingress) -> usize {
     totals(ingress, spec, rules).last().unwrap_or_default()
 }
 
-/// How many rules of `new` are served if the namespace's other Ingresses cost `others`. `None` if all of it is.
+/// How many rules of `new` are served if the namespace's other Ingresses cost `others`. `None` if
+/// the whole Ingress is.
 ///
-/// An Ingress that an older release served keeps the room that it has, also beyond the budget.
+/// An Ingress that an older release served keeps its current cost, even beyond the budget.
 pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usize> {
     let spec = new.spec.as_ref().filter(|_| is_ours(new))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
@@ -62,7 +68,7 @@ pub fn limit(new: &Ingress, old: Option<&Ingress>, others: usize) -> Option<usiz
     }
 }
 
-/// The cost with the first rule, with the first two, and so on. An Ingress without rules has one total.
+/// The running total of the cost after each rule. An Ingress without rules yields one total.
 fn totals<'a>(
     ingress: &Ingress,
     spec: &'a IngressSpec,
@@ -70,7 +76,7 @@ fn totals<'a>(
 ) -> impl Iterator<Item = usize> + use<'a> {
     let mut backends = Backends::default();
     let default = spec.default_backend.as_ref();
-    let mut total = common(ingress, spec) + default.map_or(0, |it| backends.cost(it));
+    let mut total = common(ingress, spec) + default.map_or(0, |backend| backends.cost(backend));
     let keys = || {
         ingress
             .metadata
@@ -102,7 +108,7 @@ fn totals<'a>(
     }))
 }
 
-/// The Ingress itself, its options and its `tls` entries.
+/// The cost of the Ingress itself, its annotations and its `tls` entries.
 fn common(ingress: &Ingress, spec: &IngressSpec) -> usize {
     let meta = &ingress.metadata;
     let mut total = INGRESS + meta.name.as_ref().map_or(0, String::len);
@@ -122,7 +128,7 @@ fn common(ingress: &Ingress, spec: &IngressSpec) -> usize {
     total
 }
 
-/// Those that an Ingress has paid for.
+/// The backends that an Ingress has already been charged for.
 #[derive(Default)]
 struct Backends<'a>(HashSet<(&'a str, Option<i32>, Option<&'a str>)>);
 

@@ -8,7 +8,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
 use x509_parser::extensions::GeneralName;
 
-/// A real chain is a few KiB.
+/// The size limit of each PEM field. A real chain is a few KiB.
 const MAX_PEM: usize = 32 << 10;
 
 pub struct Certificate {
@@ -16,7 +16,7 @@ pub struct Certificate {
     pub expires: Timestamp,
 }
 
-/// The chain and the key.
+/// The PEM of the certificate chain and of the key.
 ///
 /// # Errors
 /// Why the Secret cannot be used, for an event. It never quotes the Secret.
@@ -45,7 +45,8 @@ pub fn from_pem(chain: &[u8], key: &[u8]) -> Result<Certificate, String> {
     let key = provider.key_provider.load_private_key(key);
     let key =
         key.map_err(|_| "tls.key must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519")?;
-    // Not by rustls, which reads only X.509 version 3. A server merely passes its certificate on.
+    // Compare the keys here, because rustls only parses X.509 version 3, and a server need not
+    // parse its own certificate.
     if key
         .public_key()
         .is_some_and(|own| *own != *leaf.public_key().raw)
@@ -71,7 +72,9 @@ pub fn uris(certificate: &[u8]) -> Vec<String> {
         return Vec::new();
     };
     let extension = parsed.subject_alternative_name().ok().flatten();
-    let names = extension.iter().flat_map(|it| &it.value.general_names);
+    let names = extension
+        .iter()
+        .flat_map(|found| &found.value.general_names);
     let uri = |name: &GeneralName<'_>| match name {
         GeneralName::URI(uri) => Some((*uri).to_owned()),
         _ => None,

@@ -1,4 +1,7 @@
-//! The hosts and hostless paths that an Ingress claims, and since when. The API server records that in an annotation (ADR 44).
+//! Records the claims of an Ingress in an annotation that the API server writes (ADR 44).
+//!
+//! A *claim* is something that only one namespace can own, such as a host, or a path in a rule
+//! without a host. Its *rank* says when it was made, and the lowest rank wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::iter::repeat_n;
@@ -10,20 +13,23 @@ use crate::options::aliases::{self, Alias};
 use crate::served;
 use crate::tls::certificates;
 
-/// The ranks of the sorted claims, run-length encoded: `r812x2,t1767225600x1,newx1`.
+/// The ranks of the sorted claims, run-length encoded. `r812x2,t1767225600x1,newx1` means two
+/// claims from revision 812, one from a creation time, and one from the latest write.
 ///
-/// A run of length 0 follows for each alias. Older releases skip those, and let no tenant write them (ADR 78).
+/// A run of length 0 follows for each alias. Older releases skip those, and let no tenant write
+/// them (ADR 78).
 pub const ANNOTATION: &str = "caravel.io/ingress-claims";
 /// Stands for the revision of the object itself, which is not known before it is written.
 const NEW: &str = "new";
 
-/// Something that only one namespace can have. Their order is part of the stored format.
+/// Something that only one namespace can own. The order of the variants is part of the stored
+/// format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Claim<'a> {
     Host(&'a str),
-    /// Of a rule without a host, like the next one.
+    /// An exact path in a rule without a host.
     ExactPath(&'a str),
-    /// Without its last slash.
+    /// A path prefix in a rule without a host, minus its trailing slash.
     PathPrefix(&'a str),
     DefaultBackend,
     DefaultCertificate,
@@ -91,7 +97,8 @@ pub(crate) fn created(ingress: &Ingress) -> Rank {
     Rank::Created(time.map_or(0, |time| time.0.as_second()))
 }
 
-/// Without a record that fits the claims, they rank by the Ingress's age.
+/// The rank of each claim. If the annotation does not fit the claims, all rank by the Ingress's
+/// creation time.
 pub(crate) fn ranks(ingress: &Ingress) -> BTreeMap<Claim<'_>, Rank> {
     let claims = claims(ingress);
     let recorded = recorded(ingress, claims.len());
@@ -106,7 +113,7 @@ pub(crate) fn served_aliases(ingress: &Ingress) -> BTreeMap<String, Alias> {
         .unwrap_or_default()
 }
 
-/// Empty without a record that fits the aliases.
+/// The rank of each alias. Empty if the annotation does not fit the aliases.
 pub(crate) fn alias_ranks(ingress: &Ingress) -> BTreeMap<String, Rank> {
     let aliases = served_aliases(ingress);
     let mut runs = runs(ingress).unwrap_or_default();
@@ -155,8 +162,8 @@ pub fn has_new(ingress: &Ingress) -> bool {
         || alias_ranks(ingress).len() != served_aliases(ingress).len()
 }
 
-/// Replaces whatever the writer gave as the record. Claims of `old` keep their ranks. Another one gets the rank that `inherited`
-/// returns, or else the revision of this write.
+/// Writes the annotation on `new`, overwriting what the client sent. The claims of `old` keep their
+/// ranks. A new claim gets the rank that `inherited` returns, or else the revision of this write.
 pub fn record(
     new: &mut Ingress,
     old: Option<&Ingress>,

@@ -12,7 +12,7 @@ pub const NODE_SELECTOR: &str = "ingress.caravel.io/node-selector";
 /// On an Ingress: the name of its class, if that is another one with the built-in controller. Only the API server sets it (ADR 63).
 const ALIAS: &str = "caravel.io/ingress-class-alias";
 
-/// By its field or by the older annotation.
+/// The Ingress's class, from its field or else from the older annotation.
 pub fn class_name(ingress: &Ingress) -> Option<&str> {
     let spec = ingress.spec.as_ref();
     let class = spec.and_then(|spec| spec.ingress_class_name.as_deref());
@@ -25,7 +25,8 @@ pub fn is_ours(ingress: &Ingress) -> bool {
     class_name(ingress).is_some_and(|name| name == CLASS || Some(name) == alias)
 }
 
-/// Replaces whatever the writer gave as the record. `is_alias` tells whether a class [`has_our_controller`].
+/// Writes the alias annotation, overwriting what the client sent. `is_alias` tells whether a class
+/// [`has_our_controller`].
 pub fn record_alias(ingress: &mut Ingress, is_alias: impl FnOnce(&str) -> bool) {
     let alias = class_name(ingress).filter(|name| *name != CLASS && is_alias(name));
     if let Some(alias) = alias.map(str::to_owned) {

@@ -1,4 +1,5 @@
-//! What annotations change in the headers of a request and of its response. No edit changes how a message is framed.
+//! The header edits that annotations apply to a request and its response. No edit changes how a
+//! message is framed.
 
 use http::uri::Authority;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
@@ -6,12 +7,12 @@ use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
 use crate::path_pattern::Refusal;
 use crate::template::Template;
 
-/// Of one request, in bytes.
+/// The size limit of one request's edits, in bytes.
 const MAX_SIZE: usize = 64 << 10;
 const MAX_EDITS: usize = 128;
-/// It is copied into each cookie of a response.
+/// The length limit of a replacement, which is copied into each cookie of a response.
 const MAX_REPLACEMENT: usize = 1024;
-/// They frame or route a message.
+/// Headers that cannot be edited, because they frame or route a message.
 const RESERVED: &[&str] = &[
     "connection",
     "content-length",
@@ -25,22 +26,22 @@ const RESERVED: &[&str] = &[
     "x-caravel-hop",
 ];
 
-/// An empty value removes a header, or adds none.
+/// One header edit. An empty value removes the header, or adds none.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Edit<T> {
     Request(HeaderName, T),
-    /// Removes the backend's, before the other edits.
+    /// Removes a header from the backend's response, before the other edits.
     Hide(HeaderName),
-    /// From and to.
+    /// Replaces the first value by the second in a field of the response.
     Replace(Field, T, T),
-    /// With whether errors also get it.
+    /// Adds a response header. The flag is nginx's `always`: error responses get it too.
     Add(HeaderName, T, bool),
     Set(HeaderName, T),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Field {
-    /// Also the URL of `Refresh`.
+    /// The `Location` header, and the URL in `Refresh`.
     Location,
     CookiePath,
     CookieDomain,
@@ -49,7 +50,7 @@ pub(crate) enum Field {
 #[derive(Clone, Debug, Default)]
 pub struct Edits(Vec<Edit<HeaderValue>>);
 
-/// One that an annotation may set.
+/// Parses the name of a header that an annotation may set.
 pub(crate) fn header_name(text: &str) -> Result<HeaderName, &'static str> {
     let name: HeaderName = text.parse().map_err(|_| "has an invalid header name")?;
     if RESERVED.contains(&name.as_str()) {
@@ -94,7 +95,8 @@ impl Edits {
         edits.collect::<Result<_, _>>().map(Self)
     }
 
-    /// Adds those of an inner block. As in nginx, one with `add_header` inherits none.
+    /// Appends the edits of an inner block. As in nginx, a block with `add_header` inherits no
+    /// outer `add_header`.
     pub(crate) fn nest(&mut self, inner: Self) -> Result<(), Refusal> {
         if inner.0.iter().any(|edit| matches!(edit, Edit::Add(..))) {
             self.0.retain(|edit| !matches!(edit, Edit::Add(..)));
@@ -106,7 +108,7 @@ impl Edits {
         Ok(())
     }
 
-    /// Any other edit of that header overrides it.
+    /// Inserts an edit first, so that any other edit of that header overrides it.
     pub(crate) fn prepend(&mut self, edit: Edit<HeaderValue>) {
         self.0.insert(0, edit);
     }
@@ -131,7 +133,7 @@ impl Edits {
             .sum()
     }
 
-    /// It may set `host`, to a valid one.
+    /// Applies the edits to a request's headers. `Host` is only set to a valid authority.
     pub fn request(&self, headers: &mut HeaderMap) {
         for edit in &self.0 {
             let Edit::Request(name, value) = edit else {
@@ -143,7 +145,7 @@ impl Edits {
             {
                 continue;
             }
-            // CGI and its heirs read a client's `X_User` as `X-User`.
+            // CGI and similar interfaces would read a client's `X_User` as `X-User`, so remove it.
             let is_alike = |other: &&HeaderName| {
                 other.as_str().contains('_')
                     && other
@@ -212,7 +214,7 @@ impl Edits {
         parts.join(";").try_into().ok()
     }
 
-    /// By the first edit that matches.
+    /// Applies the first `Replace` edit that matches.
     fn replace(&self, wanted: Field, old: &str) -> Option<String> {
         self.0.iter().find_map(|edit| match edit {
             Edit::Replace(field, from, to) if *field == wanted && to.len() <= MAX_REPLACEMENT => {

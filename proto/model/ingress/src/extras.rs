@@ -1,6 +1,8 @@
-//! Snippets and aliases have a second budget in each namespace, so that they displace no rule (ADR 46).
+//! *Extras* are snippets and aliases. They have a separate budget in each namespace, so that they
+//! displace no rule (ADR 46).
 //!
-//! Beyond it they count as unsupported: aliases are ignored, and a snippet closes its Ingress.
+//! Beyond that budget they count as unsupported: aliases are ignored, and a snippet closes its
+//! Ingress.
 
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -9,12 +11,12 @@ use crate::options::{NGINX, aliases};
 use crate::{served, snippet};
 
 const BUDGET: usize = 16 << 20;
-/// With its own host's entries, and its certificate.
+/// The cost of an alias, including its host's entries and its certificate.
 const ALIAS: usize = 2048;
-/// The shortest directives, compiled.
+/// The cost of each byte of a snippet, assuming the shortest directives.
 const SNIPPET_BYTE: usize = 64;
 
-/// The cost of those that are in effect.
+/// The cost of the Ingress's extras, or zero if they are disabled.
 pub fn cost(ingress: &Ingress) -> usize {
     if served::extras_are_disabled(ingress) {
         0
@@ -28,7 +30,8 @@ pub fn exceed_budget(ingress: &Ingress, others: usize) -> bool {
     price(ingress) > BUDGET.saturating_sub(others)
 }
 
-/// Replaces whatever the writer gave as the record. It depends on the record of served rules.
+/// Sets or clears the annotation that disables the extras, overwriting what the client sent. Call
+/// it after [`served::record`].
 pub fn record(ingress: &mut Ingress, others: usize) {
     let is_exceeded = exceed_budget(ingress, others);
     let annotations = &mut ingress.metadata.annotations;

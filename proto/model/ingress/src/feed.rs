@@ -1,4 +1,5 @@
-//! The stream by which a node gets the certificates and password hashes of the routing table, one JSON line for each [`Update`].
+//! The stream from which a node gets the routing table's certificates and password hashes, with one
+//! [`Update`] per line of JSON.
 
 use std::time::Duration;
 
@@ -16,28 +17,31 @@ pub const HEARTBEAT: Duration = Duration::from_secs(5);
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Update {
-    /// Both are PEM, or empty if the Secret has nothing usable.
+    /// A Secret's `chain` and `key` as PEM, or empty if it has nothing usable.
     Secret {
         name: ObjectName,
         chain: String,
         key: String,
-        /// In their place, under a name that `htpasswd::Layout` gives. A field, since older nodes cannot skip an unknown variant.
+        /// Password hashes instead of a certificate, under a name from `htpasswd::Layout`. This is
+        /// a field because older nodes cannot skip an unknown variant.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         users: Option<String>,
     },
     Removed(ObjectName),
-    /// Everything has been sent. At the first one, the node forgets what this stream has not named.
+    /// Everything has been sent. At the first one, the node drops the Secrets that this stream has
+    /// not sent.
     Synced,
 }
 
 impl Update {
-    /// Only the part of the Secret that `name` stands for.
+    /// The update with only the part of the Secret that `name` refers to: its certificate or its
+    /// users.
     pub fn of(name: ObjectName, secret: &Secret) -> Self {
         let users = Layout::of_feed_name(&name).map(|(layout, _)| htpasswd::read(secret, layout).0);
         let pem = certificate::pem(secret).ok().filter(|_| users.is_none());
         let [chain, key] = pem
             .unwrap_or_default()
-            .map(|it| String::from_utf8_lossy(it).into());
+            .map(|bytes| String::from_utf8_lossy(bytes).into());
         Self::Secret {
             name,
             chain,

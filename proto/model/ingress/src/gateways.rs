@@ -6,9 +6,9 @@ use caravel_api::storage::annotation;
 use caravel_api::{Meta, ObjectName};
 use k8s_openapi::api::networking::v1::IngressClass;
 
-/// Of the ConfigMaps.
+/// The namespace of the ConfigMaps.
 pub const NAMESPACE: &str = "kube-system";
-/// Marks them. Its value is [`kind`].
+/// The label that marks the ConfigMaps. Its value comes from [`kind`].
 pub const LABEL: &str = "gateway.caravel.io/config";
 /// The key of the data that names the object, as `NAMESPACE/KIND/NAME`.
 pub const SOURCE: &str = "source";

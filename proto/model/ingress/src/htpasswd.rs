@@ -1,11 +1,11 @@
-//! The users of basic authentication: which lines of a Secret are usable, and so are sent to nodes.
+//! Parses the users of basic authentication from a Secret. Only the usable lines are sent to nodes.
 
 use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Secret;
 
-/// Of the usable lines, as for a certificate.
+/// The size limit of the usable lines, the same as for a certificate.
 const MAX_BYTES: usize = 32 << 10;
-/// About a quarter of a second for each attempt.
+/// The highest bcrypt cost, at which an attempt takes about a quarter of a second.
 const MAX_BCRYPT_COST: u32 = 12;
 const MAX_ROUNDS: usize = 100_000;
 const DEFAULT_ROUNDS: usize = 5000;
@@ -33,7 +33,8 @@ impl Layout {
         }
     }
 
-    /// The name of a Secret's users in the feed. No Secret has it, so naming one for its users does not send its TLS key.
+    /// The name under which the feed carries a Secret's users. No real Secret can have it, so
+    /// referring to a Secret's users never sends its TLS key.
     pub fn feed_name(self, secret: &ObjectName) -> ObjectName {
         ObjectName::new(
             &secret.namespace,
@@ -73,7 +74,7 @@ pub enum Hash<'a> {
 
 impl<'a> Hash<'a> {
     /// # Errors
-    /// Why no password is compared with it.
+    /// The hash's format or cost is not supported.
     pub fn parse(text: &'a str) -> Result<Self, &'static str> {
         const UNKNOWN: &str =
             "its hash is not bcrypt, apr1, MD5-crypt, SHA-crypt, {SHA}, {SSHA} or {PLAIN}";
@@ -101,7 +102,7 @@ impl<'a> Hash<'a> {
             ["", kind @ ("5" | "6"), rounds, salt, digest] => {
                 let rounds = rounds
                     .strip_prefix("rounds=")
-                    .and_then(|it| it.parse().ok());
+                    .and_then(|count| count.parse().ok());
                 (kind, rounds, salt, digest)
             }
             _ => return Err(UNKNOWN),
@@ -117,7 +118,8 @@ impl<'a> Hash<'a> {
     }
 }
 
-/// The usable lines of a Secret, as `user:hash`, and the first problem. That quotes nothing of the Secret.
+/// The usable lines of a Secret, as `user:hash`, and the first problem. The problem never quotes
+/// the Secret.
 pub fn read(secret: &Secret, layout: Layout) -> (String, Option<String>) {
     let mut data = secret.data.iter().flatten();
     let file = match layout {

@@ -1,6 +1,18 @@
-//! What Ingresses of the built-in class mean: which backend serves a request, with which certificate and limits.
+//! The meaning of Ingresses of the built-in class: which backend serves a request, with which
+//! certificate and limits.
 //!
-//! Pure. The nodes' proxies route by it and the leader reports its problems, so both agree on who owns a host.
+//! There is no I/O here. The nodes' proxies route by this crate and the leader reports its
+//! problems, so both agree on who owns a host.
+//!
+//! # Terms
+//!
+//! - A *hostless* rule is one without a host.
+//! - A *claim* is a host or a hostless path, which only one namespace can own. The claim with the
+//!   lowest *rank*, the earliest, wins: see [`claims`].
+//! - A *guard* is an annotation that restricts access, such as authentication or an allowlist.
+//! - A *closed* Ingress has a guard that cannot be enforced, so its requests get 403.
+//! - An *alias* is a further host from `server-alias` or `from-to-www-redirect`.
+//! - A *snippet* is nginx configuration in an annotation.
 
 pub mod acme;
 pub mod budget;

@@ -41,18 +41,19 @@ const MAX_SHARED_WITH: usize = 64;
 pub struct Options {
     /// Redirects HTTP to HTTPS where the host has a certificate.
     pub ssl_redirect: bool,
-    /// Of a request, in bytes.
+    /// The size limit of a request body, in bytes.
     pub max_body: u64,
-    /// The longest silence of a backend, or of a client in the middle of a body.
+    /// The idle timeout for a backend, and for a client in the middle of a body.
     pub timeout: Duration,
     pub access_log: bool,
     /// Redirects HTTP to HTTPS even without a certificate.
     pub force_ssl_redirect: bool,
-    /// It has an access rule that the proxy cannot enforce.
+    /// The Ingress has an access rule that the proxy cannot enforce, so every request gets 403.
     pub is_closed: bool,
-    /// That rule is one for its whole hosts.
+    /// That access rule applies to whole hosts, and so closes the namespace's other Ingresses on
+    /// them.
     pub closes_hosts: bool,
-    /// Clients' addresses. Empty allows all that are not denied.
+    /// The allowed client addresses. If empty, all that are not denied are allowed.
     pub allowed: Vec<IpNet>,
     pub denied: Vec<IpNet>,
     pub features: Option<Box<Features>>,
@@ -117,7 +118,7 @@ impl SharedWith {
 }
 
 impl Options {
-    /// What only the annotations of other controllers ask for.
+    /// The options that result from other controllers' annotations alone.
     pub fn of_other_controllers(namespace: &str, annotations: &BTreeMap<String, String>) -> Self {
         let mut options = Self::default();
         foreign::apply(&mut options, namespace, annotations);
@@ -129,7 +130,8 @@ impl Options {
         !self.is_closed && !is_in(&self.denied) && (self.allowed.is_empty() || is_in(&self.allowed))
     }
 
-    /// Whether the address leaves a request a chance: with `satisfy: any`, authentication makes up for it.
+    /// Whether a request from this address can still be admitted: with `satisfy: any`,
+    /// authentication can make up for the address.
     pub fn may_admit(&self, client: IpAddr) -> bool {
         let is_enough = |features: &Features| features.satisfy_any && features.authenticates();
         self.admits(client) || !self.is_closed && self.features.as_deref().is_some_and(is_enough)
@@ -141,12 +143,15 @@ impl Options {
             .is_some_and(Features::authenticates)
     }
 
-    /// Whether it checks more of a request than its address.
+    /// Whether the Ingress checks more of a request than its client's address.
     pub fn checks_requests(&self) -> bool {
         self.authenticates()
             || self.guarding_snippet().is_some()
             || self.redirect().is_some()
-            || self.features.as_ref().is_some_and(|it| it.limits.is_some())
+            || self
+                .features
+                .as_ref()
+                .is_some_and(|features| features.limits.is_some())
     }
 
     pub fn redirect(&self) -> Option<&redirect::Redirect> {
@@ -170,7 +175,7 @@ impl Options {
             .filter(|snippet| snippet.restricts)
     }
 
-    /// ingress-nginx ignores that of a canary.
+    /// The `server-snippet`, unless this is a canary, for which ingress-nginx ignores it.
     pub(crate) fn host_snippet(&self) -> Option<&Snippet> {
         self.features
             .as_ref()?
@@ -204,10 +209,15 @@ impl Options {
             || self.redirect().is_some()
     }
 
+    /// Whether both have exactly the same guards.
     pub(crate) fn has_guards_of(&self, other: &Self) -> bool {
         fn guards(options: &Options) -> impl PartialEq {
-            let features = options.features.as_ref().filter(|it| it.authenticates());
-            let authentication = features.map(|it| (&it.basic, &it.external, it.satisfy_any));
+            let features = options
+                .features
+                .as_ref()
+                .filter(|enabled| enabled.authenticates());
+            let authentication =
+                features.map(|enabled| (&enabled.basic, &enabled.external, enabled.satisfy_any));
             (
                 options.is_closed,
                 &options.allowed,
@@ -251,7 +261,7 @@ impl Options {
             "access-log" => self.access_log = flag()?,
             "max-body-size" => {
                 let size = Quantity::parse(value).ok();
-                // nginx's `10m` would be a hundredth of a byte.
+                // Reject nginx's `10m`, which as a quantity is a hundredth of a byte.
                 let size = size.filter(|size| size.milli() >= 1000 && !value.ends_with('m'));
                 self.max_body = size
                     .ok_or("must be a size such as 10Mi")?
@@ -262,7 +272,7 @@ impl Options {
                 let seconds = value
                     .parse()
                     .ok()
-                    .filter(|it| (1..=MAX_TIMEOUT_SECONDS).contains(it));
+                    .filter(|count| (1..=MAX_TIMEOUT_SECONDS).contains(count));
                 self.timeout = Duration::from_secs(seconds.ok_or("must be from 1 to 86400")?);
             }
             "hsts" => {

@@ -1,4 +1,5 @@
-//! A path that ingress-nginx reads as a regular expression: it matches from the start of the decoded path, in any case.
+//! A path that ingress-nginx treats as a regular expression. It matches from the start of the
+//! decoded path, ignoring case.
 
 use caravel_gateway::path::{decoded, normal};
 use caravel_gateway::pattern::{Search, TooCostly, Work, is_literal, literal_start, respelled};
@@ -6,10 +7,10 @@ use caravel_gateway::pattern::{Search, TooCostly, Work, is_literal, literal_star
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct PathPattern {
     pub text: Box<str>,
-    /// Its `pathType`, by which a canary names it.
+    /// Whether its `pathType` is `Exact`, which a canary's rule must match.
     pub is_exact: bool,
     matcher: Matcher,
-    /// Its text and its segments in normal form, if that differs.
+    /// The normal forms of its text and of its literal segments, if they differ from the text.
     normal: Option<Box<[String; 2]>>,
 }
 
@@ -17,15 +18,15 @@ pub(crate) struct PathPattern {
 enum Matcher {
     Literal,
     Regex(Box<Search>),
-    /// It did not compile, and refuses what it may have been meant to guard.
+    /// The expression did not compile, so the requests that it may have guarded are refused.
     Closed,
 }
 
-/// Why a request that a rule may match is not served. It must not go on to a wider rule.
+/// Why a request that a rule may match is refused, instead of falling through to a wider rule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     TooCostly,
-    /// `.` and `$` treat it differently in each backend.
+    /// The text has a line break, for which backends disagree on the meaning of `.` and `$`.
     LineBreak,
     Closed,
 }
@@ -36,7 +37,7 @@ impl From<TooCostly> for Refusal {
     }
 }
 
-/// It has characters that are rare in literal paths.
+/// Whether the path has characters that are rare in literal paths.
 pub(crate) fn looks_like_regex(path: &str) -> bool {
     path.contains(['\\', '^', '$', '|', '*', '+', '?', '(', '[', '{'])
 }
@@ -80,12 +81,13 @@ impl PathPattern {
         }
     }
 
-    /// By which it is compared with other rules.
+    /// The text in normal form, for comparing with other rules.
     pub fn normal_text(&self) -> &str {
         self.normal.as_ref().map_or(&*self.text, |forms| &forms[0])
     }
 
-    /// The whole segments that it begins with, without the last slash. It competes with other namespaces as that prefix.
+    /// The whole literal segments that it begins with, without a trailing slash. It competes with
+    /// other namespaces as that prefix.
     pub fn segments(&self) -> &str {
         self.normal
             .as_ref()
@@ -104,7 +106,7 @@ fn segments(text: &str) -> &str {
     }
 }
 
-/// `path` is decoded, and `prefix` is not.
+/// Whether the decoded `path` starts with the percent-encoded `prefix`, ignoring case.
 pub(crate) fn starts_with(path: &[u8], prefix: &str) -> bool {
     let prefix = decoded(prefix);
     let start = path.get(..prefix.len());

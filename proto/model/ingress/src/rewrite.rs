@@ -4,7 +4,8 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::template::{GROUPS, Template, Variables};
 
-/// Groups are decoded, and must not turn into a query or be decoded twice.
+/// The characters to escape in a captured group. Groups are decoded, and must not turn into a query
+/// or be decoded twice.
 #[rustfmt::skip] // a list
 const PATH: &AsciiSet = &CONTROLS
     .add(b' ').add(b'"').add(b'#').add(b'%').add(b'<').add(b'>').add(b'?').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
@@ -49,7 +50,7 @@ impl Rewrite {
             text: text.into(),
             path: Template::with_variables(path, variables)?,
             query: query
-                .map(|it| Template::with_variables(it.trim_end_matches('?'), variables))
+                .map(|given| Template::with_variables(given.trim_end_matches('?'), variables))
                 .transpose()?,
             forwarded_prefix: None,
         })
@@ -86,7 +87,7 @@ impl Rewrite {
         let kept = Some(query).filter(|_| !self.text.ends_with('?'));
         let queries = [&own, kept.unwrap_or_default()]
             .into_iter()
-            .filter(|it| !it.is_empty());
+            .filter(|part| !part.is_empty());
         for (separator, query) in ["?", "&"].into_iter().zip(queries) {
             target.extend([separator, query]);
         }
@@ -99,7 +100,7 @@ impl Rewrite {
         let prefix = self.forwarded_prefix.as_ref();
         Some(Rewritten::Target(
             target,
-            prefix.and_then(|it| it.expand(request, &in_path)),
+            prefix.and_then(|template| template.expand(request, &in_path)),
         ))
     }
 }

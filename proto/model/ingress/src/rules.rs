@@ -1,4 +1,8 @@
-//! One Ingress of the built-in class, compiled for the routing table. It does not depend on any other Ingress.
+//! Compiles one Ingress of the built-in class into items for the routing table, independently of
+//! any other Ingress.
+//!
+//! An *item* is one thing that the Ingress contributes on one host, such as the claim to the host,
+//! a path, a default backend or a certificate.
 
 mod hosts;
 pub(crate) mod left_out;
@@ -25,9 +29,9 @@ use left_out::LeftOut;
 
 /// The host of the rules that have none.
 pub(crate) const ANY: &str = "";
-/// It bounds the work of routing one request.
+/// The length limit of a rule's path, which bounds the work of routing one request.
 pub(crate) const MAX_PATH: usize = 1024;
-/// Of one Ingress.
+/// The most problems that are reported for one Ingress.
 pub(crate) const MAX_PROBLEMS: usize = 8;
 /// The index of [`Rules::no_service`].
 pub(crate) const NO_SERVICE: usize = usize::MAX;
@@ -36,14 +40,14 @@ pub(crate) const NO_SERVICE: usize = usize::MAX;
 pub enum Port {
     Number(i32),
     Name(String),
-    /// The Service's first, for `default-backend`.
+    /// The Service's first port, for `default-backend`.
     First,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct Backend {
     pub ingress: Arc<ObjectName>,
-    /// In the Ingress's namespace.
+    /// The Service's name, in the Ingress's namespace.
     pub service: String,
     pub port: Port,
     pub options: Arc<Options>,
@@ -52,25 +56,26 @@ pub struct Backend {
 }
 
 impl Backend {
-    /// Stands for its Service in an affinity cookie.
+    /// Identifies the Service in an affinity cookie.
     pub fn key(&self) -> u64 {
         service_key(&self.ingress.namespace, &self.service)
     }
 }
 
+/// A compiled Ingress.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Rules {
     pub name: Arc<ObjectName>,
     pub options: Arc<Options>,
-    /// Each port of a Service once.
+    /// The distinct Service ports.
     pub backends: Vec<Backend>,
-    /// The Secrets that it gives for its hosts, each once.
+    /// The distinct TLS Secrets.
     pub secrets: Vec<ObjectName>,
     /// Its part of the namespace's budget.
     pub cost: usize,
     /// Its part of the budget for snippets and aliases.
     pub extras: usize,
-    /// For the requests that only the proxy answers.
+    /// A placeholder backend for requests to which the proxy itself responds.
     pub(crate) no_service: Option<Box<Backend>>,
     pub(crate) created: Rank,
     pub(crate) shared_with: SharedWith,
@@ -78,24 +83,26 @@ pub struct Rules {
     pub(crate) problems: Vec<Problem>,
     /// Its paths, if it has an access rule.
     pub(crate) guarded: Vec<Guarded>,
-    /// Those on which it makes ingress-nginx read every path as a regular expression.
+    /// The hosts on which this Ingress makes ingress-nginx treat every path as a regular
+    /// expression.
     pub(crate) regex_hosts: Vec<Arc<str>>,
 }
 
-/// What ingress-nginx knows of a path beside its item.
+/// A guarded path, with the details that decide what it would cover in ingress-nginx.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Guarded {
     /// Its position in [`Rules::items`].
     pub item: usize,
     pub is_implementation_specific: bool,
-    /// A prefix has lost it.
+    /// Whether the prefix had a trailing slash, which its item has dropped.
     pub has_last_slash: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub host: Arc<str>,
-    /// That of its claim. Within a host, which one namespace has, it is the Ingress's age.
+    /// The rank of the item's claim. For the items within a host, it is the Ingress's creation
+    /// time.
     pub rank: Rank,
     pub kind: Kind,
 }
@@ -105,15 +112,16 @@ pub(crate) struct Item {
 pub(crate) enum Kind {
     Host,
     Exact(Box<str>, usize),
-    /// Without its last slash.
+    /// A prefix without its trailing slash.
     Prefix(Box<str>, usize),
     Pattern(Box<PathPattern>, usize),
     Default(usize),
-    /// An exact path, a prefix or a default backend, which names a rule of the main Ingress.
+    /// A canary's exact path, prefix or default backend, which refers to the same rule of the main
+    /// Ingress.
     Canary(Box<Kind>),
     Certificate(usize),
     Alias(Box<Alias>),
-    /// Gets what no other rule of its host matches.
+    /// Catches the requests that no other rule of its host matches.
     Unmatched {
         has_paths: bool,
     },
@@ -148,7 +156,7 @@ impl Kind {
         }
     }
 
-    /// Its path in normal form.
+    /// The rule's path in normal form, as a claim. `None` if the item is not a rule.
     pub fn rule(&self) -> Option<Claim<'_>> {
         Some(match self {
             Self::Exact(path, _) => Claim::ExactPath(path),
@@ -165,7 +173,7 @@ impl Kind {
         })
     }
 
-    /// For a message.
+    /// The rule's path, for messages.
     pub fn text(&self) -> &str {
         if let Self::Pattern(pattern, _) = self {
             return &pattern.text;
@@ -182,7 +190,7 @@ struct Compiler<'a> {
     ranks: BTreeMap<Claim<'a>, Rank>,
     backends: HashMap<(&'a str, Port), usize>,
     secrets: HashMap<&'a str, usize>,
-    /// Each with whether a rule names it, and not only `tls`.
+    /// The hosts so far, each with whether a rule names it, rather than only `tls`.
     hosts: BTreeMap<&'a str, (Arc<str>, bool)>,
     left_out: left_out::Entries<'a>,
 }
@@ -202,7 +210,7 @@ impl Rules {
         let mut compiler = Compiler {
             rules: Self {
                 name: ObjectName::new(meta.namespace(), meta.name()).into(),
-                // No budget pays for those of an Ingress that is not served.
+                // An Ingress that is not served keeps no options, since no budget covers them.
                 options: part.map(|_| options.clone()).unwrap_or_default(),
                 no_service: None,
                 backends: Vec::new(),
@@ -253,7 +261,7 @@ impl Rules {
         Some(compiler.rules)
     }
 
-    /// Whether it may change what becomes of a request that has matched another rule.
+    /// Whether this Ingress can affect a request that has matched another rule.
     pub(crate) fn has_guards(&self) -> bool {
         self.options.is_guarded()
             || self.options.host_snippet().is_some()
@@ -284,7 +292,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// The items from `first` on are those of `path`.
+    /// Records the items from `first` on, which belong to `path`, as guarded if the Ingress has a
+    /// guard.
     fn note_guarded(&mut self, path: &HTTPIngressPath, first: usize) {
         let rules = &mut self.rules;
         if !rules.options.is_guarded() || rules.options.canary().is_some() {
@@ -316,9 +325,9 @@ impl<'a> Compiler<'a> {
             matches!(literal, Kind::Exact(..)),
         );
         let rewrites = features
-            .and_then(|it| it.rewrite.as_ref())
-            .is_some_and(|it| *it.text != *text);
-        let uses_regex = features.is_some_and(|it| it.use_regex);
+            .and_then(|enabled| enabled.rewrite.as_ref())
+            .is_some_and(|rewrite| *rewrite.text != *text);
+        let uses_regex = features.is_some_and(|enabled| enabled.use_regex);
         if (rewrites || uses_regex) && self.rules.regex_hosts.last() != Some(host) {
             self.rules.regex_hosts.push(host.clone());
         }
@@ -328,7 +337,8 @@ impl<'a> Compiler<'a> {
             if !looks_like_regex(text) || is_exact && !options.is_guarded() {
                 return;
             }
-            // ingress-nginx reads it as an expression if any Ingress of the host has one, and a guard must not lapse.
+            // ingress-nginx treats this path as an expression if any Ingress of the host has one,
+            // so a guarded path also gets a pattern.
             if !options.is_guarded() {
                 let message = format!(
                     "path {:?} is compared literally; for a regular expression, set {NGINX}use-regex",
@@ -361,7 +371,7 @@ impl<'a> Compiler<'a> {
     /// `app-root` redirects `/` of a host even if no rule of the Ingress serves that.
     fn add_roots(&mut self) {
         let features = self.rules.options.features.as_ref();
-        if features.is_none_or(|it| it.app_root.is_none() || it.canary.is_some()) {
+        if features.is_none_or(|enabled| enabled.app_root.is_none() || enabled.canary.is_some()) {
             return;
         }
         let mut roots = BTreeMap::new();
@@ -514,7 +524,7 @@ pub fn auth_users(ingress: &Ingress) -> Option<(Layout, ObjectName)> {
     )
 }
 
-/// A wildcard stands for exactly one label.
+/// The wildcard that matches `host`. A wildcard stands for exactly one label.
 pub(crate) fn wildcard_of(host: &str) -> Option<String> {
     let (label, parent) = host.split_once('.')?;
     (!label.is_empty()).then(|| format!("*.{parent}"))

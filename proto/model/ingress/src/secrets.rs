@@ -1,4 +1,5 @@
-//! The Secrets that nodes get. Beyond the limit for all, the namespaces with the most lose those of their newest Ingresses.
+//! Chooses the Secrets that are sent to nodes. Over the total limit, the namespaces with the most
+//! Secrets lose those of their newest Ingresses.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use imbl::OrdMap;
 use crate::claims::Rank;
 use crate::rules::Rules;
 
-/// Every node that serves Ingresses holds them all.
+/// The total limit, since every node that serves Ingresses holds them all.
 pub const MAX_SECRETS: usize = 8192;
 pub const MAX_SECRETS_OF_NAMESPACE: usize = 512;
 
@@ -35,7 +36,7 @@ impl SecretNames {
         self.0.insert(name, (Rank::Created(created), secrets));
     }
 
-    /// Those within the limits.
+    /// The Secrets that fit the limits, taken from the namespaces in turn.
     pub fn used(&self) -> HashSet<ObjectName> {
         let mut ingresses = Vec::from_iter(self.0.values());
         ingresses.sort_by_key(|(created, _)| *created);
@@ -76,6 +77,9 @@ mod tests {
         (0..16).for_each(|number| _ = add(&format!("b{number}"), 512));
         let used = add("z", 3);
         assert_eq!(used.len(), MAX_SECRETS);
-        assert_eq!(used.iter().filter(|it| it.namespace == "z").count(), 3);
+        assert_eq!(
+            used.iter().filter(|secret| secret.namespace == "z").count(),
+            3
+        );
     }
 }

@@ -5,14 +5,15 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule, IngressSpec};
 
 use crate::class::is_ours;
 
-/// How many of `spec.rules` are served, from the first. Without it, all are. With 0, no part of the Ingress is.
+/// How many of `spec.rules` are served, counting from the first. If absent, all are. If 0, no part
+/// of the Ingress is.
 pub const ANNOTATION: &str = "caravel.io/ingress-served-rules";
 
 pub fn limit(ingress: &Ingress) -> Option<usize> {
     annotation(&ingress.metadata, ANNOTATION)?.parse().ok()
 }
 
-/// `None` for an Ingress of another class, too.
+/// The spec and the served rules. `None` if nothing is served, or the Ingress is of another class.
 pub(crate) fn part(ingress: &Ingress) -> Option<(&IngressSpec, &[IngressRule])> {
     let spec = ingress.spec.as_ref().filter(|_| is_ours(ingress))?;
     let rules = spec.rules.as_deref().unwrap_or_default();
@@ -23,7 +24,7 @@ pub(crate) fn part(ingress: &Ingress) -> Option<(&IngressSpec, &[IngressRule])> 
     }
 }
 
-/// Replaces whatever the writer gave as the record.
+/// Writes the annotation, overwriting what the client sent.
 pub fn record(ingress: &mut Ingress, limit: Option<usize>) {
     let annotations = &mut ingress.metadata.annotations;
     if let Some(limit) = limit {
@@ -34,7 +35,7 @@ pub fn record(ingress: &mut Ingress, limit: Option<usize>) {
     }
 }
 
-/// For a warning and an event.
+/// The message for a warning and an event, if rules are not served.
 pub fn problem(ingress: &Ingress) -> Option<String> {
     let part = match limit(ingress)? {
         0 => "this Ingress is".to_owned(),

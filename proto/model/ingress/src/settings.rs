@@ -1,4 +1,5 @@
-//! What an administrator sets for all proxies, in annotations of the built-in IngressClass.
+//! The settings for all proxies, which an administrator puts in annotations of the built-in
+//! IngressClass.
 
 use std::net::IpAddr;
 
@@ -11,7 +12,7 @@ const TRUSTED_PROXIES: &str = "ingress.caravel.io/trusted-proxies";
 const PROXY_PROTOCOL: &str = "ingress.caravel.io/proxy-protocol";
 const EXTERNAL_NAMES: &str = "ingress.caravel.io/allow-external-name";
 const ADDRESS: &str = "ingress.caravel.io/address";
-/// The leader writes the last three.
+/// The known annotations. The leader writes the last three.
 const KNOWN: [&str; 7] = [
     TRUSTED_PROXIES,
     PROXY_PROTOCOL,
@@ -25,9 +26,9 @@ const MAX_RANGES: usize = 256;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Whose `X-Forwarded-*` headers are believed.
+    /// The peers whose `X-Forwarded-*` headers are trusted.
     pub trusted_proxies: Ranges,
-    /// Whose connections start with a PROXY protocol header.
+    /// The peers whose connections start with a PROXY protocol header.
     pub proxy_protocol: Ranges,
     pub allows_external_names: bool,
     /// The Ingresses' own load balancer addresses. Empty means any of the pool.
@@ -55,7 +56,7 @@ impl Ranges {
 }
 
 fn items(text: &str) -> impl Iterator<Item = &str> {
-    let items = text.split(|it: char| it == ',' || it.is_whitespace());
+    let items = text.split(|letter: char| letter == ',' || letter.is_whitespace());
     items.filter(|item| !item.is_empty())
 }
 
@@ -76,7 +77,7 @@ fn switch(text: &str) -> Result<bool, String> {
 }
 
 impl Settings {
-    /// With a message for each annotation that is malformed or unknown, and therefore ignored.
+    /// The settings, and a message for each annotation that is ignored as malformed or unknown.
     pub fn of(class: &IngressClass) -> (Self, Vec<String>) {
         let mut reader = Reader(class, Vec::new());
         let settings = Self {

@@ -1,4 +1,5 @@
-//! Whether a Gateway or the Ingresses serve a host on ports 80 and 443, which they share (ADR 81). The earlier claim wins.
+//! Decides whether a Gateway or the Ingresses serve a host on ports 80 and 443, which they share
+//! (ADR 81). The earlier claim wins.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::table::Table;
 pub const KEY: &str = "shared";
 /// In the `declaredFeatures` of a node whose proxy reads the records.
 pub const NODE_FEATURE: &str = "SharedIngressPorts";
-/// The revision of what release 0.4.0 served. Such a claim keeps its hosts from other namespaces even if it names none.
+/// The revision of claims that release 0.4.0 already served. Such a claim keeps its hosts from
+/// other namespaces even if it names none.
 pub const FIRST: u64 = 0;
 /// Added to the revision of a wildcard that yields to every Ingress below it, and to earlier ones without a host.
 pub const YIELDING: u64 = 1 << 63;
@@ -57,7 +59,7 @@ pub struct SharedPorts {
 }
 
 impl SharedPorts {
-    /// Adds, replaces or removes the record of a ConfigMap, which comes with its source.
+    /// Adds, replaces or removes the record of a ConfigMap. `new` also names the Gateway or route.
     pub fn set(&mut self, config_map: &str, new: Option<(ObjectName, Record)>) {
         if let Some((source, record)) = self.records.remove(config_map) {
             for (&port, &node_port) in &record.ports {
@@ -88,7 +90,7 @@ impl SharedPorts {
         self.records.get(config_map).map(|(_, record)| &**record)
     }
 
-    /// A Gateway that has a port alone has claims too.
+    /// Whether there are no records. A Gateway with a port to itself has one too, for its claims.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -110,7 +112,8 @@ impl SharedPorts {
         claims.into_iter().flatten()
     }
 
-    /// A claim that names the host or a wildcard comes before those without a host.
+    /// Who serves `host`. A claim that names the host or a wildcard takes precedence over hostless
+    /// ones.
     pub fn owner(&self, ingresses: &Table, host: &str) -> Owner<'_> {
         let first = |key: &str| self.claims.get(key)?.get_min();
         let names = hostname::candidates(host).filter(|name| !name.is_empty());
@@ -156,7 +159,8 @@ fn claims_of<'a>(
     })
 }
 
-/// A route inherits the rank of its namespace's Ingress, which keeps the host until it is deleted.
+/// The owner of the earlier claim. On a tie within one namespace the Ingress wins: a route inherits
+/// the rank of its namespace's Ingress, which keeps the host until it is deleted.
 fn earlier<'a>(gateway: Option<&'a HostClaim>, ingress: Option<(Rank, &str)>) -> Owner<'a> {
     let Some((rank, namespace)) = ingress else {
         return gateway.map_or(Owner::Nobody, Owner::Gateway);

@@ -22,7 +22,8 @@ pub(crate) use tuning::size;
 
 pub(crate) const MAX_TEXT: usize = 16 << 10;
 pub(crate) const MAX_EXPRESSIONS: usize = 32;
-/// The variables that describe the rule and the request. Those of `set` follow them.
+/// The built-in variables that describe the rule and the request. Those that `set` defines follow
+/// them.
 pub(crate) const RULE_VARIABLES: [&str; 7] = [
     "namespace",
     "ingress_name",
@@ -33,26 +34,27 @@ pub(crate) const RULE_VARIABLES: [&str; 7] = [
     "server_name",
 ];
 
-/// The error follows the annotation's value in a message.
+/// The error is a phrase that follows the annotation's value in a message.
 type Parsed<T> = Result<T, &'static str>;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Snippet {
     pub text: Box<str>,
     block: Block,
-    /// It may keep a request from the backend, or change its path.
+    /// Whether the snippet may keep a request from the backend, or change its path.
     pub restricts: bool,
     pub uses_request_id: bool,
     pub timeout: Option<Duration>,
     pub max_body: Option<u64>,
-    /// The first directive that restricts nothing and is not carried out.
+    /// The first directive that is ignored because it is unsupported but restricts nothing.
     pub ignored: Option<String>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Block {
     steps: Vec<Step>,
-    /// Whether it allows, and whom: `None` is everybody. The first that matches decides.
+    /// The `allow` (true) and `deny` (false) directives, with `None` for `all`. The first match
+    /// decides.
     access: Vec<(bool, Option<IpNet>)>,
     headers: Vec<Edit<Template>>,
     locations: Vec<(Location, Block)>,
@@ -61,10 +63,10 @@ struct Block {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// With the URL of a redirect, or else the body.
+    /// `return`, with the URL of a redirect or else the body.
     Return(StatusCode, Template),
     Rewrite(Box<(Search, Rewrite)>, Flag),
-    /// The position of the variable.
+    /// `set`, with the index of the variable.
     Set(usize, Template),
     If(Box<(Condition, Block)>),
 }
@@ -84,7 +86,7 @@ struct Condition {
     is_negated: bool,
 }
 
-/// The first two are tested in every reading of the path.
+/// What an `if` tests. `Path` and `Target` are tested in every reading of the path.
 #[derive(Debug, PartialEq, Eq)]
 enum Subject {
     Path,
@@ -102,7 +104,7 @@ enum Test {
 #[derive(Debug, PartialEq, Eq)]
 enum Location {
     Exact(Vec<u8>),
-    /// With `^~`, it comes before the expressions.
+    /// A prefix. With `^~` it is final: it takes precedence over regular expressions.
     Prefix {
         start: Vec<u8>,
         is_final: bool,

@@ -1,6 +1,9 @@
-//! The routing table of all Ingresses. A change costs as much as the Ingress that changed, and a clone shares its memory.
+//! The routing table of all Ingresses. An update costs in proportion to the Ingress that changed,
+//! and clones share memory.
 //!
-//! Owners are not stored. They follow from the ranks of the claims when a request is routed, so the order of changes does not matter.
+//! The *owner* of a host is the namespace with the earliest claim to it. Its *users* are the owner
+//! and the namespaces that it shares the host with. Owners are not stored but derived from the
+//! ranks for each request, so the order of updates does not matter.
 
 mod annotated;
 mod canaries;
@@ -29,9 +32,10 @@ pub use route::Route;
 pub struct Table {
     ingresses: OrdMap<Arc<ObjectName>, Arc<Rules>>,
     index: Index,
-    /// Of each namespace's Ingresses, summed: [`Rules::cost`] and [`Rules::extras`].
+    /// The sums of [`Rules::cost`] and [`Rules::extras`] for each namespace.
     costs: OrdMap<String, (usize, usize)>,
-    /// Numbers of Ingresses. While they are zero, no request pays for looking.
+    /// How many Ingresses use each feature. Requests skip the lookups for a feature whose count is
+    /// zero.
     with_patterns: usize,
     with_canaries: usize,
     with_guards: usize,
@@ -108,13 +112,13 @@ impl Table {
         self.cost(&name.namespace) - self.get(name).map_or(0, |rules| rules.cost)
     }
 
-    /// The same for the budget for snippets and aliases.
+    /// As [`Table::cost_of_others`], for the budget for snippets and aliases.
     pub fn extras_of_others(&self, name: &ObjectName) -> usize {
         let all = self.costs.get(&name.namespace).map_or(0, |costs| costs.1);
         all - self.get(name).map_or(0, |rules| rules.extras)
     }
 
-    /// By namespace and name.
+    /// The Ingresses, sorted by namespace and name.
     pub fn ingresses(&self) -> impl Iterator<Item = &Arc<Rules>> {
         self.ingresses.values()
     }
@@ -123,7 +127,8 @@ impl Table {
         self.find(host, path).map(|route| route.backend)
     }
 
-    /// The rule of a request. `host` is in lower case and has no port. `path` is in [normal](caravel_gateway::path::normal) form.
+    /// Finds the rule for a request. `host` is in lower case and has no port. `path` is in
+    /// [normal](caravel_gateway::path::normal) form.
     pub fn find(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let found = self
             .shortcut(host, path)
@@ -175,7 +180,8 @@ impl Table {
         Some(Route { named, ..route })
     }
 
-    /// `owner` has the request's host. Its own rule replaces a winner from a namespace with which it does not share that host.
+    /// Matches the hostless rules. `owner` owns the request's host, and its own rule replaces a
+    /// winner from a namespace that it does not share the host with.
     fn match_hostless<'a>(&'a self, owner: Option<Claimant<'a>>, path: &str) -> Option<Route<'a>> {
         let select = |slot: Key, winner: Option<Claimant<'a>>| {
             let Some(owner) = owner else {
@@ -211,7 +217,7 @@ impl Table {
             .route(self)
     }
 
-    /// For a request that matches no path of its host. The first of `users` is the owner.
+    /// The route for a request that matches no path of its host. The first of `users` is the owner.
     fn default_of(&self, users: &[&str], host: &str) -> Option<Route<'_>> {
         let owner = *users.first()?;
         let unmatched = |has_paths| {
@@ -234,7 +240,7 @@ impl Table {
             .route(self)
     }
 
-    /// The Secret that the host's own namespace gave for it.
+    /// The TLS Secret that the host's owner gave for it.
     pub fn secret(&self, host: &str) -> Option<&ObjectName> {
         let mut named = self.named(host).peekable();
         let namespace = named.peek()?.namespace();
@@ -253,7 +259,7 @@ impl Table {
         self.owner(host).into_iter().chain(wildcard.flatten())
     }
 
-    /// Of equal matches, the earlier scope wins.
+    /// The exact match or else the longest prefix. Of equal matches, the earlier scope wins.
     fn route_in<'a>(
         &self,
         scopes: &(impl DoubleEndedIterator<Item = Scope<'a>> + Clone),
@@ -271,7 +277,7 @@ impl Table {
     fn secret_in(&self, scope: Scope<'_>) -> Option<&ObjectName> {
         let first = self.index.first(Slot::Certificate(scope))?;
         match first.item.kind {
-            // That of an alias which is ignored.
+            // The certificate of an alias that is ignored.
             _ if first.rank == Rank::LAST && self.has_own_rules(scope) => None,
             Kind::Certificate(index) => first.rules.secrets.get(index),
             _ => None,

@@ -1,4 +1,5 @@
-//! A text of an annotation with nginx's variables, such as `https://$host/oauth2/start?rd=$escaped_request_uri`.
+//! An annotation's text with nginx variables, such as
+//! `https://$host/oauth2/start?rd=$escaped_request_uri`.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -11,7 +12,7 @@ const MAX_TEXT: usize = 4096;
 /// `$0` to `$9`.
 pub(crate) const GROUPS: usize = 10;
 const MAX_VARIABLES: usize = 16;
-/// That of a request's head.
+/// The size limit of an expansion, the same as that of a request's head.
 const MAX_EXPANDED: usize = 64 << 10;
 const COMPONENT: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'-')
@@ -55,7 +56,7 @@ pub struct Variables<'a> {
 
 impl Template {
     /// # Errors
-    /// What is wrong with the text, to follow it in a message.
+    /// What is wrong with the text, as a phrase that follows it in a message.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         if text.contains(char::is_control) {
             return Err("has a control character");
@@ -63,7 +64,8 @@ impl Template {
         Self::with_variables(text, &[""; 0])
     }
 
-    /// The values of `variables` follow the [`GROUPS`] captures. The text may have several lines.
+    /// Parses a text that may also use `variables`, and may span several lines. When it is
+    /// expanded, their values follow the [`GROUPS`] captures.
     pub(crate) fn with_variables(
         text: &str,
         variables: &[impl AsRef<str>],
@@ -79,7 +81,8 @@ impl Template {
             } else if piece.starts_with(|first: char| first.is_ascii_digit()) {
                 piece.split_at(1)
             } else {
-                let end = piece.find(|it: char| !it.is_ascii_alphanumeric() && it != '_');
+                let end =
+                    piece.find(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
                 piece.split_at(end.unwrap_or(piece.len()))
             };
             let position = variables.iter().position(|known| known.as_ref() == name);
@@ -97,7 +100,7 @@ impl Template {
         self.0.contains(&Part::Path)
     }
 
-    /// How many bytes of the request it searches.
+    /// How many bytes of the request an expansion scans.
     pub(crate) fn searched(&self, request: &Variables<'_>) -> usize {
         let bytes = |part: &Part| match part {
             Part::Argument(_) => request.target().len(),
@@ -198,7 +201,10 @@ impl<'a> Variables<'a> {
 
     /// The path and the query.
     pub fn target(&self) -> &'a str {
-        self.head.uri.path_and_query().map_or("/", |it| it.as_str())
+        self.head
+            .uri
+            .path_and_query()
+            .map_or("/", |target| target.as_str())
     }
 
     pub fn header(&self, name: &HeaderName) -> Option<&'a str> {
@@ -258,7 +264,9 @@ mod tests {
             (&"$1".repeat(17), "16 variables"),
         ] {
             let captures = ["all".to_owned(), "one".to_owned()];
-            match Template::parse(text).map(|it| it.expand(&Variables::of(&head), &captures)) {
+            match Template::parse(text)
+                .map(|template| template.expand(&Variables::of(&head), &captures))
+            {
                 Ok(found) => assert_eq!(found.as_deref().unwrap_or("too long"), expected),
                 Err(why) => assert!(why.contains(expected), "{text}: {why}"),
             }

@@ -1,4 +1,5 @@
-//! What a node's proxy tells the node's daemon, through files in the directory that both run in.
+//! The traffic reports of a node's proxy for the node's daemon, which pass through files in their
+//! shared working directory.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -6,9 +7,10 @@ use std::time::Duration;
 use caravel_api::ObjectName;
 use serde::{Deserialize, Serialize};
 
-/// A Unix socket that answers each connection with a JSON list of [`Traffic`].
+/// A Unix socket that sends each connection a JSON list of [`Traffic`].
 pub const SOCKET: &str = "ingress.sock";
-/// A Unix socket that sends each connection one [`Load`] as JSON, when there is news or after [`LOAD_PERIOD`].
+/// A Unix socket that sends each connection one [`Load`] as JSON, as soon as there is a change or
+/// after [`LOAD_PERIOD`].
 pub const LOAD_SOCKET: &str = "ingress.load.sock";
 pub const LOAD_PERIOD: Duration = Duration::from_secs(5);
 /// A directory with an empty file for each listening socket of a proxy, named after its inode.
@@ -18,18 +20,19 @@ pub const LISTENERS: &str = "ingress.listeners";
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Traffic {
-    /// Of the Service.
+    /// The Service's namespace.
     pub namespace: String,
     /// Empty for a route.
     pub ingress: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<Route>,
     pub service: String,
-    /// Including those without a response so far. A proxy of release 0.4 sends none.
+    /// The requests received, including those without a response so far. A proxy of release 0.4
+    /// does not report this.
     pub received: u64,
-    /// By the first digit of the status, from 1xx to 5xx.
+    /// The responses by status class, from 1xx to 5xx.
     pub requests: [u64; 5],
-    /// Until the head of each response, summed.
+    /// The total time until the head of each response.
     pub seconds: f64,
     /// The requests in flight, integrated over time. A request counts until its response or its WebSocket has ended.
     pub in_flight_seconds: f64,
@@ -41,11 +44,12 @@ pub struct Route {
     pub is_grpc: bool,
 }
 
-/// What cannot wait for the next scrape (ADR 62).
+/// The autoscaling signals that cannot wait for the next scrape (ADR 62).
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Load {
-    /// The Services that can sleep and have had a request since about the last scrape, and whether requests wait for a pod.
+    /// The Services that can scale to zero and have had a request since about the last scrape, each
+    /// with whether requests are waiting for a pod.
     pub in_use: Vec<(ObjectName, bool)>,
     /// The Services whose traffic has risen sharply since the last report.
     pub risen: Vec<ObjectName>,

@@ -1,4 +1,5 @@
-//! Cookie affinity and `upstream-hash-by`. Both choose by hashes that every node computes alike, so nothing is stored.
+//! Cookie affinity and `upstream-hash-by`. Both choose a pod by hashes that every node computes
+//! alike, so no state is stored.
 
 use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
@@ -13,12 +14,12 @@ use crate::template::Variables;
 pub struct Affinity {
     name: Box<str>,
     path: Option<Box<str>>,
-    /// The others, each after `; `.
+    /// The cookie's other attributes, each preceded by `; `.
     attributes: String,
-    /// In seconds.
+    /// The cookie's lifetime in seconds.
     expires: Option<u32>,
     is_secure: bool,
-    /// A client whose pod cannot be reached gets another one's cookie.
+    /// Whether a client whose pod cannot be reached gets a cookie for another pod.
     pub changes_on_failure: bool,
 }
 
@@ -34,8 +35,8 @@ impl Affinity {
                 "is not balanced or persistent",
             )
         });
-        given.read("affinity-canary-behavior", |it| {
-            one_of(it, &["sticky"], "is not sticky")
+        given.read("affinity-canary-behavior", |behavior| {
+            one_of(behavior, &["sticky"], "is not sticky")
         });
         let name = given.read("session-cookie-name", |name| {
             name.parse::<http::HeaderName>()
@@ -66,7 +67,7 @@ impl Affinity {
         is_on.map(|()| affinity)
     }
 
-    /// Whether the request's cookie is of this backend, even if its pod is gone.
+    /// Whether the request's cookie belongs to this backend, even if its pod is gone.
     pub fn is_for(&self, request: &Variables<'_>, backend: u64) -> bool {
         self.keys(request)
             .is_some_and(|(_, service)| service == backend)
@@ -119,7 +120,8 @@ impl Affinity {
     }
 }
 
-/// Rendezvous hashing: a pod that comes or goes moves only its own keys.
+/// Chooses a pod by rendezvous hashing, so that adding or removing a pod moves only that pod's
+/// keys.
 pub fn pod_for(key: &str, pods: &[SocketAddr]) -> Option<SocketAddr> {
     let key = hash(0, key.as_bytes());
     pods.iter().copied().max_by_key(|pod| pod_key(key, *pod))

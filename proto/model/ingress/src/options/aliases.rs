@@ -1,4 +1,4 @@
-//! The further hosts of an Ingress: those of `server-alias`, and of `from-to-www-redirect`.
+//! The aliases of an Ingress: the further hosts from `server-alias` and `from-to-www-redirect`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,12 +7,13 @@ use k8s_openapi::api::networking::v1::{Ingress, IngressRule};
 
 use super::given::{Given, Parsed};
 
-/// For each of the two annotations. Every alias has its rank in the record of claims.
+/// The limit for each of the two annotations, since every alias adds a rank to the claims
+/// annotation.
 const MAX_ALIASES: usize = 64;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Alias {
-    /// The host of a rule.
+    /// The host that this is an alias of.
     pub of: Box<str>,
     pub redirects: bool,
 }
@@ -34,7 +35,8 @@ fn is_name(host: &str) -> bool {
     names::dns_subdomain(host).is_empty() && host.parse::<std::net::IpAddr>().is_err()
 }
 
-/// Those that none of `rules` names itself. Their order is part of the stored format.
+/// The Ingress's aliases, except those that are hosts in `rules`. Their order is part of the stored
+/// format.
 pub(crate) fn of(ingress: &Ingress, rules: &[IngressRule]) -> BTreeMap<String, Alias> {
     let mut aliases = BTreeMap::new();
     let Some(mut given) = ingress.metadata.annotations.as_ref().map(Given::new) else {

@@ -14,7 +14,7 @@ const MAX_REQUEST_HEADERS: usize = 16;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Basic {
-    /// As the feed names them: see [`Layout::feed_name`].
+    /// The Secret with the users, under its name in the feed: see [`Layout::feed_name`].
     pub users: ObjectName,
     /// The value of `WWW-Authenticate`.
     pub challenge: HeaderValue,
@@ -26,18 +26,19 @@ pub struct External {
     pub method: Method,
     /// Where a client is redirected after a 401.
     pub signin: Option<Template>,
-    /// Set on the request to the service.
+    /// Headers to set on the request to the authentication service.
     pub request_headers: Vec<(HeaderName, Template)>,
-    /// Copied from its response to the backend's request.
+    /// Headers to copy from that service's response to the backend's request.
     pub response_headers: Vec<HeaderName>,
-    /// Its cookies are also added to error responses.
+    /// Whether that service's cookies are also added to error responses.
     pub always_sets_cookie: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthUrl {
     pub is_tls: bool,
-    /// In lower case. `None` is the request's own host, which a client chooses: it is never looked up in DNS.
+    /// The service's host in lower case. `None` means the request's own host, which the client
+    /// chooses and which is therefore never resolved in DNS.
     pub authority: Option<Authority>,
     /// For a host `NAME.NAMESPACE.svc.DOMAIN`, the Service and the domain, which may be empty.
     pub service: Option<(ObjectName, String)>,
@@ -65,7 +66,7 @@ impl Basic {
             given.reject("auth-type", "needs a valid auth-secret");
             return None;
         };
-        let is_safe = |it: &char| !it.is_control() && !matches!(it, '"' | '\\');
+        let is_safe = |letter: &char| !letter.is_control() && !matches!(letter, '"' | '\\');
         let realm = String::from_iter(realm.chars().filter(is_safe).take(256));
         let challenge = HeaderValue::try_from(format!("Basic realm=\"{realm}\""));
         Some(Self {
@@ -139,7 +140,7 @@ impl AuthUrl {
         };
         let name = authority
             .as_ref()
-            .map_or("", |it| it.host().trim_end_matches('.'));
+            .map_or("", |parsed| parsed.host().trim_end_matches('.'));
         let service = match Vec::from_iter(name.splitn(4, '.'))[..] {
             [name, namespace, "svc"] => Some((ObjectName::new(namespace, name), String::new())),
             [name, namespace, "svc", domain] => {
@@ -192,7 +193,7 @@ pub fn is_routable(ip: std::net::IpAddr) -> bool {
     !is_local && !ip.is_loopback() && !ip.is_multicast()
 }
 
-/// Adds the URL to return to, unless the query has it.
+/// Parses the sign-in URL, and adds the URL to return to unless its query already has `parameter`.
 fn signin(url: &str, parameter: &str) -> Parsed<Template> {
     let query = url.split_once('?').map(|(_, query)| query);
     let mut pairs = query.into_iter().flat_map(|query| query.split('&'));
@@ -219,7 +220,8 @@ fn header_names(list: &str) -> Parsed<Vec<HeaderName>> {
     names.map(header_name).collect()
 }
 
-/// The snippets in the manuals of Authelia and Authentik only set headers.
+/// Parses an `auth-snippet` of `proxy_set_header` directives, which is all that the manuals of
+/// Authelia and Authentik use.
 fn set_headers(snippet: &str) -> Parsed<Vec<(HeaderName, Template)>> {
     const OTHER: &str = "is not just up to 16 proxy_set_header directives";
     let lines = snippet

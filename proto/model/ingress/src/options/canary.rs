@@ -50,7 +50,7 @@ impl Canary {
         })
     }
 
-    /// `random` is any number.
+    /// Whether the canary gets this request. `random` is a random number for the weighted choice.
     pub fn takes(&self, request: &Variables<'_>, random: u64) -> bool {
         let header = self.header.as_ref().and_then(|name| request.header(name));
         let by_header = header.and_then(|header| match (&self.value, &self.pattern) {
@@ -78,7 +78,8 @@ mod tests {
 
     #[test]
     fn the_header_decides_before_the_cookie_and_that_before_the_weight() {
-        // A further annotation; the request's header and cookie; how many of 1,000 requests the canary takes.
+        // Columns: a further annotation; the request's header and cookie; how many of 1,000
+        // requests the canary takes.
         for (name, value, header, cookie, expected) in [
             ("weight-total", "", "", "", 200),
             ("weight-total", "1000", "other", "c=other", 20),

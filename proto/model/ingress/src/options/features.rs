@@ -1,4 +1,5 @@
-//! The features of ingress-nginx that take several annotations. An Ingress without any has none of this, and its requests skip it.
+//! The less common features of ingress-nginx. An Ingress that uses none has no [`Features`], so its
+//! requests skip them.
 
 use std::sync::Arc;
 
@@ -25,11 +26,11 @@ pub struct Features {
     pub redirect: Option<Redirect>,
     pub basic: Option<Basic>,
     pub external: Option<External>,
-    /// One of the address list and the two kinds of authentication is enough.
+    /// `satisfy: any`: passing the address list or either kind of authentication is enough.
     pub satisfy_any: bool,
     pub limits: Option<Limits>,
     pub affinity: Option<Affinity>,
-    /// Requests for which it is the same go to the same pod.
+    /// `upstream-hash-by`: requests for which this expands to the same text go to the same pod.
     pub hash_by: Option<Template>,
     pub canary: Option<Canary>,
     /// The Service of `default-backend`.

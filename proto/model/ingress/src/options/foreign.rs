@@ -1,5 +1,6 @@
-//! The annotations of other Ingress controllers. Those of ingress-nginx that the proxy can honour become options. Any other is reported,
-//! and closes the Ingress if it may restrict access: ignoring it would open the application to everybody.
+//! The annotations of other Ingress controllers. Those of ingress-nginx that the proxy can honour
+//! become options. Any other is reported, and closes the Ingress if it may restrict access, because
+//! ignoring it would open the application to everybody.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,7 +14,7 @@ use crate::problem::Problem;
 use crate::served;
 use crate::snippet::{Snippet, size};
 
-/// The prefixes of controllers that run in the cluster.
+/// The annotation prefixes of controllers that run in the cluster.
 const CONTROLLERS: &[&str] = &[
     NGINX,
     "ingress.kubernetes.io/",
@@ -24,7 +25,7 @@ const CONTROLLERS: &[&str] = &[
     "nginx.com/",
     "konghq.com/",
 ];
-/// Parts of the names of those that restrict access, or hold configuration that may.
+/// Substrings of the names of annotations that restrict access, or hold configuration that may.
 const GUARDS: &[&str] = &[
     "auth",
     "allow-list",
@@ -48,9 +49,9 @@ const GUARDS: &[&str] = &[
     "permanent-redirect",
     "temporal-redirect",
 ];
-/// The starts of the names of those that apply to every Ingress of a host.
+/// Prefixes of the names of guards that apply to every Ingress of a host.
 const HOST_GUARDS: &[&str] = &["auth-tls-", "server-snippet"];
-/// They look like guards, and restrict nothing.
+/// Annotations that match `GUARDS` but restrict nothing.
 const HARMLESS: &[&str] = &[
     "auth-cache-duration",
     "auth-cache-key",
@@ -65,7 +66,7 @@ const HARMLESS: &[&str] = &[
     "proxy-ssl-verify-depth",
     "temporal-redirect-code",
 ];
-/// They tune nginx itself, and an application behaves the same without them.
+/// Annotations that only tune nginx itself, and are accepted silently.
 const SATISFIED: &[&str] = &[
     "client-body-buffer-size",
     "proxy-buffer-size",
@@ -83,7 +84,7 @@ pub(crate) fn is_foreign(key: &str) -> bool {
     CONTROLLERS.iter().any(|prefix| key.starts_with(prefix))
 }
 
-/// Applies them, and returns a problem for each that has no effect.
+/// Applies the annotations to `options`, and returns a problem for each that has no effect.
 pub(super) fn apply(
     options: &mut Options,
     namespace: &str,
@@ -119,13 +120,13 @@ pub(super) fn apply(
         let is_public = name.ends_with("entrypoints")
             && value
                 .split(',')
-                .all(|it| matches!(it.trim(), "web" | "websecure"));
-        let is_guard = GUARDS.iter().any(|it| name.contains(it)) && !HARMLESS.contains(&name);
+                .all(|entry| matches!(entry.trim(), "web" | "websecure"));
+        let is_guard = GUARDS.iter().any(|part| name.contains(part)) && !HARMLESS.contains(&name);
         if is_guard && !is_off && !is_public && !is_misspelt {
             options.is_closed = true;
             options.closes_hosts |= HOST_GUARDS.iter().any(|start| name.starts_with(start));
             let message = format!("{key} may restrict access, and {why}: every request gets 403");
-            // First, since only a few problems are kept.
+            // Put it first, since only a few problems are kept.
             problems.insert(
                 0,
                 Problem {
@@ -176,7 +177,7 @@ fn tune(options: &mut Options, given: &Given<'_>) {
     }
 }
 
-/// `None` for a name that is not supported.
+/// Applies one annotation of ingress-nginx. Returns `None` if its name is not supported.
 fn set(
     options: &mut Options,
     name: &str,
@@ -192,20 +193,22 @@ fn set(
         }
         ALLOWLIST if value.is_empty() => Err("lists no address"),
         "whitelist-source-range" if all.contains_key(&format!("{NGINX}{ALLOWLIST}")) => Ok(()),
-        "whitelist-source-range" | ALLOWLIST => ranges(value).map(|it| options.allowed = it),
-        "denylist-source-range" => ranges(value).map(|it| options.denied = it),
-        "ssl-redirect" => flag().map(|it| options.ssl_redirect = it),
-        "force-ssl-redirect" => flag().map(|it| options.force_ssl_redirect = it),
-        "enable-access-log" => flag().map(|it| options.access_log = it),
-        "proxy-body-size" => size(value).map(|it| options.max_body = it),
+        "whitelist-source-range" | ALLOWLIST => {
+            ranges(value).map(|parsed| options.allowed = parsed)
+        }
+        "denylist-source-range" => ranges(value).map(|parsed| options.denied = parsed),
+        "ssl-redirect" => flag().map(|parsed| options.ssl_redirect = parsed),
+        "force-ssl-redirect" => flag().map(|parsed| options.force_ssl_redirect = parsed),
+        "enable-access-log" => flag().map(|parsed| options.access_log = parsed),
+        "proxy-body-size" => size(value).map(|parsed| options.max_body = parsed),
         "proxy-read-timeout" | "proxy-send-timeout" => seconds(value).map(|_| {
             let names = ["proxy-read-timeout", "proxy-send-timeout"].iter();
             let given = names.map(|name| {
                 all.get(&format!("{NGINX}{name}"))
-                    .and_then(|it| seconds(it).ok())
+                    .and_then(|text| seconds(text).ok())
             });
             let longest = given
-                .map(|it| it.unwrap_or(Options::default().timeout))
+                .map(|timeout| timeout.unwrap_or(Options::default().timeout))
                 .max();
             options.timeout = longest.unwrap_or(options.timeout);
         }),
@@ -219,7 +222,7 @@ fn set(
         },
         "upstream-vhost" => {
             let host = value.parse().ok().filter(|_| !value.contains(['$', '@']));
-            host.map(|it| options.backend_host = Some(it))
+            host.map(|authority| options.backend_host = Some(authority))
                 .ok_or("is not a host")
         }
         "enable-cors" => flag().map(|is_on| options.cors = is_on.then(|| cors(all).into())),
@@ -244,30 +247,34 @@ fn set(
 }
 
 fn seconds(value: &str) -> Result<Duration, &'static str> {
-    let seconds = value.trim().parse::<u64>().ok().filter(|it| *it > 0);
+    let seconds = value.trim().parse::<u64>().ok().filter(|count| *count > 0);
     let seconds = seconds.ok_or("is not a number of seconds")?;
     Ok(Duration::from_secs(seconds.min(MAX_TIMEOUT_SECONDS)))
 }
 
-/// With ingress-nginx's defaults.
+/// The CORS settings, with ingress-nginx's defaults.
 fn cors(all: &BTreeMap<String, String>) -> Cors {
-    let text = |name: &str| all.get(&format!("{NGINX}cors-{name}")).map(|it| it.trim());
+    let text = |name: &str| {
+        all.get(&format!("{NGINX}cors-{name}"))
+            .map(|value| value.trim())
+    };
     let list = |name, default| {
         let items = text(name).unwrap_or(default).split(',').map(str::trim);
         Vec::from_iter(
             items
-                .filter(|it| !it.is_empty())
+                .filter(|item| !item.is_empty())
                 .take(256)
                 .map(str::to_owned),
         )
     };
     let mut allow_origins = list("allow-origin", "*");
-    allow_origins.retain(|it| it == "*" || !it.replacen("://*.", "://", 1).contains('*'));
+    allow_origins
+        .retain(|origin| origin == "*" || !origin.replacen("://*.", "://", 1).contains('*'));
     let headers = "DNT,Keep-Alive,User-Agent,X-Requested-With,If-Modified-Since,Cache-Control,Content-Type,Range,Authorization";
     Cors {
         // With `*`, browsers send no credentials.
         allow_credentials: text("allow-credentials").and_then(boolean) != Some(false)
-            && !allow_origins.iter().any(|it| it == "*"),
+            && !allow_origins.iter().any(|origin| origin == "*"),
         allow_origins,
         one_label: true,
         allow_methods: list("allow-methods", "GET,PUT,POST,DELETE,PATCH,OPTIONS"),
@@ -275,7 +282,7 @@ fn cors(all: &BTreeMap<String, String>) -> Cors {
         expose_headers: list("expose-headers", ""),
         max_age: Some(
             text("max-age")
-                .and_then(|it| it.parse().ok())
+                .and_then(|seconds| seconds.parse().ok())
                 .unwrap_or(1_728_000),
         ),
     }
@@ -293,7 +300,10 @@ mod tests {
         };
         let mut options = Options::default();
         let problems = apply(&mut options, "a", &[(key, value.to_owned())].into());
-        (options, problems.iter().map(|it| it.reason).collect())
+        (
+            options,
+            problems.iter().map(|problem| problem.reason).collect(),
+        )
     }
 
     #[test]

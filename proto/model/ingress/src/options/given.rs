@@ -1,15 +1,16 @@
-//! Reads the annotations of ingress-nginx that belong together, and notes what became of each.
+//! Reads the annotations of ingress-nginx by name, and records whether each was accepted.
 
 use std::collections::BTreeMap;
 
 pub(crate) const NGINX: &str = "nginx.ingress.kubernetes.io/";
 
-/// The error follows the annotation's value in a message.
+/// The error is a phrase, such as "is not a host", that follows the annotation's value in a
+/// message.
 pub(super) type Parsed<T> = Result<T, &'static str>;
 
 pub(super) struct Given<'a> {
     all: &'a BTreeMap<String, String>,
-    /// By name without the prefix.
+    /// The result for each annotation that was read, by its name without the prefix.
     pub outcomes: BTreeMap<&'static str, Parsed<()>>,
 }
 
@@ -23,7 +24,8 @@ impl<'a> Given<'a> {
         Some(self.all.get(&format!("{NGINX}{name}"))?.trim())
     }
 
-    /// `None` if it is absent, empty or invalid.
+    /// Parses an annotation and records the result. Returns `None` if it is absent, empty or
+    /// invalid.
     pub fn read<T>(
         &mut self,
         name: &'static str,
@@ -51,7 +53,8 @@ impl<'a> Given<'a> {
         self.outcomes.insert(name, Err(why));
     }
 
-    /// Rejects those that are given, since the one that they depend on is not. One that is off needs nothing.
+    /// Rejects those of `names` that are set, because the annotation that they depend on is not.
+    /// One that is set to off or false is accepted.
     pub fn orphans(&mut self, names: &[&'static str], why: &'static str) {
         for name in names {
             self.read(name, |value| {
@@ -62,7 +65,7 @@ impl<'a> Given<'a> {
     }
 }
 
-/// As Go reads it.
+/// Parses a boolean like Go's `strconv.ParseBool`.
 pub(super) fn boolean(value: &str) -> Option<bool> {
     match value {
         "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
@@ -77,7 +80,10 @@ pub(super) fn ranges(value: &str) -> Parsed<Vec<ipnet::IpNet>> {
         let address = || text.parse::<std::net::IpAddr>().map(ipnet::IpNet::from);
         text.parse().or_else(|_| address()).ok()
     };
-    let listed = value.split(',').map(str::trim).filter(|it| !it.is_empty());
+    let listed = value
+        .split(',')
+        .map(str::trim)
+        .filter(|item| !item.is_empty());
     let ranges: Option<Vec<_>> = listed.take(MAX_RANGES + 1).map(range).collect();
     ranges
         .filter(|all| all.len() <= MAX_RANGES && (value.is_empty() || !all.is_empty()))

@@ -11,7 +11,7 @@ pub(super) fn read(given: &mut Given<'_>) -> Vec<Edit<Template>> {
         .filter(|to| *to != "off");
     let edits = [
         given.read("proxy-redirect-from", |from| match from {
-            // The default replaces the name of nginx's upstream, which no backend is told.
+            // `default` replaces the name of nginx's upstream, which no backend sees here.
             "off" | "default" => Ok(None),
             _ => replacing(Field::Location, from, to.ok_or("needs proxy-redirect-to")?),
         }),

@@ -6,10 +6,10 @@ use super::given::{Given, ranges};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Zero is no limit, as for the next two.
+    /// Requests per second. Zero means no limit, as in the next two fields.
     pub per_second: u32,
     pub per_minute: u32,
-    /// Open requests.
+    /// The most concurrent requests.
     pub connections: u32,
     /// A burst may have this many times the requests of a second or a minute.
     pub burst_multiplier: u32,

@@ -12,7 +12,7 @@ pub struct Redirect {
 }
 
 impl Redirect {
-    /// The temporal one wins.
+    /// If both are set, the temporal redirect wins.
     pub(super) fn read(given: &mut Given<'_>) -> Option<Self> {
         let mut read = |name, code, default| {
             let status = given.read(code, status).unwrap_or(default);

@@ -1,4 +1,5 @@
-//! Compiles what an Ingress says of whole hosts: aliases, responses without a path, and the guards of rules beyond the budget.
+//! Compiles the parts of an Ingress that concern whole hosts: aliases, responses without a path,
+//! and the guards of rules that are not served.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,21 +17,23 @@ impl<'a> Compiler<'a> {
         ranks: &BTreeMap<String, Rank>,
     ) {
         for (name, alias) in aliases {
-            // Until it is recorded, it is later than every other claim.
+            // Until its rank is recorded, an alias ranks after every other claim.
             let rank = ranks.get(name).copied().unwrap_or(Rank::LAST);
             self.ranks.entry(Claim::Host(name)).or_insert(rank);
             self.add_without_service(name, Kind::Alias(alias.clone().into()));
         }
     }
 
-    /// A redirect answers for a host without paths, and a host's snippet also for the paths that no rule has.
+    /// Adds catch-all items. A redirect applies to a host without paths, and a host's snippet also
+    /// to the paths that no rule matches.
     pub(super) fn add_unmatched(&mut self, rules: &'a [IngressRule]) {
         let options = self.rules.options.clone();
         let features = options.features.as_ref();
         let responds = options.redirect().is_some()
             || options.guarding_snippet().is_some()
-            || features.is_some_and(|it| {
-                it.app_root.is_some() || it.rewrite.as_ref().is_some_and(|to| to.is_redirect())
+            || features.is_some_and(|enabled| {
+                enabled.app_root.is_some()
+                    || enabled.rewrite.as_ref().is_some_and(|to| to.is_redirect())
             });
         let has_snippet = options
             .host_snippet()
@@ -72,7 +75,8 @@ impl<'a> Compiler<'a> {
         });
     }
 
-    /// `served` is the number of rules within the budget, if any part of the Ingress is.
+    /// Adds `LeftOut` items for guarded rules that are not served. `served` is the number of rules
+    /// within the budget, or `None` if no part of the Ingress is.
     pub(super) fn keep_guards(
         &mut self,
         ingress: &'a Ingress,

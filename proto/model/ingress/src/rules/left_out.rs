@@ -1,4 +1,5 @@
-//! What remains of guarded rules that are not served. No budget pays for it, so it has a fixed size, and errs towards closing.
+//! A summary of the guarded rules that are not served, so that their requests get 403 instead of
+//! reaching a wider rule. No budget covers it, so it has a fixed size, and errs towards refusing.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::literal_start;
@@ -6,7 +7,7 @@ use k8s_openapi::api::networking::v1::HTTPIngressPath;
 
 use crate::path_pattern::looks_like_regex;
 
-/// Of one Ingress. More are merged into one.
+/// The most entries of one Ingress. Beyond that, they are merged into one.
 const MAX_ENTRIES: usize = 8;
 const MAX_START: usize = 128;
 /// Stands for the hosts of a merged entry.
@@ -14,15 +15,15 @@ pub(crate) const SEVERAL_HOSTS: &str = "*";
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct LeftOut {
-    /// What its hosts end with.
+    /// The suffix of the hosts that it covers.
     pub host_end: Vec<u8>,
-    /// What its decoded paths begin with, in any case.
+    /// The prefix of the decoded paths that it covers, ignoring case.
     pub start: Vec<u8>,
-    /// A rule with a longer path would have won anyway.
+    /// The length of its path. A served rule with a longer path would have won anyway.
     pub length: usize,
 }
 
-/// Each with its host.
+/// The entries, each with its host.
 #[derive(Default)]
 pub(super) struct Entries<'a>(pub Vec<(&'a str, LeftOut)>);
 

@@ -1,4 +1,4 @@
-//! Gives the directives of a snippet their meaning.
+//! Compiles the parsed directives of a snippet.
 
 use std::net::IpAddr;
 
@@ -28,7 +28,7 @@ struct Compiler {
 
 impl Snippet {
     /// # Errors
-    /// What is not understood, as a clause of a message.
+    /// What is invalid or unsupported, as a clause for a message.
     pub fn parse(text: &str, is_for_host: bool) -> Result<Self, String> {
         let directives = syntax::parse(text).map_err(|why| format!("it {why}"))?;
         let mut compiler = Compiler {
@@ -80,7 +80,8 @@ impl Compiler {
 
     fn directive(&mut self, words: &[&str], block: &mut Block) -> Parsed<()> {
         if let Some(edits) = headers::of_request(words, &self.variables) {
-            // Each location of ingress-nginx has its own, and so inherits none.
+            // Each location that ingress-nginx generates has its own `proxy_set_header`, and so
+            // inherits none.
             if self.is_for_host && matches!(words, ["proxy_set_header", ..]) {
                 self.ignore(words);
             } else {
@@ -172,7 +173,8 @@ impl Compiler {
 
     fn set(&mut self, variable: &str, value: &str) -> Parsed<Step> {
         let name = variable.strip_prefix('$').ok_or(UNSUPPORTED)?;
-        // Those of ingress-nginx choose the backend and the authentication service.
+        // Reject ingress-nginx's own variables, which choose the backend and the authentication
+        // service.
         let is_built_in = Template::parse(variable).is_ok()
             || ["proxy_", "pass_", "auth_", "limit_"]
                 .iter()
@@ -242,7 +244,7 @@ impl Compiler {
     }
 }
 
-/// Each may be a word of its own.
+/// Strips the parentheses around a condition. Each may be a word of its own.
 fn without_parentheses<'a>(arguments: &[&'a str]) -> Option<Vec<&'a str>> {
     let (first, rest) = arguments.split_first()?;
     let mut words = Vec::from_iter(Some(first.strip_prefix('(')?).filter(|word| !word.is_empty()));

@@ -1,4 +1,5 @@
-//! The directives that change headers. One for a request must be understood, since a backend may trust that header.
+//! Compiles the directives that change headers. An unsupported one for a request is an error, since
+//! a backend may trust that header.
 
 use http::{HeaderName, header};
 
@@ -10,7 +11,7 @@ type Edits = Parsed<Vec<Edit<Template>>>;
 
 const ARGUMENTS: &str = "has arguments that are not supported";
 
-/// `None` for another directive.
+/// The edits of a directive for request headers, or `None` for any other directive.
 pub(super) fn of_request(words: &[&str], variables: &[String]) -> Option<Edits> {
     let set = |(name, text): (&str, &str)| {
         let name = if name.eq_ignore_ascii_case("host") {
@@ -37,7 +38,7 @@ pub(super) fn of_request(words: &[&str], variables: &[String]) -> Option<Edits> 
     })
 }
 
-/// `None` for another directive.
+/// The edits of a directive for response headers, or `None` for any other directive.
 pub(super) fn of_response(words: &[&str], variables: &[String]) -> Option<Edits> {
     let set =
         |(name, text): (&str, &str)| Ok(Edit::Set(plain_name(name)?, value(text, variables)?));
@@ -72,7 +73,7 @@ fn split(line: &str) -> (&str, &str) {
     line.split_once(':').unwrap_or((line, ""))
 }
 
-/// Neither an option nor a wildcard.
+/// Parses a header name, and rejects options and wildcards.
 fn plain_name(name: &str) -> Parsed<HeaderName> {
     if name.starts_with('-') || name.contains(['*', '$']) {
         return Err(ARGUMENTS);
@@ -80,7 +81,7 @@ fn plain_name(name: &str) -> Parsed<HeaderName> {
     header_name(name.trim())
 }
 
-/// Long policies are often written on several lines.
+/// Parses a header value. Line breaks become spaces, since long policies often span several lines.
 fn value(text: &str, variables: &[String]) -> Parsed<Template> {
     Template::with_variables(text.replace(char::is_control, " ").trim(), variables)
 }

@@ -1,4 +1,5 @@
-//! Carries out snippets for one reading of a request's path. All text that is matched or copied counts as work.
+//! Runs snippets for one reading of a request's path. All text that is matched or copied is charged
+//! to the request's work limit.
 
 use caravel_gateway::path::decoded;
 use caravel_gateway::pattern::{Search, Work};
@@ -10,10 +11,10 @@ use crate::path_pattern::Refusal;
 use crate::rewrite::{Rewrite, Rewritten, escaped_in_path};
 use crate::template::{GROUPS, Template, Variables};
 
-/// The work of one directive, beside its text.
+/// The fixed cost of one directive, in addition to its text.
 const STEPS: usize = 32;
 
-/// Those of [`RULE_VARIABLES`].
+/// The values of [`RULE_VARIABLES`].
 pub(crate) type Values = [String; RULE_VARIABLES.len()];
 
 /// How a block ends.
@@ -21,9 +22,9 @@ pub(crate) type Values = [String; RULE_VARIABLES.len()];
 pub(crate) enum Flow {
     Continue,
     Last,
-    /// The path is final.
+    /// `rewrite ... break`: the path is final.
     Break,
-    /// With the URL of a redirect, or else the body.
+    /// The proxy responds itself, with the URL of a redirect or else the body.
     Respond(StatusCode, String),
 }
 
@@ -34,10 +35,10 @@ pub(crate) struct Run<'a> {
     sent: &'a str,
     /// The groups of the last match, then the variables.
     values: Vec<String>,
-    /// What `rewrite` has made of `sent`.
+    /// The path and query after a `rewrite`, if there was one.
     pub target: Option<String>,
     pub edits: Edits,
-    /// By the innermost block with `allow` or `deny`.
+    /// The verdict of the innermost block with `allow` or `deny`.
     pub is_denied: bool,
     pub content_type: Option<HeaderValue>,
 }
@@ -70,7 +71,8 @@ impl<'a> Run<'a> {
         target.split_once('?').unwrap_or((target, ""))
     }
 
-    /// nginx selects a nested location first, and that inherits no steps.
+    /// Runs a `configuration-snippet`. As in nginx, a matching nested location is selected first,
+    /// and inherits no steps.
     pub fn rule_snippet(&mut self, snippet: &Snippet) -> Result<Flow, Refusal> {
         self.values.truncate(GROUPS + RULE_VARIABLES.len());
         if self.location(&snippet.block, 0)?.is_none() {
@@ -80,7 +82,8 @@ impl<'a> Run<'a> {
         Ok(self.locations(snippet, "")?.unwrap_or(Flow::Continue))
     }
 
-    /// A prefix location counts only if it is as long as `rule`, the path of the rule that has matched.
+    /// Runs a `server-snippet`. A prefix location counts only if it is at least as long as `rule`,
+    /// the path of the matched rule.
     pub fn host_snippet(&mut self, snippet: &Snippet, rule: &str) -> Result<Flow, Refusal> {
         self.values.truncate(GROUPS + RULE_VARIABLES.len());
         let flow = self.block(&snippet.block)?;
@@ -90,7 +93,7 @@ impl<'a> Run<'a> {
         Ok(self.locations(snippet, rule)?.unwrap_or(flow))
     }
 
-    /// `None` if none of them matches.
+    /// Runs the snippet's matching location. Returns `None` if there is none.
     pub fn locations(&mut self, snippet: &Snippet, rule: &str) -> Result<Option<Flow>, Refusal> {
         let before = self.target.clone();
         let shortest = if before.is_some() {
@@ -112,7 +115,7 @@ impl<'a> Run<'a> {
             {
                 Flow::Last
             }
-            // A location has no backend, so nginx looks for a file.
+            // A location has no backend, so nginx would look for a file and find none.
             _ => Flow::Respond(StatusCode::NOT_FOUND, String::new()),
         }))
     }
@@ -166,7 +169,7 @@ impl<'a> Run<'a> {
         let outer = std::mem::take(&mut self.edits);
         let flow = self.steps(steps)?;
         let inner = std::mem::replace(&mut self.edits, outer);
-        // After the steps, which set the variables.
+        // Expand the headers after the steps, which set the variables.
         self.headers(&block.headers)?;
         self.edits.nest(inner)?;
         Ok(flow)
@@ -243,7 +246,7 @@ impl<'a> Run<'a> {
         Ok(holds != condition.is_negated)
     }
 
-    /// Keeps the groups as `$0` to `$9`.
+    /// Matches `text`, and stores the groups as `$0` to `$9`.
     fn matches<'t>(
         &mut self,
         search: &Search,

@@ -9,7 +9,7 @@ const MAX_DEPTH: usize = 2;
 const INVALID: &str = "is not in nginx's syntax";
 
 pub(super) struct Directive {
-    /// Its name, then its arguments.
+    /// The directive's name, then its arguments.
     pub words: Vec<String>,
     pub block: Option<Vec<Directive>>,
 }

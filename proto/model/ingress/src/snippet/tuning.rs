@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::Parsed;
 
-/// They tune nginx itself, or ask for what the proxy does anyway.
+/// Directives that tune nginx itself, or request what the proxy does anyway.
 #[rustfmt::skip] // a list
 const SATISFIED: &[&str] = &[
     "access_log", "chunked_transfer_encoding", "client_body_buffer_size", "client_header_buffer_size", "client_header_timeout", "error_log",
@@ -14,7 +14,7 @@ const SATISFIED: &[&str] = &[
     "proxy_http_version", "proxy_max_temp_file_size", "proxy_no_cache", "proxy_pass_header", "proxy_socket_keepalive", "rewrite_log",
     "sendfile", "server_tokens", "tcp_nodelay", "tcp_nopush",
 ];
-/// The starts of the names of those that the proxy lacks. An application works without them.
+/// Prefixes of directives that the proxy lacks, but that an application works without.
 #[rustfmt::skip] // a list
 const OPTIONAL: &[&str] = &[
     "absolute_redirect", "brotli", "charset", "etag", "expires", "gzip", "http2_", "proxy_cache", "proxy_cookie_", "proxy_ignore_",
@@ -50,7 +50,7 @@ fn with_unit(value: &str, units: &[(&str, u64)]) -> Option<u64> {
     Some(factor.saturating_mul(digits.parse().ok()?))
 }
 
-/// Zero is no limit.
+/// Parses a size such as `10m`. Zero means no limit.
 pub(crate) fn size(value: &str) -> Parsed<u64> {
     let bytes = with_unit(
         value,

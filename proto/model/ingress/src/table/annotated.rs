@@ -1,4 +1,5 @@
-//! What annotations make of a request that has matched a rule: the proxy's own response, a new path, and edits of headers.
+//! Applies annotations to a request that has matched a rule. They can yield the proxy's own
+//! response, a new path, and header edits.
 //!
 //! In nginx's order: the host's snippets, the rule's snippet, `app-root` and redirects, `rewrite-target`.
 
@@ -16,14 +17,15 @@ use crate::rules::{Backend, Kind, NO_SERVICE, Port};
 use crate::snippet::{Flow, Run, Snippet, Values};
 use crate::template::Variables;
 
-/// As in nginx.
+/// The limit on internal redirects, as in nginx.
 const MAX_REROUTES: usize = 10;
-/// The work that finding a rule again counts for. It has steps of its own, so a request gets only a few.
+/// The work that is charged for routing a rewritten path. Routing has its own allowance, so a
+/// request may only do it a few times.
 const LOOKUP: usize = 80_000;
 const MAX_REQUEST_ID: usize = 256;
 static REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Of the snippets.
+/// The result of running the snippets.
 struct Outcome<'a> {
     flow: Flow,
     /// The rule for `target`.
@@ -35,7 +37,7 @@ struct Outcome<'a> {
 
 /// The request's path must be [resolved](caravel_gateway::path::resolved).
 impl<'a> Route<'a> {
-    /// Without it, none of the following methods has anything to do.
+    /// Whether any annotation applies. If not, the following methods have nothing to do.
     pub fn is_annotated(&self) -> bool {
         let options = &self.backend.options;
         options.features.is_some()
@@ -44,7 +46,7 @@ impl<'a> Route<'a> {
             || self.backend.index == NO_SERVICE
     }
 
-    /// The proxy's own response. No backend may get the request then.
+    /// The proxy's own response, if any. The request must then not reach a backend.
     ///
     /// # Errors
     /// A match or a text is too large, or a snippet rewrites the path to that of a rule with other guards.
@@ -111,7 +113,7 @@ impl<'a> Route<'a> {
         Ok(None)
     }
 
-    /// What snippets and `rewrite-target` make of the request. `None` leaves it as it is.
+    /// The result of snippets and `rewrite-target`. `None` leaves the request unchanged.
     ///
     /// # Errors
     /// As [`Route::answer`].
@@ -183,7 +185,10 @@ impl<'a> Route<'a> {
         target: &str,
     ) -> Result<Option<Rewritten>, Refusal> {
         let features = self.backend.options.features.as_ref();
-        let rewrite = match (features.and_then(|it| it.rewrite.as_ref()), &self.item.kind) {
+        let rewrite = match (
+            features.and_then(|enabled| enabled.rewrite.as_ref()),
+            &self.item.kind,
+        ) {
             (Some(rewrite), Kind::Pattern(pattern, _)) if rewrite.text != pattern.text => rewrite,
             (Some(rewrite), Kind::Unmatched { .. }) => rewrite,
             _ => return Ok(None),
@@ -290,7 +295,8 @@ impl<'a> Route<'a> {
         ))
     }
 
-    /// The rule for a rewritten path. The caller enforces only the guards, limits and protocol of this one, so the new rule must have no others.
+    /// Routes a rewritten path. The caller enforces only the original rule's guards, limits and
+    /// protocol, so a new rule with different ones is refused.
     fn reroute(&self, host: &str, run: &mut Run<'_>) -> Result<Self, Refusal> {
         let is_covered = |other: &Self| {
             let options = &other.backend.options;
@@ -345,7 +351,8 @@ impl<'a> Route<'a> {
     }
 }
 
-/// The request's target, then that with each other spelling of its path that a snippet may name.
+/// The request's target, followed by its variants with each other spelling of the path that a
+/// snippet may name.
 fn readings(request: &Variables<'_>) -> Vec<String> {
     let sent = request.head.uri.path();
     let query = request.target().get(sent.len()..).unwrap_or_default();
@@ -359,7 +366,7 @@ fn readings(request: &Variables<'_>) -> Vec<String> {
         .collect()
 }
 
-/// The client's, or a new one. It is unique, and no secret.
+/// The client's request ID, or a new one that is unique but not secret.
 fn request_id(request: &Variables<'_>) -> String {
     let random = || RandomState::new().hash_one(0);
     let given = request

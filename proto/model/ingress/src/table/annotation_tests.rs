@@ -39,7 +39,7 @@ pub(super) fn problems(table: &Table, name: &str) -> String {
     let (namespace, name) = name.split_once('/').unwrap();
     let all = table.problems(&ObjectName::new(namespace, name));
     all.iter()
-        .map(|it| format!("{}: {}\n", it.reason, it.message))
+        .map(|problem| format!("{}: {}\n", problem.reason, problem.message))
         .collect()
 }
 
@@ -70,7 +70,8 @@ fn the_longest_expression_wins_for_every_spelling_of_a_path() {
 
 #[test]
 fn expressions_that_differ_by_a_last_slash_conflict_only_if_one_gets_no_requests() {
-    // The older path, the newer one and its guard, who gets `/v1` and `/v1/`, and whether they conflict.
+    // Columns: the older path, the newer one and its guard, who gets `/v1` and `/v1/`, and whether
+    // they conflict.
     #[rustfmt::skip] // a table
     let cases = [
         ("a/v[0-9]", "a/v[0-9]/", "", "old", "new", false),

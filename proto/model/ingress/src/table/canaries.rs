@@ -7,7 +7,8 @@ use crate::problem::Problem;
 use crate::rules::{Backend, Item, Rules};
 
 impl Table {
-    /// The oldest canary of a rule. The main Ingress's options apply to it, so one with other access rules is not used.
+    /// The backend of a rule's oldest canary. The main Ingress's options apply to it, so a canary
+    /// with different guards is not used.
     pub fn canary(&self, route: &Route<'_>) -> Option<&Backend> {
         if self.with_canaries == 0 {
             return None;

@@ -1,4 +1,5 @@
-//! The rules of an Ingress that lose to others, and the Ingresses for which a change may alter that.
+//! Reports the rules of an Ingress that lose to others, and finds the Ingresses whose conflicts a
+//! change may affect.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -100,15 +101,18 @@ impl Table {
             }
         }
         let all = slots.into_iter().flat_map(|slot| self.index.all(slot));
-        let names = BTreeSet::from_iter(all.chain(next_in_line).map(|it| &*it.rules.name));
+        let names = BTreeSet::from_iter(
+            all.chain(next_in_line)
+                .map(|claimant| &*claimant.rules.name),
+        );
         names.into_iter().cloned().collect()
     }
 
-    /// The slot in which the item can decide between namespaces.
+    /// The slot in which this item can change which namespace wins, if any.
     fn contested(&self, namespace: &str, item: &Item) -> Option<Key> {
         let is_foreign = |other: Claimant<'_>| other.namespace() != namespace;
         let has_foreign = |slot: Key| self.index.contenders(slot).any(is_foreign);
-        // Whether the wildcard or `/` reserves the space depends on who is first in it.
+        // Whether a wildcard or `/` reserves what is below it depends on who came first there.
         let decides = |space: Slot<'_>, catch_all: Key| {
             let is_first = (self.index.first(space)).is_none_or(|first| item.rank <= first.rank);
             item.slot(namespace) == catch_all || is_first && self.index.first(catch_all).is_some()

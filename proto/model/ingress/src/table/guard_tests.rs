@@ -1,4 +1,4 @@
-//! What a guard of ingress-nginx covers beyond its own rule.
+//! Requests that a guard covers in ingress-nginx beyond its own rule.
 
 use k8s_openapi::api::networking::v1::Ingress;
 

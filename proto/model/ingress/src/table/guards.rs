@@ -1,4 +1,9 @@
-//! In ingress-nginx a guard often covers more than its rule matches here. The rest must not pass through a wider rule.
+//! Keeps requests from bypassing a guard through a wider rule. In ingress-nginx a guarded rule
+//! often matches more than it does here:
+//!
+//! ```text
+//! /admin (guarded, ImplementationSpecific) and / (open): /administrator goes to /admin
+//! ```
 //!
 //! Only rules of one namespace are compared, so a guard takes nothing from another tenant.
 
@@ -17,13 +22,15 @@ use crate::problem::Problem;
 use crate::rules::left_out::SEVERAL_HOSTS;
 use crate::rules::{ANY, Guarded, Item, Kind, Rules, wildcard_of};
 
-/// Of one namespace on one host. With more, the host is closed.
+/// The most `LeftOut` items of one namespace on one host. With more, the host is closed.
 const MAX_LEFT_OUT: usize = 1024;
 
 impl Table {
-    /// What becomes of a request that has matched `found`.
+    /// The final route for a request that has matched `found`: that rule, a narrower guarded one,
+    /// or a refusal.
     pub(super) fn guard<'a>(&'a self, found: Route<'a>, host: &str, path: &str) -> Route<'a> {
-        // Without its certificate, a host stays unreachable after its guard is repaired.
+        // Let ACME challenges through, or the host would still lack a certificate after its guard
+        // is repaired.
         if found.item.is_solver() && found.item.kind.text() == path {
             return found;
         }
@@ -60,7 +67,7 @@ impl Table {
         }
         let path = path.map(decoded);
         let wildcard = wildcard_of(host);
-        // The hosts from the closest to that of `found`.
+        // The hosts to check, from the most specific to that of `found`.
         let mut hosts = vec![SEVERAL_HOSTS, host];
         hosts.extend(wildcard.as_deref().filter(|_| *found.item.host != *host));
         hosts.extend((!found.has_host()).then_some(ANY));
@@ -162,7 +169,7 @@ impl Table {
         self.index.first(slot).is_some()
     }
 
-    /// One for each host on which another Ingress closes these rules.
+    /// A problem for each host on which another Ingress closes these rules.
     pub(super) fn closed_hosts<'a>(&'a self, rules: &'a Rules) -> impl Iterator<Item = Problem> {
         let may_be_closed = self.with_guards > 0 && !rules.options.is_closed;
         let routed = rules
@@ -183,7 +190,9 @@ impl Table {
 }
 
 impl Guarded {
-    /// An `ImplementationSpecific` path is a string prefix. On a host with an expression every path is one, in any case.
+    /// Whether ingress-nginx would match `path` with this rule. It treats an
+    /// `ImplementationSpecific` path as a string prefix, and on a host with an expression it treats
+    /// every path as a case-insensitive expression.
     fn covers(&self, item: &Item, path: &[u8], is_regex_host: bool) -> bool {
         let text = decoded(item.path().unwrap_or_default());
         let mut expected = text

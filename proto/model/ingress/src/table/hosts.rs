@@ -1,4 +1,5 @@
-//! What one Ingress sets for all rules of its namespace on a host: aliases, snippets and `ssl-passthrough`.
+//! The settings that one Ingress applies to all rules of its namespace on a host: aliases, snippets
+//! and `ssl-passthrough`.
 
 use super::Table;
 use super::index::{Claimant, Scope, Slot};
@@ -9,11 +10,12 @@ use crate::problem::Problem;
 use crate::rules::{Kind, Rules};
 use crate::snippet::Snippet;
 
-/// Different ones, of one namespace on one host. With more, the host is closed.
+/// The most distinct server snippets of one namespace on one host. With more, the host is closed.
 const MAX_SNIPPETS: usize = 8;
 
 impl Table {
-    /// As in ingress-nginx, a host with rules of its own is no alias. Those of an ACME solver do not count.
+    /// The alias item for the owner's host. As in ingress-nginx, a host with rules of its own is
+    /// not an alias; an ACME solver's rules do not count.
     pub(super) fn alias(&self, owner: Claimant<'_>) -> Option<Claimant<'_>> {
         let scope = Scope::own(owner.namespace(), &owner.item.host);
         let alias = self.index.first(Slot::Alias(scope))?;
@@ -26,7 +28,8 @@ impl Table {
             .any(|member| !member.item.is_solver())
     }
 
-    /// An alias is followed once, and reaches another namespace only if that is a guest on its host.
+    /// Routes a request through an alias. It is followed only once, and reaches another namespace
+    /// only if the target host is shared with that.
     pub(super) fn follow<'a>(&'a self, claimant: Claimant<'a>, path: &str) -> Option<Route<'a>> {
         let host = match &claimant.item.kind {
             Kind::Alias(alias) if !alias.redirects => &*alias.of,
@@ -46,7 +49,8 @@ impl Table {
         })
     }
 
-    /// The oldest first. ingress-nginx would ignore the others, and with them their guards.
+    /// All server snippets of a host, oldest first. ingress-nginx would run only the first, and
+    /// ignore the others' guards.
     pub(super) fn host_snippets(
         &self,
         namespace: &str,

@@ -1,4 +1,13 @@
-//! The rules of all Ingresses, sorted by what they compete for and then by rank. Adding an Ingress touches only its own entries.
+//! An index of the items of all Ingresses. Adding an Ingress touches only its own entries.
+//!
+//! A *slot* is something that items compete for, such as a host or one path on it. A *claimant* is
+//! an item in a slot. Entries are sorted by slot and then by rank, so the earliest claimant is the
+//! first. Some slots are only lists, with one entry for each Ingress that has some property.
+//!
+//! ```text
+//! Host("a.test")                     r5 shop/web, r9 blog/web
+//! Exact(("shop", "a.test"), "/cart") shop/web
+//! ```
 
 use std::cmp::Ordering;
 use std::collections::{HashMap, HashSet};
@@ -13,48 +22,51 @@ use super::route::Route;
 use crate::claims::{Claim, Rank};
 use crate::rules::{ANY, Item, Kind, MAX_PATH, Rules, wildcard_of};
 
-/// What entries compete for. Only its hash is kept, which has a secret key so that no tenant can make two collide.
+/// What entries compete for. Only its hash is stored, which has a secret key so that no tenant can
+/// cause a collision.
 #[derive(Clone, Copy, Hash)]
 pub(super) enum Slot<'a> {
     /// See [`Slot::host`].
     Host(&'a str),
-    /// By its parent domain.
+    /// A wildcard host, by its parent domain.
     Wildcard(&'a str),
-    /// Has one entry for each Ingress that names this wildcard or a host that it matches.
+    /// Lists the Ingresses that name this wildcard or a host that it matches.
     Domain(&'a str),
-    /// Has one entry for each Ingress with hostless paths.
+    /// Lists the Ingresses with hostless paths.
     Hostless,
-    /// The same for those with this first segment.
+    /// Lists the Ingresses with hostless paths that have this first segment.
     Segment(&'a str),
-    /// Has one entry for each Ingress with paths or a default backend.
+    /// Lists the Ingresses with paths or a default backend.
     Routed(Scope<'a>),
-    /// The same for those with regular expressions.
+    /// Lists the Ingresses with regular expressions.
     Patterns(Scope<'a>),
-    /// The same for those that make ingress-nginx read every path as one.
+    /// Lists the Ingresses that make ingress-nginx treat every path as a regular expression.
     RegexHost(Scope<'a>),
-    /// The same for those with guarded paths.
+    /// Lists the Ingresses with guarded paths.
     Guarded(Scope<'a>),
-    /// The same for those that close the whole host.
+    /// Lists the Ingresses that close the whole host.
     Closed(Scope<'a>),
-    /// The same for those with a snippet for it. Its hash is the rank, so equal ones are one contender.
+    /// Lists the Ingresses with a server snippet. The rank is the snippet's hash, so equal snippets
+    /// are one contender.
     Snippets(Scope<'a>),
-    /// The same for those of a namespace that [have guards](Rules::has_guards).
+    /// Lists a namespace's Ingresses that [have guards](Rules::has_guards).
     Guards(&'a str),
-    /// The same for those with guarded rules that are not served.
+    /// Lists a namespace's Ingresses with guarded rules that are not served.
     HasLeftOut(&'a str),
     LeftOut(Scope<'a>),
     Alias(Scope<'a>),
-    /// With whether the Ingress has paths on that host.
+    /// A catch-all item. The flag says whether the Ingress has paths on that host.
     Unmatched(Scope<'a>, bool),
-    /// With a host. Without one, it competes as the prefix of its literal segments.
+    /// A pattern with a host. A hostless one competes as the prefix of its literal segments
+    /// instead.
     Pattern(Scope<'a>, Claim<'a>),
     Canary(Scope<'a>, Claim<'a>),
     Exact(Scope<'a>, &'a str),
-    /// Where the chain of [`Scope::prefixes`] starts.
+    /// The seed of the hash chain in [`Scope::prefixes`].
     Prefixes(Scope<'a>),
     Default(Scope<'a>),
     Certificate(Scope<'a>),
-    /// The Ingresses of a namespace that share what they have in another slot.
+    /// Lists a namespace's Ingresses that share their claim in another slot.
     Sharing(&'a str, Key),
 }
 
@@ -104,7 +116,7 @@ impl<'a> Scope<'a> {
         Self(if host == ANY { "" } else { namespace }, host)
     }
 
-    /// One namespace's part of a scope.
+    /// Like `new`, but it keeps the namespace for hostless rules too.
     pub fn own(namespace: &'a str, host: &'a str) -> Self {
         Self(namespace, host)
     }
@@ -157,7 +169,7 @@ impl Item {
         }
     }
 
-    /// The slots in which it stands for its whole Ingress.
+    /// The list slots in which this item represents its whole Ingress.
     fn groups(&self, namespace: &str) -> Vec<Key> {
         let own = Scope::own(namespace, &self.host);
         let mut groups = match (&self.kind, self.path()) {
@@ -193,7 +205,7 @@ struct Entry {
     /// `None` sorts before all Ingresses.
     rules: Option<Arc<Rules>>,
     item: u32,
-    /// Sorts after all Ingresses of the namespace.
+    /// Only for searching: sorts after all Ingresses of the namespace.
     is_end: bool,
 }
 
@@ -266,12 +278,12 @@ impl Index {
         last.is_some_and(|last| std::ptr::eq(last.item, claimant.item))
     }
 
-    /// All of a slot, the lowest rank first.
+    /// All claimants of a slot, the lowest rank first.
     pub fn all(&self, slot: impl Into<Key>) -> impl Iterator<Item = Claimant<'_>> {
         self.walk(slot.into(), false)
     }
 
-    /// As [`Index::all`], but only the first of those with one rank and namespace.
+    /// As [`Index::all`], but only the first claimant for each rank and namespace.
     pub fn contenders(&self, slot: impl Into<Key>) -> impl Iterator<Item = Claimant<'_>> {
         self.walk(slot.into(), true)
     }
@@ -282,7 +294,8 @@ impl Index {
             (after.item, after.is_end) = (after.item + 1, is_end);
             self.0.get_next(&after).filter(|next| next.key == key)
         };
-        // Lazily: most callers stop at the first, and a step writes to a reference count that all cores share.
+        // Step lazily: most callers stop at the first entry, and a step writes to a reference count
+        // that all cores share.
         let mut last = None;
         std::iter::from_fn(move || {
             let entry = last.map_or_else(|| self.start(key), next)?;
@@ -329,7 +342,8 @@ fn entries(rules: &Arc<Rules>) -> impl Iterator<Item = Entry> {
         .options
         .host_snippet()
         .map(|snippet| Rank::Revision(Key::of(&snippet.text).0));
-    // An alias gets them from its host. If it is ignored, they must not reach the rules that it has.
+    // An alias gets these settings from its target host. If the alias is ignored, they must not
+    // reach the rules of its own name.
     let aliases = rules
         .items
         .iter()

@@ -1,7 +1,17 @@
-//! Which namespace has a host or a hostless path: the one that claimed it first, unless another's wildcard or prefix reserved it.
+//! Decides which namespace owns a host or a hostless path: the one that claimed it first, unless
+//! another's cover reserved it.
 //!
-//! A wildcard or the prefix `/` reserves nothing where another namespace was first, or one tenant could close a shared domain.
-//! Nor does it take anything over when that namespace leaves: a claim that it could not block is ranked before it.
+//! A *cover* is a wildcard or prefix that also matches a narrower claim. It *reserves* that claim
+//! for its own namespace against later ones:
+//!
+//! ```text
+//! a claims *.test, then b claims x.test: a serves x.test
+//! b claims x.test, then a claims *.test: b serves x.test, and *.test reserves nothing
+//! ```
+//!
+//! A wildcard or the prefix `/` reserves nothing where another namespace was first, or one tenant
+//! could close a shared domain. Nor does it take anything over when that namespace leaves: a claim
+//! that it could not block is ranked before it.
 
 use caravel_gateway::path::normal;
 
@@ -11,8 +21,8 @@ use crate::claims::{Claim, Rank};
 use crate::rules::wildcard_of;
 
 impl Table {
-    /// The rank for a namespace's new claim, if it has made that claim before or has reserved it. So it can move a host from one
-    /// Ingress to another while a second namespace waits for it.
+    /// The rank for a namespace's new claim, if it already has or has reserved that claim. This
+    /// lets it move a host from one Ingress to another while a second namespace waits for it.
     pub fn inherited(&self, namespace: &str, claim: Claim<'_>) -> Option<Rank> {
         let hostless = Scope::HOSTLESS;
         let path = match claim {
@@ -91,7 +101,10 @@ impl Table {
     pub(super) fn users<'a>(&'a self, owner: Claimant<'a>) -> Vec<&'a str> {
         let mut users = vec![owner.namespace()];
         if let Some(sharing) = self.sharing(&owner) {
-            let others = self.index.contenders(owner.key).map(|it| it.namespace());
+            let others = self
+                .index
+                .contenders(owner.key)
+                .map(|claimant| claimant.namespace());
             let is_guest = |other: &&str| {
                 *other != owner.namespace() && sharing.rules.shared_with.contains(other)
             };
@@ -109,7 +122,8 @@ impl Table {
         served
     }
 
-    /// `covers` are the wildcard or the prefixes that also match what the slot stands for, the widest first.
+    /// The earliest claimant of a slot that no cover blocks. `covers` are the wildcard or the
+    /// prefixes that also match the slot, the widest first.
     pub(super) fn winner(&self, slot: Key, covers: &[Claimant<'_>]) -> Option<Claimant<'_>> {
         self.index.contenders(slot).find(|claimant| {
             let mut earlier = covers.iter().filter(|cover| cover.rank < claimant.rank);
@@ -138,13 +152,14 @@ impl Table {
         first.is_some_and(|first| first.namespace() == cover.namespace())
     }
 
-    /// Older releases reserved nothing, and what they served stays.
+    /// Whether the cover lets the claimant through. Claims from older releases, which reserved
+    /// nothing, always pass.
     fn admits(&self, cover: &Claimant<'_>, claimant: &Claimant<'_>) -> bool {
         matches!(claimant.rank, Rank::Created(_)) || self.is_open_to(cover, claimant.namespace())
     }
 
     pub(super) fn is_open_to(&self, cover: &Claimant<'_>, namespace: &str) -> bool {
-        let is_shared = |it: Claimant<'_>| it.rules.shared_with.contains(namespace);
+        let is_shared = |sharer: Claimant<'_>| sharer.rules.shared_with.contains(namespace);
         cover.namespace() == namespace || self.sharing(cover).is_some_and(is_shared)
     }
 

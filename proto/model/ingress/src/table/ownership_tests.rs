@@ -58,9 +58,11 @@ impl Cluster {
         let old = self.stored.remove(&key);
         if !rules.is_empty() || spec.get("defaultBackend").is_some() {
             let now = k8s_openapi::jiff::Timestamp::from_second(self.revision as i64).unwrap();
-            let created = old.as_ref().map(|it| &it.metadata.creation_timestamp);
+            let created = old
+                .as_ref()
+                .map(|stored| &stored.metadata.creation_timestamp);
             let metadata = json!({"namespace": namespace, "name": name, "annotations": annotations,
-                "creationTimestamp": created.map_or(json!(now.to_string()), |it| json!(it))});
+                "creationTimestamp": created.map_or(json!(now.to_string()), |time| json!(time))});
             spec["rules"] = json!(rules);
             let mut new: Ingress =
                 serde_json::from_value(json!({"metadata": metadata, "spec": spec})).unwrap();
@@ -85,7 +87,7 @@ fn reached<'a>(table: &'a Table, url: &str) -> &'a str {
 
 #[test]
 fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
-    // The writes; a request; the namespace that it reaches; the Ingresses with a conflict.
+    // Columns: the writes; a request; the namespace that it reaches; the Ingresses with a conflict.
     #[rustfmt::skip] // a table
     let cases = [
         ("b/1 b.t/; a/1 a.t/; b/1 a.t/", "a.t/", "a", "b/1"),
@@ -145,7 +147,7 @@ fn hosts_and_paths_stay_with_the_namespace_that_had_them_first() {
 
 #[test]
 fn a_claimed_host_falls_back_only_to_namespaces_with_which_it_is_shared() {
-    // The writes; a request; the namespace that it reaches.
+    // Columns: the writes; a request; the namespace that it reaches.
     #[rustfmt::skip] // a table
     let cases = [
         // The wildcards and aliases of another namespace.

@@ -21,7 +21,8 @@ impl Table {
                 .is_some()
     }
 
-    /// Of equal matches, the earlier namespace wins.
+    /// Searches the rules of each of `users` on a host. Of equal matches, the earlier namespace
+    /// wins.
     pub(super) fn search_host(&self, users: &[&str], host: &str, path: &str) -> Option<Route<'_>> {
         let mut shares = Shares::default();
         let found =
@@ -40,7 +41,8 @@ impl Table {
         found.into_iter().rev().max_by_key(reach)
     }
 
-    /// `covers` are the served rules whose literal segments match, the closest first.
+    /// Searches the hostless rules. `covers` are the served rules whose literal segments match, the
+    /// closest first.
     pub(super) fn search_hostless<'a>(
         &'a self,
         covers: impl Iterator<Item = Claimant<'a>>,
@@ -83,7 +85,7 @@ impl Table {
                             .get(decoded(text).len())
                             .is_none_or(|next| *next == b'/')),
                     Kind::Pattern(pattern, _) => {
-                        pattern.captures(&path, work).map(|it| it.is_some())
+                        pattern.captures(&path, work).map(|groups| groups.is_some())
                     }
                     _ => Ok(false),
                 };
@@ -98,7 +100,8 @@ impl Table {
     }
 }
 
-/// The highest wins, and of equal ones the oldest. A prefix counts with its last slash.
+/// The sort key of a rule: the highest wins, and of equal ones the oldest. A prefix counts with its
+/// trailing slash.
 fn precedence(item: &Item) -> (bool, usize, &str) {
     match &item.kind {
         Kind::Exact(text, _) => (true, 0, text),

@@ -12,7 +12,7 @@ impl Table {
         Some((owner.rank, owner.namespace()))
     }
 
-    /// The same for the first path or default backend without a host.
+    /// The rank and namespace of the earliest hostless path or default backend.
     pub(crate) fn hostless_claim(&self) -> Option<(Rank, &str)> {
         let slots = [Slot::Hostless, Slot::Default(Scope::HOSTLESS)];
         let firsts = slots.into_iter().filter_map(|slot| self.index.first(slot));

@@ -6,9 +6,9 @@ use crate::rules::{ANY, Backend, Item, Rules};
 
 #[derive(Clone, Copy)]
 pub struct Route<'a> {
-    /// Its `service` is empty if [`Route::answer`] responds to every request.
+    /// The backend. Its `service` is empty if [`Route::answer`] responds to every request.
     pub backend: &'a Backend,
-    /// With one, the request must not be served.
+    /// If set, the request must not be served.
     pub refusal: Option<Refusal>,
     pub(super) table: &'a Table,
     pub(super) rules: &'a Rules,
@@ -44,7 +44,7 @@ impl<'a> Route<'a> {
         *self.item.host != *ANY
     }
 
-    /// Those whose settings apply to the request.
+    /// The hosts whose settings apply to the request.
     pub(super) fn hosts(&self) -> impl Iterator<Item = &'a str> + use<'a> {
         let own = Some(&*self.item.host).filter(|own| *own != self.named);
         std::iter::once(self.named).chain(own)

@@ -1,4 +1,5 @@
-//! The usual lookup: a host, or all rules without one, in a single small Ingress. Its paths are compared without hashing them.
+//! A fast path for the usual case, in which one small Ingress has a whole host or all hostless
+//! rules. Its paths are compared without hashing.
 
 use std::cmp::Reverse;
 
@@ -10,7 +11,7 @@ use crate::rules::{ANY, Kind};
 const MAX_ITEMS: usize = 32;
 
 impl Table {
-    /// What [`Table::matched`] returns, or `None` if that has to be asked.
+    /// Returns what [`Table::matched`] would, or `None` if the fast path cannot tell.
     pub(super) fn shortcut(&self, host: &str, path: &str) -> Option<Route<'_>> {
         let (first, host) = match self.index.first(Slot::host(host)) {
             Some(owner) if self.wildcard(host).is_none() => (owner, host),

@@ -1,4 +1,4 @@
-//! Snippets and the other annotations that answer requests or change headers.
+//! Snippets and the other annotations that respond to requests or change headers.
 
 use caravel_gateway::path::normal;
 use http::{HeaderMap, StatusCode};

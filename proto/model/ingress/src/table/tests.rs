@@ -23,7 +23,7 @@ fn service<'a>(table: &'a Table, url: &str) -> &'a str {
     let (host, path) = url.split_at(url.find('/').unwrap());
     table
         .route(host, &caravel_gateway::path::normal(path))
-        .map_or("404", |it| &it.service)
+        .map_or("404", |backend| &backend.service)
 }
 
 fn problems(table: &Table) -> Vec<(&str, &str)> {
@@ -130,7 +130,7 @@ fn default_backends_and_certificates() {
     ] {
         assert_eq!(service(&table, &format!("{host}/other")), backend, "{host}");
         assert_eq!(
-            table.secret(host).map(|it| it.name.as_str()),
+            table.secret(host).map(|secret| secret.name.as_str()),
             secret,
             "{host}"
         );
