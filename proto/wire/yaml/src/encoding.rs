@@ -1,4 +1,5 @@
-//! Bytes to text: UTF-8, or UTF-16 with a byte order mark, as Windows editors and PowerShell's `>` write it.
+//! Decodes bytes as UTF-8, or as UTF-16 with a byte order mark, which Windows editors and
+//! PowerShell's `>` write.
 
 use std::borrow::Cow;
 use std::io;

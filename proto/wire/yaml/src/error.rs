@@ -9,7 +9,7 @@ pub struct Error {
     position: Option<Position>,
 }
 
-/// Line and column, from 1.
+/// A line and a column, both counted from 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub line: u32,
@@ -25,7 +25,7 @@ impl Error {
         }
     }
 
-    /// The innermost position wins.
+    /// Sets the position unless it is set already, so that the innermost one wins.
     pub(crate) fn at(mut self, position: Position) -> Self {
         self.position.get_or_insert(position);
         self

@@ -9,7 +9,8 @@ use libyaml_rs as sys;
 
 use crate::error::{Error, Position};
 
-/// Bytes of `%TAG` directives. libyaml compares each with all others, and copies its prefix for every use.
+/// The size limit of all `%TAG` directives. libyaml compares each with all others, and copies its
+/// prefix for every use.
 const MAX_DIRECTIVES: usize = 1024;
 
 pub(crate) enum Event {
@@ -24,13 +25,14 @@ pub(crate) enum Event {
     },
     SequenceStart(Option<String>),
     MappingStart(Option<String>),
-    /// Of a sequence or a mapping.
+    /// The end of a sequence or a mapping.
     End,
     Other,
 }
 
 pub(crate) struct Events<'a> {
-    /// From a `Box`. It points to itself, so it never moves and no reference to it is kept.
+    /// An owned pointer from a `Box`. The parser points into itself, so it never moves and no
+    /// reference to it is kept.
     parser: *mut sys::yaml_parser_t,
     input: &'a str,
 }
@@ -78,7 +80,7 @@ impl<'a> Events<'a> {
             )
         };
         let mut problem = problem.unwrap_or_else(|| "invalid YAML".to_owned());
-        // The parser may notice a line later.
+        // The parser may report the problem a line late, so check the context's line too.
         let marks = [parser.problem_mark, parser.context_mark]
             .map(|mark| self.input.lines().nth(mark.line as usize));
         problem.extend(marks.into_iter().flatten().find_map(invisible_cause));

@@ -8,7 +8,7 @@ use crate::tree::{Kind, Tree};
 
 const MAX_WARNINGS: usize = 100;
 
-/// At most 100 of each, by line.
+/// The warnings about a manifest's keys: at most 100 of each kind, sorted by line.
 #[derive(Debug, Default)]
 pub struct KeyWarnings {
     /// Keys that a mapping sets twice, as `line 9: key "foo" already set in map`. Overriding a merged key is not a duplicate.

@@ -59,7 +59,7 @@ pub(crate) fn is_ambiguous(text: &str) -> bool {
     }
 }
 
-/// What fits an `int64` or a `uint64`, in base 2, 8, 10 or 16.
+/// Parses an integer that fits an `int64` or a `uint64`, in base 2, 8, 10 or 16.
 fn integer(text: &str) -> Option<Scalar<'static>> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (radix, digits) = match unsigned.as_bytes() {

@@ -8,7 +8,7 @@ use crate::tree::{Kind, Node, Tree};
 #[derive(Debug, PartialEq, Eq)]
 pub struct Setting {
     pub key: String,
-    /// From 1.
+    /// The key's line, counted from 1.
     pub line: u32,
     /// Null, a string, a list of such values, or an empty object for any mapping.
     pub value: Value,

@@ -1,4 +1,5 @@
-//! What kube-apiserver makes of each input, the limits, and that what is written reads back.
+//! Compares each input with kube-apiserver's result, checks the limits, and round-trips what is
+//! written.
 
 use std::collections::BTreeMap;
 

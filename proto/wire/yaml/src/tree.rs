@@ -47,7 +47,7 @@ impl Node {
     };
 }
 
-/// What a node expands to.
+/// A node's size and depth with its aliases expanded.
 #[derive(Clone, Copy)]
 struct Extent {
     bytes: usize,
@@ -204,7 +204,7 @@ impl<'a> Tree<'a> {
         })
     }
 
-    /// A scalar as it was written; nothing for a collection.
+    /// A scalar's text as it was written, or `None` for a collection.
     pub(crate) fn text(&self, node: Node) -> Option<&str> {
         matches!(node.kind, Kind::Plain | Kind::String)
             .then(|| &self.text[node.start as usize..node.end as usize])

@@ -124,7 +124,8 @@ impl<'de> Deserializer<'de> for Reader<'_, '_> {
         let mut entries = Vec::new();
         let merged = self.tree.entries(self.node, &mut entries)?;
         entries.reverse();
-        // Overriding is what a merge is for. Without one, the type decides whether a key may repeat.
+        // A merge exists to override keys, so drop the duplicates. Without one, the type decides
+        // whether a key may repeat.
         if merged {
             let mut seen = HashSet::new();
             entries.retain(|[key, _]| seen.insert(self.tree.text(*key)));

@@ -122,7 +122,8 @@ fn is_printable(c: char) -> bool {
         )
 }
 
-/// Several lines that a `|` block keeps exactly, without an indentation or `+` indicator.
+/// Whether the text has several lines that a `|` block keeps exactly, without an indentation or `+`
+/// indicator.
 fn is_literal(text: &str) -> bool {
     text.contains('\n')
         && !text.starts_with([' ', '\n'])
@@ -132,7 +133,8 @@ fn is_literal(text: &str) -> bool {
 }
 
 fn string(out: &mut String, text: &str) {
-    // Timestamps, base 60, and numbers too large for this reader but not for others.
+    // Other readers take these for timestamps, base 60 numbers, or numbers too large for this
+    // reader.
     let numeric = text.starts_with(|c: char| c.is_ascii_digit())
         && (text.contains(':') || text.get(4..5) == Some("-") || text.starts_with("0x"))
         || text.parse::<f64>().is_ok();
