@@ -1,4 +1,5 @@
-//! The only deserializer that the Kubernetes types are compiled for. Its generic methods stay small, since each type has a copy.
+//! The only deserializer that the Kubernetes types are compiled for. Its generic methods stay
+//! small, since each type gets its own copy of them.
 
 use std::borrow::Cow;
 
@@ -32,7 +33,8 @@ impl<'s, 'de> Deserializer<'s, 'de> {
         }
     }
 
-    /// Returns whether the fields have names. Releases up to 0.4.0 accepted those of a PodPreset as a list.
+    /// Opens a struct, and returns false if its fields come as a list, which releases up to 0.4.0
+    /// accepted for a PodPreset.
     #[inline(never)]
     fn open_struct(&mut self, name: &str, expected: &dyn Expected) -> Result<bool> {
         match (self.source.value()?, name) {

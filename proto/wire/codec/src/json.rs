@@ -1,4 +1,5 @@
-//! The entry points. They are generic only to select a type's compiled functions.
+//! The public decoding and encoding functions. They are generic only to select a type's precompiled
+//! functions.
 
 use serde_json::{Error, Value};
 
@@ -35,7 +36,8 @@ pub fn from_source<T: Codec>(source: &mut dyn Source<'_>) -> Result<T, Error> {
     (T::COMPILED.decode)(source)
 }
 
-/// Decodes a value by way of its bytes, which costs a little time and saves a second decoder.
+/// Decodes a `Value` by serializing it first, which costs a little time but avoids compiling a
+/// second decoder.
 pub fn from_value<T: Codec>(value: &Value) -> Result<T, Error> {
     from_slice(&bytes_of(value)?).map_err(without_position)
 }
@@ -45,7 +47,8 @@ fn bytes_of(value: &Value) -> Result<Vec<u8>, Error> {
     serde_json::to_vec(value)
 }
 
-/// Offsets in the temporary bytes mean nothing to the caller.
+/// Strips the position from an error, since offsets in the temporary bytes mean nothing to the
+/// caller.
 fn without_position(error: Error) -> Error {
     let text = error.to_string();
     let text = text

@@ -11,11 +11,11 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
-/// The same as serde_json's.
+/// The nesting limit, the same as serde_json's.
 const MAX_DEPTH: usize = 127;
-/// serde_json scans longer strings faster.
+/// Strings longer than this are left to serde_json, which scans them faster.
 const SHORT_STRING: usize = 96;
-/// So many digits cannot overflow.
+/// A number with at most this many digits cannot overflow.
 const SHORT_NUMBER: usize = 18;
 
 #[derive(Default)]
@@ -67,7 +67,7 @@ impl<'a> JsonSource<'a> {
         Error::custom("malformed JSON")
     }
 
-    /// Consumes white space.
+    /// Skips white space, and returns the remaining input.
     fn rest(&mut self) -> &'a [u8] {
         let rest = trim(&self.json[self.at..]);
         self.at = self.json.len() - rest.len();
@@ -100,6 +100,7 @@ impl<'a> JsonSource<'a> {
         Ok(true)
     }
 
+    /// Lets serde_json parse the next value.
     fn delegate<T: Deserialize<'a>>(&mut self) -> Result<T> {
         let mut values = serde_json::Deserializer::from_slice(self.rest()).into_iter();
         let Some(Ok(value)) = values.next() else {

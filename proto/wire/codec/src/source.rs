@@ -1,4 +1,5 @@
-//! The tokens that typed objects are decoded from. A new format or check is a [`Source`], and compiles no second decoder.
+//! The token stream that typed objects are decoded from. A new format or check implements
+//! [`Source`], so that no second decoder is compiled.
 
 use std::borrow::Cow;
 
@@ -16,7 +17,7 @@ pub enum Token<'a> {
     Object,
 }
 
-/// The next value, as far as it can stand for an absent one.
+/// A preview of the next value, which only tells whether it is null or empty.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Peeked {
     Null,

@@ -1,11 +1,17 @@
-//! A flat index over compact JSON, for walking and comparing values without building a tree.
+//! A *tape* is a flat index over compact JSON, for walking and comparing values without building a
+//! tree. It has one token for each value, in document order, and each token knows where its
+//! descendants end:
 //!
-//! It is made for JSON that this program wrote. It is not a validator, but it never panics.
+//! ```text
+//! {"a":[1,2],"b":3}   tokens: 0 {...}, 1 "a":[...], 2 1, 3 2, 4 "b":3   token 1 has next = 4
+//! ```
+//!
+//! It is meant for JSON that this program wrote. It is not a validator, but it never panics.
 
 use std::cmp::Ordering;
 use std::sync::LazyLock;
 
-/// serde_json parses no deeper either.
+/// The nesting limit, the same as serde_json's.
 const MAX_DEPTH: usize = 128;
 
 /// The values of a document, each before its children.
@@ -25,7 +31,8 @@ struct Token {
 }
 
 impl<'a> Tape<'a> {
-    /// Returns `None` for white space and for deep nesting.
+    /// Indexes `json`. Returns `None` if it has white space between tokens, or is nested too
+    /// deeply.
     pub fn new(json: &'a [u8]) -> Option<Self> {
         u32::try_from(json.len()).ok()?;
         let mut tape = Self {

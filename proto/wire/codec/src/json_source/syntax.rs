@@ -1,4 +1,5 @@
-//! Has serde_json describe a syntax error. A `Value` would take memory, and `IgnoredAny` checks neither depth nor strings.
+//! Checks syntax with serde_json, only to get its error message. A `Value` would take memory, and
+//! `IgnoredAny` checks neither depth nor strings.
 
 use std::fmt;
 

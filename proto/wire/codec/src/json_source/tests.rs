@@ -57,7 +57,7 @@ fn compare<T: Codec + DeserializeOwned + PartialEq + Debug>(json: &[u8]) {
         serde_json::from_slice::<T>(&without_negative_year(json)),
     ) {
         (Ok(ours), Ok(theirs)) => assert_eq!(ours, theirs, "{shown}"),
-        // Of a wrong type and a syntax error, either may be reported.
+        // If a document has both a wrong type and a syntax error, either may be reported.
         (Err(ours), Err(theirs)) => {
             let is_syntax_error = super::syntax::check(json)
                 .is_err_and(|syntax| ours.to_string() == syntax.to_string() || theirs.is_data());
