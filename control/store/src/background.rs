@@ -1,4 +1,5 @@
-//! The store's background work: the disk thread, the proposer, leadership tracking and housekeeping. It ends with the store.
+//! Starts the store's background work: the disk thread, the proposer, leadership tracking and housekeeping. All of it
+//! stops when the store is dropped.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -36,16 +37,17 @@ use crate::txn::Epoch;
 
 const HOUSEKEEPING: Duration = Duration::from_secs(5);
 /// The interval at which the watch history and the caches shrink.
-const SHRINK: Duration = Duration::from_secs(1);
-/// Between two looks for old events, in rounds of the above.
-const EXPIRE: u64 = 60;
-/// How often a leader with a full disk tries to let another lead.
+const SHRINK_EVERY: Duration = Duration::from_secs(1);
+/// Old watch events are expired once in this many ticks of `SHRINK_EVERY`.
+const EXPIRE_EVERY_TICKS: u64 = 60;
+/// How often a leader with a full disk tries to transfer its leadership.
 const HAND_OVER_EVERY: Duration = Duration::from_secs(60);
-/// How often it is looked whether a leader is there.
-const CONTACT: Duration = Duration::from_millis(500);
+/// The interval at which contact with a leader is checked.
+const CONTACT_CHECK_EVERY: Duration = Duration::from_millis(500);
 
 const MAINTAIN_VIEWS: Duration = Duration::from_secs(10);
-/// A view that nobody reads for an hour of changes is dropped, or sooner under heavy writes.
+/// A view is dropped after this many maintenance rounds without a read. That is an hour while objects change, and less
+/// under heavy writes.
 const VIEW_IDLE_ROUNDS: u32 = 360;
 
 /// Tasks that are stopped when this is dropped.
@@ -80,12 +82,12 @@ impl Drop for Owned {
     }
 }
 
-/// Reads a data directory without holding up an async worker.
+/// Opens a data directory on a blocking thread, so that no async worker waits for it.
 pub(crate) async fn open_blocking(config: StoreConfig) -> Result<Recovered, OpenError> {
     blocking(config, open).await
 }
 
-/// The same for one whose objects are another replica's.
+/// Like `open_blocking`, but replaces unreadable objects with those `received` from another replica.
 pub(crate) async fn mend_blocking(
     config: StoreConfig,
     received: Received,
@@ -107,19 +109,19 @@ async fn blocking(
     })
 }
 
-/// Starts the disk thread. The receiver learns when it has ended and let go of the disk.
+/// Starts the disk thread. The returned receiver resolves once the thread has exited and closed the database.
 pub(crate) fn start_disk(writer: Writer) -> io::Result<(IoHandle, oneshot::Receiver<()>)> {
     let (jobs, queue) = disk::queue();
     let (ended, end) = oneshot::channel();
     caravel_host::spawn_thread("raft-io", move || {
         disk::run(writer, queue);
-        // Nobody may be waiting for it.
+        // The receiver may have been dropped.
         let _ = ended.send(());
     })?;
     Ok((IoHandle::Thread(Arc::new(jobs)), end))
 }
 
-/// The disk thread's work as a task, in simulated time.
+/// Runs the disk thread's loop as a task, in simulated time.
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) fn start_simulated_disk(owned: &Owned, writer: Writer, latency: Latency) -> IoHandle {
     // Only the simulator uses this. As in the thread's queue, `Limits::proposals` bounds what is in flight.
@@ -150,7 +152,8 @@ pub(crate) async fn start_survey(owned: &Owned, survey: Survey) {
     }
 }
 
-/// Follows openraft's server metrics, which change with every append, so that only one task wakes that often.
+/// Republishes openraft's server metrics when the vote, the role or the membership changes. The original changes with
+/// every append, and this way only one task wakes that often.
 pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
     let mut metrics = raft.server_metrics();
     let (sender, roles) = watch::channel(metrics.borrow_and_update().clone());
@@ -164,7 +167,8 @@ pub(crate) fn start_roles(owned: &Owned, raft: &Raft) -> Roles {
     roles
 }
 
-/// Keeps `leadership` true: this replica leads, and has applied an entry of its own reign.
+/// Keeps `leadership` up to date. It holds the epoch while this replica is the leader and has applied an entry of that
+/// epoch, and `None` otherwise.
 pub(crate) fn start_leadership(
     owned: &Owned,
     mut metrics: Roles,
@@ -197,9 +201,9 @@ pub(crate) fn start_leadership(
     });
 }
 
-/// Raft's clock stands still while this replica is the whole cluster: nobody waits for a heartbeat of it then, and those
-/// are most of what an idle server costs.
-pub(crate) fn start_resting(owned: &Owned, raft: Raft, mut metrics: Roles) {
+/// Stops Raft's ticker while this replica is the leader and the only member. No follower needs heartbeats then, and
+/// they are most of an idle server's CPU use.
+pub(crate) fn start_ticker_control(owned: &Owned, raft: Raft, mut metrics: Roles) {
     owned.spawn("ticker", async move {
         loop {
             let alone = {
@@ -225,11 +229,12 @@ pub(crate) struct LeaderContact {
     pub detector: Arc<Detector>,
     pub contact: watch::Sender<bool>,
     pub leaders: Arc<AtomicU64>,
-    /// Since when this replica leads, within a tick.
+    /// When this replica became the leader, accurate to one tick of `CONTACT_CHECK_EVERY`.
     pub led: Arc<Mutex<Option<Instant>>>,
 }
 
-/// Keeps `contact` true: a leader was heard within `within`, or this replica leads and a majority answered within it.
+/// Keeps `contact` up to date. It is true if this replica has heard from a leader within `within`, or is the leader and
+/// a quorum has responded within that time.
 pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, within: Duration) {
     owned.spawn("contact", async move {
         let LeaderContact {
@@ -241,7 +246,7 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
         let metrics = raft.metrics();
         let begun = Instant::now();
         let (mut last, mut last_contact) = (None, begun);
-        let mut tick = interval(CONTACT);
+        let mut tick = interval(CONTACT_CHECK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
@@ -273,9 +278,9 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
             // A leader that has just stepped down has not heard its successor yet.
             let silent = silent.min(last_contact.elapsed());
             last_contact = Instant::now() - silent;
-            let is = silent < within;
-            if contact.send_if_modified(|was| std::mem::replace(was, is) != is) {
-                if is {
+            let has_contact = silent < within;
+            if contact.send_if_modified(|was| std::mem::replace(was, has_contact) != has_contact) {
+                if has_contact {
                     tracing::info!("in contact with a leader that has quorum");
                 } else if metrics.borrow_watched().state != ServerState::Shutdown {
                     tracing::warn!(?silent, "no contact with a leader that has quorum");
@@ -289,7 +294,7 @@ pub(crate) fn start_contact(owned: &Owned, raft: Raft, seen: LeaderContact, with
 pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<Mutex<Tail>>) {
     let (hub, applied) = (served.hub.clone(), served.applied.subscribe());
     owned.spawn("housekeeping", async move {
-        let mut tick = interval(SHRINK);
+        let mut tick = interval(SHRINK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut applied_before = 0;
         for round in 1_u64.. {
@@ -298,14 +303,14 @@ pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<
             cache::sweep(round);
             tail.lock().release(applied_before);
             applied_before = applied.borrow().map_or(0, |applied| applied.index);
-            if round.is_multiple_of(EXPIRE) {
+            if round.is_multiple_of(EXPIRE_EVERY_TICKS) {
                 hub.expire(Instant::now());
             }
         }
     });
 }
 
-/// Has the disk thread check for unused space.
+/// Periodically tells the disk thread to check for unused disk space.
 pub(crate) fn start_reclaim(
     owned: &Owned,
     served: Arc<SharedState>,
@@ -356,7 +361,8 @@ pub(crate) fn start_elections(owned: &Owned, raft: Raft, roles: Roles, detector:
     owned.spawn("election", election::run(raft, roles, detector));
 }
 
-/// A leader whose disk is full lets another lead, if one can. Now and then only: the other's may be full, too.
+/// Transfers the leadership to another voter while this leader's disk is full. Attempts are `HAND_OVER_EVERY` apart,
+/// because the other disk may be full too.
 pub(crate) fn start_hand_over(owned: &Owned, members: Members, alarm: Alarm) {
     owned.spawn("hand-over", async move {
         let raft = &members.raft;

@@ -1,9 +1,14 @@
-//! Backups: the whole state in one encrypted file, and a new store begun from it.
+//! Backups: writes the whole state to one encrypted file, and restores a new datastore from such a file.
 //!
-//! A file is a readable head, encrypted pieces in order, and a checksum of everything before it, so that damage is found
-//! without a key and nothing can be read or forged without one. A restored store is a new cluster of one server: it has
-//! a number of its own, so that no server of the old one is heard, and its revisions continue far above the backup's, so
-//! that every client lists again.
+//! ```text
+//! magic | header (plain JSON) | encrypted chunk | ... | end mark | SHA-256
+//! ```
+//!
+//! The checksum covers everything before it, so damage is detected without a key. The objects cannot be read or forged
+//! without one.
+//!
+//! A restored datastore is a new cluster of one server. It gets a new cluster ID, so that it rejects the servers of the
+//! old cluster. Its revisions continue far above the backup's, so that every client lists again.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -36,14 +41,14 @@ pub use survivor::Survivor;
 
 const MAGIC: &[u8; 8] = b"CRVBACK\x01";
 const TREE: &str = "backup";
-/// No piece is longer: a frame of a transfer and its encrypt.
-const LONGEST: u32 = 5 << 20;
+/// The maximum length of a chunk: one snapshot frame plus the overhead of encryption.
+const MAX_CHUNK: u32 = 5 << 20;
 /// Objects in memory are handed to a restore in batches of about this many bytes.
 const BATCH: usize = 512 << 10;
 /// How far a restored store's revisions lie above the backup's, unless the caller chooses them.
 pub const REVISIONS_APART: u64 = 1_000_000_000;
 
-/// What a backup says of itself without a key.
+/// The unencrypted header of a backup file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BackupHead {
@@ -93,7 +98,8 @@ pub enum BackupError {
     Open(#[from] OpenError),
 }
 
-/// A backup's bytes, piece by piece. Made while the state goes on changing; what it holds is `image` and nothing later.
+/// Returns the bytes of a backup of `image`, one chunk at a time. The store may keep changing meanwhile: no later write
+/// is included.
 pub(crate) fn pieces(
     image: Image,
     head: &BackupHead,
@@ -134,7 +140,7 @@ pub(crate) fn pieces(
     }))
 }
 
-/// Reads and checks a head.
+/// Reads and parses a backup's header, which needs no key.
 ///
 /// # Errors
 /// See [`BackupError`].

@@ -1,4 +1,4 @@
-//! The catalog of kinds that belongs to a state: worked out of the definitions in it, and kept until one of them changes.
+//! Caches the catalog of served kinds. It is derived from a state's CRDs, and rebuilt only when one of them changes.
 
 use caravel_api::Catalog;
 use caravel_api::catalog::Stored;
@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::entry::Objects;
 
-/// The last catalog, and the definitions that it was made of. Shared by all states of one store.
+/// The most recent catalog, and the CRDs that it was built from. Shared by all states of one store.
 #[derive(Default)]
 pub(crate) struct Catalogs(Mutex<Option<(Objects, Catalog)>>);
 

@@ -1,4 +1,4 @@
-//! What a store is opened with, and its limits. Every limit of the store is named here.
+//! The store's configuration: its directories, Raft's timing, and resource limits.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,36 +14,38 @@ use crate::watch::RingLimits;
 pub enum BackendKind {
     /// On disk.
     Sled,
-    /// Nowhere: for tests and simulations.
+    /// In memory, so nothing survives a restart. For tests and simulations.
     Memory,
 }
 
-/// What a store is opened with.
+/// The settings with which a store is opened.
 #[derive(Clone, Debug)]
 pub struct StoreConfig {
     /// Directory of the database and its guard file; created at the first start.
     pub dir: PathBuf,
-    /// Directory of the keys that everything durable is encrypted with; created (0600) at the first start. Must not
-    /// lie in `dir`: whoever copies the data must not get the keys with it.
+    /// Directory of the keys for encryption at rest; the first key is created (0600) at the first start. It must be
+    /// outside `dir`, so that a copy of the data does not include the keys.
     pub keys_dir: PathBuf,
     pub backend: BackendKind,
-    /// The number that a new disk gets. A disk that has one keeps it; a number is never given to another disk.
+    /// The Raft node ID for a new data directory. An existing directory keeps its ID, and an ID is never reused for
+    /// another one.
     pub node_id: u64,
-    /// The cluster that a new disk belongs to; a new one of its own where none is named.
+    /// The cluster ID for a new data directory, or `None` to generate one. An existing directory with another ID is
+    /// refused.
     pub cluster: Option<u128>,
-    /// Where other replicas reach this one; kept in the membership.
+    /// The address at which other replicas reach this one. It is stored in the Raft membership.
     pub address: String,
-    /// Begin a new cluster of this one voter when the directory is empty. Without it an empty replica waits to be added.
+    /// Whether an empty directory starts a new cluster with this replica as its only voter. If not, an empty replica
+    /// waits to be added to a cluster.
     pub bootstrap: bool,
     pub timing: Timing,
     pub limits: Limits,
     pub rings: RingLimits,
-    /// The highest level that this replica supports. Lower than the program's only in tests, where it plays an older
-    /// release.
+    /// The highest feature level that this replica supports. Only tests lower it, to imitate an older release.
     pub supports: Level,
     /// Whether this is an upgrade that may be rolled back, so that the disk must stay readable for the earlier release (ADR 57).
     pub is_on_trial: bool,
-    /// Where to write down each state, in tests.
+    /// Records a digest of the state after each entry, for tests that compare replicas.
     pub digests: Option<Digests>,
     /// The objects that are not loaded. Only this crate can set it.
     pub stubs: Option<Arc<Stubs>>,
@@ -52,7 +54,8 @@ pub struct StoreConfig {
 impl StoreConfig {
     /// A single voter on disk with default limits.
     pub fn single(dir: impl Into<PathBuf>, keys_dir: impl Into<PathBuf>) -> Self {
-        // Nobody waits for a lone voter's heartbeat, and it asks for its own vote at once; an idle one should rest.
+        // A single voter has no follower that waits for heartbeats, and elects itself at once. Long timers therefore
+        // only save CPU.
         let timing = Timing {
             heartbeat: Duration::from_millis(500),
             election_min: Duration::from_millis(1500),
@@ -77,9 +80,9 @@ impl StoreConfig {
         }
     }
 
-    /// A single voter that forgets everything when dropped.
+    /// A single voter that keeps its data in memory only.
     pub fn memory() -> Self {
-        // A log that is gone with the process need not be long.
+        // This log is never replayed or replicated, so it can be short.
         let limits = Limits {
             log_bytes: 256 << 10,
             tail_bytes: 4 << 20,
@@ -93,7 +96,7 @@ impl StoreConfig {
     }
 }
 
-/// Raft's clock. One setting for the whole cluster.
+/// Raft's timers and the store's timeouts. All servers of a cluster use the same values.
 #[derive(Clone, Copy, Debug)]
 pub struct Timing {
     pub heartbeat: Duration,
@@ -103,7 +106,7 @@ pub struct Timing {
     pub commit: Duration,
     /// How long a write or a consistent read waits for a leader while there is none.
     pub leader_within: Duration,
-    /// A replica that has heard no leader for this long is out of touch.
+    /// A replica that has not heard from a leader for this long has lost contact (see `Store::contact`).
     pub contact: Duration,
     /// How long sending a whole snapshot to another replica may take.
     pub snapshot: Duration,
@@ -114,19 +117,21 @@ pub struct Timing {
 }
 
 impl Timing {
-    /// Milliseconds between heartbeats, and the least after which a silent leader is replaced, where nothing else is said.
+    /// The default heartbeat interval and minimum election timeout, in milliseconds.
     pub const HEARTBEAT_MS: u64 = 65;
     pub const ELECTION_MS: u64 = 330;
     /// The most that a peer's distance adds to its timeout.
     pub(crate) const MAX_ALLOWANCE: Duration = Duration::from_secs(3);
 
-    /// How long a heartbeat or a vote may take: longer than any peer may be silent.
+    /// The deadline of a heartbeat or vote request. It is longer than the failure detector's timeout for any peer.
     pub(crate) fn deadline(&self) -> Duration {
         self.election_min + self.election_max + Timing::MAX_ALLOWANCE
     }
 
-    /// A follower waits the most for a leader that it had, and then a random part between the least and the most: 0.8 to 1 s by
-    /// default, about what etcd's one time-out of 1 s comes to.
+    /// Derives all timers from a heartbeat interval and a minimum election timeout.
+    ///
+    /// A follower waits `election_max` for a silent leader, and then a random time between `election_min` and
+    /// `election_max` before it campaigns. That is 0.8 to 1 s by default, close to etcd's election timeout of 1 s.
     #[must_use]
     pub fn of(heartbeat_ms: u64, election_ms: u64) -> Self {
         Timing {
@@ -149,12 +154,12 @@ impl Default for Timing {
     }
 }
 
-/// Bounds of what is under way and of what is kept.
+/// Limits on writes in flight, on the log, and on caches.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Transactions waiting to be acknowledged; past it they are refused with `Busy`.
+    /// The most transactions that may be in flight. Further ones are refused with `Busy`.
     pub proposals: usize,
-    /// Bytes of those.
+    /// The most bytes of transactions that may be in flight.
     pub proposal_bytes: usize,
     /// Bytes of transactions that one log entry carries (a larger single transaction has an entry to itself).
     pub entry_bytes: usize,
@@ -162,7 +167,7 @@ pub struct Limits {
     pub log_bytes: u64,
     /// The interval at which the log is trimmed. Entries that are removed soon need not be moved from a journal to sled.
     pub trim_every: Duration,
-    /// Bytes of the log's end kept in memory, at most.
+    /// The most bytes of recent log entries that are kept in memory.
     pub tail_bytes: usize,
     /// sled's page cache. It serves only writes, since objects are read from memory.
     pub cache_bytes: u64,
@@ -173,7 +178,7 @@ pub struct Limits {
 /// When disk space is returned (ADR 56).
 #[derive(Clone, Copy, Debug)]
 pub struct Reclaim {
-    /// Between two checks.
+    /// The interval between checks for unused space.
     pub every: Duration,
     /// Fewer unused bytes are not worth a defragmentation. A journal may have twice as many.
     pub min_waste: u64,
@@ -194,15 +199,16 @@ impl Default for Reclaim {
 /// When objects are written to sled. The log has their changes already, and a start replays those that are not written.
 #[derive(Clone, Copy, Debug)]
 pub struct WriteBehind {
-    /// The changes of one object within this time are written once.
+    /// How long a checkpoint collects changes. An object that changes several times within it is written once.
     pub span: Duration,
     /// The objects on disk lag by at least this time, so that the replay rebuilds that much watch history.
     pub lag: Duration,
-    /// Past so many bytes of changes they do not wait any longer.
+    /// Once this many bytes of changes are pending, they are written regardless of `span` and `lag`.
     pub bytes: usize,
-    /// Bytes written between two flushes, more when much waits: a commit waits for them.
+    /// The bytes of objects written in one step, which the next commit may have to wait for. Steps grow with the
+    /// backlog.
     pub step: usize,
-    /// Between two steps that no flush separates.
+    /// The pause between two steps, unless a flush comes first.
     pub pace: Duration,
 }
 

@@ -1,7 +1,7 @@
-//! One object at one revision, as it is served: JSON with its revision in place, and what is known without decoding.
+//! An entry: one stored object at one revision, as its served JSON and its parsed metadata.
 //!
-//! Typed forms are decoded on demand and kept in a cache bounded in bytes for the whole process. What cannot be
-//! decoded is an error, never "absent".
+//! Typed forms are decoded on demand, and kept in a process-wide cache that is bounded in bytes. An object that cannot
+//! be decoded is an error, and is never reported as absent.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -18,18 +18,18 @@ pub(crate) mod decoded_size;
 
 /// The decoded size from which an object is large.
 const LARGE: usize = 1 << 20;
-/// No JSON grows more when it is decoded.
+/// The largest factor by which JSON grows when it is decoded.
 const MAX_EXPANSION: usize = 256;
 
-/// Bytes of all objects in memory, present and past, and of the frames made of them; whoever keeps them.
-/// Each charge remembers its counter, since a simulation may drop it on another host.
+/// The bytes of all objects in memory, current or superseded, and of the watch frames that were encoded from them. Each
+/// allocation remembers its counter, since a simulation may drop it on another host.
 static HELD: PerHost<AtomicU64> = PerHost::new(AtomicU64::default);
 
 pub(crate) fn held() -> u64 {
     HELD.load(Ordering::Relaxed)
 }
 
-/// Bytes that count as held until their last copy is gone.
+/// Bytes that count towards `HELD` until their last reference is dropped.
 pub(crate) struct Held {
     bytes: Bytes,
     counter: &'static AtomicU64,
@@ -58,7 +58,7 @@ impl Drop for Held {
     }
 }
 
-/// A label, an owner or a finalizer in [`Meta`].
+/// The estimated bytes of a label, an owner or a finalizer in [`Meta`].
 const META_ITEM: usize = 128;
 
 /// A stored object cannot be read as the kind it is kept under.
@@ -83,7 +83,7 @@ pub struct Entry {
     /// The object at its storage version, `metadata.resourceVersion` filled in.
     pub json: Bytes,
     slot: (u32, u32),
-    /// The selectable fields that were asked for, newest first.
+    /// The selectable fields that have been computed, newest first.
     pub(crate) fields: Mutex<Box<[CachedField]>>,
     counter: &'static AtomicU64,
     was_decoded: AtomicBool,
@@ -92,7 +92,7 @@ pub struct Entry {
     forms: Mutex<Vec<cache::Cached>>,
 }
 
-/// Identity: an entry is immutable, and states share those that did not change.
+/// Compares addresses: an entry is immutable, and states share the entries that did not change.
 impl PartialEq for Entry {
     fn eq(&self, other: &Self) -> bool {
         std::ptr::eq(self, other)
@@ -106,7 +106,7 @@ impl Drop for Entry {
     }
 }
 
-/// Short labels take ten times their JSON.
+/// Estimates the memory of parsed metadata. Short labels take ten times the size of their JSON.
 pub(crate) fn meta_size(meta: &Meta) -> usize {
     (meta.labels.len() + meta.owners.len() + meta.finalizers.len()) * META_ITEM
 }
@@ -124,12 +124,12 @@ impl std::fmt::Debug for Entry {
 }
 
 impl Entry {
-    /// `object` under `key`, stamped with `revision`.
+    /// Creates an entry, and writes `revision` into the object's `resourceVersion`.
     pub(crate) fn new(key: Key, revision: Revision, object: &Encoded) -> Self {
         Entry::stamped(key, revision, object.stamped(revision))
     }
 
-    /// An object whose slot holds `revision` already.
+    /// Creates an entry from an object whose `resourceVersion` is already `revision`.
     pub(crate) fn stamped(key: Key, revision: Revision, object: Encoded) -> Self {
         // Objects are at most MAX_OBJECT bytes, so offsets fit.
         let slot = (object.slot.start as u32, object.slot.end as u32);
@@ -156,7 +156,7 @@ impl Entry {
             .downcast_ref()
     }
 
-    /// What to put back to change nothing: the same object, ready for another revision.
+    /// Returns the unchanged object in the form that a transaction writes.
     pub fn encoded(&self) -> Encoded {
         Encoded {
             json: self.json.clone(),

@@ -62,12 +62,12 @@ impl Drop for CachedFrame {
     }
 }
 
-/// One change.
+/// One change of one object, with its cached watch frames.
 #[derive(Debug)]
 pub struct Event {
     pub kind: EventKind,
     pub revision: Revision,
-    /// The object after the change; for a deletion the last object, at the revision of the deletion.
+    /// The object after the change. For a deletion, it is the last version with the revision of the deletion.
     pub entry: Arc<Entry>,
     /// The object before the change.
     pub previous: Option<Arc<Entry>>,
@@ -97,7 +97,8 @@ impl Event {
         }
     }
 
-    /// `{"type":..,"object":..}` and a newline, at the storage version. The first caller's `object` gives the JSON as it is served.
+    /// Returns the JSON watch frame at the storage version: `{"type":..,"object":..}` and a newline. Unless the frame
+    /// is cached, `object` is called for the JSON as it is served.
     pub fn frame(&self, object: impl FnOnce() -> Bytes) -> Bytes {
         self.frame
             .lock()
@@ -106,7 +107,7 @@ impl Event {
             .clone()
     }
 
-    /// It does not wait for a watcher that is encoding the frame.
+    /// Whether the JSON frame is cached. It does not wait for a watcher that is encoding the frame.
     pub fn has_frame(&self) -> bool {
         self.frame.try_lock().is_some_and(|frame| frame.is_some())
     }
@@ -140,7 +141,8 @@ impl Event {
         }
     }
 
-    /// The bytes of its objects that are neither current nor a later event's `previous`.
+    /// The bytes of superseded objects that only this event keeps in memory: the previous version, and a deleted
+    /// object.
     pub(crate) fn retained(&self) -> usize {
         let deleted = (self.kind == EventKind::Deleted).then_some(&self.entry);
         let entries = self.previous.iter().chain(deleted);
@@ -159,7 +161,7 @@ impl Event {
     }
 }
 
-/// A watch frame of a type, such as `ADDED`, around an object's JSON.
+/// Wraps an object's JSON in a watch frame of the type `event`, such as `ADDED`.
 pub fn frame(event: &str, object: &[u8]) -> Bytes {
     let parts: [&[u8]; 5] = [
         b"{\"type\":\"",

@@ -1,8 +1,14 @@
-//! The key ring: what everything durable is encrypted with, in a directory of its own, never in the data directory or a backup.
+//! The key ring for encryption at rest. It has a directory of its own, and is never part of the data directory or of a
+//! backup.
 //!
-//! One file per key, readable by the owner only, and one that names the key for new records. A key is written whole or
-//! not at all, is never overwritten, and is never thrown away: one that no record of this server needs is put aside
-//! (`retired/`), where only backups look for it. Which key a cluster uses is agreed on elsewhere.
+//! ```text
+//! store-2.key            one file per key, readable only by its owner
+//! current                the ID of the key that encrypts new records
+//! retired/store-1.key    a key that no record of this server needs
+//! ```
+//!
+//! A key is written atomically, and is never overwritten or deleted, because a backup may still need a retired key. The
+//! servers agree on the cluster's current key outside this module.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -18,11 +24,11 @@ use crate::disk::durable;
 
 pub mod retired;
 
-/// Bytes of a key.
+/// The length of a key in bytes.
 pub const KEY: usize = 32;
-/// Names the key for new records. Where it is missing, the highest is meant.
+/// The file that names the key for new records. If it is missing, the highest ID is current.
 const CURRENT: &str = "current";
-/// Keys that only backups may need.
+/// The subdirectory of the keys that only backups may need.
 const RETIRED: &str = "retired";
 
 /// Why the key ring cannot be used.
@@ -54,16 +60,16 @@ impl Held {
     }
 }
 
-/// The keys records are encrypted with; new ones with the current one.
+/// A server's encryption keys by ID. The current one encrypts new records, and any of them decrypts.
 pub struct KeyRing {
     keys: BTreeMap<u32, Held>,
     current: u32,
-    /// Where it is written down; `None` for state that is not either.
+    /// The keys directory, or `None` for a ring that exists only in memory.
     dir: Option<PathBuf>,
 }
 
 impl KeyRing {
-    /// A ring that is never written down.
+    /// A ring of one random key that is never stored.
     pub fn ephemeral() -> Self {
         Self::of(1, random())
     }
@@ -81,7 +87,7 @@ impl KeyRing {
         }
     }
 
-    /// The keys in `dir`. Where there is none, the first one is made if `create`.
+    /// Loads the keys in `dir`. If there is none and `create` is set, generates the first one.
     pub fn open(dir: &Path, create: bool) -> Result<Self, KeyError> {
         let mut keys = read_all(dir)?;
         if keys.is_empty() {
@@ -92,7 +98,7 @@ impl KeyRing {
             write_key(dir, 1, &key)?;
             keys.insert(1, key);
         } else if create {
-            // Whoever made the key may have been killed before its name was durable.
+            // The process that created the key may have been killed before it synced the directory.
             drop(sync_dir(dir));
         }
         let current = current(dir, &keys)?;
@@ -112,13 +118,13 @@ impl KeyRing {
         self.keys.get(&id).map(|held| &held.cipher)
     }
 
-    /// All keys as they are, to be handed to another server.
+    /// Returns the raw keys, to be sent to another server.
     pub fn bytes(&self) -> BTreeMap<u32, [u8; KEY]> {
         let keys = self.keys.iter();
         keys.map(|(id, held)| (*id, held.bytes)).collect()
     }
 
-    /// Takes a key in, on the disk when this returns. New records are encrypted as before.
+    /// Adds a key and stores it durably. The current key does not change.
     pub fn hold(&mut self, id: u32, key: [u8; KEY]) -> Result<(), KeyError> {
         if let Some(held) = self.keys.get(&id) {
             return match held.bytes == key {
@@ -147,7 +153,7 @@ impl KeyRing {
         Ok(())
     }
 
-    /// Puts a key aside that no record needs.
+    /// Moves a key that no record needs to `retired/`.
     pub fn retire(&mut self, id: u32) -> Result<(), KeyError> {
         if id == self.current || !self.keys.contains_key(&id) {
             return Err(KeyError::Unknown(id));
@@ -164,7 +170,7 @@ impl KeyRing {
         Ok(())
     }
 
-    /// A number that no key here has or ever had.
+    /// Returns an ID that no key of this ring has, including the retired ones.
     pub fn unused(&self) -> Result<u32, KeyError> {
         let retired = match &self.dir {
             Some(dir) => read_all(&dir.join(RETIRED))?,
@@ -175,7 +181,7 @@ impl KeyRing {
     }
 }
 
-/// A new key.
+/// Generates a key.
 #[must_use]
 pub fn random() -> [u8; KEY] {
     let mut key = [0; KEY];
@@ -183,7 +189,7 @@ pub fn random() -> [u8; KEY] {
     key
 }
 
-/// Tells keys of one number apart without telling them.
+/// Returns a hash that distinguishes keys with the same ID without revealing them.
 #[must_use]
 pub fn fingerprint(key: &[u8; KEY]) -> String {
     let mut sum = Sha256::new();
@@ -193,11 +199,11 @@ pub fn fingerprint(key: &[u8; KEY]) -> String {
     digest[..16].iter().map(|b| format!("{b:02x}")).collect()
 }
 
-/// Keeps keys that were handed over to a server that joins, and which of them is used. A key that is there already
-/// stays, and must be the same.
+/// Stores the cluster's keys on a joining server, with the ID of the current one. An existing key is kept, and must be
+/// identical.
 ///
 /// # Errors
-/// A directory that cannot be written, or a different key of the same number.
+/// The directory cannot be written, or it has a different key with the same ID.
 pub fn take_over(
     dir: &Path,
     keys: &BTreeMap<u32, [u8; KEY]>,
@@ -259,7 +265,8 @@ fn key_path(dir: &Path, id: u32) -> PathBuf {
     dir.join(format!("store-{id}.key"))
 }
 
-/// Never the file of another key. The name has the fingerprint only if another key has the number.
+/// Returns the path for a retired key, which is never another key's file. The name includes the fingerprint only if
+/// another key has the same ID.
 fn retired_path(dir: &Path, id: u32, key: &[u8; KEY]) -> PathBuf {
     let plain = key_path(&dir.join(RETIRED), id);
     let is_other = |path: &Path| path.exists() && key_bytes(path).ok().as_ref() != Some(key);
@@ -374,7 +381,7 @@ mod tests {
         take_over(dir.path(), &handed, 1).unwrap();
         let other = BTreeMap::from([(2, [3; KEY])]);
         assert!(take_over(dir.path(), &other, 2).is_err());
-        // A cluster of before there was a choice.
+        // A cluster from before key rotation names no current key.
         let early = tempfile::tempdir().unwrap();
         take_over(early.path(), &handed, 0).unwrap();
         assert_eq!(KeyRing::open(early.path(), false).unwrap().current(), 2);

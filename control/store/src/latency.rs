@@ -1,17 +1,17 @@
-//! How long things take, counted in fixed buckets: cheap enough for every flush and every commit.
+//! Latency histograms with fixed buckets, which are cheap enough to update for every flush and commit.
 //!
-//! Whoever serves metrics reads a copy; nothing here knows of a metrics format.
+//! The metrics endpoint reads a copy. This module knows no exposition format.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Upper bounds in seconds; what is longer is counted in the total only. Those of etcd's disk metrics.
+/// The buckets' upper bounds in seconds, as in etcd's disk metrics. Longer durations count only towards the total.
 pub const BOUNDS: [f64; 14] = [
     0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064, 0.128, 0.256, 0.512, 1.024, 2.048, 4.096,
     8.192,
 ];
 
-/// Durations, counted. Shared by whoever measures and whoever reads.
+/// A histogram that can be updated and read concurrently.
 #[derive(Debug, Default)]
 pub(crate) struct Durations {
     buckets: [AtomicU64; BOUNDS.len()],
@@ -19,10 +19,10 @@ pub(crate) struct Durations {
     micros: AtomicU64,
 }
 
-/// A copy of what was counted.
+/// A copy of a histogram at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Counted {
-    /// How many were at most as long as the bound of the same place in [`BOUNDS`].
+    /// For each bound in [`BOUNDS`], the number of durations that were at most that long.
     pub cumulative: [u64; BOUNDS.len()],
     pub count: u64,
     pub sum: Duration,
@@ -33,7 +33,7 @@ impl Durations {
         self.add_all([took]);
     }
 
-    /// Writes each shared counter once.
+    /// Adds several durations, and updates each atomic counter only once.
     pub fn add_all(&self, all: impl IntoIterator<Item = Duration>) {
         let mut counts = [0; BOUNDS.len() + 1];
         let mut sum = Duration::ZERO;
@@ -66,8 +66,8 @@ impl Durations {
 }
 
 impl Counted {
-    /// The bound in seconds within which `share` (0 to 1) of everything was done: that of a bucket; 0 when there was
-    /// nothing, and infinite beyond the last bound.
+    /// Returns the upper bound, in seconds, of the bucket that contains the quantile `share` (0 to 1). It is 0 for
+    /// an empty histogram, and infinite beyond the last bucket.
     #[must_use]
     pub fn quantile(&self, share: f64) -> f64 {
         if self.count == 0 {
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn they_are_counted_up_to_each_bound() {
+    fn buckets_are_cumulative() {
         let durations = Durations::default();
         for millis in [1, 3, 3, 20_000] {
             durations.add(Duration::from_millis(millis));

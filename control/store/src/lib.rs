@@ -4,6 +4,15 @@
 //! [`Store`] is the whole interface. Data is encrypted at rest and flushed before a write is
 //! acknowledged. Corrupt data is refused at open. The store knows nothing of a kind's semantics;
 //! `docs/adr` explains its design.
+//!
+//! Terms that are used throughout this crate:
+//!
+//! - A *replica* is one server's store.
+//! - The *state* is all objects at one *revision*, which clients see as the `resourceVersion`.
+//! - An [`Entry`] is one stored object. A *log entry* is Raft's, and carries a batch of
+//!   transactions.
+//! - An [`Epoch`] is one leader's term. A write can be fenced by it.
+//! - A [`Level`] is a version of the replicated formats that every member supports.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod background;

@@ -1,7 +1,7 @@
-//! What consensus is about: the types and settings that openraft is used with.
+//! The types and settings with which openraft is used.
 //!
 //! A log entry carries a batch of proposals, so that many writers share one entry and one flush. Whether a proposal
-//! happened is decided at apply, on every replica alike.
+//! succeeds is decided when the entry is applied, in the same way on every replica.
 
 pub(crate) mod detector;
 pub(crate) mod link;
@@ -34,11 +34,11 @@ openraft::declare_raft_types!(
         Node = openraft::BasicNode,
 );
 
-/// A place in the log.
+/// Identifies a log entry by its leader and its index.
 pub type LogId = LogIdOf<TypeConfig>;
 pub(crate) type Membership = StoredMembershipOf<TypeConfig>;
 pub(crate) type LogEntry = openraft::alias::EntryOf<TypeConfig>;
-/// Whom a replica follows, or has promised to.
+/// The term and the leader or candidate that a replica has voted for.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
 
 /// This replica's vote, role and membership.
@@ -48,15 +48,15 @@ pub(crate) type Roles =
 /// No server has this ID.
 pub(crate) const NOBODY: u64 = 0;
 
-/// One transaction on its way through the log.
+/// One transaction in a log entry.
 #[derive(Clone, Debug)]
 pub struct Proposal {
-    /// Happens only in an entry of this reign.
+    /// If set, the transaction is refused unless its log entry belongs to this epoch.
     pub epoch: Option<Epoch>,
     pub txn: Txn,
 }
 
-/// Proposals that share a log entry. Each is judged by itself, in order.
+/// Proposals that share a log entry. They are applied in order, and each succeeds or fails by itself.
 #[derive(Clone)]
 pub struct Batch(pub Arc<Vec<Proposal>>);
 
@@ -72,11 +72,11 @@ impl fmt::Debug for Batch {
     }
 }
 
-/// What a log entry orders: all that changes the state.
+/// The payload of a log entry that changes the state.
 #[derive(Clone, Debug)]
 pub enum Command {
     Batch(Batch),
-    /// The level rises.
+    /// Raises the cluster's feature level.
     Raise(Raise),
 }
 
@@ -96,7 +96,7 @@ pub enum Refusal {
     Deposed,
 }
 
-/// What became of each proposal of an entry, in order.
+/// The result of each proposal of a log entry, in order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outcomes(pub Vec<Result<Committed, Refusal>>);
 
@@ -105,7 +105,8 @@ pub(crate) fn raft_config(config: &StoreConfig) -> Result<Config, openraft::Conf
     Config {
         cluster_name: "caravel".into(),
         heartbeat_interval: millis(config.timing.heartbeat),
-        // openraft's timers are fixed, so they suit the greatest distance. The failure detector acts before them (ADR 72).
+        // openraft's timers are fixed, so they are set for the most distant peer that is supported. The failure
+        // detector acts before them (ADR 72).
         election_timeout_min: millis(config.timing.election_min + config.timing.election_max),
         election_timeout_max: millis(config.timing.deadline()),
         install_snapshot_timeout: millis(config.timing.snapshot),

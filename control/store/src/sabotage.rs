@@ -1,19 +1,21 @@
-//! Ways to break this store on purpose, so that every check can be shown to notice: one feature, `sabotage`, never on in a
-//! release, and one environment variable that names what to break. Without the feature each hook is `false` at
-//! compile time, and neither the variable's name nor any of this is in the program.
+//! Deliberate bugs, which prove that the tests and simulations detect each class of failure.
+//!
+//! They need the Cargo feature `sabotage`, which no release enables, and `CARAVEL_SABOTAGE` selects one of them.
+//! Without the feature each hook is `false` at compile time, so neither the bugs nor the variable's name are in the
+//! binary.
 
-/// What is broken.
+/// A deliberate bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Sabotage {
-    /// What is called durable was not flushed.
+    /// Writes are acknowledged as durable without a flush.
     SkipFlush,
-    /// A vote is answered before it is on the disk.
+    /// A vote is acknowledged before it is on the disk.
     EarlyVote,
-    /// Whoever believes to lead serves consistent reads without asking anybody.
+    /// A replica that believes that it is the leader serves linearizable reads without confirming a quorum.
     StaleRead,
-    /// One change in fifty is kept from those who watch.
+    /// One watch event in fifty is dropped.
     DropEvent,
-    /// A loop's write whose leader was deposed goes to the next one.
+    /// A controller's write is forwarded to the next leader after its own leader was deposed.
     ForwardLoop,
     /// A replica votes by its own log alone, although its disk may have been rolled back.
     TrustDisk,
@@ -23,7 +25,7 @@ pub(crate) enum Sabotage {
     TrimUnderSnapshot,
 }
 
-/// Is this what `CARAVEL_SABOTAGE` names?
+/// Whether `CARAVEL_SABOTAGE` selects this bug.
 #[cfg(feature = "sabotage")]
 pub(crate) fn on(what: Sabotage) -> bool {
     use std::sync::OnceLock;
@@ -47,7 +49,7 @@ pub(crate) fn on(what: Sabotage) -> bool {
     *chosen == Some(what)
 }
 
-/// Never.
+/// Always false without the feature.
 #[cfg(not(feature = "sabotage"))]
 pub(crate) const fn on(_: Sabotage) -> bool {
     false

@@ -1,8 +1,8 @@
-//! A replica on a disk that lives in memory, is as slow as it is told and can lose power at any moment: for
-//! simulations on a paused clock. Never used by a server.
+//! Runs a replica on a simulated disk, for simulations on a paused clock. The disk is in memory, has a configurable
+//! latency, and can lose power at any moment. Never used by a server.
 //!
-//! The disk keeps what was flushed and, as a log-structured database does, some beginning of what was written since.
-//! Everything else of the replica is the real thing.
+//! Like a log-structured database, the disk keeps what was flushed and some prefix of the later writes. The rest of
+//! the replica is the production code.
 
 mod disk;
 pub(crate) mod links;
@@ -22,17 +22,17 @@ use crate::raft::{LogId, TypeConfig, Vote};
 pub use crate::replication::digests::Digests;
 use crate::store::{Owner, Store};
 
-/// What an entry of the log carries.
+/// The payload of a log entry.
 pub type Payload = EntryPayloadOf<TypeConfig>;
 
-/// Where a replica is in its log.
+/// A replica's vote and its positions in the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LogPosition {
     /// The vote on its disk.
     pub vote: Option<Vote>,
     pub purged: Option<LogId>,
     pub last: Option<LogId>,
-    /// What its state is of.
+    /// The last entry that was applied to its state.
     pub applied: Option<LogId>,
 }
 
@@ -47,7 +47,7 @@ pub fn reset(config: &StoreConfig, old: &Disk, new: &Disk) -> Result<(), BackupE
 }
 
 impl Store {
-    /// Opens one replica on a simulated disk. `config.backend` and its directories mean nothing here.
+    /// Opens one replica on a simulated disk. `config.backend` and its directories are ignored.
     ///
     /// # Errors
     /// As [`Store::open_with`].
@@ -61,7 +61,7 @@ impl Store {
         Store::start(config, found, transport, Owner::Task(latency)).await
     }
 
-    /// Where this replica is in its log.
+    /// Returns this replica's vote and its positions in the log.
     #[must_use]
     pub fn place(&self) -> LogPosition {
         let applied = *self.served().applied.borrow();

@@ -1,6 +1,8 @@
-//! An immutable view of the whole state at one revision. Taking one is O(1), keeping one keeps its objects.
+//! An immutable view of the whole state at one revision. Taking one is O(1), and holding one keeps its
+//! objects in memory.
 //!
-//! Controllers, scheduler and API read the same copy; there are no caches besides it.
+//! The controllers, the scheduler and the API server all read this copy. There are no informer caches
+//! beside it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -23,7 +25,8 @@ mod indexed;
 /// The state at one revision.
 pub struct Snapshot {
     state: Arc<State>,
-    /// The views that were read from it, which a long reader need not derive again from ever newer ones.
+    /// Caches the views that were read from this snapshot. Otherwise a long-lived reader would derive them
+    /// again from ever newer versions.
     views: Mutex<BTreeMap<view::Name, view::Value>>,
 }
 
@@ -45,7 +48,7 @@ impl fmt::Debug for Snapshot {
 }
 
 impl Snapshot {
-    /// Every kind that is served in this state. Costs next to nothing while no definition changes.
+    /// Returns every kind that is served in this state. It is cached until a CRD changes.
     pub fn catalog(&self) -> Catalog {
         let (group, plural) = DEFINITIONS;
         match self.state().kind(&[ROOT, group, "/", plural, "/"].concat()) {
@@ -98,7 +101,7 @@ impl Snapshot {
             Bound::Included(range.start.clone()),
             Bound::Excluded(range.end.clone()),
         );
-        // A bound pair that is the wrong way round is an empty range, not a panic.
+        // A range whose start is after its end is empty, and must not panic.
         let empty = range.start >= range.end;
         let one = single_kind(range).map(|prefix| self.state.kind(prefix).into_iter());
         let several = one
@@ -143,7 +146,7 @@ impl Snapshot {
         }
     }
 
-    /// One object. What is there and cannot be read is an error, never `None`.
+    /// Returns one typed object. An object that exists but cannot be decoded is an error, never `None`.
     pub fn get<K: Kind>(&self, name: &ObjectName) -> Result<Option<Arc<K>>, Undecodable> {
         visits::count();
         self.state
@@ -186,7 +189,7 @@ impl Snapshot {
             .filter_map(|key| self.state.get(key))
     }
 
-    /// What `spec.nodeName` binds to a node.
+    /// The objects whose `spec.nodeName` is `node`.
     pub fn on_node(&self, node: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.state
             .on_node(node)
@@ -236,7 +239,7 @@ mod tests {
         Encoded::new(format!(r#"{{"metadata":{{"uid":"u{uid}","ownerReferences":[{}]}},"spec":{{"nodeName":"n{node}"}}}}"#, owners.join(","))).unwrap()
     }
 
-    /// The state beside the plainest model of it: a map and scans.
+    /// Compares the state with a simple model: a map, and scans in place of indexes.
     #[test]
     fn it_is_a_map_with_true_indexes() {
         for seed in 0..20 {
@@ -308,7 +311,7 @@ mod tests {
                         })
                     }
                 };
-                // Told as what they change, updates do the same.
+                // The same updates, encoded as splices, have the same effect.
                 let mut other = state.clone();
                 let spliced = state.splice(txn.clone());
                 let found = state.apply(&txn, &mut Vec::new());

@@ -1,8 +1,8 @@
 //! The replicated state: an ordered, persistent map from key to entry, and the indexes derived from it.
 //!
-//! `apply` is a pure function of the state and the transaction: no clock, no randomness, and on the state that the others have
-//! it cannot fail. A
-//! clone is O(1), which is what makes snapshots free. Indexes are rebuilt at load and never stored.
+//! `apply` is a pure function of the state and the transaction. It uses no clock and no randomness, so every replica
+//! gets the same result. A clone is O(1), which is what makes snapshots free. Indexes are rebuilt at load and never
+//! stored.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Bound;
@@ -30,20 +30,21 @@ mod tests;
 
 const RECORD_OVERHEAD: u64 = 200;
 
-/// Everything the cluster remembers, at one revision.
+/// All objects of the cluster at one revision.
 #[derive(Clone, Default)]
 pub struct State {
     revision: Revision,
     level: Level,
-    /// By kind prefix, so that a kind's count is O(1) and comparisons stay among its own keys.
+    /// The objects by their kind's key prefix, so that counting a kind is O(1) and a lookup compares only keys of that
+    /// kind.
     kinds: OrdMap<Arc<str>, Objects>,
     by_uid: OrdMap<Uid, Key>,
     by_owner: OrdSet<(Uid, Key)>,
     by_node: OrdSet<(Arc<str>, Key)>,
     count: usize,
-    /// Of all objects' JSON.
+    /// The bytes of all objects' JSON.
     bytes: u64,
-    /// Of their parsed metadata.
+    /// The estimated bytes of all objects' parsed metadata.
     meta_bytes: usize,
     usage: Usage,
     stubs: Option<Arc<Stubs>>,
@@ -51,7 +52,7 @@ pub struct State {
     pub(crate) views: Arc<Views>,
 }
 
-/// A state machine's snapshot: the state itself, shared.
+/// A Raft snapshot: a shared handle on a state.
 #[derive(Clone)]
 pub struct Image(pub(crate) Arc<State>);
 
@@ -67,7 +68,8 @@ pub(crate) struct Changed {
 pub(crate) enum NotDone {
     #[error(transparent)]
     Conflict(#[from] Conflict),
-    /// What it changes is not what its author saw at that very revision: this replica has another state than the others.
+    /// A splice does not fit the object at the revision that it was computed from, so this replica's state has
+    /// diverged.
     #[error("{0} differs from other replicas at its revision: this replica's state has diverged")]
     Differs(Key),
 }
@@ -77,17 +79,17 @@ impl State {
         self.revision
     }
 
-    /// Which entries may be applied to it.
+    /// The cluster's feature level, which limits the entries that may be applied.
     pub fn level(&self) -> Level {
         self.level
     }
 
-    /// Never goes down.
+    /// Raises the level to `to`. It is never lowered.
     pub(crate) fn raise(&mut self, to: Level) {
         self.level = self.level.max(to);
     }
 
-    /// Objects of all kinds.
+    /// The number of objects of all kinds.
     pub fn count(&self) -> usize {
         self.count
     }
@@ -111,7 +113,7 @@ impl State {
         &self.usage
     }
 
-    /// Applies to the objects that are inserted from now on.
+    /// Sets the key ranges whose objects are replaced with stubs. It affects only objects that are inserted later.
     pub(crate) fn set_stubs(&mut self, stubs: Option<Arc<Stubs>>) {
         self.stubs = stubs;
     }
@@ -166,7 +168,7 @@ impl State {
             .map(|(_, key)| key)
     }
 
-    /// Would `txn` commit on this state?
+    /// Checks every expectation of `txn`, and returns the first conflict.
     pub fn check(&self, txn: &Txn) -> Result<(), Conflict> {
         for change in &txn.changes {
             let revision = self
@@ -187,7 +189,7 @@ impl State {
         Ok(())
     }
 
-    /// All of `txn`, or the first expectation that did not hold. What changed is appended to `changed`.
+    /// Applies all of `txn`, or nothing if an expectation does not hold. The changes are appended to `changed`.
     pub(crate) fn apply(
         &mut self,
         txn: &Txn,
@@ -276,7 +278,8 @@ impl State {
         }
     }
 
-    /// The objects that the splices of `txn` make of those that are there, in order. All of its expectations hold.
+    /// Returns the new object of each splice in `txn`, in order. `known` has those that the author already computed.
+    /// The caller has checked the expectations.
     fn spliced(&self, txn: &Txn, known: Vec<(usize, Encoded)>) -> Result<Vec<Encoded>, NotDone> {
         let mut known = known.into_iter().peekable();
         let mut objects = Vec::new();
@@ -299,7 +302,7 @@ impl State {
         }
     }
 
-    /// The same as `txn`, with updates told as what they change, where that is much less.
+    /// Replaces each update in `txn` with a splice, if that is much smaller.
     pub(crate) fn splice(&self, mut txn: Txn) -> Txn {
         let mut hints = txn.hints.take();
         for (number, change) in txn.changes.iter_mut().enumerate() {
@@ -325,7 +328,7 @@ impl State {
         txn
     }
 
-    /// A short name for all that is in it: two replicas that applied the same entries have the same. Reads everything.
+    /// Hashes the whole state. Two replicas that have applied the same entries have the same digest.
     pub fn digest(&self) -> u64 {
         let mut hash = DefaultHasher::new();
         (self.level, self.revision.0).hash(&mut hash);
@@ -335,7 +338,7 @@ impl State {
         hash.finish()
     }
 
-    /// Takes a change back. The newest first.
+    /// Reverts one change. Changes of the same key must be reverted newest first.
     pub(crate) fn undo(&mut self, change: &Event) {
         match &change.previous {
             Some(previous) => self.insert(previous.clone()),
@@ -343,7 +346,7 @@ impl State {
         };
     }
 
-    /// Puts an entry read back from disk or from another replica.
+    /// Inserts an entry that was read from the disk or received from another replica.
     pub(crate) fn load(&mut self, mut entry: Arc<Entry>) {
         if let Some(entry) = Arc::get_mut(&mut entry) {
             self.share(entry);
@@ -362,7 +365,7 @@ impl State {
         }
     }
 
-    /// Sets the counter, after loading.
+    /// Sets the revision after the objects were loaded.
     pub(crate) fn set_revision(&mut self, revision: Revision) {
         self.revision = revision;
     }

@@ -1,7 +1,7 @@
-//! The one shared state of a cluster, behind a few verbs. Nothing else in the server remembers anything.
+//! [`Store`], the handle through which a server reads, writes and watches the cluster's state.
 //!
-//! Acknowledged means: on the disks of a majority. Reads come from memory and never wait for a disk. Follows
-//! upstream's `storage.Interface` in what a revision, a list and a watch mean, and etcd in what a commit means.
+//! A write is acknowledged once it is on the disks of a quorum. Reads come from memory and never wait for a disk.
+//! Revisions, lists and watches follow upstream's `storage.Interface`, and commits follow etcd.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ mod status;
 pub use read::{NoQuorum, TooNew};
 pub use status::Status;
 
-/// How long the parts of a shutdown may take, each.
+/// The timeout of each stage of a shutdown.
 const SHUTDOWN_WITHIN: Duration = Duration::from_secs(10);
 
 /// Why no backup could be made.
@@ -90,7 +90,7 @@ struct Inner {
     appends: Arc<Durations>,
     commits: Durations,
     proposer: mpsc::Sender<Waiting>,
-    /// Transactions and bytes that may still be under way.
+    /// Permits for the number and the bytes of transactions in flight.
     count: Arc<Semaphore>,
     bytes: Arc<Semaphore>,
     tasks: Owned,
@@ -99,33 +99,33 @@ struct Inner {
     halt: Halt,
     guard: Arc<RollbackGuard>,
     installation: Installation,
-    /// Held while the level rises and while a member is added, so that neither goes by what the other changes.
+    /// Serializes raising the level and adding a member, since each depends on what the other changes.
     level_gate: tokio::sync::Mutex<()>,
 }
 
-/// Who does the writing.
+/// Where the disk writer runs.
 pub(crate) enum Owner {
-    /// A thread of its own.
+    /// On a dedicated thread.
     Thread,
-    /// Whoever has something to write, at once: there is no disk.
+    /// Inline in the caller that submits a job, for an in-memory store.
     Sender,
-    /// A task, in simulated time.
+    /// In a task, in simulated time.
     #[cfg(any(test, feature = "test-hooks"))]
     Task(Latency),
 }
 
 impl Store {
-    /// Opens one replica that reaches no other.
+    /// Opens a replica without a transport to other replicas.
     pub async fn open(config: StoreConfig) -> Result<Store, OpenError> {
         Store::open_with(config, Arc::new(NoPeers)).await
     }
 
-    /// A single voter that needs no disk and forgets everything when dropped: for tests.
+    /// Opens a single voter that keeps its data in memory only, for tests.
     pub async fn memory() -> Result<Store, OpenError> {
         Store::open(StoreConfig::memory()).await
     }
 
-    /// Opens one replica that reaches the others by `transport`. A lone voter leads when this returns.
+    /// Opens a replica that reaches the others through `transport`. A single voter is the leader when this returns.
     pub async fn open_with(
         config: StoreConfig,
         transport: Arc<dyn Transport>,
@@ -141,7 +141,7 @@ impl Store {
         Store::start(config, found, transport, owner).await
     }
 
-    /// Opens a replica whose objects are lost (`OpenError::Lost`) with those of another one.
+    /// Opens a replica whose objects are unreadable (`OpenError::Lost`), and replaces them with another replica's.
     pub async fn open_mended(
         config: StoreConfig,
         transport: Arc<dyn Transport>,
@@ -151,7 +151,8 @@ impl Store {
         Store::start(config, found, transport, Owner::Thread).await
     }
 
-    /// Begins a new cluster of these voters (number and address). Only ever on explicit request, on one of them.
+    /// Initializes a new cluster of these voters, given by ID and address. Call it only on explicit request, and on one
+    /// of them.
     pub async fn form(&self, members: BTreeMap<u64, String>) -> Result<(), OpenError> {
         self.inner
             .raft
@@ -165,17 +166,17 @@ impl Store {
         Snapshot::new(self.inner.served.state.read().clone())
     }
 
-    /// Would `txn` commit on this replica's state? What a dry run asks.
+    /// Checks whether `txn` would commit on this replica's state, as a dry run does.
     pub fn check(&self, txn: &Txn) -> Result<(), Conflict> {
         self.snapshot().state().check(txn)
     }
 
-    /// All changes or none. When it returns, this replica serves them if it is the leader.
+    /// Commits all changes of `txn` or none. On the leader, reads show them as soon as this returns.
     pub async fn commit(&self, txn: Txn) -> Result<Committed, CommitError> {
         self.propose(None, txn).await
     }
 
-    /// As `commit`, but only under the leadership that `epoch` names; never done under another leader.
+    /// Like `commit`, but fenced by `epoch`: the write never takes effect under another leader or in another term.
     pub async fn commit_under(&self, epoch: Epoch, txn: Txn) -> Result<Committed, CommitError> {
         if *self.inner.leadership.borrow() != Some(epoch) {
             return Err(CommitError::Deposed);
@@ -194,13 +195,13 @@ impl Store {
             raft,
             ..
         } = &*self.inner;
-        // Where another leads, its disk counts.
-        if let Some(why) = alarm.as_ref().and_then(|it| it.refusal(raft))
+        // On a follower, the leader decides whether a full disk refuses the write.
+        if let Some(why) = alarm.as_ref().and_then(|alarm| alarm.refusal(raft))
             && raft.metrics().borrow_watched().state == ServerState::Leader
         {
             return Err(CommitError::Full(why));
         }
-        let txn = self.told(txn);
+        let txn = self.compacted(txn);
         let _hints = txn.hints.guard();
         let cost = txn.cost() + 64;
         let share = u32::try_from(cost).map_err(|_| Excess::Transaction)?;
@@ -236,26 +237,26 @@ impl Store {
         }
     }
 
-    /// This replica's reign, once it has applied its own first entry. Only the leader acts.
+    /// Watches this replica's epoch. It is `Some` while the replica is the leader and has applied its own first entry.
     pub fn leadership(&self) -> watch::Receiver<Option<Epoch>> {
         self.inner.leadership.subscribe()
     }
 
-    /// Whether this replica is in touch with a leader that has a majority (or is it). One that is not for
-    /// `Timing::contact` serves nothing: what it has may be long out of date.
+    /// Watches whether this replica is, or hears from, a leader with a quorum. After `Timing::contact` without one it
+    /// serves nothing, because its state may be far out of date.
     pub fn contact(&self) -> watch::Receiver<bool> {
         self.inner.contact.subscribe()
     }
 
-    /// Whether writes to this replica, which leads, can be done: it is in touch with a majority, and there is room on enough disks.
+    /// Whether this leader can commit writes: it is in contact with a quorum, and enough disks have free space.
     pub fn takes_writes(&self) -> bool {
         let Inner { alarm, raft, .. } = &*self.inner;
         let full = alarm.as_ref().and_then(|alarm| alarm.refusal(raft));
         *self.inner.contact.borrow() && full.is_none()
     }
 
-    /// Every change in `range` after `after`, once, in order, then `Gone` if it cannot go on. Waits a little for a
-    /// revision from the future.
+    /// Watches the changes in `range` after the revision `after`. Each is delivered once and in order, or the watch
+    /// ends with `Gone`. It waits up to `Timing::catch_up` for a revision that this replica has not reached.
     pub async fn watch(&self, range: KeyRange, after: Revision) -> Result<Watch, WatchError> {
         self.watch_where(range, WatchFilter::default(), after).await
     }
@@ -274,18 +275,19 @@ impl Store {
         self.inner.served.hub.watch(range, filter, after)
     }
 
-    /// The newest revision that this replica serves, as it changes.
+    /// Watches the newest revision that this replica serves.
     pub fn revisions(&self) -> watch::Receiver<Revision> {
         self.inner.served.hub.published()
     }
 
-    /// Who this replica is, in every message between replicas.
+    /// This replica's identity, which every message between replicas carries.
     pub fn identity(&self) -> Identity {
         self.inner.identity
     }
 
-    /// Returns once this replica can no longer take part (a disk error, most likely), and says why. The server must
-    /// end then: what it has on disk is whole, and a restart will tell whether the disk can be used.
+    /// Waits until this replica can no longer take part in Raft, most likely after a disk error, and returns the
+    /// reason. The server must exit then. Its data on disk is consistent, and a restart shows whether the disk is
+    /// usable.
     pub async fn failure(&self) -> String {
         let mut metrics = self.inner.raft.metrics();
         loop {
@@ -312,7 +314,7 @@ impl Store {
         &self.inner.log
     }
 
-    /// What a transport hands other replicas' requests to.
+    /// Returns the handler to which a transport passes other replicas' requests.
     pub fn peer(&self) -> crate::Peer {
         let inner = &*self.inner;
         crate::Peer::new(
@@ -326,7 +328,8 @@ impl Store {
         )
     }
 
-    /// The whole state now, as the pieces of a backup; `created` is in seconds since 1970. Current when this returns.
+    /// Returns the header and the chunks of a backup, which includes every write that was acknowledged before the call.
+    /// `created` is in seconds since 1970.
     pub async fn backup(
         &self,
         created: u64,
@@ -345,12 +348,12 @@ impl Store {
         Ok((head, pieces))
     }
 
-    /// Who belongs to the quorum, and how to change that.
+    /// Returns the handle that lists and changes the Raft membership.
     pub fn members(&self) -> Members {
         self.inner.members.clone()
     }
 
-    /// Writes and flushes what is left and lets go of the disk. Safe to call twice.
+    /// Stops Raft, flushes pending writes, and closes the database. It is safe to call twice.
     pub async fn shutdown(&self) {
         let Inner {
             raft,

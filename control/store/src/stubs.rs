@@ -13,7 +13,7 @@ use crate::entry::Entry;
 #[derive(Debug)]
 pub struct Stubs {
     ranges: Vec<KeyRange>,
-    /// All stubs share it, which also tells them from objects.
+    /// The metadata that all stubs share. Its address distinguishes them from real objects.
     meta: Arc<Meta>,
 }
 

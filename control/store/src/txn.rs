@@ -1,7 +1,7 @@
-//! What may be asked of the revision log: changes that happen together or not at all, and what each expects.
+//! Transactions: changes that are committed atomically, each with an expectation about its key's revision.
 //!
-//! A `Txn` carries everything its decision depended on: keys it read but did not change are `Check`s. Nothing
-//! here knows how a transaction is agreed on. Follows etcd's compare-then-put, with a revision per changed object.
+//! A `Txn` carries everything its decision depended on: keys it read but did not change are `Check`s. This module knows
+//! nothing of replication. It follows etcd's compare-then-put, but each changed object gets a revision of its own.
 
 use caravel_api::{Encoded, Key, Revision};
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ mod limits;
 use hints::{Hints, SharedHints};
 pub use limits::{Excess, MAX_CHANGES, MAX_KEY, MAX_OBJECT, MAX_TRANSACTION};
 
-/// All of these changes, or none.
+/// Changes that are committed atomically: all of them, or none.
 #[derive(Clone, Debug, Default)]
 pub struct Txn {
     pub changes: Vec<Change>,
@@ -34,13 +34,12 @@ pub enum Change {
         key: Key,
         expect: Expect,
     },
-    /// What the decision depended on and did not change.
+    /// Changes nothing, but fails the transaction unless the key meets the expectation.
     Check {
         key: Key,
         expect: Expect,
     },
-    /// A `Put` on what was there at revision `at`, as what it changes of it. Made of one by the store itself, from level
-    /// 2 on.
+    /// A `Put` over revision `at`, encoded as a delta. From level 2 on, the store itself converts updates to this.
     Splice {
         key: Key,
         at: Revision,
@@ -61,7 +60,7 @@ impl Txn {
         Txn::default()
     }
 
-    /// Put `object` where nothing is yet.
+    /// Creates `object`, if the key is absent.
     pub fn create(key: Key, object: Encoded) -> Self {
         Txn::new().with(Change::Put {
             key,
@@ -70,7 +69,7 @@ impl Txn {
         })
     }
 
-    /// Replace what was read at `revision`.
+    /// Replaces the object, if it is still at `revision`.
     pub fn update(key: Key, revision: Revision, object: Encoded) -> Self {
         Txn::new().with(Change::Put {
             key,
@@ -79,7 +78,7 @@ impl Txn {
         })
     }
 
-    /// Remove what was read at `revision`.
+    /// Deletes the object, if it is still at `revision`.
     pub fn delete(key: Key, revision: Revision) -> Self {
         Txn::new().with(Change::Delete {
             key,
@@ -121,7 +120,7 @@ impl Txn {
         self.with_all(next.changes)
     }
 
-    /// Bytes that this transaction takes in the log, about.
+    /// The approximate bytes that this transaction takes in the log.
     pub(crate) fn cost(&self) -> usize {
         self.changes
             .iter()
@@ -149,7 +148,7 @@ impl Change {
         }
     }
 
-    /// Bytes of objects in it.
+    /// The bytes of object data in this change.
     fn carries(&self) -> usize {
         match self {
             Change::Put { object, .. } => object.json.len(),
@@ -159,17 +158,17 @@ impl Change {
     }
 }
 
-/// What a committed transaction did.
+/// The result of a committed transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Committed {
-    /// The log's revision after the transaction.
+    /// The store's revision after the transaction.
     pub revision: Revision,
-    /// One per change, in order: the object's new revision, or for a `Check` (and the deletion of what was not
-    /// there) the revision that was found, 0 if absent.
+    /// One revision for each change, in order. For a write, it is the object's new revision. For a `Check`, or the
+    /// deletion of an absent key, it is the revision that was found, or 0 if the key is absent.
     pub revisions: Vec<Revision>,
 }
 
-/// A transaction's expectation did not hold: what the key really holds (revision 0: nothing).
+/// A transaction's expectation did not hold. `revision` is the key's actual revision, or 0 if the key is absent.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{key} is at revision {revision}, which is not what the transaction expected")]
 pub struct Conflict {
@@ -177,7 +176,7 @@ pub struct Conflict {
     pub revision: Revision,
 }
 
-/// One leader's reign: writes under it are refused once another has begun.
+/// One leader's term. A write that is fenced by an epoch is refused once another epoch has begun.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch {
     pub term: u64,
@@ -187,16 +186,17 @@ pub struct Epoch {
 /// Why a transaction was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CommitError {
-    /// An expectation did not hold; the revision is what the key holds (0: nothing). Nothing was changed.
+    /// An expectation did not hold. The revision is the key's actual one, or 0 if the key is absent. Nothing was
+    /// changed.
     #[error("{0} is at revision {1}, which is not what the transaction expected")]
     Conflict(Key, Revision),
-    /// It may have happened. It becomes 504 and is never retried by us.
+    /// The write may have been committed. The API server responds with 504, and never retries it.
     #[error("the outcome of the write is unknown: it may have been committed")]
     Unknown,
     /// No leader with a quorum could be reached. Nothing was changed.
     #[error("no quorum of servers can be reached")]
     NoQuorum,
-    /// Too many writes are under way. Nothing was changed; try again later.
+    /// Too many writes are in flight. Nothing was changed; try again later.
     #[error("too many writes are in flight")]
     Busy,
     /// The leader's disk is full; the text names it. Nothing was changed.

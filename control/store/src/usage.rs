@@ -22,7 +22,7 @@ const MIN_LEASE: usize = 2048;
 /// The prefix of the keys of Leases.
 pub const LEASES: &str = "/registry/coordination.k8s.io/leases/";
 
-/// The bytes that `object` is charged when it is stored at `key`.
+/// Returns the object's *footprint*: the estimated bytes that it is charged when it is stored at `key`.
 pub fn footprint(key: &Key, object: &Encoded) -> u64 {
     estimate(key, object.json.len() - object.slot.len(), &object.meta)
         + copies::size(key, &object.meta, &object.json)
@@ -36,7 +36,8 @@ impl Entry {
     }
 }
 
-/// `json` leaves out the resource version, whose length a writer does not choose.
+/// Estimates an object's footprint. `json` is the length of its JSON without the resource version, which a writer does
+/// not choose.
 fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
     let min_json = if key.starts_with(LEASES) {
         MIN_LEASE
@@ -52,8 +53,8 @@ fn estimate(key: &Key, json: usize, meta: &Meta) -> u64 {
     (json.max(min_json) + OVERHEAD + mark + meta_size(meta) + text) as u64
 }
 
-/// The key, and the parsed name, namespace and UID. The key also stands for the first two if it is longer, because an index may
-/// have a term for it.
+/// The bytes of the key, and of the parsed name, namespace and UID. If the key is longer than name and namespace
+/// together, it is counted twice in their place, because an index may have a term for it.
 fn identity_text(key: &Key, meta: &Meta) -> usize {
     let names = meta.name.len() + meta.namespace.len();
     key.len() + names.max(key.len()) + meta.uid.len().saturating_sub(UUID)
@@ -89,7 +90,7 @@ impl Usage {
         self.namespaces.get(namespace).copied().unwrap_or(0)
     }
 
-    /// Reads every namespace's sum.
+    /// Returns the namespace with the largest sum. It scans all namespaces.
     pub fn largest(&self) -> Option<(&str, u64)> {
         let sums = self
             .namespaces

@@ -1,8 +1,17 @@
-//! The watch cache: one ring of recent events per kind, and cursors that read it at their own pace.
+//! The watch cache, in place of kube-apiserver's cacher.
 //!
-//! A watch delivers every change of its range after its revision, once and in order, or ends with `Gone`. It never drops an event
-//! silently, and a slow one costs no memory: what a cursor has not read is only in the ring. An event is visible only once a snapshot
-//! of its revision is. A watch of one namespace, name, node, label or field is woken only by the events that concern it ([`router`]).
+//! A *ring* holds the recent events of one kind. Its *floor* is the revision up to which events may have been evicted.
+//! The *hub* holds all rings of a replica. A watch is a *cursor* that reads a ring at its own pace:
+//!
+//! ```text
+//! ring of pods, floor 40:   41  45  46  52
+//! a watch at 45 yields 46 and 52; a watch at 38 ends with Gone
+//! ```
+//!
+//! A watch delivers every change of its range after its revision, once and in order, or ends with `Gone`. It never
+//! drops an event silently, and a slow one costs no memory: what a cursor has not read is only in the ring. An event is
+//! visible only once a snapshot of its revision is. A watch of one namespace, name, node, label or field is woken only
+//! by the events that concern it ([`router`]).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +47,8 @@ const DELAY_SHARDS: usize = 16;
 const TRIM_EVERY: usize = 1 << 20;
 /// [`Hub::much_replaced`] is notified after this many bytes.
 const MUCH_REPLACED: usize = 16 << 20;
-/// The total on a server of any size. It also bounds the changes that a list at an old revision undoes.
+/// The most bytes of all rings together, however much memory the server has. It also bounds the changes that a list at
+/// an old revision undoes.
 const MAX_TOTAL: usize = 1 << 30;
 /// Watchers may not have had the time to read younger events, so a kind can exceed its share of the total with them.
 const MIN_AGE: Duration = Duration::from_secs(2);
@@ -72,9 +82,9 @@ pub struct RingLimits {
     pub bytes: usize,
     /// Younger events are kept beyond `bytes` if their kind was watched or listed within this time, as far as the memory allows.
     pub burst: Duration,
-    /// Events older than this may go although there is room.
+    /// Events older than this are evicted even if the ring has space.
     pub age: Duration,
-    /// An idle watch reports how far it is this often.
+    /// The interval at which an idle watch reports its revision, for bookmarks.
     pub progress: Duration,
 }
 
@@ -104,13 +114,13 @@ pub(crate) struct Hub {
     pub much_replaced: Notify,
     watchers: AtomicU64,
     wide_cursors: WideCursors,
-    /// From when an event was applied here until a watcher took it.
+    /// Histograms of the time from applying an event until a watcher read it.
     delays: [Durations; DELAY_SHARDS],
 }
 
 struct Rings {
     by_kind: BTreeMap<Arc<str>, Arc<Ring>>,
-    /// Nothing up to here is in any ring.
+    /// No ring has an event at or below this revision.
     floor: Revision,
     /// While the log is replayed at a start, each kind that has changed counts as used: its clients are about to resume.
     is_replaying: bool,
@@ -184,7 +194,8 @@ impl Hub {
         self.published.subscribe()
     }
 
-    /// Keeps `events` (in revision order), runs `show` to make the new state readable, then wakes the watchers that they concern.
+    /// Adds `events` (in revision order) to their rings, runs `show` to make the new state readable, then wakes the
+    /// watchers that they concern.
     pub fn publish(&self, events: Vec<Arc<Event>>, revision: Revision, show: impl FnOnce()) {
         debug_assert!(
             revision >= *self.published.borrow(),
@@ -222,7 +233,7 @@ impl Hub {
         }
     }
 
-    /// Brings all rings within `total` bytes. A ring within an equal share loses nothing.
+    /// Evicts events until all rings fit into `total` bytes. A ring that is within an equal share loses nothing.
     fn trim(&self, total: usize) {
         self.untrimmed.store(0, Ordering::Relaxed);
         let mut rings: Vec<_> = self.rings.read().by_kind.values().cloned().collect();
@@ -243,7 +254,8 @@ impl Hub {
         }
     }
 
-    /// Forgets all events: the state was replaced by one at `revision`. Every watch that is behind ends.
+    /// Discards all events, because a snapshot at `revision` has replaced the state. Every watch that is behind it ends
+    /// with `Gone`.
     pub fn reset(&self, revision: Revision, show: impl FnOnce()) {
         let mut rings = self.rings.write();
         rings.floor = revision;
@@ -257,7 +269,7 @@ impl Hub {
         }
     }
 
-    /// What happened to one kind after `after`, up to `until`, in order.
+    /// Returns the events of one kind after `after` and up to `until`, in order.
     pub fn changes(
         &self,
         prefix: &str,
@@ -268,7 +280,7 @@ impl Hub {
         let ring = self.ring(prefix);
         let all = KeyRange::prefix(prefix);
         let mut position = after;
-        // In pieces, since commits wait for the ring's lock.
+        // Read in batches, since commits wait for the ring's lock.
         loop {
             let history = &ring.state.read().history;
             position = history.read(&all, position, until, ring::READ_AHEAD, &mut changes)?;
@@ -332,7 +344,8 @@ impl Hub {
             .clone()
     }
 
-    /// The rings whose keys may lie in `range`, unless all of them were emptied past `position`.
+    /// Returns the rings whose keys may lie in `range`, or `Gone` if a snapshot has discarded the events after
+    /// `position`.
     fn rings_of(&self, range: &KeyRange, position: Revision) -> Result<Vec<Arc<Ring>>, Gone> {
         let rings = self.rings.read();
         if position < rings.floor {

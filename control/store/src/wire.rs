@@ -1,7 +1,7 @@
-//! What replicas say to each other, byte for byte, in the layout of records.
+//! The binary format of the messages between replicas, which reuses the encoding of records on disk.
 //!
-//! Every message begins with its version, so that servers of two releases understand or refuse each other, and never
-//! guess. The tests pin each layout. Who may speak at all is the transport's business.
+//! Every message begins with its version, so that servers of two releases either understand or refuse each other. The
+//! tests pin each layout. Authentication is the transport's responsibility.
 
 use caravel_api::{Key, Revision};
 use openraft::alias::{SnapshotMetaOf, VoteOf};
@@ -18,8 +18,8 @@ use crate::txn::Committed;
 
 /// A message between replicas.
 pub trait Wire: Sized {
-    /// The newest version of this message, and the one that this message is of: as old as it can be, so that servers that
-    /// know no newer one read it.
+    /// The newest version of this message that can be decoded. `version` returns the oldest one that can express a
+    /// given message, so that older servers can read it.
     const NEWEST: u8 = record::VERSION;
     fn version(&self) -> u8 {
         record::VERSION
@@ -29,17 +29,17 @@ pub trait Wire: Sized {
     fn take(input: &mut In<'_>) -> Result<Self, RecordError>;
 }
 
-/// A message as bytes.
+/// Encodes a message, with its version first.
 pub fn encode<T: Wire>(message: &T) -> Vec<u8> {
     let mut out = Out::of(message.version());
     message.put(&mut out);
     out.0
 }
 
-/// A message from bytes.
+/// Decodes a message.
 ///
 /// # Errors
-/// Bytes of a version that this program does not know, or that are no such message.
+/// The version is unknown to this release, or the bytes are malformed.
 pub fn decode<T: Wire>(bytes: &[u8]) -> Result<T, RecordError> {
     let (_, mut input) = In::up_to(T::NEWEST, bytes)?;
     let message = T::take(&mut input)?;
@@ -167,7 +167,7 @@ impl Wire for VoteResponse<TypeConfig> {
     }
 }
 
-/// What comes before a snapshot's frames.
+/// The message that precedes a snapshot's frames.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SnapshotHead {
     /// The leader's vote.
@@ -320,7 +320,7 @@ impl Wire for Outcomes {
     }
 }
 
-/// How far a replica must have applied.
+/// A read index: the entry that a replica must have applied.
 impl Wire for Option<LogId> {
     fn put(&self, out: &mut Out) {
         out.some_log_id(self);
@@ -370,7 +370,7 @@ mod tests {
         }]))
     }
 
-    /// The whole message again, and its length pinned: a changed layout needs a new version.
+    /// Encodes and decodes a message, and pins its length: a changed layout needs a new version.
     fn pinned<T: Wire>(message: &T, length: usize) -> T {
         let bytes = encode(message);
         assert_eq!((bytes[0], bytes.len()), (1, length));
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_survive_the_way() {
+    fn messages_round_trip_and_their_lengths_are_pinned() {
         let append = AppendEntriesRequest {
             vote: vote(5, true),
             prev_log_id: Some(id(3)),
@@ -480,7 +480,7 @@ mod tests {
         let bytes = encode(&spliced);
         assert_eq!(bytes[0], 2);
         assert_eq!(encode(&decode::<Batch>(&bytes).unwrap()), bytes);
-        // An entry says it by itself, so that a heartbeat beside it is read by everybody.
+        // Each entry has its own version, so the enclosing request stays readable for every release.
         let append = AppendEntriesRequest {
             vote: vote(5, true),
             prev_log_id: None,
@@ -494,7 +494,7 @@ mod tests {
         assert_eq!(bytes[0], 1);
         let entry = bytes.len() - encode_entry(&append).len();
         assert_eq!(bytes[entry], 2);
-        // What comes after this release is refused as that, not as damage.
+        // A later release's version is reported as newer, not as corrupt.
         bytes[entry] = 3;
         let error = decode::<AppendEntriesRequest<TypeConfig>>(&bytes).unwrap_err();
         assert!(error.is_newer(), "{error}");

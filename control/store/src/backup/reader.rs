@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use sha2::{Digest, Sha256};
 
-use super::{BackupError, BackupHead, LONGEST, MAGIC, TREE};
+use super::{BackupError, BackupHead, MAGIC, MAX_CHUNK, TREE};
 use crate::disk::encryption::{EncryptionError, Encryptor, key_of};
 use crate::entry::Entry;
 use crate::keys::{KeyError, KeyRing, retired};
@@ -117,7 +117,7 @@ fn length(from: &mut impl Read, sum: &mut Sha256) -> Result<u32, BackupError> {
     let mut length = [0; 4];
     exact(from, &mut length, sum)?;
     match u32::from_be_bytes(length) {
-        length if length > LONGEST => Err(BackupError::Damaged("a chunk is too long")),
+        length if length > MAX_CHUNK => Err(BackupError::Damaged("a chunk is too long")),
         length => Ok(length),
     }
 }

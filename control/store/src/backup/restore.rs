@@ -37,11 +37,12 @@ pub struct Restored {
     pub captured: BTreeMap<Key, Bytes>,
 }
 
-/// Begins a new cluster of one server in `config.dir` from a backup, without the objects in `leave_out`. Blocks until the result has
-/// been opened. `progress` gets the number of objects that were read.
+/// Restores a backup to `config.dir` as a new cluster of one server, without the objects in `leave_out`. Blocks until
+/// the result has been opened. `progress` gets the number of objects that were read.
 ///
 /// # Errors
-/// See [`BackupError`]. A directory that holds a store is left alone, and any other holds none afterwards.
+/// See [`BackupError`]. A directory that already holds a datastore is not changed. Any other holds no datastore after
+/// an error.
 pub fn restore(
     config: &StoreConfig,
     mut backup: Backup<'_>,
@@ -135,7 +136,7 @@ pub(super) fn without_objects(config: &StoreConfig) -> StoreConfig {
     }
 }
 
-/// Fills the empty store `found`.
+/// Writes the backup's objects and an initial Raft state to the empty store `found`.
 pub(crate) fn write(
     found: Recovered,
     config: &StoreConfig,
@@ -154,7 +155,9 @@ pub(crate) fn write(
         for entry in objects.extract_if(.., |entry| entry.key == generation::KEY) {
             replaced.load(entry);
         }
-        let wanted = objects.iter().filter(|it| backup.capture.contains(&it.key));
+        let wanted = objects
+            .iter()
+            .filter(|entry| backup.capture.contains(&entry.key));
         captured.extend(wanted.map(|entry| (entry.key.clone(), entry.json.clone())));
         writer
             .restore_objects(&objects)
@@ -174,7 +177,8 @@ pub(crate) fn write(
         .map_err(BackupError::Write)?;
 
     let me = found.identity.node;
-    // The log begins after an entry that nobody has, so a server that joins later gets the objects, and never a log without them.
+    // The log starts after an entry that does not exist. A server that joins later therefore always gets a snapshot,
+    // and never a log that lacks the restored objects.
     let log_id = LogId {
         leader_id: LeaderId {
             term: 1,

@@ -110,7 +110,7 @@ fn read(
         record.map_err(|error| invalid(format!("its record {name}: {error}")))
     };
     let guard = Guard::open(&config.dir.join(GUARD)).ok();
-    let guard = guard.as_ref().map(Guard::testimony);
+    let guard = guard.as_ref().map(Guard::contents);
     let identity = parse(meta(names::IDENTITY)?, record::read_identity)?
         .or(guard.map(|guard| guard.identity))
         .ok_or_else(|| invalid("it does not say which server it belongs to"))?;
@@ -169,7 +169,7 @@ fn read(
     let lost = end.max(known_end) - gap;
     let ahead = state
         .after(None)
-        .filter(|it| it.revision > state.revision());
+        .filter(|entry| entry.revision > state.revision());
     let loss = Loss {
         revision: state.revision().0,
         entries: lost,

@@ -1,8 +1,10 @@
-//! The storage backend trait: three trees of opaque, encrypted records, and a flush.
+//! The storage backend trait: the log, the objects and Raft's metadata, as opaque encrypted records.
 //!
-//! A backend is synchronous, is owned by one thread, and does not interpret records. `SledBackend`
-//! is the real one; `MemoryDisk` is its fake, which can lose unflushed writes. One test suite runs
-//! on both.
+//! A backend is synchronous, is owned by one thread, and does not interpret records. `SledBackend` is the real one;
+//! `MemoryDisk` is its fake, which can lose unflushed writes. One test suite runs on both.
+//!
+//! A *generation* is one full set of objects; each installed snapshot gets a new one. Its *applied record* names the
+//! log entry up to which those objects are complete.
 
 pub(crate) mod memory;
 pub(crate) mod sled;
@@ -16,46 +18,50 @@ use caravel_api::Key;
 
 use crate::disk::disk_space::{DiskSpace, DiskUsage, InUse};
 
-/// One object's record, or none to remove it.
+/// An object's key with its new record, or with `None` to remove the object.
 pub(crate) type StateOp = (Key, Option<Vec<u8>>);
 
 pub(crate) trait Backend: Send + 'static {
-    /// Adds log records. Indexes continue what is there, or begin anew.
+    /// Appends log records. Their indexes follow the last record's, unless the log starts over after a snapshot.
     fn append(&mut self, records: Vec<(u64, Vec<u8>)>) -> io::Result<()>;
     /// Removes every log record from `from` on.
     fn truncate(&mut self, from: u64) -> io::Result<()>;
-    /// Removes log records below `below`, oldest first, at most about `limit`; true once none is left.
+    /// Removes up to about `limit` of the oldest log records below `below`. Returns true once none is left.
     fn purge(&mut self, below: u64, limit: usize) -> io::Result<bool>;
-    /// Log records of `from..to`, in order.
+    /// Returns the log records in `from..to`, in order.
     fn read_log(&mut self, from: u64, to: u64) -> io::Result<Vec<(u64, Vec<u8>)>>;
-    /// Every log record, in order.
+    /// Calls `each` with every log record, in order.
     fn scan_log(&mut self, each: &mut dyn FnMut(u64, Vec<u8>) -> io::Result<()>) -> io::Result<()>;
 
     fn put_meta(&mut self, name: &str, record: &[u8]) -> io::Result<()>;
     fn meta(&mut self) -> io::Result<BTreeMap<String, Vec<u8>>>;
 
-    /// Changes objects of one generation of the state, each in a step of its own; with `applied`, all of them and that record in
-    /// one.
+    /// Writes or removes objects of one generation. Each operation is atomic by itself. With an `applied` record, all
+    /// operations and that record are one atomic write.
     fn state(
         &mut self,
         generation: u64,
         ops: Vec<StateOp>,
         applied: Option<&[u8]>,
     ) -> io::Result<()>;
-    /// Bytes of a long object that changing or removing it must erase, which takes as long as writing them. 0 for a short one.
+    /// Returns the bytes that overwriting or removing a large object must erase, which takes as long as writing them.
+    /// Returns 0 for a small object.
     fn erased_bytes(&self, _generation: u64, _key: &Key) -> usize {
         0
     }
-    /// The record written last with `state`, if any.
+    /// Returns the generation's applied record, if it has one.
     fn applied(&mut self, generation: u64) -> io::Result<Option<Vec<u8>>>;
-    /// Every object of a generation, in an order that depends only on the keys. A generation that was found on the disk must be scanned before any other use of
-    /// its objects: the scan counts their pieces, and migrates those in an earlier release's layout.
+    /// Calls `each` with every object of a generation, in an order that depends only on the keys.
+    ///
+    /// A generation that was found on the disk must be scanned before any other use of its objects: the scan counts
+    /// their pieces, and migrates those in an earlier release's layout.
     fn scan_state(
         &mut self,
         generation: u64,
         each: &mut dyn FnMut(Key, Vec<u8>) -> io::Result<()>,
     ) -> io::Result<()>;
-    /// Objects of a generation after one of them (or from the first on), in that order, until they are about `bytes` long.
+    /// Returns about `bytes` of the objects that follow the key `after`, in the order of `scan_state`. `None` starts at
+    /// the first object.
     fn some_state(
         &mut self,
         generation: u64,
@@ -72,22 +78,22 @@ pub(crate) trait Backend: Send + 'static {
         })?;
         Ok(some)
     }
-    /// Removes objects of a generation that is no longer used, at most about `limit`; true once none is left.
+    /// Removes up to about `limit` objects of an obsolete generation. Returns true once none is left.
     fn drop_state(&mut self, generation: u64, limit: usize) -> io::Result<bool>;
-    /// Generations that have objects.
+    /// Returns the generations that have objects.
     fn generations(&mut self) -> io::Result<Vec<u64>>;
 
-    /// Everything written before is on the disk when this returns.
+    /// Makes every earlier write durable.
     fn flush(&mut self) -> io::Result<()>;
-    /// Every log record appended before is on the disk when this returns; of the rest there may be any beginning. Cheaper than
-    /// `flush`.
+    /// Makes every appended log record durable, which is cheaper than `flush`. Of the other writes, any prefix may be
+    /// durable.
     fn flush_log(&mut self) -> io::Result<()>;
-    /// Is there much that `flush_log` has left for later?
-    fn has_late(&self) -> bool {
+    /// Whether the work that `flush_log` defers is due. For sled, that is copying journal records into the database.
+    fn has_deferred(&self) -> bool {
         false
     }
-    /// Does a little of that.
-    fn step_late(&mut self) -> io::Result<()> {
+    /// Does one step of the work that `flush_log` has deferred.
+    fn step_deferred(&mut self) -> io::Result<()> {
         Ok(())
     }
 
@@ -98,12 +104,13 @@ pub(crate) trait Backend: Send + 'static {
     fn is_reclaiming(&self) -> bool {
         false
     }
-    /// Does a little of that. No record changes.
+    /// Does one step of returning disk space. No record changes.
     fn step_reclaim(&mut self) -> io::Result<()> {
         Ok(())
     }
 
-    /// What the disk can still take; keeps some of it in reserve. Cheap enough to be asked before every write.
+    /// Reports whether the disk has space for more writes, and refills the reserve. It is cheap enough to call before
+    /// every write.
     fn room(&mut self) -> DiskSpace {
         DiskSpace::Enough
     }

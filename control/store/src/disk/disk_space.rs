@@ -20,20 +20,21 @@ use parking_lot::Mutex;
 use crate::raft::TypeConfig;
 use crate::raft::transport::Transport;
 
-/// What is kept in reserve.
-pub(crate) const RUNWAY: u64 = 32 << 20;
-/// It is extended when less than this is left, and then to all of it: a full disk is noticed while most is left.
-const EXTEND: u64 = RUNWAY / 8 * 7;
-/// A disk with less than this is full, although the runway is there.
+/// The size of the preallocated reserve beyond the end of each file.
+pub(crate) const RESERVE: u64 = 32 << 20;
+/// The reserve is refilled completely once less than this is left, so a full disk is detected while most of it remains.
+const REFILL_BELOW: u64 = RESERVE / 8 * 7;
+/// A file system with fewer free bytes than this counts as full, even if the reserve is intact.
 pub(crate) const SPARE: u64 = 8 << 20;
-/// With less than this nothing is written: one turn of the disk thread and what sled makes of it must fit.
-const LEAST: u64 = 8 << 20;
+/// Nothing is written once less than this is left of the reserve. It must hold one batch of the disk thread's jobs,
+/// with sled's overhead.
+const MIN_RESERVE: u64 = 8 << 20;
 
-/// What a disk can still take.
+/// Whether a disk has space for more writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum DiskSpace {
     Enough,
-    /// What is under way fits; more should not begin.
+    /// Writes in flight fit, but new ones should be refused.
     Little,
     None,
 }
@@ -48,29 +49,30 @@ pub(crate) struct InUse {
 /// A store's disk space at the last check.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
-    /// Bytes of its files, with their reserves.
+    /// The bytes allocated to the store's files, including their reserves.
     pub allocated: u64,
     /// Estimated bytes of its objects and its log.
     pub in_use: u64,
-    /// Since the start.
+    /// The number of defragmentations since the process started.
     pub defragmentations: u64,
 }
 
-/// With `left` bytes of the runway, and whether there is more where that came from.
+/// Classifies a disk with `left` bytes of reserve. `more` says whether the file system has free space beyond the
+/// reserve.
 pub(crate) fn room(left: u64, more: bool) -> DiskSpace {
     match more {
-        _ if left < LEAST => DiskSpace::None,
+        _ if left < MIN_RESERVE => DiskSpace::None,
         true => DiskSpace::Enough,
         false => DiskSpace::Little,
     }
 }
 
-/// Must the runway be extended?
+/// Whether the reserve must be refilled.
 pub(crate) fn is_short(left: u64) -> bool {
-    left < EXTEND
+    left < REFILL_BELOW
 }
 
-/// What is said to people where the voters with room are no majority.
+/// Returns the error message for clients if the voters with free disk space are not a quorum.
 fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> Option<String> {
     let (short, roomy): (BTreeSet<u64>, BTreeSet<u64>) = voters.partition(|id| full.contains(id));
     if roomy.len() > (short.len() + roomy.len()) / 2 {
@@ -87,7 +89,7 @@ fn without_majority(voters: impl Iterator<Item = u64>, full: &BTreeSet<u64>) -> 
     ))
 }
 
-/// What the disk thread tells everybody else of the room.
+/// The disk-full alarm. The disk thread sets it, and the rest of the store reads it.
 #[derive(Clone)]
 pub(crate) struct Alarm(Arc<Shared>);
 
@@ -95,7 +97,7 @@ struct Shared {
     short: AtomicBool,
     usage: Mutex<DiskUsage>,
     dir: PathBuf,
-    /// Who tells of the others.
+    /// The transport, which knows the replicas that have reported a full disk.
     others: OnceLock<Arc<dyn Transport>>,
 }
 
@@ -109,14 +111,14 @@ impl Alarm {
         }))
     }
 
-    /// The others tell of their disks by this way.
-    pub fn hear(&self, others: Arc<dyn Transport>) {
-        // Said once, when a store starts.
+    /// Sets the transport through which other replicas report a full disk.
+    pub fn set_transport(&self, others: Arc<dyn Transport>) {
+        // It is set only once, when the store starts.
         let _ = self.0.others.set(others);
     }
 
-    /// Why a leader refuses new writes: its own disk is full, or so many others that no majority is left. What was said
-    /// before it led counts until the next heartbeat.
+    /// Returns why a leader must refuse new writes: its own disk is full, or the voters with free space are not a
+    /// quorum. A report from before it became the leader counts until the next heartbeat.
     pub fn refusal(
         &self,
         raft: &Raft<TypeConfig, impl RaftStateMachine<TypeConfig>>,
@@ -132,14 +134,14 @@ impl Alarm {
         })
     }
 
-    /// What is said to people, while there is little room or none.
+    /// Returns the error message for clients while this replica's disk is full or nearly full.
     pub fn text(&self) -> Option<String> {
         self.0.short.load(Ordering::Relaxed).then(|| {
             format!(
                 "the disk of this server is full: there is no room in {} for {} MiB more. Writes are refused until there is; \
                  remove files from that disk or enlarge it, and the server recovers automatically",
                 self.0.dir.display(),
-                RUNWAY >> 20
+                RESERVE >> 20
             )
         })
     }
@@ -171,18 +173,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_left_decides() {
+    fn the_remaining_reserve_decides_whether_writes_fit() {
         for (left, extended, expected) in [
-            (RUNWAY, true, DiskSpace::Enough),
-            (EXTEND, true, DiskSpace::Enough),
-            (EXTEND - 1, false, DiskSpace::Little),
-            (LEAST, false, DiskSpace::Little),
-            (LEAST - 1, false, DiskSpace::None),
+            (RESERVE, true, DiskSpace::Enough),
+            (REFILL_BELOW, true, DiskSpace::Enough),
+            (REFILL_BELOW - 1, false, DiskSpace::Little),
+            (MIN_RESERVE, false, DiskSpace::Little),
+            (MIN_RESERVE - 1, false, DiskSpace::None),
             (0, false, DiskSpace::None),
         ] {
             assert_eq!(room(left, extended), expected, "{left} {extended}");
         }
-        assert!(!is_short(EXTEND) && is_short(EXTEND - 1));
+        assert!(!is_short(REFILL_BELOW) && is_short(REFILL_BELOW - 1));
     }
 
     #[test]

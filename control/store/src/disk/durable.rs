@@ -8,13 +8,14 @@ use std::io::{
 use std::os::unix::fs::DirBuilderExt;
 use std::path::Path;
 
-/// Makes `dir`, for its owner only, where it is missing. Its name and those of all above it are on the disk when this returns.
+/// Creates `dir` with mode 0700 if it is missing, and syncs it and all its ancestors.
 pub(crate) fn make_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    // Also those that were there: whoever made them may have been killed before this.
+    // Existing directories are synced too: the process that created them may have been killed before it did so.
     for above in fs::canonicalize(dir)?.ancestors() {
         match File::open(above).and_then(|above| above.sync_all()) {
-            // A read-only file system may have no sync, and a directory that this user may not read is not one that it made.
+            // A read-only file system may not support syncing, and a directory that this user cannot read was not
+            // created here.
             Err(error) if matches!(error.kind(), InvalidInput | PermissionDenied) => {}
             done => done?,
         }
@@ -27,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_synced_holds_up_nobody() {
+    fn a_directory_that_cannot_be_synced_is_accepted() {
         let unable = Path::new("/proc/self/fd");
         assert!(File::open(unable).unwrap().sync_all().is_err());
         make_dir(unable).unwrap();

@@ -18,7 +18,7 @@ use crate::keys::{KEY, KeyError};
 const VERSION: u8 = 1;
 const HEADER: usize = 1 + 4 + NONCE;
 
-/// Why a encrypted record cannot be opened.
+/// Why a record cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EncryptionError {
     #[error("the record is encrypted in a format this version does not know ({0})")]
@@ -29,33 +29,33 @@ pub enum EncryptionError {
     Broken,
 }
 
-/// How a replica encrypts.
+/// A replica's encryption keys, and the progress of its re-encryption.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EncryptionStatus {
-    /// What new records are encrypted with.
+    /// The ID of the key that encrypts new records.
     pub key: u32,
     pub holds: Vec<u32>,
-    /// Log records below this index may be encrypted with an older key; 0: none.
+    /// Log records below this index may be encrypted with an older key. 0 if there are none.
     pub old_log_below: u64,
-    /// Other records may be.
+    /// Whether records outside the log may be encrypted with an older key.
     pub old_state: bool,
 }
 
 impl EncryptionStatus {
-    /// Whether records are left that an older key encrypts.
+    /// Whether any record may still be encrypted with an older key.
     #[must_use]
     pub fn is_reencrypting(&self) -> bool {
         self.old_state || self.old_log_below > 0
     }
 }
 
-/// Encrypts and opens records.
+/// Encrypts and decrypts records.
 pub(crate) struct Encryptor {
     ring: RwLock<KeyRing>,
-    /// Nonces are this and a counter: unique without asking for randomness each time.
+    /// A nonce is this random prefix and a counter, so it is unique without new randomness for each record.
     prefix: [u8; 16],
     counter: AtomicU64,
-    /// As in [`EncryptionStatus`], told by the owner of the disk.
+    /// The disk thread publishes these two for [`EncryptionStatus`].
     pub old_log_below: AtomicU64,
     pub old_state: std::sync::atomic::AtomicBool,
 }
@@ -83,7 +83,7 @@ impl Encryptor {
         }
     }
 
-    /// All keys, and the one in use.
+    /// Returns all keys, and the ID of the current one.
     pub fn keys(&self) -> (BTreeMap<u32, [u8; KEY]>, u32) {
         let ring = self.ring.read();
         (ring.bytes(), ring.current())
@@ -93,7 +93,7 @@ impl Encryptor {
         self.ring.write().hold(id, key)
     }
 
-    /// From now on records are encrypted with key `id`. Only the owner of the disk says so.
+    /// Encrypts new records with key `id`. Only the disk thread calls this.
     pub fn choose(&self, id: u32) -> Result<(), KeyError> {
         self.ring.write().choose(id)
     }
@@ -106,12 +106,12 @@ impl Encryptor {
         self.ring.read().unused()
     }
 
-    /// Is a encrypted record one that another key than the current one encrypted?
+    /// Whether a record is encrypted with a key other than the current one.
     pub fn is_old(&self, encrypted: &[u8]) -> bool {
         key_of(encrypted).is_some_and(|id| id != self.ring.read().current())
     }
 
-    /// `plain` encrypted for the place named by `tree` and `key`.
+    /// Encrypts `plain`, and binds it to its location: the row `key` of `tree`.
     pub fn encrypt(&self, tree: &str, key: &[u8], plain: &[u8]) -> Vec<u8> {
         let ring = self.ring.read();
         let mut nonce = [0; NONCE];
@@ -154,7 +154,7 @@ impl Encryptor {
     }
 }
 
-/// The number of the key that a record is encrypted with.
+/// Returns the ID of the key that a record is encrypted with.
 pub(crate) fn key_of(encrypted: &[u8]) -> Option<u32> {
     Some(u32::from_be_bytes(*encrypted.get(1..)?.first_chunk()?))
 }

@@ -21,7 +21,7 @@ use crate::raft::Vote;
 
 const MAGIC: &[u8; 8] = b"CRVGUARD";
 const SLOT: usize = 4096;
-/// How long an index may be unsynced.
+/// The longest time that a written log index stays unsynced.
 const SYNC_EVERY: Duration = Duration::from_millis(50);
 
 /// The contents of the guard file.
@@ -36,7 +36,7 @@ pub(crate) struct GuardRecord {
 pub(crate) struct Guard {
     file: File,
     sequence: u64,
-    /// Where the next write goes. What the other one holds is synced.
+    /// The slot for the next write. The other slot is synced.
     slot: u64,
     now: GuardRecord,
     dirty: bool,
@@ -44,7 +44,8 @@ pub(crate) struct Guard {
 }
 
 impl Guard {
-    /// Makes the file for a new disk. It gets its name once it is complete; the caller syncs the directory.
+    /// Creates the guard file of a new data directory. The file gets its name only once it is complete; the
+    /// caller syncs the directory.
     pub fn create(path: &Path, identity: Identity) -> io::Result<Self> {
         let new = caravel_host::files::Replacement::new(path, 0o600)?;
         let file = new.file().try_clone()?;
@@ -72,7 +73,7 @@ impl Guard {
         Ok(guard)
     }
 
-    /// Opens the file of a known disk: the newer of the slots that are whole.
+    /// Opens an existing guard file, and reads the newest intact slot.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).write(true).open(path)?;
         let slots =
@@ -87,7 +88,7 @@ impl Guard {
                 "neither of its two records is intact",
             )
         })?;
-        // A process that was killed may have left it unsynced, and the other slot is written next.
+        // A killed process may have left this slot unsynced, and the other one is overwritten next.
         file.sync_data()?;
         Ok(Guard {
             file,
@@ -99,11 +100,11 @@ impl Guard {
         })
     }
 
-    pub fn testimony(&self) -> &GuardRecord {
+    pub fn contents(&self) -> &GuardRecord {
         &self.now
     }
 
-    /// After a flush: the log reaches to before `flushed` now, and `vote` is on disk.
+    /// Records that the log entries below `flushed`, and `vote`, are durable. Call it after a flush.
     pub fn advance(&mut self, flushed: u64, vote: Option<Vote>) -> io::Result<()> {
         let new_vote = vote != self.now.vote;
         if !new_vote && flushed == self.now.flushed {
@@ -119,7 +120,7 @@ impl Guard {
         }
     }
 
-    /// Before a truncation: from now on the log may end as early as before `flushed`.
+    /// Durably lowers the recorded end of the log to `flushed`. Call it before a truncation.
     pub fn lower(&mut self, flushed: u64) -> io::Result<()> {
         if flushed >= self.now.flushed {
             return Ok(());
@@ -129,7 +130,7 @@ impl Guard {
         self.sync()
     }
 
-    /// When what a power cut could take back is to be synced, if there is some.
+    /// The time until the next sync is due, or `None` if everything is synced.
     pub fn due_in(&self) -> Option<Duration> {
         self.dirty
             .then(|| SYNC_EVERY.saturating_sub(self.synced.elapsed()))
@@ -157,17 +158,13 @@ impl Guard {
     }
 }
 
-fn encode(sequence: u64, testimony: &GuardRecord) -> Vec<u8> {
-    let identity = record::identity(&testimony.identity);
-    let vote = testimony
-        .vote
-        .as_ref()
-        .map(record::vote)
-        .unwrap_or_default();
+fn encode(sequence: u64, contents: &GuardRecord) -> Vec<u8> {
+    let identity = record::identity(&contents.identity);
+    let vote = contents.vote.as_ref().map(record::vote).unwrap_or_default();
     let mut slot = Vec::with_capacity(SLOT);
     slot.extend_from_slice(MAGIC);
     slot.extend_from_slice(&sequence.to_be_bytes());
-    slot.extend_from_slice(&testimony.flushed.to_be_bytes());
+    slot.extend_from_slice(&contents.flushed.to_be_bytes());
     slot.push(identity.len() as u8);
     slot.extend_from_slice(&identity);
     slot.push(vote.len() as u8);
@@ -228,7 +225,7 @@ mod tests {
         drop(guard);
         let whole = fs::read(&path).unwrap();
         assert_eq!(
-            Guard::open(&path).unwrap().testimony(),
+            Guard::open(&path).unwrap().contents(),
             &GuardRecord {
                 identity: OF,
                 vote,
@@ -242,7 +239,7 @@ mod tests {
             let mut torn = whole.clone();
             torn[slot * SLOT + 20] ^= 0xff;
             fs::write(&path, torn).unwrap();
-            seen.push(Guard::open(&path).unwrap().testimony().flushed);
+            seen.push(Guard::open(&path).unwrap().contents().flushed);
         }
         seen.sort_unstable();
         assert_eq!(seen, [10, 11]);
@@ -258,7 +255,7 @@ mod tests {
         let mut synced = fs::read(&path).unwrap();
         for index in 1..400 {
             match index % 50 {
-                // Whatever was written before the kill may be unsynced still.
+                // A reopened file may still have unsynced writes of the killed process.
                 7 => guard = Guard::open(&path).unwrap(),
                 20 => guard.sync().unwrap(),
                 30 => guard.lower(index - 5).unwrap(),

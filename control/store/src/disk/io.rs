@@ -1,10 +1,17 @@
-//! The disk's only writer, with group commit: takes jobs in order, writes all waiting ones, flushes
-//! once, and only then acknowledges them.
+//! The disk's only writer, with group commit.
 //!
-//! The log is written before `committed`, and that before anything that relies on it. Nothing is
-//! reported as durable before `flush`, which ends in fdatasync. After a failed write nothing more
-//! is attempted, least of all an fsync. Long work (write-behind, purging, installing a snapshot, reclaiming space)
-//! runs in small steps between jobs.
+//! It alternates between turns and steps. A *turn* writes all waiting jobs in order, flushes once, and only then
+//! acknowledges them. A *step* does a little of the long-running work: write-behind, purging, installing a snapshot,
+//! re-encrypting, or reclaiming space.
+//!
+//! ```text
+//! turn: append 7, append 8, flush, acknowledge both
+//! step: write a few changed objects
+//! turn: append 9, flush, acknowledge
+//! ```
+//!
+//! The log is written before `committed`, and that before anything that relies on it. Nothing is reported as durable
+//! before `flush`, which ends in fdatasync. After a failed write nothing more is attempted, least of all an fsync.
 
 use std::io;
 use std::ops::Range;
@@ -43,12 +50,12 @@ use install::Install;
 pub(crate) use queue::queue;
 use reencrypt::OldRecords;
 
-/// Records removed or installed between two turns.
+/// The most records that one step removes or installs.
 const STEP: usize = 512;
-/// How often a full disk is looked at.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// How often a full disk is checked for free space.
+const FULL_DISK_CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// What must be on the disk before anybody is told.
+/// What must be durable before a turn's jobs are acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Flush {
     Log,
@@ -60,7 +67,7 @@ pub(crate) enum Wait {
     AtMost(Duration),
 }
 
-/// Whom to tell once this turn is flushed.
+/// A job's acknowledgement, which is sent once the turn is flushed.
 enum Done {
     Append(IOFlushed<TypeConfig>),
     Reply(Reply<()>),
@@ -68,28 +75,28 @@ enum Done {
 }
 
 impl Done {
-    fn tell(self, result: io::Result<()>) {
+    fn send(self, result: io::Result<()>) {
         match self {
             Done::Append(callback) => callback.io_completed(result),
-            // Whoever asked may have stopped waiting.
+            // The caller may have stopped waiting.
             Done::Reply(reply) => drop(reply.send(result)),
             Done::Chosen(chosen, reply) => drop(reply.send(result.map(|()| chosen))),
         }
     }
 }
 
-/// What a writer begins with, as found on the disk.
+/// A writer's initial state, as recovered from the disk.
 #[derive(Default)]
 pub(crate) struct Resume {
     pub generation: u64,
     /// One past the last log index; 0 for an empty log.
     pub log_end: u64,
-    /// Log records below this may still lie on the disk although purged.
+    /// Log records below this index are purged, but may not have been removed from the disk yet.
     pub purged_below: u64,
     pub vote: Option<Vote>,
     /// Generations left by an interrupted installation.
     pub stale: Vec<u64>,
-    /// Records of a key that was replaced.
+    /// The records that are still encrypted with an older key.
     pub old: OldRecords,
     pub behind: Behind,
 }
@@ -100,13 +107,13 @@ pub(crate) struct Writer {
     guard: Option<Guard>,
     generation: u64,
     log_end: u64,
-    /// What of that the last flush made durable.
+    /// The value of `log_end` at the last flush.
     flushed: u64,
     vote: Option<Vote>,
     records: Vec<(u64, Vec<u8>)>,
     behind: Behind,
     purge_below: Option<u64>,
-    /// Where the log begins was written and not flushed: without it, the next entry might stand behind a gap.
+    /// Whether the log's new start was written but not flushed. If a crash lost it, the next entry could follow a gap.
     purge_unflushed: bool,
     /// One past the last index that was purged, or is being purged.
     purged_below: u64,
@@ -154,31 +161,30 @@ impl Writer {
             reclaim_at: Instant::now(),
             peak_objects: 0,
         };
-        writer.tell_old();
+        writer.publish_old_records();
         writer
     }
 
-    /// What records are encrypted with.
     pub fn encryptor(&self) -> Arc<Encryptor> {
         self.encryptor.clone()
     }
 
-    /// How long turns with new entries took, until those were on the disk.
+    /// The histogram of the time that turns took to make new log entries durable.
     pub fn appends(&self) -> Arc<Durations> {
         self.appends.clone()
     }
 
-    /// Lets go of the disk, of which nothing is changed.
+    /// Returns the backend and the encryptor, without writing anything.
     pub fn into_parts(self) -> (Box<dyn Backend>, Arc<Encryptor>) {
         (self.backend, self.encryptor)
     }
 
-    /// How long flushes took.
+    /// The histogram of flush durations.
     pub fn flushes(&self) -> Arc<Durations> {
         self.flushes.clone()
     }
 
-    /// Did the last process end while it wrote objects?
+    /// Whether write-behind has pending work, as after a crash while objects were being written.
     #[cfg(test)]
     pub fn has_behind(&self) -> bool {
         self.behind.wait().is_some()
@@ -189,12 +195,12 @@ impl Writer {
         self.stopping
     }
 
-    /// What is told of the room on the disk, which is the one of `dir`.
+    /// Starts to monitor the free space of the data directory `dir`, and returns the alarm that reports it.
     pub fn watch_room(&mut self, dir: PathBuf) -> Alarm {
         self.alarm.insert(Alarm::new(dir)).clone()
     }
 
-    /// May `jobs` be written? Whoever wants to end is not held up.
+    /// Whether `jobs` may run now. They wait while the disk is full, unless one of them is a shutdown.
     fn has_room(&mut self, jobs: &[Job]) -> bool {
         if self.failed.is_some() {
             return true;
@@ -215,7 +221,7 @@ impl Writer {
             .as_ref()
             .is_some_and(|alarm| alarm.text().is_some())
         {
-            return Wait::AtMost(LOOK_AGAIN);
+            return Wait::AtMost(FULL_DISK_CHECK_EVERY);
         }
         if self.has_steps() {
             return Wait::AtMost(Duration::ZERO);
@@ -223,13 +229,14 @@ impl Writer {
         let guard = self.guard.as_ref().and_then(Guard::due_in);
         let due = [self.behind.wait(), guard, self.reclaim_in()];
         match due.into_iter().flatten().min() {
-            // What nobody waits for comes without a word meanwhile, and has waits of its own that begin when it is taken.
+            // Jobs that nobody waits for do not wake the thread, and their own delays start only when they are taken.
+            // So the sleep is bounded.
             Some(time) => Wait::AtMost(time.min(COMMITTED_AFTER)),
             None => Wait::ForJob,
         }
     }
 
-    /// Does `jobs`, flushes once if any of them asked for it, and tells whom it concerns.
+    /// Runs `jobs`, flushes once if any of them requires it, and then acknowledges them.
     pub fn turn(&mut self, jobs: Vec<Job>) {
         let begun = Instant::now();
         let mut done = Vec::new();
@@ -238,7 +245,7 @@ impl Writer {
                 jobs.into_iter().for_each(|job| refuse(job, &mut done));
                 Err(io::Error::other(why.clone()))
             }
-            // sled panics where it should fail; whoever waits is told all the same.
+            // sled panics on some errors. The waiting callers must still get a result.
             None => catch_unwind(AssertUnwindSafe(|| self.write(jobs, &mut done)))
                 .unwrap_or_else(|_| Err(io::Error::other("the database panicked"))),
         };
@@ -251,13 +258,13 @@ impl Writer {
             self.appends.add(begun.elapsed());
         }
         for done in done {
-            done.tell(match &result {
+            done.send(match &result {
                 Ok(()) => Ok(()),
                 Err(error) => Err(io::Error::new(error.kind(), error.to_string())),
             });
         }
         if self.failed.is_none()
-            && let Err(error) = self.witness()
+            && let Err(error) = self.update_guard()
         {
             self.fail(&error);
         }
@@ -268,7 +275,8 @@ impl Writer {
         self.failed = Some(format!("the store's disk failed: {error}"));
     }
 
-    /// A dropped job's callback never comes; so jobs after a failure are each told.
+    /// Writes and flushes `jobs`. Jobs after a failure are added to `done` too, because a dropped job's callback would
+    /// never be called.
     fn write(&mut self, jobs: Vec<Job>, done: &mut Vec<Done>) -> io::Result<()> {
         let mut outcome = Ok(());
         let mut flush = None;
@@ -313,7 +321,8 @@ impl Writer {
                 done.push(Done::Reply(reply));
                 *flush = Some(Flush::All);
                 self.write_log()?;
-                // A flush syncs the vote before the log. With a vote but without its first entry, a founder could never lead.
+                // A flush syncs the vote before the log. A new cluster's first server that had a vote but no first
+                // entry could never become the leader.
                 if self.flushed == 0 && self.log_end > 0 {
                     self.flush()?;
                 }
@@ -332,13 +341,13 @@ impl Writer {
                 self.log_end = self.log_end.min(from);
                 self.flushed = self.flushed.min(from);
                 self.old.log_below = self.old.log_below.min(from);
-                self.tell_old();
+                self.publish_old_records();
             }
             Job::Purge { up_to, reply } => {
                 done.push(Done::Reply(reply));
                 *flush = Some(Flush::All);
                 self.write_log()?;
-                // What the purged entries changed must be on the disk before they are not.
+                // The changes of these entries must be in the objects on disk before the entries are removed.
                 if self.may_purge(up_to) {
                     self.purge(up_to)?;
                 }
@@ -355,7 +364,7 @@ impl Writer {
             } => {
                 if let Some(old) = self.install.take() {
                     self.stale.push(old.generation);
-                    Done::Reply(old.reply).tell(Err(io::Error::other(
+                    Done::Reply(old.reply).send(Err(io::Error::other(
                         "another snapshot was installed instead",
                     )));
                 }
@@ -389,7 +398,7 @@ impl Writer {
                 *flush = Some(Flush::All);
                 self.stopping = true;
                 self.write_log()?;
-                // Objects that are half written need their log.
+                // The log must be durable first: recovery needs it to complete half-written objects.
                 self.flush()?;
                 self.finish_behind()?;
             }
@@ -405,7 +414,7 @@ impl Writer {
             .collect()
     }
 
-    /// A little of the work that is not urgent; true if there is more.
+    /// Does one step of background work. Returns true if more is due.
     pub fn step(&mut self) -> bool {
         if self.failed.is_some() {
             return false;
@@ -423,8 +432,8 @@ impl Writer {
 
     fn try_step(&mut self) -> io::Result<bool> {
         self.step_behind()?;
-        if self.backend.has_late() {
-            self.backend.step_late()?;
+        if self.backend.has_deferred() {
+            self.backend.step_deferred()?;
         }
         if let Some(below) = self.purge_below
             && self.backend.purge(below, STEP)?
@@ -441,17 +450,17 @@ impl Writer {
             self.stale.pop();
         }
         self.step_reclaim()?;
-        // A burst syncs it now and then; this is for the end of one.
+        // During a burst of writes the guard syncs itself. This syncs the last write of a burst.
         if let Some(guard) = self.guard.as_mut().filter(|guard| guard.is_due()) {
             guard.sync()?;
         }
         Ok(self.has_steps())
     }
 
-    /// Is there work that is not urgent and need not wait?
+    /// Whether any background work is due now.
     fn has_steps(&self) -> bool {
         self.behind.wait() == Some(Duration::ZERO)
-            || self.backend.has_late()
+            || self.backend.has_deferred()
             || self.purge_below.is_some()
             || self.install.is_some()
             || self.old.state.is_some()
@@ -496,22 +505,23 @@ impl Writer {
         self.flushes.add(begun.elapsed());
         self.flushed = self.log_end;
         self.behind.flushed();
-        // A vote is not answered before both files hold it.
+        // A vote is acknowledged only once both the database and the guard file hold it.
         match &self.guard {
-            Some(guard) if guard.testimony().vote != self.vote => self.witness(),
+            Some(guard) if guard.contents().vote != self.vote => self.update_guard(),
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Tells the guard what is flushed. Nobody waits for it: until it knows, it claims less.
-    fn witness(&mut self) -> io::Result<()> {
+    /// Records the flushed log index and the vote in the guard file. Appends need not wait for this, because a guard
+    /// that lags only claims less.
+    fn update_guard(&mut self) -> io::Result<()> {
         match &mut self.guard {
             Some(guard) => guard.advance(self.flushed, self.vote),
             None => Ok(()),
         }
     }
 
-    /// The last flush of an owner that ends.
+    /// Writes and flushes everything that is due, before the disk thread exits.
     pub(crate) fn finish(&mut self) {
         if self.failed.is_none() {
             let result = self
@@ -519,7 +529,7 @@ impl Writer {
                 .and_then(|()| self.flush())
                 .and_then(|()| self.finish_behind())
                 .and_then(|()| self.flush())
-                .and_then(|()| self.witness());
+                .and_then(|()| self.update_guard());
             let synced = result.and_then(|()| self.guard.as_mut().map_or(Ok(()), Guard::sync));
             if let Err(error) = synced {
                 tracing::error!(%error, "the last flush of the store failed");
@@ -528,7 +538,7 @@ impl Writer {
     }
 }
 
-/// The entry in a encrypted log record, which must be the one its place says.
+/// Decrypts and decodes a log record, and checks that it is the entry `index`.
 pub(crate) fn open_log_entry(
     encryptor: &Encryptor,
     index: u64,

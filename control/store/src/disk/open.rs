@@ -36,7 +36,7 @@ mod spawn;
 
 /// The database, inside the data directory.
 pub(crate) const DATABASE: &str = "sled";
-/// The guard file, beside it.
+/// The guard file, inside the data directory.
 pub(crate) const GUARD: &str = "guard";
 
 const REMEDY: &str = "This server will not serve it. With other servers left: move the data directory away and join again as a new \
@@ -45,14 +45,14 @@ const REMEDY: &str = "This server will not serve it. With other servers left: mo
 /// Why a store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Nothing damaged is ever served.
+    /// The data is corrupt. It is never served.
     #[error("{file} is damaged: {what}. {remedy}.", file = file.display())]
     Damaged {
         file: PathBuf,
         what: String,
         remedy: String,
     },
-    /// It is whole, and this release cannot read it.
+    /// The data is intact, but in a format that this release cannot read.
     #[error("{file} was written by a newer release: {what}", file = file.display())]
     Newer { file: PathBuf, what: String },
     #[error("opening {file}: {cause}", file = file.display())]
@@ -63,7 +63,7 @@ pub enum OpenError {
     Config(String),
     #[error("starting consensus: {0}")]
     Raft(String),
-    /// The objects cannot be read, but another replica can give its own (`Store::open_mended`).
+    /// The objects are unreadable, but can be replaced with another replica's (`Store::open_mended`).
     #[error("{file} is damaged: {what}. {remedy}.", file = .0.file.display(), what = .0.what, remedy = REMEDY)]
     Lost(Box<Lost>),
 }
@@ -76,18 +76,18 @@ pub(crate) struct Recovered {
     pub applied: Option<LogId>,
     pub membership: Membership,
     pub identity: Identity,
-    /// The objects are not there, and these are what is needed instead.
+    /// Set if the objects are unreadable. `state` is then empty.
     pub lost: Option<Lost>,
 }
 
-/// Opens what `config` names. Blocks for as long as reading everything takes.
+/// Opens the datastore that `config` names. Blocks until all of it has been read.
 pub(crate) fn open(config: &StoreConfig) -> Result<Recovered, OpenError> {
     match config.backend {
         BackendKind::Memory => open_backend(
             config,
             Box::new(MemoryDisk::volatile()),
             KeyRing::ephemeral(),
-            Witness::None,
+            GuardFile::None,
         ),
         BackendKind::Sled => open_directory(config, None),
     }
@@ -103,17 +103,17 @@ pub(crate) fn open_memory(
     open_disk(config, Box::new(disk), keys)
 }
 
-/// Opens a store on a given disk, which has no second witness.
+/// Opens a store on the given backend, without a guard file.
 #[cfg(any(test, feature = "test-hooks"))]
 pub(crate) fn open_disk(
     config: &StoreConfig,
     disk: Box<dyn Backend>,
     keys: KeyRing,
 ) -> Result<Recovered, OpenError> {
-    open_backend(config, disk, keys, Witness::None)
+    open_backend(config, disk, keys, GuardFile::None)
 }
 
-/// Opens a store whose objects are lost, to be given those of another replica.
+/// Opens a store, and replaces its objects with those `received` from another replica if they are unreadable.
 pub(crate) fn open_with_received(
     config: &StoreConfig,
     received: Received,
@@ -124,40 +124,44 @@ pub(crate) fn open_with_received(
         Some(lost) => {
             level::holdable(received.image.0.level(), config.supports)
                 .map_err(|error| from_disk(&lost.file, error.into()))?;
-            anew(config, found.writer, Some(received))?;
+            rewrite_database(config, found.writer, Some(received))?;
             open(config)
         }
         None => Ok(found),
     }
 }
 
-fn anew(config: &StoreConfig, writer: Writer, received: Option<Received>) -> Result<(), OpenError> {
+fn rewrite_database(
+    config: &StoreConfig,
+    writer: Writer,
+    received: Option<Received>,
+) -> Result<(), OpenError> {
     let database = config.dir.join(DATABASE);
     repair::write_anew(&database, writer, config.limits.cache_bytes, received)
         .map_err(|cause| from_disk(&database, cause))
 }
 
-/// Has a store been begun in `dir`?
+/// Whether `dir` contains a datastore, or a part of one.
 #[must_use]
 pub fn is_begun(dir: &Path) -> bool {
     dir.join(GUARD).exists() || dir.join(DATABASE).join("db").exists()
 }
 
-/// Whether a server has this store open: the database's file is locked as long as it does.
+/// Whether a server has this store open, in which case the database's file is locked.
 pub fn is_open(dir: &Path) -> bool {
     let file = std::fs::File::open(dir.join(DATABASE).join("db"));
     file.is_ok_and(|file| matches!(file.try_lock(), Err(std::fs::TryLockError::WouldBlock)))
 }
 
-enum Witness {
+enum GuardFile {
     None,
     Known(Guard),
-    /// To be made here, once the database says whose it is.
-    ToMake(PathBuf),
+    /// The guard file is to be created at this path, once the database has an identity.
+    ToCreate(PathBuf),
 }
 
 fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered, OpenError> {
-    let (database, witness) = (config.dir.join(DATABASE), config.dir.join(GUARD));
+    let (database, guard_file) = (config.dir.join(DATABASE), config.dir.join(GUARD));
     let fail = |file: &Path, cause| OpenError::Io {
         file: file.to_owned(),
         cause,
@@ -169,9 +173,9 @@ fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered,
         )));
     }
     make_dir(&config.dir).map_err(|cause| fail(&config.dir, cause))?;
-    let known = witness
+    let known = guard_file
         .try_exists()
-        .map_err(|cause| fail(&witness, cause))?;
+        .map_err(|cause| fail(&guard_file, cause))?;
     if known && !database.join("db").exists() {
         return Err(damaged(
             &database,
@@ -183,13 +187,15 @@ fn open_found(config: &StoreConfig, key: Option<[u8; KEY]>) -> Result<Recovered,
         None => KeyRing::open(&config.keys_dir, !known)?,
     };
     let guard = match known {
-        true => Witness::Known(Guard::open(&witness).map_err(|cause| match cause.kind() {
-            io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
-                damaged(&witness, cause.to_string())
-            }
-            _ => fail(&witness, cause),
-        })?),
-        false => Witness::ToMake(witness),
+        true => GuardFile::Known(
+            Guard::open(&guard_file).map_err(|cause| match cause.kind() {
+                io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof => {
+                    damaged(&guard_file, cause.to_string())
+                }
+                _ => fail(&guard_file, cause),
+            })?,
+        ),
+        false => GuardFile::ToCreate(guard_file),
     };
     let mut backend = SledBackend::open(&database, config.limits.cache_bytes)
         .map_err(|cause| from_disk(&database, cause))?;
@@ -209,10 +215,10 @@ pub(crate) fn open_directory(
     let refused = |lost: &Lost| damaged(&lost.file, lost.what.clone());
     let found = open_found(config, key)?;
     match &found.lost {
-        // The whole log is there: it makes all objects again.
+        // The log was never purged, so replaying it rebuilds all objects.
         Some(lost) if lost.since.is_none() => {
             tracing::warn!(what = %lost.what, "repaired: the objects were rebuilt from the log");
-            anew(config, found.writer, None)?;
+            rewrite_database(config, found.writer, None)?;
             let found = open_found(config, key)?;
             match &found.lost {
                 Some(lost) => Err(refused(lost)),
@@ -250,7 +256,7 @@ fn open_backend(
     config: &StoreConfig,
     mut backend: Box<dyn Backend>,
     keys: KeyRing,
-    witness: Witness,
+    guard_file: GuardFile,
 ) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
     let wrong = |what: String| damaged(&file, what);
@@ -261,7 +267,7 @@ fn open_backend(
         old.see(encryptor.is_old(&encrypted));
         let record = encryptor
             .open("meta", name.as_bytes(), encrypted)
-            .map_err(|error| decrypted(&file, config, &name, error))?;
+            .map_err(|error| decryption_error(&file, config, &name, error))?;
         meta.insert(name, record);
     }
     let read =
@@ -330,35 +336,35 @@ fn open_backend(
             identity.cluster
         )));
     }
-    let guard = match witness {
-        Witness::None => None,
-        Witness::ToMake(path) if log_end > 0 || vote.is_some() => {
+    let guard = match guard_file {
+        GuardFile::None => None,
+        GuardFile::ToCreate(path) if log_end > 0 || vote.is_some() => {
             return Err(damaged(
                 &path,
                 "it is missing, so the database's integrity cannot be verified".into(),
             ));
         }
-        Witness::ToMake(path) => {
+        GuardFile::ToCreate(path) => {
             let guard = Guard::create(&path, identity).and_then(|guard| {
                 fs::File::open(&config.dir)?.sync_all()?;
                 Ok(guard)
             });
             Some(guard.map_err(|cause| OpenError::Io { file: path, cause })?)
         }
-        Witness::Known(guard) => {
-            let said = guard.testimony();
-            if said.identity != identity {
+        GuardFile::Known(guard) => {
+            let recorded = guard.contents();
+            if recorded.identity != identity {
                 return Err(wrong(
                     "it belongs to another server than the guard file beside it".into(),
                 ));
             }
-            if log_end < said.flushed {
+            if log_end < recorded.flushed {
                 return Err(wrong(format!(
                     "its log ends before entry {log_end}, but entries before {} were written",
-                    said.flushed
+                    recorded.flushed
                 )));
             }
-            if vote < said.vote {
+            if vote < recorded.vote {
                 return Err(wrong("it has lost a vote that this server cast".into()));
             }
             Some(guard)
@@ -403,7 +409,7 @@ fn open_backend(
                 what: cause.to_string(),
                 identity,
                 members: known.unwrap_or_default(),
-                // A snapshot may have brought more than the log has.
+                // After a snapshot was installed, the objects may have been ahead of the log.
                 since: match &applied {
                     Ok(applied) if applied.log_id > tail.last => applied.log_id,
                     _ => purged,
@@ -440,7 +446,12 @@ fn open_backend(
     })
 }
 
-fn decrypted(file: &Path, config: &StoreConfig, name: &str, error: EncryptionError) -> OpenError {
+fn decryption_error(
+    file: &Path,
+    config: &StoreConfig,
+    name: &str,
+    error: EncryptionError,
+) -> OpenError {
     match error {
         EncryptionError::NoKey(_) => OpenError::Config(format!(
             "{}: {error}. Restore the keys in {}",
@@ -471,7 +482,7 @@ fn invalid(what: String) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
-/// Reads and verifies the whole log; keeps its end.
+/// Reads and verifies the whole log, and keeps its newest entries in memory.
 fn load_log(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -494,7 +505,7 @@ fn load_log(
         limit: config.limits.tail_bytes,
     };
     backend.scan_log(&mut |index, encrypted| {
-        // Left by an interrupted purge; the writer goes on with it.
+        // An interrupted purge left this record. The writer resumes the purge.
         if purged.is_some_and(|purged| index <= purged.index) {
             return Ok(());
         }

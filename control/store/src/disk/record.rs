@@ -20,10 +20,10 @@ mod bytes;
 pub use bytes::{In, Out};
 
 pub(crate) const VERSION: u8 = 1;
-/// Of what servers below level 2 do not know.
+/// The version of records that need feature level 2 to be read.
 pub(crate) const VERSION_2: u8 = 2;
 
-/// A record is not what it should be.
+/// Why a record cannot be decoded.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
     #[error(
@@ -39,13 +39,13 @@ pub enum RecordError {
 }
 
 impl RecordError {
-    /// It is no damage: a newer release wrote it.
+    /// Whether a newer release wrote the record, in which case it is not corrupt.
     #[must_use]
     pub fn is_newer(&self) -> bool {
         matches!(self, RecordError::Version(_))
     }
 
-    /// What reading it from the disk comes to.
+    /// The kind of I/O error with which this is reported.
     pub(crate) fn kind(&self) -> std::io::ErrorKind {
         match self.is_newer() {
             true => std::io::ErrorKind::Unsupported,
@@ -54,23 +54,25 @@ impl RecordError {
     }
 }
 
-/// What the persisted state is a state of: written with the objects, in one step.
+/// The applied record: the log position up to which the objects on disk are complete. It is written with or after the
+/// last of them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Applied {
     pub log_id: Option<LogId>,
     pub membership: Membership,
     pub revision: Revision,
     pub level: Level,
-    /// How many objects there are: a load that finds another number has found damage.
+    /// The number of objects. Loading another number means that the database is corrupt.
     pub count: u64,
 }
 
-/// Who this disk belongs to.
+/// The cluster and the Raft node that a data directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: u128,
     pub node: u64,
-    /// Random, made with the disk: tells a wiped and refilled one from the one it was.
+    /// A random number that is chosen when the directory is created. It distinguishes a wiped and recreated directory
+    /// from the original.
     pub incarnation: u64,
 }
 
@@ -185,7 +187,7 @@ pub(crate) fn read_object(key: Key, record: &[u8]) -> Result<Entry, RecordError>
     Ok(Entry::stamped(key, revision, object))
 }
 
-/// At level 1 as releases that know no other read it.
+/// Encodes the applied record. At level 1 it keeps the format that releases without levels can read.
 pub(crate) fn applied(applied: &Applied) -> Vec<u8> {
     let mut out = Out::of(version(applied.level));
     out.u64(applied.revision.0);
@@ -220,10 +222,11 @@ pub(crate) fn read_applied(record: &[u8]) -> Result<Applied, RecordError> {
     })
 }
 
-/// Up to where a state's objects may be newer than its applied record, and what has to be known to redo the log over them.
+/// The redo record, which is written before a checkpoint. Objects may be newer than the applied record, up to `until`.
+/// Recovery replays the log over them, except for the changes in `skipped`.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Redo {
-    /// Of the state.
+    /// The generation of objects that is being written.
     pub generation: u64,
     pub until: Applied,
     pub skipped: Vec<Skipped>,
@@ -315,7 +318,7 @@ pub(crate) mod names {
     pub const REDO: &str = "redo";
 }
 
-/// What `meta` holds, opened.
+/// The decrypted records of the `meta` tree, by name.
 pub(crate) type MetaRecords = BTreeMap<String, Vec<u8>>;
 
 impl Serialize for Command {
@@ -362,7 +365,7 @@ mod tests {
         }]))
     }
 
-    /// What level 2 brought: an update as what it changes, and the order to raise the level.
+    /// The commands that level 2 introduced: a splice, and raising the level.
     fn of_level_2() -> [Command; 2] {
         let txn = Txn::new().with(Change::Splice {
             key: Key::from("k"),

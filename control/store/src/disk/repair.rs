@@ -21,10 +21,10 @@ use crate::raft::transport::Target;
 use crate::raft::{LogId, TypeConfig};
 use crate::state::Image;
 
-/// Log records written at once.
-const TOGETHER: usize = 512;
+/// The number of log records that are copied at once.
+const COPY_BATCH: usize = 512;
 
-/// What is known of a replica that needs another's objects.
+/// Describes a replica whose objects are unreadable.
 #[derive(Debug)]
 pub struct Lost {
     pub file: PathBuf,
@@ -32,7 +32,7 @@ pub struct Lost {
     pub identity: Identity,
     /// The other replicas, as this one last knew them.
     pub members: Vec<Target>,
-    /// Objects older than this are of no use: the log goes on from here.
+    /// The replacement objects must be at least as new as this entry, because the local log continues from it.
     pub(crate) since: Option<LogId>,
 }
 
@@ -62,8 +62,8 @@ pub(crate) fn others<'a>(
         .collect()
 }
 
-/// Writes log and identity of a database to a new one, with `received` as its objects or with none, and puts that in its place
-/// in one step.
+/// Copies the log and the metadata to a new database, with the `received` objects or with none, and atomically
+/// exchanges it with the damaged one.
 pub(crate) fn write_anew(
     database: &Path,
     writer: Writer,
@@ -79,14 +79,14 @@ pub(crate) fn write_anew(
     let mut records = Vec::new();
     damaged.scan_log(&mut |index, record| {
         records.push((index, record));
-        if records.len() >= TOGETHER {
+        if records.len() >= COPY_BATCH {
             backend.append(std::mem::take(&mut records))?;
             backend.flush_log()?;
         }
         Ok(())
     })?;
     backend.append(records)?;
-    // What was being written over the old objects is of no use to the new ones.
+    // The redo record describes the old objects, so it is not copied.
     for (name, record) in damaged.meta()? {
         if name != names::REDO {
             backend.put_meta(&name, &record)?;
@@ -97,7 +97,7 @@ pub(crate) fn write_anew(
     if let Some(received) = received {
         install(&mut writer, received)?;
     }
-    // Both must let go of their files before these are moved.
+    // Both databases must be closed before their directories are exchanged.
     drop((writer, damaged));
     renameat_with(CWD, &new, CWD, database, RenameFlags::EXCHANGE)?;
     if let Some(dir) = database.parent() {
@@ -171,7 +171,7 @@ mod tests {
         }
     }
 
-    /// What no key can open, where an object was.
+    /// Overwrites an object with a record that no key decrypts.
     fn spoil(config: &StoreConfig) {
         let mut backend = SledBackend::open(&config.dir.join("sled"), 1 << 20).unwrap();
         let generation = *backend.generations().unwrap().last().unwrap();
@@ -226,7 +226,7 @@ mod tests {
             limits: short,
             ..config(dir.path(), id)
         };
-        // All keep their keys in one place, which the first makes.
+        // All replicas share one keys directory, which the first one creates.
         let links = Links::default();
         let mut stores = BTreeMap::new();
         for id in 1..=3 {
@@ -246,7 +246,7 @@ mod tests {
         let before = all(&stores[&1]);
         let revision = stores[&1].snapshot().revision();
         stores[&3].at_least(revision, deadline).await.unwrap();
-        // Until the log's beginning is gone.
+        // Waits until the start of the log has been purged.
         let raft = stores[&3].members().raft;
         raft.trigger().snapshot().await.unwrap();
         while raft.metrics().borrow_watched().purged.is_none() {

@@ -1,7 +1,11 @@
-//! Caches the forms that are derived from an entry's JSON, within budgets for the whole process (ADR 86).
+//! Caches the *forms* that are derived from an entry's JSON, within budgets for the whole process (ADR 86).
 //!
-//! A form lives in its entry, so a hit takes no shared lock. The caches only list who holds one. They shrink when they are not used.
-//! An evicted form that is still in use stays shared and counted, so an entry is never decoded twice at a time.
+//! A form is the typed object, its *outline* (a reduced copy with the status and little else), or its bytes in a
+//! response format such as protobuf.
+//!
+//! A form lives in its entry, so a hit takes no shared lock. The caches only list the entries that hold one, and shrink
+//! when they are not used. An evicted form that is still in use stays shared and counted, so an entry is never decoded
+//! twice at a time.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -17,7 +21,8 @@ use parking_lot::Mutex;
 use super::decoded_size::decoded_size;
 use super::{Entry, Held, Undecodable, meta_size};
 
-/// Typed objects, in estimated bytes. The cache grows from the least only by objects that are needed again after their eviction.
+/// The budget for typed objects, in estimated bytes. It grows from the minimum only by objects that are needed again
+/// after their eviction.
 const MIN_DECODED: usize = 8 << 20;
 const MAX_DECODED: usize = 64 << 20;
 const MAX_ENCODED: usize = 512 << 20;
@@ -28,7 +33,7 @@ const SWEEP_DECODED: u64 = 10;
 const SWEEP_ENCODED: u64 = 60;
 /// The bookkeeping of one form.
 const OVERHEAD: usize = 256;
-/// Fewer evicted forms wait for the next sweep to be checked.
+/// Up to this many evicted forms that are still in use are checked only by the periodic sweep.
 const MIN_CLEANED: usize = 1024;
 
 /// The metadata of an outline, without its labels, owners and finalizers.
@@ -40,7 +45,7 @@ static ENCODED: PerHost<Mutex<Cache>> = PerHost::new(Mutex::default);
 /// An object as [`Entry::decode`] returns it: with its resource version, and without `managedFields`.
 pub type Decoded = Arc<dyn Any + Send + Sync>;
 
-/// A response to a request for an object in its storage version.
+/// The format of a cached response, which has the object in its storage version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Serialization {
     Protobuf,
@@ -79,7 +84,8 @@ impl Entry {
         self.set_typed(Form::Decoded, object, self.decoded_size());
     }
 
-    /// The typed object as `reduce` copies it, with its status and little else. Each kind has one such function.
+    /// Returns the object's outline: the copy that `reduce` makes, with the status and little else. Each kind must
+    /// always use the same function.
     pub fn outline<K: Kind>(self: &Arc<Self>, reduce: fn(&K) -> K) -> Result<Arc<K>, Undecodable> {
         if let Some(cached) = self.cached(Form::Outline)
             && let Ok(outline) = cached.downcast::<K>()
@@ -194,7 +200,7 @@ impl Cache {
         }
         let limit = max.min(MIN_DECODED + self.grown);
         if is_new && cost > limit {
-            // It goes first, or it would evict all others and then itself.
+            // An oversized form is evicted first. Otherwise it would evict all others and then itself.
             self.queue.rotate_right(1);
             return self.evict(limit, false);
         }
@@ -254,7 +260,8 @@ impl Cache {
         self.bytes + in_use.map(|form| form.cost).sum::<usize>()
     }
 
-    /// A weak reference keeps the object's own struct allocated, which has a few KiB.
+    /// Drops the weak references to evicted forms that are no longer in use. Each keeps the object's own struct
+    /// allocated, which has a few KiB.
     fn forget_released(&mut self) {
         let is_released = |form: &mut InUse| form.value.strong_count() == 0;
         let released = self.in_use.extract_if(.., is_released);

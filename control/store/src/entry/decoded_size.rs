@@ -11,7 +11,7 @@ const SCAN_FROM: usize = 256 << 10;
 
 const VOLUME: usize = 4 << 10;
 const CONTAINER: usize = 2 << 10;
-/// Another object in a list.
+/// An object in any other list.
 const ITEM: usize = 896;
 /// The first node of a map, or a struct that is not empty.
 const OBJECT: usize = 512;

@@ -45,7 +45,7 @@ pub fn add(dir: &Path, keys: &Keys) -> Result<usize, KeyError> {
     Ok(missing.len())
 }
 
-/// Of `store-NUMBER.key` or `store-NUMBER-FINGERPRINT.key`.
+/// Parses the number in `store-NUMBER.key` or `store-NUMBER-FINGERPRINT.key`.
 fn number(path: &Path) -> Option<u32> {
     let name = path.file_name()?.to_str()?;
     let stem = name.strip_prefix("store-")?.strip_suffix(".key")?;

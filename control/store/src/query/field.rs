@@ -30,8 +30,8 @@ pub struct Field {
 }
 
 impl Field {
-    /// `compute` returns the value's [`digest`], or `None` if the object cannot be decoded. The same `identity` must always come
-    /// with the same function.
+    /// `compute` returns the value's [`digest`], or `None` if the object cannot be decoded. The same `identity` must
+    /// always be used with the same function.
     pub fn new(
         identity: impl Hash,
         compute: impl Fn(&Entry) -> Option<u64> + Send + Sync + 'static,

@@ -63,7 +63,8 @@ pub fn label_term(key: &str, value: &str) -> String {
     format!("{key}={value}")
 }
 
-/// For each requirement that names values, the label terms of which a matching object has one.
+/// Returns one group of label terms for each `=` or `in` requirement. A matching object has at least one term of every
+/// group.
 pub fn required_terms(selector: &Selector) -> Vec<Vec<String>> {
     let requirements = selector.requirements.iter();
     requirements
@@ -78,7 +79,7 @@ pub fn required_terms(selector: &Selector) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// The contents of an index.
+/// The contents of an index: its pairs of term and key, in order.
 #[derive(Clone, Default)]
 pub(crate) struct Postings(OrdSet<(Arc<str>, Key)>);
 
@@ -174,7 +175,7 @@ impl Union {
         Union(heads.collect())
     }
 
-    /// Only moves forward.
+    /// Returns the first key at or after `from`. Successive calls must not move backwards.
     fn seek(&mut self, postings: &Postings, from: Bound<&Key>) -> Option<Key> {
         loop {
             let Reverse((key, _)) = self.0.peek()?;

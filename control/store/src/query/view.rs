@@ -1,8 +1,9 @@
 //! Views: values derived from all objects of one kind, such as an index or a sum, and updated incrementally.
 //!
-//! A view is brought up to date when it is read, from the structural difference between two persistent maps. So it is exact for
-//! the snapshot that is asked, it costs nothing where nobody reads it, and no object is decoded while Raft applies an entry.
-//! See ADR 38.
+//! A view is brought up to date when it is read, from the structural difference between two persistent maps. For
+//! example, if it was last read at revision 10 and two pods have changed by revision 50, a read at 50 processes those
+//! two pods. So a view is exact for the snapshot that reads it, costs nothing if nobody reads it, and decodes no object
+//! while Raft applies an entry. See ADR 38.
 
 use std::any::{Any, TypeId};
 use std::collections::HashMap;
@@ -51,7 +52,7 @@ pub(crate) enum Id {
 }
 
 pub(crate) type Value = Arc<dyn Any + Send + Sync>;
-/// Turns the value for the first objects, if there is one, into that for the second.
+/// Computes a view's new value from its old value, if there is one, and the old and new objects.
 pub(crate) type Update = Box<dyn Fn(Option<Value>, &Objects, &Objects) -> Value + Send + Sync>;
 
 /// The [`Update`] that calls `change` with the old and the new entry of each key that differs.

@@ -18,9 +18,10 @@ use crate::config::Timing;
 
 /// A peer's round trip is the median of this many samples, so that an outage does not count as distance.
 const SAMPLES: usize = 5;
-/// Round trips for a heartbeat that TCP has to retransmit twice.
+/// A peer's timeout is extended by this many round trips, enough for a heartbeat that TCP retransmits twice.
 const ROUND_TRIPS: u32 = 6;
-/// A peer is distant if so many round trips in a row took this long. A busy peer is quick now and then.
+/// A peer is distant if this many round trips in a row took at least this long. A peer that is only busy sometimes
+/// responds quickly.
 const DISTANT: (u32, Duration) = (20, Duration::from_millis(50));
 
 #[derive(Default)]
@@ -55,7 +56,7 @@ struct State {
     peers: BTreeMap<u64, PeerState>,
     leader_heard: Option<Instant>,
     leader_exited: bool,
-    /// The last flushed entry while later ones wait, and since when it has been.
+    /// The last flushed index while later entries are waiting, and when it was first observed.
     flushed: Option<(u64, Instant)>,
 }
 
@@ -87,7 +88,8 @@ impl Detector {
         }
     }
 
-    /// A leader has one heartbeat in flight for each follower, so those of a distant one arrive a round trip apart.
+    /// Estimates the round trip from the arrival of a heartbeat. A leader has one heartbeat in flight for each
+    /// follower, so those of a distant leader arrive a round trip apart.
     pub fn record_heartbeat(&self, leader: u64) {
         let mut state = self.state.lock();
         let peer = state.peers.entry(leader).or_default();
@@ -96,18 +98,18 @@ impl Detector {
         }
     }
 
-    /// This replica has accepted a leader's request.
+    /// Records that this replica has accepted a request from a leader.
     pub fn record_leader(&self) {
         let mut state = self.state.lock();
         (state.leader_heard, state.leader_exited) = (Some(Instant::now()), false);
     }
 
-    /// The leader counts as failed until its next request.
+    /// Records that the leader's process has exited. It counts as failed until its next request.
     pub fn record_leader_exit(&self) {
         self.state.lock().leader_exited = true;
     }
 
-    /// How long this replica's disk has stood at entry `flushed`, while it has to write those up to `last`.
+    /// Returns how long the flushed index has been stuck at `flushed` while entries up to `last` wait to be written.
     pub fn disk_stall(&self, flushed: u64, last: u64) -> Duration {
         let mut state = self.state.lock();
         let same = state.flushed.filter(|(index, _)| *index == flushed);
@@ -141,7 +143,7 @@ impl Detector {
         distant.map(|(id, peer)| (*id, peer.round_trip())).collect()
     }
 
-    /// What the most distant peer adds to a timeout.
+    /// The time that the most distant peer adds to a timeout.
     pub fn allowance(&self) -> Duration {
         let farthest = self.distant().into_values().max().unwrap_or_default();
         Timing::MAX_ALLOWANCE.min(farthest * ROUND_TRIPS)
@@ -153,7 +155,7 @@ impl Detector {
     }
 
     fn is_recent(&self, peer: u64, at: Option<Instant>) -> bool {
-        // The first comparison spares nearly every call the median.
+        // The first comparison avoids computing the median in nearly every call.
         at.map(|at| at.elapsed())
             .is_some_and(|age| age < self.timing.election_max || age < self.timeout(peer))
     }
@@ -165,11 +167,12 @@ impl Detector {
             .lock()
             .peers
             .get(&peer)
-            .and_then(|it| it.responded);
+            .and_then(|state| state.responded);
         responded.is_some_and(|at| at.elapsed() < self.timing.deadline())
     }
 
-    /// Whether `vote`, which is this replica's, names a leader that works.
+    /// Whether this replica's `vote` names a live leader: itself with a quorum, or another replica that it has heard
+    /// recently.
     pub fn has_leader(&self, vote: Vote) -> bool {
         let leader = vote.leader_id.node_id;
         if leader == self.me {

@@ -29,8 +29,8 @@ type Appends = BoxStream<'static, AppendEntriesRequest<TypeConfig>>;
 
 type Responses<'a> = BoxStream<'a, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// Returns a request without entries that nothing follows, which needs no stream and should not wait behind one. Otherwise it returns
-/// the first index that the requests need, and all of them.
+/// Returns `Ok` if the stream is a single heartbeat: a request without entries, which needs no stream and should not
+/// wait behind one. Otherwise returns the first log index that the requests need, and all of the requests.
 async fn heartbeat(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 ) -> Result<AppendEntriesRequest<TypeConfig>, (u64, Appends)> {
@@ -48,7 +48,8 @@ async fn heartbeat(
     }
 }
 
-/// Fails the stream once the log is to start after the next entry that the follower needs. openraft then purges, and sends a snapshot.
+/// Fails the stream once retention decides to trim the next entry that the follower needs. openraft then purges the
+/// log, and sends a snapshot.
 fn until_trimmed(
     responses: Responses<'_>,
     first_index: u64,
@@ -72,7 +73,7 @@ fn until_trimmed(
     }))
 }
 
-/// openraft's view of a transport.
+/// Creates a `Link` for each replica that openraft connects to.
 #[derive(Clone)]
 pub(crate) struct Factory {
     pub transport: Arc<dyn Transport>,
@@ -98,7 +99,7 @@ impl RaftNetworkFactory<TypeConfig> for Factory {
     }
 }
 
-/// One direction to one replica.
+/// The outgoing connection to one replica.
 pub(crate) struct Link {
     transport: Arc<dyn Transport>,
     guard: Arc<RollbackGuard>,
@@ -108,7 +109,8 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// A candidate votes for itself, so the guard applies to it too.
+    /// Fails if the rollback guard would refuse this candidate. A candidate votes for itself, so the guard applies to
+    /// it too.
     fn may_campaign(
         &self,
         request: &VoteRequest<TypeConfig>,
@@ -120,7 +122,8 @@ impl Link {
         Err(Unreachable::new(&AnyError::error(why)))
     }
 
-    /// A leader without a quorum sends nothing but probes. Followers that still heard it would never elect another.
+    /// Fails while this leader has no quorum. It then sends only probes, because followers that still heard it would
+    /// never elect another leader.
     fn may_lead(&self) -> Result<(), Unreachable<TypeConfig>> {
         if self.detector.has_quorum() {
             return Ok(());
@@ -130,7 +133,8 @@ impl Link {
         )))
     }
 
-    /// As `may_lead`, for what openraft would retry and log several times a second.
+    /// Like `may_lead`, but waits for a quorum first. openraft would retry and log an immediate failure several times a
+    /// second.
     async fn wait_for_quorum(&self) -> Result<(), Unreachable<TypeConfig>> {
         let deadline = Instant::now() + self.detector.timing.deadline();
         while !self.detector.has_quorum() && Instant::now() < deadline {
@@ -157,7 +161,7 @@ impl Link {
         Ok(Box::pin(responses))
     }
 
-    /// The follower's vote and the end of its log.
+    /// Requests the follower's vote and the end of its log.
     async fn probe(&self) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
         let (to, request) = (self.target(), probe(self.detector.me));
         self.timed(self.transport.pre_vote(&to, request, self.deadline()))
@@ -319,7 +323,7 @@ mod tests {
             (&[], false, false),
         ] {
             let requests = stream::iter(sent.iter().copied().map(request));
-            // A stream that is polled after its end panics, as consensus' own does.
+            // This stream panics if it is polled after its end, as openraft's does.
             let rest = stream::unfold(more, async |more| match more {
                 true => std::future::pending().await,
                 false => None,

@@ -1,7 +1,7 @@
-//! The Raft log as openraft sees it: its end in memory, the rest on the disk behind the writer.
+//! openraft's log storage. The newest entries are in memory, and older ones are read through the disk thread.
 //!
-//! What is appended can be read at once; that it is durable is said by the writer, after its flush. Nothing here
-//! waits for a disk except what must (votes, truncations, purges, reads of old entries).
+//! An appended entry can be read at once, and the disk thread reports it as durable after its flush. Only votes,
+//! truncations, purges and reads of old entries wait for the disk.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -20,12 +20,12 @@ use crate::replication::level::Level;
 use crate::replication::required_level;
 use crate::sabotage::{self, Sabotage};
 
-/// Bytes of entries handed out at once for replication, at least one entry.
+/// The most bytes of entries that one read for replication returns. It always returns at least one entry.
 const READ_BYTES: usize = 1 << 20;
 /// Bytes of entries that stay in memory however old they are.
 const IDLE_TAIL: usize = 256 << 10;
 
-/// What is known of the log without asking the disk.
+/// The in-memory part of the log: its newest entries, and its metadata.
 pub(crate) struct Tail {
     pub vote: Option<Vote>,
     pub committed: Option<LogId>,
@@ -33,7 +33,7 @@ pub(crate) struct Tail {
     pub last: Option<LogId>,
     /// The last index that was sent to the disk under `vote`. openraft counts flushes for each vote, so it may never report `last`.
     pub appended: Option<u64>,
-    /// The newest entries, without a hole up to `last`.
+    /// The newest entries with their sizes, consecutive up to `last`.
     pub entries: BTreeMap<u64, (LogEntry, usize)>,
     pub bytes: usize,
     /// Sizes of all entries after `purged`, for bounding the log in bytes.
@@ -59,7 +59,7 @@ impl Tail {
         }
     }
 
-    /// Leaves the entries up to `index` to the disk, where a lagging follower can still get them.
+    /// Drops the entries up to `index` from memory. A lagging follower can still get them from the disk.
     pub fn release(&mut self, index: u64) {
         while self.bytes > IDLE_TAIL
             && self.entries.len() > 1
@@ -136,7 +136,7 @@ pub(crate) fn is_consecutive(entries: &[LogEntry], first: u64) -> bool {
 pub(crate) struct LogStore {
     pub tail: Arc<Mutex<Tail>>,
     io: IoHandle,
-    /// What is above it never gets into this log.
+    /// An entry above this feature level is never appended.
     supports: Level,
 }
 

@@ -33,24 +33,25 @@ use crate::state::{Changed, Image, NotDone, State};
 use crate::txn::{Change, Committed, Epoch};
 use crate::watch::Hub;
 
-/// Entries applied before readers see the result.
-const TOGETHER: usize = 64;
-/// Fewer are if their objects have more bytes than this: short splices of large objects would take a thousand times their size.
-const TOGETHER_BYTES: usize = 2 << 20;
-/// A deletion or a splice carries a few bytes, but handles a whole object.
-const LEAST_COST: usize = 512;
+/// The most entries that are applied before the result is published to readers.
+const BATCH_ENTRIES: usize = 64;
+/// The result is published earlier once the changed objects have this many bytes. A small splice of a large object
+/// takes a thousand times its own size.
+const BATCH_BYTES: usize = 2 << 20;
+/// The minimum cost of a transaction. A deletion or a splice carries a few bytes, but handles a whole object.
+const MIN_COST: usize = 512;
 
 /// The state that this replica's readers share with the state machine.
 pub(crate) struct SharedState {
     pub state: RwLock<Arc<State>>,
     pub hub: Arc<Hub>,
-    /// Whose entry was applied last.
+    /// The epoch of the last applied entry.
     pub applied_under: watch::Sender<Option<Epoch>>,
-    /// How far the log is applied.
+    /// The last applied entry.
     pub applied: watch::Sender<Option<LogId>>,
-    /// Learns here what became of its writes.
+    /// The writes that this replica has forwarded to the leader. Applying the log reveals their outcomes.
     pub forwarded: Forwarded,
-    /// The serial numbers of the undecided batches that contain a write under an epoch.
+    /// The serial numbers of the batches in flight that contain a write fenced by an epoch.
     pub undecided: watch::Sender<BTreeSet<u64>>,
 }
 
@@ -67,7 +68,7 @@ impl SharedState {
         }
     }
 
-    fn passed(&self, applied: LogId) {
+    fn record_applied(&self, applied: LogId) {
         let under = Some(epoch(&applied));
         self.applied_under
             .send_if_modified(|last| std::mem::replace(last, under) != under);
@@ -130,9 +131,9 @@ impl Machine {
         let mut state = State::clone(&self.served.state.read());
         let mut changed: Vec<Changed> = Vec::new();
         let mut skipped = Vec::new();
-        let mut answers = Vec::with_capacity(chunk.len());
+        let mut responses = Vec::with_capacity(chunk.len());
         let mut bytes = 0;
-        while bytes < TOGETHER_BYTES
+        while bytes < BATCH_BYTES
             && let Some((entry, responder)) = chunk.next()
         {
             let known = changed.len();
@@ -143,11 +144,11 @@ impl Machine {
                 EntryPayload::Normal(Command::Batch(batch)) => {
                     let judged = batch.0.iter();
                     let judged = judged
-                        .map(|proposal| judge(&mut state, proposal, under, &mut changed))
+                        .map(|proposal| apply_proposal(&mut state, proposal, under, &mut changed))
                         .collect::<Result<_, _>>();
                     let outcomes = Outcomes(judged.map_err(io::Error::other)?);
                     skipped.extend(without_effect(entry.log_id.index, batch, &outcomes));
-                    self.served.forwarded.judged(batch, &outcomes);
+                    self.served.forwarded.record_outcomes(batch, &outcomes);
                     outcomes
                 }
                 EntryPayload::Normal(Command::Raise(raise)) => {
@@ -164,13 +165,13 @@ impl Machine {
             };
             bytes += changed[known..]
                 .iter()
-                .map(|it| it.entry.json.len())
+                .map(|change| change.entry.json.len())
                 .sum::<usize>();
             self.applied = Some(entry.log_id);
             if let Some(digests) = &self.digests {
                 digests.add(entry.log_id.index, state.digest());
             }
-            answers.extend(responder.map(|responder| (responder, outcomes)));
+            responses.extend(responder.map(|responder| (responder, outcomes)));
         }
         let to_disk: Vec<(Key, Option<Arc<Entry>>)> = changed
             .iter()
@@ -196,9 +197,9 @@ impl Machine {
             *self.served.state.write() = Arc::new(state)
         });
         if let Some(applied) = self.applied {
-            self.served.passed(applied);
+            self.served.record_applied(applied);
         }
-        for (responder, outcomes) in answers {
+        for (responder, outcomes) in responses {
             responder.send(outcomes);
         }
         Ok(bytes)
@@ -227,7 +228,8 @@ pub(crate) fn replay(
         EntryPayload::Normal(Command::Batch(batch)) => {
             for proposal in batch.0.iter() {
                 // No client waits for the outcome.
-                let _ = judge(state, proposal, under, &mut Vec::new()).map_err(io::Error::other)?;
+                let _ = apply_proposal(state, proposal, under, &mut Vec::new())
+                    .map_err(io::Error::other)?;
             }
         }
         EntryPayload::Normal(Command::Raise(raise)) if raise.epoch == under => {
@@ -245,17 +247,17 @@ fn cost(entry: &super::LogEntry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(Command::Batch(batch)) => {
             let costs = batch.0.iter().map(|proposal| proposal.txn.cost());
-            costs.map(|cost| cost.max(LEAST_COST)).sum()
+            costs.map(|cost| cost.max(MIN_COST)).sum()
         }
         _ => 0,
     }
 }
 
-/// What applying one proposal did, in an entry of `under`.
+/// Applies one proposal of a log entry that belongs to the epoch `under`, and returns its outcome.
 ///
 /// # Errors
-/// This replica's state is not the others': it must stop.
-fn judge(
+/// This replica's state has diverged from the others', so it must stop.
+fn apply_proposal(
     state: &mut State,
     proposal: &Proposal,
     under: Epoch,
@@ -273,7 +275,8 @@ fn judge(
     }
 }
 
-/// What cannot be told from the entry alone, should it be redone.
+/// Lists the entry's refused proposals and its deletions of absent keys. A redo after a crash cannot derive them from
+/// the entry.
 fn without_effect<'a>(
     index: u64,
     batch: &'a Batch,
@@ -293,8 +296,8 @@ fn without_effect<'a>(
             .zip(found)
             .zip(0..)
             .filter_map(move |((change, found), at)| {
-                let is = matches!(change, Change::Delete { .. }) && *found == Revision(0);
-                is.then(|| skipped(Some(at)))
+                let was_absent = matches!(change, Change::Delete { .. }) && *found == Revision(0);
+                was_absent.then(|| skipped(Some(at)))
             });
         refused.into_iter().chain(nothing)
     })
@@ -321,15 +324,16 @@ impl RaftStateMachine<TypeConfig> for Machine {
     where
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
-        let mut chunks = entries.ready_chunks(TOGETHER);
-        // Of all chunks so far: a replica that catches up gets thousands of small entries in one poll.
+        let mut chunks = entries.ready_chunks(BATCH_ENTRIES);
+        // The sum covers all chunks so far, because a replica that catches up gets thousands of small entries in one
+        // poll.
         let mut bytes = 0;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.into_iter().collect::<Result<Vec<_>, _>>()?;
             bytes += chunk.iter().map(|(entry, _)| cost(entry)).sum::<usize>();
             let mut rest = chunk.into_iter();
             while rest.len() > 0 {
-                // Heartbeats share this thread.
+                // Large batches must not block this worker, which also handles heartbeats.
                 bytes += blocking_if_large(bytes, || self.apply_some(&mut rest))?;
             }
             // At a start, openraft applies the log in many small calls within one poll.
@@ -368,7 +372,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
             .await?;
         self.applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
-        self.served.forwarded.jumped();
+        self.served.forwarded.record_snapshot();
         // This frees the whole previous state.
         blocking(|| {
             self.served
@@ -376,7 +380,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
                 .reset(revision, || *self.served.state.write() = state)
         });
         if let Some(applied) = self.applied {
-            self.served.passed(applied);
+            self.served.record_applied(applied);
         }
         Ok(())
     }
@@ -384,12 +388,12 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<TypeConfig, Image>>, io::Error> {
-        // The state is its own snapshot, as new as can be.
+        // A handle on the current state serves as the snapshot.
         Ok(self.applied.is_some().then(|| self.snapshot()))
     }
 }
 
-/// A snapshot taken already: building it costs nothing.
+/// Holds a snapshot that was already taken, so building it costs nothing.
 pub(crate) struct Builder(SnapshotOf<TypeConfig, Image>);
 
 impl RaftSnapshotBuilder<TypeConfig> for Builder {

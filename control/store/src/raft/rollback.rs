@@ -37,7 +37,7 @@ impl RollbackGuard {
         self.is_open.send_replace(true);
     }
 
-    /// Until then, this replica could follow a leader that it has helped to depose.
+    /// Waits until the guard opens. Before that, this replica could follow a leader that it has helped to depose.
     pub async fn opened(&self) {
         // `self` holds the sender, so this cannot fail.
         let _ = self.is_open.subscribe().wait_for(|is_open| *is_open).await;

@@ -83,12 +83,12 @@ impl StoreBuilder<TypeConfig, LogStore, Machine, ()> for InMemory {
 }
 
 #[tokio::test]
-async fn openraft_is_content_with_the_fake() {
+async fn the_fake_passes_the_openraft_suite() {
     Suite::test_all(InMemory).await.unwrap();
 }
 
 #[tokio::test]
-async fn openraft_is_content_with_the_disk() {
+async fn the_disk_passes_the_openraft_suite() {
     Suite::test_all(OnSled).await.unwrap();
 }
 

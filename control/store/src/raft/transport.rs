@@ -1,7 +1,8 @@
-//! How replicas reach each other: the edge where gRPC, or links within one process, are plugged in.
+//! The `Transport` trait, through which a replica sends RPCs to the others. It is implemented over gRPC, and
+//! in-process for tests.
 //!
-//! `Transport` sends, `Peer` (see `Store::peer`) receives; what lies between is the transport's business. A pre-vote
-//! must really be asked for: openraft's default grants it. Writes and read barriers of a follower travel here too.
+//! The receiving side is `Peer` (see `Store::peer`). A transport must really send pre-votes: openraft's default
+//! implementation grants them without asking. A follower's writes and read-index requests use the transport too.
 
 use std::collections::BTreeSet;
 
@@ -19,21 +20,21 @@ use openraft::raft::{
 use super::{Batch, LogId, Outcomes, TypeConfig, Vote};
 use crate::state::Image;
 
-/// Why another replica did not do what it was asked.
+/// Why a request that was forwarded to the leader failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ForwardError {
-    /// It was not reached, or is not the leader: nothing happened.
+    /// The target was not reached, or is not the leader. The request had no effect.
     #[error("the leader was not reached")]
     Nothing,
-    /// It may have happened.
+    /// The request may have taken effect.
     #[error("the outcome is unknown")]
     Unknown,
-    /// Its disk is full: nothing happened.
+    /// The leader refused the write because of a full disk. The request had no effect.
     #[error("{0}")]
     Full(String),
 }
 
-/// A replica, as others name it.
+/// The ID and address of a replica.
 #[derive(Clone, Debug)]
 pub struct Target {
     pub id: u64,
@@ -73,10 +74,11 @@ pub(crate) fn probe(from: u64) -> VoteRequest<TypeConfig> {
     VoteRequest::new(Vote::new(0, from), None)
 }
 
-/// Answers to a stream of appends, in its order and at most one for each; ends where the appends end.
+/// The responses to a stream of appends: in order, and at most one for each. It ends when the requests end.
 pub type Appended = BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
-/// Sends to other replicas. Each call ends within `option.hard_ttl()`, or the transport's own deadline.
+/// Sends RPCs to other replicas. Each call returns within `option.hard_ttl()`, or within the transport's own
+/// deadline.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
     async fn append(
@@ -85,15 +87,16 @@ pub trait Transport: Send + Sync + 'static {
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendResponse, RPCError<TypeConfig>>;
-    /// Many appends without waiting for the answer to each. False: this transport sends them one by one.
+    /// Whether this transport pipelines appends, without waiting for each response. If not, they are sent one by
+    /// one.
     fn streams(&self) -> bool {
         false
     }
-    /// Those who said last that their disks are full.
+    /// The IDs of the replicas whose latest response reported a full disk.
     fn full(&self) -> BTreeSet<u64> {
         BTreeSet::new()
     }
-    /// Called only where `streams`.
+    /// Sends a pipelined stream of appends. It is called only if `streams` returns true.
     async fn appends(
         &self,
         to: &Target,
@@ -128,9 +131,9 @@ pub trait Transport: Send + Sync + 'static {
         request: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<TypeConfig>, RPCError<TypeConfig>>;
-    /// A follower's users' writes, to the leader.
+    /// Forwards a follower's client writes to the leader.
     async fn propose(&self, to: &Target, batch: Batch) -> Result<Outcomes, ForwardError>;
-    /// Asks the leader how far a replica must have applied for a read to be current.
+    /// Requests the leader's read index: the entry that a replica must have applied to serve a linearizable read.
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError>;
 }
 

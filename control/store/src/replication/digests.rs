@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-/// What the state was after each entry that a replica applied: the entry's index and [`crate::State::digest`], in order. Costs a
-/// reading of the whole state for each.
+/// The index of each entry that a replica has applied, with the [`crate::State::digest`] after it, in order. Each
+/// digest reads the whole state.
 #[derive(Clone, Debug, Default)]
 pub struct Digests(Arc<Mutex<Vec<(u64, u64)>>>);
 
@@ -14,7 +14,7 @@ impl Digests {
         self.0.lock().push((index, digest));
     }
 
-    /// All so far.
+    /// Returns the digests that were recorded so far.
     #[must_use]
     pub fn all(&self) -> Vec<(u64, u64)> {
         self.0.lock().clone()

@@ -1,11 +1,15 @@
-//! Determines from the log the outcome of writes that were forwarded to a leader that never
-//! responded.
+//! Determines from the log the outcome of writes that were forwarded to a leader that never responded.
 //!
-//! The writes are sent in one entry, fenced by that leader's epoch and followed by a marker. This
-//! replica applies the same log. If it reaches the marker, it computes their outcome as every
-//! replica does. If it first reaches an entry of a later epoch, which no entry of the earlier one
-//! can follow, they did not happen and may be retried. It never guesses: if an installed snapshot
-//! skips entries, the outcome stays unknown.
+//! The writes are sent in one entry, fenced by that leader's epoch and followed by a *marker*: a check of a unique key,
+//! which changes nothing. This replica applies the same log, and so sees one of these:
+//!
+//! ```text
+//! an entry with the marker       it computes the outcome, as every replica does
+//! an entry of a later epoch      the writes did not happen, and may be retried
+//! a snapshot that skips entries  the outcome stays unknown
+//! ```
+//!
+//! The second holds because no entry of the earlier epoch can follow one of a later epoch.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,15 +25,16 @@ use tokio::time::sleep;
 use crate::raft::{Batch, Outcomes, Proposal};
 use crate::txn::{Change, CommitError, Epoch, Expect, Txn};
 
-/// No object lies here, so that checking for its absence changes nothing.
-const MARKS: &str = "/forwarded/";
-/// An answer is usually a moment away when this replica has judged; a call that is given up costs both sides more than that.
+/// The key prefix of markers. No object is stored under it, so a check for absence always passes.
+const MARKER_PREFIX: &str = "/forwarded/";
+/// How long to wait for the leader's response before the outcome is taken from the log. The response usually follows at
+/// once, and cancelling the call costs both sides more than waiting.
 const LATE: Duration = Duration::from_millis(250);
 
-/// What this replica has sent and not heard of.
+/// The batches that this replica has forwarded, and whose outcome it does not know yet.
 pub(crate) struct Forwarded {
-    /// Another at each start: the log may still hold marks of the last one.
-    life: u64,
+    /// A random ID of this process. It keeps markers unique, since the log may still hold those of an earlier process.
+    process_id: u64,
     waiting: Mutex<Waiting>,
     settled: AtomicU64,
 }
@@ -43,7 +48,7 @@ struct Waiting {
 impl Default for Forwarded {
     fn default() -> Self {
         Forwarded {
-            life: caravel_host::random::value(),
+            process_id: caravel_host::random::value(),
             waiting: Mutex::default(),
             settled: AtomicU64::default(),
         }
@@ -51,13 +56,16 @@ impl Default for Forwarded {
 }
 
 impl Forwarded {
-    /// These transactions as they are to be sent: they happen under `leader_epoch`, or not at all.
+    /// Builds the batch to forward: the transactions and a marker, all fenced by `leader_epoch`.
     pub fn send(&self, leader_epoch: Epoch, txns: impl Iterator<Item = Txn>) -> (Batch, Sent<'_>) {
         let (told, outcomes) = oneshot::channel();
         let mark = {
             let mut waiting = self.waiting.lock();
             waiting.sent += 1;
-            let mark = Key::from(format!("{MARKS}{:016x}/{}", self.life, waiting.sent));
+            let mark = Key::from(format!(
+                "{MARKER_PREFIX}{:016x}/{}",
+                self.process_id, waiting.sent
+            ));
             waiting.marks.insert(mark.clone(), told);
             mark
         };
@@ -79,33 +87,35 @@ impl Forwarded {
         (batch, sent)
     }
 
-    /// This replica has applied such an entry.
-    pub fn judged(&self, batch: &Batch, outcomes: &Outcomes) {
+    /// Called for every applied batch. If it ends with a marker of this replica, passes the outcomes to the waiting
+    /// sender.
+    pub fn record_outcomes(&self, batch: &Batch, outcomes: &Outcomes) {
         let Some([Change::Check { key, .. }]) = batch.0.last().map(|last| &*last.txn.changes)
         else {
             return;
         };
-        if !key.starts_with(MARKS) {
+        if !key.starts_with(MARKER_PREFIX) {
             return;
         }
         if let Some(told) = self.waiting.lock().marks.remove(key) {
-            // The leader's own answer may have been quicker.
+            // The leader's response may have arrived first.
             let _ = told.send(outcomes.clone());
         }
     }
 
-    /// How often the log told what a silent leader had done.
+    /// The number of batches whose outcome was taken from the log.
     pub fn settled(&self) -> u64 {
         self.settled.load(Ordering::Relaxed)
     }
 
-    /// Entries were jumped over: whatever is under way may have been among them.
-    pub fn jumped(&self) {
+    /// Called when a snapshot was installed. The skipped entries may include any pending batch, so their outcomes
+    /// become unknown.
+    pub fn record_snapshot(&self) {
         self.waiting.lock().marks.clear();
     }
 }
 
-/// Writes under way to a leader.
+/// A forwarded batch that waits for its outcome.
 pub(crate) struct Sent<'a> {
     forwarded: &'a Forwarded,
     mark: Key,
@@ -114,10 +124,12 @@ pub(crate) struct Sent<'a> {
 }
 
 impl Sent<'_> {
-    /// What became of them. `applied_under` is whose entry this replica applied last, told after [`Forwarded::judged`].
+    /// Waits for the log to reveal the outcome. `applied_under` is the epoch of the last applied entry, and must be
+    /// updated after [`Forwarded::record_outcomes`].
     ///
     /// # Errors
-    /// `NoQuorum`: nothing happened. `Unknown`: the log did not tell within `within`, or cannot any more.
+    /// `NoQuorum` if the writes did not happen. `Unknown` if the log did not reveal the outcome within `within`, or no
+    /// longer can.
     pub async fn settle(
         mut self,
         applied_under: watch::Receiver<Option<Epoch>>,
@@ -130,7 +142,8 @@ impl Sent<'_> {
         found
     }
 
-    /// What this replica judged, where the leader's answer is late. Never done where the log cannot tell.
+    /// Returns the outcomes from the log if the leader's response is late. It never returns if the log cannot reveal
+    /// them.
     pub async fn judged(&mut self) -> Outcomes {
         sleep(LATE).await;
         let Some(outcomes) = self.told().await else {
@@ -140,7 +153,8 @@ impl Sent<'_> {
         outcomes
     }
 
-    /// What this replica judged, told once; none when it has jumped over entries, however often it is asked then.
+    /// Waits for the outcomes from the log, which are returned only once. After a snapshot has skipped entries, every
+    /// call returns `None`.
     async fn told(&mut self) -> Option<Outcomes> {
         let told = self.outcomes.as_mut()?.await.ok();
         self.outcomes = None;
@@ -164,7 +178,7 @@ impl Sent<'_> {
             Ok(_) = over => {}
             () = sleep(within) => return Err(CommitError::Unknown),
         }
-        // Told before it was over, or never.
+        // A later epoch has begun, so the batch was either applied already or never will be.
         match self.told().now_or_never() {
             Some(told) => told.ok_or(CommitError::Unknown),
             None => Err(CommitError::NoQuorum),
@@ -196,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_log_tells() {
+    async fn the_log_reveals_the_outcome() {
         use LogEvent::{Applies, Judges, JudgesAnothers, Jumps};
         let judged = Outcomes(vec![Err(Refusal::Deposed)]);
         let later = Applies(Epoch { term: 4, node: 1 });
@@ -219,15 +233,15 @@ mod tests {
             assert!(batch.0.iter().all(|one| one.epoch == Some(EPOCH)));
             for step in &steps {
                 match step {
-                    Judges => forwarded.judged(&batch, &judged),
-                    JudgesAnothers => forwarded.judged(&anothers, &judged),
-                    Jumps => forwarded.jumped(),
+                    Judges => forwarded.record_outcomes(&batch, &judged),
+                    JudgesAnothers => forwarded.record_outcomes(&anothers, &judged),
+                    Jumps => forwarded.record_snapshot(),
                     Applies(under) => {
                         applied_under.send_replace(Some(*under));
                     }
                 }
             }
-            // First as long as the leader may still answer, then when it is known not to.
+            // First wait as if the leader could still respond, and then as if the call had failed.
             let told = match timeout(LATE * 2, sent.judged()).await {
                 Ok(outcomes) => Ok(outcomes),
                 Err(_) => {

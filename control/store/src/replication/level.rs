@@ -17,23 +17,23 @@ use tokio::sync::watch;
 
 use crate::txn::Epoch;
 
-/// The lowest entry format and semantics that every member supports.
+/// A feature level: a version of the log entry formats and their semantics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Level(pub u32);
 
 impl Level {
-    /// What every cluster begins with.
+    /// The level of a new cluster.
     pub const FIRST: Level = Level(1);
-    /// An update may be told as what it changes of the object (`Change::Splice`), and the level can be read in what is
-    /// stored.
+    /// An update may be logged as a delta (`Change::Splice`), and stored state records its level.
     pub const SPLICES: Level = Level(2);
-    /// What this program supports, with everything below.
+    /// The highest level that this release supports. It supports all lower ones too.
     pub const HIGHEST: Level = Level::SPLICES;
 
-    /// What a server supports that says `said`; servers of before levels were spoken of say nothing.
+    /// The level of a server that reports `reported`. Releases from before levels report 0, which means the first
+    /// level.
     #[must_use]
-    pub fn told(said: u32) -> Level {
-        Level(said.max(Level::FIRST.0))
+    pub fn told(reported: u32) -> Level {
+        Level(reported.max(Level::FIRST.0))
     }
 }
 
@@ -49,8 +49,8 @@ impl fmt::Display for Level {
     }
 }
 
-/// The order to raise the level. Under another reign than the one it was decided in it does nothing: the members may be
-/// others by then.
+/// The command that raises the level. It has no effect in an epoch other than `epoch`, because the membership may have
+/// changed by then.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Raise {
     pub epoch: Epoch,
@@ -72,7 +72,7 @@ pub enum RaiseError {
     Unknown,
 }
 
-/// What cannot be done here because it is above what this program, or the cluster, knows.
+/// A log entry or a state needs a higher level than this release supports, or than the cluster has.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum LevelError {
     #[error(
@@ -105,7 +105,7 @@ impl From<LevelError> for std::io::Error {
     }
 }
 
-/// May a state of `level` be held by a replica that supports `supports`?
+/// Checks that a replica that supports the levels up to `supports` can hold a state of `level`.
 pub(crate) fn holdable(level: Level, supports: Level) -> Result<(), LevelError> {
     match level > supports {
         true => Err(LevelError::State {
@@ -116,10 +116,10 @@ pub(crate) fn holdable(level: Level, supports: Level) -> Result<(), LevelError> 
     }
 }
 
-/// The level that a cluster of these members can be raised to, if it is higher than its own.
+/// Returns the highest level that all members support, if it is above the cluster's `level`.
 ///
 /// # Errors
-/// A member that was not heard, or one that holds back others which support more.
+/// A member has not reported its level, or it supports less than others and so prevents a raise.
 pub(crate) fn higher(
     level: Level,
     members: impl Iterator<Item = u64>,
@@ -141,12 +141,13 @@ pub(crate) fn higher(
     }
 }
 
-/// Why this replica stopped by its own decision: it was sent something that it does not know, or one of its tasks panicked.
+/// Signals that this replica has stopped itself, and why: it received a message that it cannot decode, or one of its
+/// tasks panicked.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Halt(watch::Sender<Option<String>>);
 
 impl Halt {
-    /// The first reason stays.
+    /// Halts the replica. Only the first reason is kept.
     pub fn now(&self, why: String) {
         self.0.send_if_modified(|known| match known {
             Some(_) => false,
@@ -162,7 +163,7 @@ impl Halt {
         self.0.borrow().is_some()
     }
 
-    /// Returns once there is a reason.
+    /// Waits until the replica halts, and returns the reason.
     pub async fn reason(&self) -> String {
         let mut halted = self.0.subscribe();
         let reason = halted.wait_for(Option::is_some).await;
@@ -176,7 +177,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_rises_once_all_members_support_it() {
+    fn the_level_rises_once_all_members_support_it() {
         let reports = |all: &[(u64, u32)]| -> BTreeMap<u64, Level> {
             all.iter().map(|(id, level)| (*id, Level(*level))).collect()
         };
@@ -239,8 +240,8 @@ mod tests {
                 Ok(None),
             ),
         ];
-        for (name, level, members, said, expected) in cases {
-            let found = higher(Level(level), members.iter().copied(), &reports(said));
+        for (name, level, members, reported, expected) in cases {
+            let found = higher(Level(level), members.iter().copied(), &reports(reported));
             assert_eq!(found, expected, "{name}");
         }
     }

@@ -20,12 +20,12 @@ use crate::raft::{LogId, TypeConfig};
 use crate::replication::level::Level;
 use crate::replication::propose::target;
 
-/// Log entries that a learner may lack when it becomes a voter: it gets them within a heartbeat or two.
-const NEARLY: u64 = 256;
-/// A replica that has not answered the leader for this long does not count as living.
-const SILENT: Duration = Duration::from_secs(3);
-/// Until an agreed change shows in the list of members.
-const TOLD: Duration = Duration::from_secs(5);
+/// The most log entries that a learner may lack when it is promoted. It gets them within a heartbeat or two.
+const MAX_PROMOTION_LAG: u64 = 256;
+/// A replica that has not responded to the leader for this long counts as unreachable.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(3);
+/// How long to wait for a committed change to appear in the list of members.
+const LIST_UPDATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Changed =
     Result<ClientWriteResponse<TypeConfig>, RaftError<TypeConfig, ClientWriteError<TypeConfig>>>;
@@ -34,24 +34,25 @@ type Changed =
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Replica {
     pub id: u64,
-    /// Where other replicas reach it.
+    /// The address at which other replicas reach it.
     pub address: String,
-    /// False: a learner, which has a copy and no vote.
+    /// False for a learner, which replicates the log but does not vote.
     pub voter: bool,
-    /// The last log index known to be on its disk. Known on the leader only, once it has answered it.
+    /// The last log index known to be on its disk. Only the leader knows it, after the member's first response.
     pub matched: Option<u64>,
-    /// Since it last answered the leader. Known on the leader only; zero for the leader itself.
+    /// The time since its last response to the leader. Only the leader knows it, and reports zero for itself.
     pub silent: Option<Duration>,
 }
 
 impl Replica {
-    /// Entries that it lacks of a log whose last one is `end`.
+    /// The number of entries that the member lacks, if the leader's last index is `end`.
     #[must_use]
     pub fn lag(&self, end: u64) -> Option<u64> {
         self.matched.map(|matched| end.saturating_sub(matched))
     }
 
-    /// Milliseconds since it last answered a leader that has led for `led`: at least for as long, if it never did.
+    /// The milliseconds since the member's last response. If it has never responded, this is `led`, the time since the
+    /// leader's election.
     #[must_use]
     pub fn silent_ms(&self, led: Option<Duration>) -> Option<u64> {
         let silent = self.silent.or(led)?;
@@ -62,7 +63,7 @@ impl Replica {
 /// Why the membership was not changed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum MemberError {
-    /// Only the leader changes it; here is who leads, if known.
+    /// Only the leader changes the membership. This holds the current leader, if it is known.
     #[error("this server is not the leader")]
     NotLeader(Option<Target>),
     #[error("there is no member {0}")]
@@ -97,14 +98,14 @@ pub enum MemberError {
     Unsettled(String),
 }
 
-/// The membership of one replica's consensus.
+/// Reads and changes the Raft membership through one replica.
 #[derive(Clone)]
 pub struct Members {
     pub(crate) raft: Raft,
 }
 
 impl Members {
-    /// All members in order of their numbers.
+    /// Returns all members, ordered by ID.
     #[must_use]
     pub fn list(&self) -> Vec<Replica> {
         let metrics = self.raft.metrics();
@@ -135,7 +136,7 @@ impl Members {
             .collect()
     }
 
-    /// Who leads, as far as this replica knows.
+    /// The current leader, as far as this replica knows.
     #[must_use]
     pub fn leader(&self) -> Option<Target> {
         let metrics = self.raft.metrics();
@@ -150,7 +151,7 @@ impl Members {
         Some(Target { id, address })
     }
 
-    /// Adds a learner; of a member that is there already it only keeps the address true.
+    /// Adds a learner. For an existing member, it only updates the address.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -169,19 +170,20 @@ impl Members {
         self.changed(outcome).await
     }
 
-    /// A change that is agreed on, once the list of members shows it, which follows a little later.
+    /// Returns the result of a membership change. After a success, it waits until the list of members shows the change,
+    /// which lags a little.
     async fn changed(&self, outcome: Changed) -> Result<(), MemberError> {
         let agreed = Some(agreed(outcome)?);
         let shows =
             |metrics: &RaftMetrics<TypeConfig>| *metrics.membership_config.log_id() >= agreed;
-        let wait = self.raft.wait(Some(TOLD));
+        let wait = self.raft.wait(Some(LIST_UPDATE_TIMEOUT));
         if let Err(error) = wait.metrics(shows, "the list of members").await {
             tracing::debug!(%error, "an agreed change does not show yet");
         }
         Ok(())
     }
 
-    /// Gives a learner its vote once it has nearly all of the log.
+    /// Promotes a learner to a voter once it has nearly caught up with the log.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -204,7 +206,11 @@ impl Members {
                 .find(|member| member.id == id)
                 .ok_or(MemberError::Unknown(id))?;
             let end = metrics.borrow_watched().last_log_index.unwrap_or(0);
-            if member.voter || member.matched.is_some_and(|at| at + NEARLY >= end) {
+            if member.voter
+                || member
+                    .matched
+                    .is_some_and(|at| at + MAX_PROMOTION_LAG >= end)
+            {
                 return Ok(());
             }
             match timeout_at(deadline, metrics.changed()).await {
@@ -215,7 +221,7 @@ impl Members {
         }
     }
 
-    /// Takes a member out. The leader that takes out itself steps down once that is agreed.
+    /// Removes a member. A leader that removes itself steps down once the change is committed.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -227,7 +233,7 @@ impl Members {
             .ok_or(MemberError::Unknown(id))?;
         let gone = BTreeSet::from([id]);
         let gone = if member.voter {
-            let deadline = Instant::now() + SILENT;
+            let deadline = Instant::now() + UNREACHABLE_AFTER;
             self.check(deadline, |members| keeps_majority(members, id))
                 .await?;
             ChangeMembers::RemoveVoters(gone)
@@ -238,21 +244,23 @@ impl Members {
             .await
     }
 
-    /// Runs a check that needs living voters. A new leader has not heard from all of them yet, so it waits for their first answers
-    /// before it refuses.
+    /// Runs a check that depends on which voters are reachable. A new leader has not heard from all of them yet, so it
+    /// waits for their first responses before it refuses.
     async fn check<T>(
         &self,
         deadline: Instant,
         check: impl Fn(&[Replica]) -> Result<T, MemberError>,
     ) -> Result<T, MemberError> {
         use MemberError::{Majority, Nobody, Silent};
-        let deadline = deadline.min(Instant::now() + SILENT);
+        let deadline = deadline.min(Instant::now() + UNREACHABLE_AFTER);
         let mut metrics = self.raft.metrics();
         loop {
             let members = self.list();
             let result = check(&members);
             let is_early = matches!(result, Err(Majority { .. } | Nobody | Silent(_)))
-                && members.iter().any(|it| it.voter && it.silent.is_none());
+                && members
+                    .iter()
+                    .any(|member| member.voter && member.silent.is_none());
             if is_early && !self.raft.is_leader() {
                 return Err(MemberError::NotLeader(self.leader()));
             }
@@ -262,7 +270,8 @@ impl Members {
         }
     }
 
-    /// Hands the leadership to `to`, or to the living voter that has most of the log, and waits until it leads.
+    /// Transfers the leadership to `to`, or to the reachable voter with the longest log, and waits until that is the
+    /// leader.
     ///
     /// # Errors
     /// See [`MemberError`].
@@ -303,10 +312,12 @@ impl Members {
 }
 
 fn living(member: &Replica) -> bool {
-    member.silent.is_some_and(|silent| silent < SILENT)
+    member
+        .silent
+        .is_some_and(|silent| silent < UNREACHABLE_AFTER)
 }
 
-/// The voter `to`, which must be living. Without one, the living voter that has most of the log.
+/// Chooses the next leader: `to`, which must be a reachable voter, or else the reachable voter with the longest log.
 fn successor(members: &[Replica], me: u64, to: Option<u64>) -> Result<u64, MemberError> {
     let mut voters = members.iter().filter(|member| member.voter);
     match to {
@@ -323,7 +334,7 @@ fn successor(members: &[Replica], me: u64, to: Option<u64>) -> Result<u64, Membe
     }
 }
 
-/// Would a majority of the voters without `id` answer?
+/// Checks that a quorum of the remaining voters is reachable if `id` is removed.
 fn keeps_majority(members: &[Replica], id: u64) -> Result<(), MemberError> {
     let rest = || {
         members
@@ -340,7 +351,7 @@ fn keeps_majority(members: &[Replica], id: u64) -> Result<(), MemberError> {
     Ok(())
 }
 
-/// Where in the log a change is that was agreed on.
+/// Returns the log ID of a committed membership change, or converts its error.
 fn agreed(outcome: Changed) -> Result<LogId, MemberError> {
     match outcome {
         Ok(change) => Ok(change.log_id),
@@ -367,7 +378,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_removed_who_is_needed() {
+    fn a_voter_that_the_quorum_needs_is_not_removed() {
         let member = |id: u64, voter: bool, silent: Option<u64>| Replica {
             id,
             address: String::new(),

@@ -29,7 +29,8 @@ use crate::replication::level::Halt;
 use crate::state::Image;
 use crate::wire::SnapshotHead;
 
-/// How often voters ask for votes after their leader's end before they leave it to their clocks.
+/// The most rounds of early elections after the leader's process has exited. The ordinary election timers take over
+/// afterwards.
 const ROUNDS: usize = 10;
 
 /// A follower whose disk has flushed nothing for this long stops responding to heartbeats.
@@ -39,10 +40,10 @@ pub(crate) type Fatal = openraft::errors::Fatal<TypeConfig>;
 
 type Installed = Result<SnapshotResponse<TypeConfig>, Fatal>;
 
-/// The installation of a snapshot that has begun. It goes on if its sender gives up.
+/// A snapshot installation in progress. It is kept here so that it can be finished if its sender disconnects.
 pub(crate) type Installation = Arc<tokio::sync::Mutex<Option<BoxFuture<'static, Installed>>>>;
 
-/// One replica, as other replicas use it.
+/// Handles the RPCs that other replicas send to this one.
 #[derive(Clone)]
 pub struct Peer {
     raft: Raft,
@@ -75,8 +76,8 @@ impl Peer {
         }
     }
 
-    /// The transport was sent what this release cannot read, by a server that this replica follows: it stops
-    /// (`Store::failure`) rather than go on without.
+    /// Stops this replica (`Store::failure`) because its leader sent a message that this release cannot decode. It must
+    /// not continue without that message.
     pub fn halt(&self, why: &dyn std::fmt::Display) {
         self.halt.now(format!(
             "another server sent a message that this release cannot decode: {why}"
@@ -102,8 +103,8 @@ impl Peer {
         if !is_whole {
             request.entries.clear();
         }
-        let answer = self.raft.append_entries(request).await;
-        let response = match answer.map_err(RaftError::unwrap_fatal)? {
+        let result = self.raft.append_entries(request).await;
+        let response = match result.map_err(RaftError::unwrap_fatal)? {
             Ok(_) if is_whole => AppendResponse::Success,
             Ok(matched) => AppendResponse::PartialSuccess(matched),
             Err(AppendError::Conflict { .. }) => AppendResponse::Conflict,
@@ -117,12 +118,13 @@ impl Peer {
         Ok(response)
     }
 
-    /// A follower that cannot write must not count as healthy, for its leader or for its clients.
+    /// Delays the response while this follower's disk is stalled. A follower that cannot write must not count as
+    /// healthy, for its leader or for its clients.
     async fn wait_for_stalled_disk(&self) {
         let mut progress = self.raft.watch_log_progress();
         let flushed = progress.get();
         let last = self.tail.lock().appended;
-        if let Some((id, last)) = flushed.as_ref().and_then(|it| it.last_log_id).zip(last)
+        if let Some((id, last)) = flushed.as_ref().and_then(|io| io.last_log_id).zip(last)
             && self.detector.disk_stall(id.index, last) >= DISK_STALL
         {
             // It fails only when Raft has stopped.
@@ -130,7 +132,8 @@ impl Peer {
         }
     }
 
-    /// Many appends in order; an answer to each, in that order. Ends with the appends, at the first refusal, or before a gap.
+    /// Handles a pipelined stream of appends, and responds to each in order. The stream ends with the requests, at the
+    /// first rejection, or before a request with a gap.
     pub fn appends(
         &self,
         requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
@@ -146,8 +149,8 @@ impl Peer {
                 request
             }
         });
-        self.raft.stream_append(requests).inspect(move |answer| {
-            if !matches!(answer, Ok(Err(AppendError::HigherVote(_))) | Err(_)) {
+        self.raft.stream_append(requests).inspect(move |result| {
+            if !matches!(result, Ok(Err(AppendError::HigherVote(_))) | Err(_)) {
                 detector.record_leader();
             }
         })
@@ -202,13 +205,13 @@ impl Peer {
         }
         let raft = self.raft.clone();
         let install = async move { raft.install_full_snapshot(vote, snapshot).await };
-        let answer = installation.insert(Box::pin(install)).await;
+        let result = installation.insert(Box::pin(install)).await;
         *installation = None;
         self.detector.record_leader();
-        answer
+        result
     }
 
-    /// This replica's state, and how far it has applied the log; `None` if it has none.
+    /// Returns a snapshot of this replica's state with its log position, or `None` if it has applied nothing.
     pub async fn state(&self) -> Result<Option<(SnapshotHead, Image)>, Fatal> {
         let snapshot = self.raft.get_snapshot().await;
         let vote = self.raft.metrics().borrow_watched().vote;
@@ -229,7 +232,7 @@ impl Peer {
         self.raft.handle_transfer_leader(request).await
     }
 
-    /// Whom this replica follows.
+    /// The leader that this replica follows. `None` if it is the leader itself, or knows of none.
     pub fn leader(&self) -> Option<Target> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let leader = metrics.current_leader.filter(|id| *id != metrics.id)?;
@@ -240,9 +243,10 @@ impl Peer {
         })
     }
 
-    /// The process of `leader` is known to have ended: whoever follows it need not wait until it was silent for long.
+    /// Starts an election early, because the process of `leader` is known to have exited. Followers then need not wait
+    /// for the election timeout.
     ///
-    /// Harmless where one errs: others, and a leader that lives, refuse the pre-vote that this asks for.
+    /// A false alarm is harmless: a live leader and its other followers reject the pre-vote.
     pub async fn leader_ended(&self, leader: u64) {
         let begun = Instant::now();
         let term = self.raft.metrics().borrow_watched().current_term;
@@ -253,17 +257,18 @@ impl Peer {
             voters.retain(|id| *id != leader);
             let rank = voters.iter().position(|id| *id == metrics.id);
             let follows = metrics.current_leader == Some(leader) && metrics.current_term == term;
-            // What it had said already may be heard a little later.
-            let speaks = |ago| ago + pause < begun.elapsed();
-            if !follows || self.detector.leader_silence().is_some_and(speaks) {
+            // A message that the leader sent before it exited may arrive a little later.
+            let is_alive = |ago| ago + pause < begun.elapsed();
+            if !follows || self.detector.leader_silence().is_some_and(is_alive) {
                 return;
             }
             let Some(rank) = rank else {
                 return;
             };
-            // From now on this replica believes whoever else asks.
+            // From now on this replica grants other candidates' pre-votes too.
             self.detector.record_leader_exit();
-            // One after the other, lest each votes for itself. Who lacks entries is refused, and the next one's turn comes.
+            // The voters campaign in turn, to avoid a split vote. One that lacks entries is rejected, and the next one
+            // tries.
             if round % voters.len() == rank && campaign(&self.raft, metrics.vote).await.is_err() {
                 return;
             }
@@ -271,9 +276,13 @@ impl Peer {
         }
     }
 
-    /// A follower's users' writes.
+    /// Commits client writes that a follower has forwarded.
     pub async fn propose(&self, batch: Batch) -> Result<Outcomes, ForwardError> {
-        if let Some(why) = self.alarm.as_ref().and_then(|it| it.refusal(&self.raft)) {
+        if let Some(why) = self
+            .alarm
+            .as_ref()
+            .and_then(|alarm| alarm.refusal(&self.raft))
+        {
             return Err(ForwardError::Full(why));
         }
         if !self.detector.has_quorum() {
@@ -288,12 +297,12 @@ impl Peer {
         }
     }
 
-    /// Has its disk no room for more?
+    /// Whether this replica's disk is full.
     pub fn is_full(&self) -> bool {
         self.alarm.as_ref().and_then(Alarm::text).is_some()
     }
 
-    /// How far a replica must have applied for a read begun now to be current.
+    /// Returns the read index: the entry that a replica must have applied to serve a linearizable read that starts now.
     pub async fn read_index(&self) -> Result<Option<LogId>, ForwardError> {
         let index = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await;
         index

@@ -22,17 +22,18 @@ use crate::raft::{Batch, Command, Outcomes, Proposal, Refusal, TypeConfig};
 use crate::sabotage::{self, Sabotage};
 use crate::txn::{CommitError, Committed, Epoch};
 
-/// Entries under way at once. While they are, what comes next gathers.
+/// The usual number of log entries in flight. While that many are, new transactions accumulate for the next entry.
 const DEPTH: usize = 3;
-/// Between distant servers it would gather for a third of a round trip. So it waits this long at most, up to `MAX_DEPTH` entries.
+/// The longest time that transactions accumulate, as long as fewer than `MAX_DEPTH` entries are in flight. Between
+/// distant servers, they would otherwise wait for a third of a round trip.
 const GATHER: Duration = Duration::from_millis(10);
 const MAX_DEPTH: usize = 32;
-/// A write that found no leader looks for one again after this.
-const AGAIN: Duration = Duration::from_millis(25);
-/// Transactions in one entry.
-const TOGETHER: usize = 1024;
+/// The pause before a write that found no leader is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
+/// The most transactions in one log entry.
+const MAX_BATCH: usize = 1024;
 
-/// One transaction that waits for its answer. Holds its share of the limits until then.
+/// A transaction that waits for its result. Its permits count towards the limits on writes in flight until then.
 pub(crate) struct Waiting {
     pub proposal: Proposal,
     pub cost: usize,
@@ -41,35 +42,35 @@ pub(crate) struct Waiting {
     pub _bytes: OwnedSemaphorePermit,
 }
 
-/// Where transactions go: into this replica's log if it leads, else to the leader.
+/// The handles needed to propose transactions: to the local log on the leader, or through the transport on a follower.
 #[derive(Clone)]
 pub(crate) struct Route {
     pub raft: Raft,
     pub transport: Arc<dyn Transport>,
     pub served: Arc<SharedState>,
     pub detector: Arc<Detector>,
-    /// How long a leader is waited for, and then for the log to tell what a silent one did.
+    /// How long to wait for a leader, and then for the log to reveal the outcome if that leader does not respond.
     pub leader_within: Duration,
 }
 
-/// Takes transactions until nobody can send any.
+/// Batches and proposes transactions until the queue is closed.
 pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Receiver<Waiting>) {
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut taken = Vec::new();
     let mut proposed = Instant::now();
     let mut serial = 0;
     let undecided = &route.served.undecided;
     loop {
-        let depth = under_way.len();
+        let depth = in_flight.len();
         let next = async {
             if depth >= DEPTH {
                 sleep_until(proposed + GATHER).await;
             }
-            queue.recv_many(&mut taken, TOGETHER).await
+            queue.recv_many(&mut taken, MAX_BATCH).await
         };
         tokio::select! {
             biased;
-            Some(()) = under_way.next() => {}
+            Some(()) = in_flight.next() => {}
             count = next, if depth < MAX_DEPTH => {
                 if count == 0 {
                     break;
@@ -83,20 +84,20 @@ pub(crate) async fn run(route: Route, entry_bytes: usize, mut queue: mpsc::Recei
                     let decided = move |()| {
                         undecided.send_if_modified(|batches| batches.remove(&serial));
                     };
-                    under_way.push(one_entry(route.clone(), entry).map(decided));
+                    in_flight.push(propose_entry(route.clone(), entry).map(decided));
                 }
             }
         }
     }
-    while under_way.next().await.is_some() {}
+    while in_flight.next().await.is_some() {}
 }
 
-/// Cuts what was taken into entries of at most `limit` bytes, at least one transaction each.
+/// Groups the transactions into log entries of at most `limit` bytes. A larger transaction gets an entry of its own.
 fn split(taken: &mut Vec<Waiting>, limit: usize) -> Vec<Vec<Waiting>> {
     let mut entries: Vec<Vec<Waiting>> = Vec::new();
     let mut room = 0;
     for waiting in taken.drain(..) {
-        // Nobody waits for it any more, so nothing needs to happen.
+        // The caller has stopped waiting, so the transaction is dropped.
         if waiting.answer.is_closed() {
             continue;
         }
@@ -114,16 +115,16 @@ fn split(taken: &mut Vec<Waiting>, limit: usize) -> Vec<Vec<Waiting>> {
     entries
 }
 
-async fn one_entry(route: Route, entry: Vec<Waiting>) {
+async fn propose_entry(route: Route, entry: Vec<Waiting>) {
     let deadline = Instant::now() + route.leader_within;
     let mut left = entry;
     loop {
-        // In the log of a leader without a quorum, the outcome would be unknown.
+        // Wait for a quorum first. Once the entry is in the log of a leader without one, its outcome is unknown.
         while !route.detector.has_quorum() && route.raft.is_leader() {
             if Instant::now() >= deadline {
                 return answer(left, Err(CommitError::NoQuorum));
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_PAUSE).await;
         }
         let proposals = left
             .iter()
@@ -141,19 +142,19 @@ async fn one_entry(route: Route, entry: Vec<Waiting>) {
                 if sabotage::on(Sabotage::ForwardLoop) {
                     left.iter_mut().for_each(|one| one.proposal.epoch = None);
                 }
-                // Those under an epoch go nowhere: the epoch is over.
-                left = users_only(left);
+                // Writes that are fenced by an epoch are not forwarded, because that epoch is over.
+                left = refuse_fenced(left);
                 if left.is_empty() {
                     return;
                 }
                 forward(&route, &leader, &left).await
             }
-            // Dropped from this log, yet it may be in another's.
+            // The entry was dropped from this log, but another replica may have it.
             Err(RaftError::APIError(_) | RaftError::Fatal(_)) => Err(CommitError::Unknown),
         };
         match result {
-            // Nothing happened; a leader may be found in time.
-            Err(CommitError::NoQuorum) if Instant::now() < deadline => sleep(AGAIN).await,
+            // The writes had no effect, and a leader may be elected before the deadline.
+            Err(CommitError::NoQuorum) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
             result => return answer(left, result),
         }
     }
@@ -162,7 +163,7 @@ async fn one_entry(route: Route, entry: Vec<Waiting>) {
 fn answer(answers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
     let mut outcomes = result.map(|Outcomes(outcomes)| outcomes.into_iter());
     for waiting in answers {
-        let told = match &mut outcomes {
+        let outcome = match &mut outcomes {
             Ok(outcomes) => match outcomes.next() {
                 Some(Ok(committed)) => Ok(committed),
                 Some(Err(Refusal::Conflict(key, revision))) => {
@@ -173,25 +174,26 @@ fn answer(answers: Vec<Waiting>, result: Result<Outcomes, CommitError>) {
             },
             Err(error) => Err(error.clone()),
         };
-        // Whoever asked may have stopped waiting.
-        let _ = waiting.answer.send(told);
+        // The caller may have stopped waiting.
+        let _ = waiting.answer.send(outcome);
     }
 }
 
-/// Answers what was proposed under an epoch; what users proposed is left. Nobody waits for what was given up.
-fn users_only(entry: Vec<Waiting>) -> Vec<Waiting> {
-    let (over, users): (Vec<_>, Vec<_>) = entry
+/// Fails the writes that are fenced by an epoch with `Deposed`. Returns the other writes whose callers are still
+/// waiting.
+fn refuse_fenced(entry: Vec<Waiting>) -> Vec<Waiting> {
+    let (fenced, unfenced): (Vec<_>, Vec<_>) = entry
         .into_iter()
         .partition(|waiting| waiting.proposal.epoch.is_some());
-    answer(over, Err(CommitError::Deposed));
-    users
+    answer(fenced, Err(CommitError::Deposed));
+    unfenced
         .into_iter()
         .filter(|waiting| !waiting.answer.is_closed())
         .collect()
 }
 
-/// Users' writes go to whoever leads. Once another leads, nobody waits for one that fell silent: later writes wait behind these.
-/// What that one did is then found in the log.
+/// Forwards unfenced writes to the leader. Once another leader is elected, it stops waiting for a response, because
+/// later writes queue behind these. The outcome is then taken from the log.
 async fn forward(
     route: &Route,
     leader: &ForwardToLeader<TypeConfig>,
@@ -213,7 +215,7 @@ async fn forward(
         biased;
         answer = transport.propose(&target, batch) => answer,
         outcomes = sent.judged() => Ok(outcomes),
-        () = succeeded(raft, target.id) => Err(ForwardError::Unknown),
+        () = leader_replaced(raft, target.id) => Err(ForwardError::Unknown),
     };
     let outcomes = match answer {
         Ok(outcomes) => outcomes,
@@ -225,7 +227,7 @@ async fn forward(
         }
     };
     match outcomes.0.first() {
-        // They came under another reign, all of them: nothing happened.
+        // The whole batch was logged in another epoch, so none of it took effect.
         Some(Err(Refusal::Deposed)) => Err(CommitError::NoQuorum),
         _ => Ok(outcomes),
     }
@@ -241,7 +243,7 @@ fn epoch_of(raft: &Raft, leader: u64) -> Option<Epoch> {
 }
 
 /// Returns when this replica knows of a leader that is not `former`.
-pub(crate) async fn succeeded(raft: &Raft, former: u64) {
+pub(crate) async fn leader_replaced(raft: &Raft, former: u64) {
     let mut metrics = raft.server_metrics();
     loop {
         let leader = metrics.borrow_watched().current_leader;
@@ -249,7 +251,7 @@ pub(crate) async fn succeeded(raft: &Raft, former: u64) {
             return;
         }
         if metrics.changed().await.is_err() {
-            // Consensus has stopped; whoever waits has a deadline of its own.
+            // Raft has stopped. Every caller has its own deadline.
             std::future::pending::<()>().await;
         }
     }

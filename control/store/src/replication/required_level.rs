@@ -1,4 +1,4 @@
-//! The level that a log entry needs, and whether a replica may keep or apply it.
+//! The feature level that a log entry needs, and whether a replica may store or apply the entry.
 
 use openraft::EntryPayload;
 
@@ -6,7 +6,7 @@ use crate::raft::{Batch, Command, LogEntry};
 use crate::replication::level::{Level, LevelError};
 use crate::txn::Change;
 
-/// What whoever reads or applies `command` must support.
+/// The level that a replica must support to read or apply `command`.
 pub(crate) fn of_command(command: &Command) -> Level {
     match command {
         Command::Raise(raise) => raise.to.max(Level::SPLICES),
@@ -22,7 +22,7 @@ pub(crate) fn of_batch(batch: &Batch) -> Level {
     }
 }
 
-/// May a replica that supports `supports` have this entry in its log?
+/// Checks that a replica that supports the levels up to `supports` may store this entry in its log.
 pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelError> {
     match of_entry(entry) {
         needs if needs > supports => Err(LevelError::Newer {
@@ -34,7 +34,8 @@ pub(crate) fn readable(entry: &LogEntry, supports: Level) -> Result<(), LevelErr
     }
 }
 
-/// May this entry be applied by a replica that supports `supports` to a state of `level`?
+/// Checks that the replica can read this entry, and that a batch needs no more than the state's
+/// `level`.
 pub(crate) fn applicable(
     entry: &LogEntry,
     level: Level,
@@ -53,7 +54,7 @@ pub(crate) fn applicable(
     }
 }
 
-/// What whoever has this entry in its log must support.
+/// The level that a replica must support to store this entry in its log.
 pub(crate) fn of_entry(entry: &LogEntry) -> Level {
     match &entry.payload {
         EntryPayload::Normal(command) => of_command(command),

@@ -26,12 +26,12 @@ use crate::raft::log::Tail;
 use crate::raft::machine::{Raft, SharedState};
 use crate::sabotage::{self, Sabotage};
 
-/// The log may exceed its limit by this part before it is trimmed, since each trim costs a flush.
+/// The log may exceed its limit by `1 / SLACK` of it before it is trimmed, since each trim costs a flush.
 const SLACK: u64 = 8;
 /// Age never trims the log below this many bytes.
 const SHORTEST_LOG: u64 = 2 << 20;
 
-/// What the trimming task and the links to followers tell each other.
+/// The state that the trimming task shares with the links to followers.
 #[derive(Default)]
 pub(crate) struct Followers {
     /// The first index that is kept.
@@ -68,11 +68,11 @@ impl Followers {
 /// The facts from which the log's start is decided. Each index is the first one to keep.
 #[derive(Clone, Default)]
 struct Demands {
-    /// By the ordinary limit, by age, or to remove entries of a replaced key.
+    /// The start that the size limit, the age limit and key rotation require.
     wanted: u64,
-    /// No follower is granted an entry before this.
+    /// The oldest entry that may be kept for a follower.
     oldest_granted: u64,
-    /// What each follower that is catching up needs next.
+    /// The next index that each follower that is catching up needs.
     catching_up: Vec<u64>,
 }
 
@@ -131,7 +131,7 @@ impl Retention {
         if tail.total > limit + limit / SLACK {
             wanted = wanted.max(tail.start_within(limit));
         }
-        // A snapshot replaces old entries more cheaply, if they are much larger than the objects.
+        // If the log is much larger than the objects, sending a snapshot is cheaper than keeping old entries.
         let worth_keeping = objects.max(SHORTEST_LOG);
         if tail.total > 2 * worth_keeping && old_end > tail.purged.next_index() {
             wanted = wanted.max(tail.start_within(worth_keeping).min(old_end));
@@ -143,7 +143,8 @@ impl Retention {
         }
     }
 
-    /// `progress` has the next index of each follower, and when that last changed.
+    /// Returns the next index of each follower that is catching up. `progress` remembers each follower's next index,
+    /// and when that last changed.
     fn catching_up(&self, progress: &mut BTreeMap<u64, (u64, Instant)>) -> Vec<u64> {
         let metrics = self.raft.metrics().borrow_watched().clone();
         let mut matched = metrics.replication.unwrap_or_default();

@@ -7,38 +7,40 @@
 
 use bytes::Bytes;
 
-/// Less than this is not worth it.
-const SAVED: usize = 128;
+/// A splice must save at least this many bytes.
+const MIN_SAVED: usize = 128;
 /// Bytes that are compared at once.
 const BLOCK: usize = 32;
 
-/// What lies between the beginning and the end that two versions of an object have in common.
+/// The difference between two versions of an object: the new bytes between their common prefix and
+/// suffix.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Splice {
-    /// Bytes kept of the old version's beginning and end.
+    /// The lengths of the common prefix and of the common suffix.
     pub head: u32,
     pub tail: u32,
     pub middle: Bytes,
 }
 
 impl Splice {
-    /// What makes `new` of `old`; `None` if it would save too little.
+    /// Returns the splice that turns `old` into `new`, or `None` if it would save too little.
     #[must_use]
     pub fn between(old: &[u8], new: &Bytes) -> Option<Splice> {
         let head = common_prefix(old, new);
         let tail = common_suffix(&old[head..], &new[head..]);
-        if head + tail < SAVED.max(new.len() / 4) {
+        if head + tail < MIN_SAVED.max(new.len() / 4) {
             return None;
         }
         Some(Splice {
             head: u32::try_from(head).ok()?,
             tail: u32::try_from(tail).ok()?,
-            // Its own, so that the whole is not kept alive by it.
+            // A copy, because a slice would keep the whole object in memory.
             middle: Bytes::copy_from_slice(&new[head..new.len() - tail]),
         })
     }
 
-    /// The new version; `None` if `old` is not what this was made from.
+    /// Applies the splice to `old`. Returns `None` if `old` is shorter than the prefix and the
+    /// suffix together.
     #[must_use]
     pub fn onto(&self, old: &[u8]) -> Option<Vec<u8>> {
         let (head, tail) = (self.head as usize, self.tail as usize);
@@ -93,7 +95,7 @@ mod tests {
             };
             let (old, new) = (version(random), Bytes::from(version(random)));
             let Some(splice) = Splice::between(&old, &new) else {
-                assert!(kept.len() < SAVED.max(new.len() / 4), "round {round}");
+                assert!(kept.len() < MIN_SAVED.max(new.len() / 4), "round {round}");
                 continue;
             };
             spliced += 1;
@@ -102,7 +104,10 @@ mod tests {
                 Some(&new[..]),
                 "round {round}"
             );
-            assert!(splice.middle.len() + SAVED <= new.len(), "round {round}");
+            assert!(
+                splice.middle.len() + MIN_SAVED <= new.len(),
+                "round {round}"
+            );
         }
         assert!(spliced > 500, "{spliced}");
     }

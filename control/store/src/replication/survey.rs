@@ -26,7 +26,7 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// The other voters. None if Raft has stopped.
+    /// Returns the other voters. The list is empty if Raft has stopped.
     pub async fn voters(&self) -> Vec<Target> {
         let me = *self.raft.node_id();
         let voters = self.raft.with_raft_state(move |state| {
@@ -71,13 +71,14 @@ impl Survey {
         self.adopt(response.vote).await;
     }
 
-    /// Raises the own vote, as openraft does after a rejected pre-vote. No candidate gets the response, so nothing is granted.
+    /// Raises this replica's vote to `seen`, as openraft does after a rejected pre-vote. No candidate gets the
+    /// response, so nothing is granted.
     async fn adopt(&self, seen: Vote) {
         let vote = Vote {
             committed: false,
             ..seen
         };
-        // Another voter's response may change the own vote in between, and the request is then refused.
+        // Another voter's response may change this replica's vote in between, and the request is then refused.
         while let Ok(own) = self.raft.with_raft_state(|state| *state.vote_ref()).await
             && vote > own
         {

@@ -16,20 +16,20 @@ use crate::snapshot::Snapshot;
 use crate::state::{Image, State};
 use crate::txn::{MAX_KEY, MAX_OBJECT};
 
-/// First in the first frame, with the version of the layout.
+/// The start of the first frame. Its last byte is the version of the format.
 const MAGIC: &[u8; 8] = b"CRVSNAP\x01";
-/// The same of a state above level 1, which it says.
+/// The magic of a state above level 1, whose first frame also holds the level.
 const MAGIC_2: &[u8; 8] = b"CRVSNAP\x02";
 /// A frame is sent once it has this many bytes.
 const FRAME: usize = 512 << 10;
 /// No frame is longer. Earlier releases refuse longer ones too.
-const LONGEST: usize = 4 << 20;
+const MAX_FRAME: usize = 4 << 20;
 // An almost full frame takes one more object, with its revision and two lengths.
-const _: () = assert!(FRAME + MAX_KEY + MAX_OBJECT + 64 <= LONGEST);
-/// Length and checksum before a frame's body.
+const _: () = assert!(FRAME + MAX_KEY + MAX_OBJECT + 64 <= MAX_FRAME);
+/// The bytes of the length and the checksum that precede a frame's body.
 const HEADER: usize = 8;
 
-/// Bytes that are not a whole snapshot.
+/// Why received bytes are not a valid snapshot.
 #[derive(Debug, thiserror::Error)]
 pub enum TransferError {
     #[error("the snapshot's bytes are damaged")]
@@ -45,7 +45,7 @@ pub enum TransferError {
 }
 
 impl Image {
-    /// The state as frames.
+    /// Serializes the state, one frame at a time.
     pub fn frames(&self) -> impl Iterator<Item = Bytes> + use<> {
         let state = self.0.clone();
         let mut head = BytesMut::new();
@@ -95,7 +95,7 @@ fn frame(body: &[u8]) -> Bytes {
     frame.freeze()
 }
 
-/// Puts frames together again, however they were cut on the way.
+/// Rebuilds a state from a stream of frames, which may be split at any byte.
 #[derive(Default)]
 pub struct Assembly {
     bytes: BytesMut,
@@ -119,13 +119,13 @@ impl Assembly {
         }
     }
 
-    /// More bytes, in order.
+    /// Adds the next bytes of the stream, and decodes every frame that is complete.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), TransferError> {
         self.bytes.extend_from_slice(bytes);
         while let Some((header, rest)) = self.bytes.split_first_chunk::<HEADER>() {
             let length = u32::from_be_bytes([header[0], header[1], header[2], header[3]]) as usize;
             let sum = u32::from_be_bytes([header[4], header[5], header[6], header[7]]);
-            if length > LONGEST {
+            if length > MAX_FRAME {
                 return Err(TransferError::Damaged);
             }
             if rest.len() < length {
@@ -157,7 +157,7 @@ impl Assembly {
         arrived.after(None).cloned().collect()
     }
 
-    /// The state, if all of it has come.
+    /// Returns the state, or an error if the stream was incomplete.
     pub fn finish(mut self) -> Result<Image, TransferError> {
         let Some((revision, expected)) = self.head else {
             return Err(TransferError::Short {
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_together_however_it_is_cut() {
+    fn a_snapshot_is_reassembled_however_its_bytes_are_split() {
         for (objects, size) in [(0, 0), (1, 10), (500, 3_000), (2, 1_500_000)] {
             let image = sample(objects, size);
             let all: Vec<u8> = image.frames().flatten().collect();
@@ -300,7 +300,7 @@ mod tests {
             head(2),
             [b"CRVSNAP\x02", &numbers[..], &[0, 0, 0, 2]].concat()
         );
-        // Of a later release.
+        // A snapshot from a later release.
         let newer = frame(&[b"CRVSNAP\x03", &numbers[..]].concat());
         assert!(matches!(
             Assembly::new().push(&newer),

@@ -1,5 +1,5 @@
-//! A disk in memory that remembers the order of what was written since the last flush, so that a loss of power can
-//! keep any beginning of it.
+//! A simulated disk in memory. It records the order of the writes since the last flush, so that a power failure can
+//! keep any prefix of them.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -82,10 +82,10 @@ struct Platter {
     durable: Trees,
     written: Trees,
     unflushed: Vec<Write>,
-    /// Rises with each loss of power; who was there before writes nothing any more.
+    /// Counts power failures. A handle from before the last one can no longer write.
     power: u64,
     dead: bool,
-    /// Writes and flushes until the power fails.
+    /// The number of writes and flushes that succeed before the power fails.
     until_failure: Option<u64>,
     truncations: u64,
 }
@@ -115,24 +115,24 @@ impl Disk {
         Disk::default()
     }
 
-    /// The power fails after this many more writes and flushes.
+    /// Makes the power fail after this many more writes and flushes.
     pub fn fail_after(&self, operations: u64) {
         self.0.lock().until_failure = Some(operations);
     }
 
-    /// Has the power failed?
+    /// Whether the power has failed.
     #[must_use]
     pub fn is_dead(&self) -> bool {
         self.0.lock().dead
     }
 
-    /// Takes the power away: nothing is written until [`Disk::restore`].
+    /// Cuts the power. Every write fails until [`Disk::restore`].
     pub fn kill(&self) {
         self.0.lock().dead = true;
     }
 
-    /// Gives the power back. Of what was not flushed the first `keep` writes are there, new log records last: nothing waits for
-    /// them. How many are lost is returned.
+    /// Restores the power, and returns the number of lost writes. The first `keep` unflushed writes survive. Log
+    /// appends are ordered last, because no other write depends on them.
     pub fn restore(&self, keep: usize) -> usize {
         let mut platter = self.0.lock();
         let mut unflushed = std::mem::take(&mut platter.unflushed);
@@ -159,13 +159,13 @@ impl Disk {
         })))
     }
 
-    /// Writes that no flush has made durable.
+    /// The number of writes since the last flush.
     #[must_use]
     pub fn unflushed(&self) -> usize {
         self.0.lock().unflushed.len()
     }
 
-    /// Times that the end of the log was taken back.
+    /// The number of truncations that removed log entries.
     #[must_use]
     pub fn truncations(&self) -> u64 {
         self.0.lock().truncations
@@ -180,7 +180,7 @@ impl Disk {
     }
 }
 
-/// The disk as one process has it, until the power fails.
+/// One process's handle on the disk, which is valid until the next power failure.
 pub(crate) struct Powered {
     platter: Arc<Mutex<Platter>>,
     power: u64,

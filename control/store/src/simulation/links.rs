@@ -25,7 +25,7 @@ pub struct Links(Arc<Mutex<Connections>>);
 #[derive(Default)]
 struct Connections {
     peers: BTreeMap<u64, Peer>,
-    /// From, to.
+    /// The directed links that are cut, as (sender, receiver).
     cut: BTreeSet<(u64, u64)>,
 }
 
@@ -38,17 +38,17 @@ impl Links {
         })
     }
 
-    /// Replica `id` can be reached from now on.
+    /// Makes replica `id` reachable.
     pub fn join(&self, id: u64, peer: Peer) {
         self.0.lock().peers.insert(id, peer);
     }
 
-    /// Replica `id` is no longer there.
+    /// Makes replica `id` unreachable, as if it had stopped.
     pub fn leave(&self, id: u64) {
         self.0.lock().peers.remove(&id);
     }
 
-    /// Nothing passes between `id` and anybody, in either direction.
+    /// Cuts the links between `id` and every other replica, in both directions.
     pub fn isolate(&self, id: u64) {
         let mut connections = self.0.lock();
         let others: Vec<u64> = connections

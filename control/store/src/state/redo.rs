@@ -1,8 +1,14 @@
-//! Bringing a state that was being written when the process ended to where that writing was to end.
+//! Crash recovery: replays log entries over a state whose objects were only partly written, as in ARIES.
 //!
-//! Some of its objects are as of the last state that was written whole, some as of the one that was being written. Nothing
-//! is decided anew: what a log entry changed is done to an object that has not had it yet, told by its revision, and what
-//! had no effect is known from [`Skipped`]. As a database redoes its log over pages of different ages (ARIES).
+//! After a crash during write-behind, some objects are as of the last complete checkpoint, and others are as of the
+//! interrupted one. Expectations are not checked again. Each change gets the revision that it had originally, and is
+//! applied only if its object is older than that. [`Skipped`] lists the changes that had no effect, and so took no
+//! revision.
+//!
+//! ```text
+//! on disk:  a at revision 10, b at revision 12
+//! redo:     put a at 11 (applied), put b at 12 (b already has it)
+//! ```
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,30 +19,30 @@ use super::{NotDone, State};
 use crate::entry::Entry;
 use crate::txn::{Change, Txn};
 
-/// What had no effect when an entry was applied: a proposal that was refused, or one deletion of what was not there.
+/// A part of a log entry that had no effect: a refused proposal, or the deletion of an absent key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Skipped {
-    /// Of the entry.
+    /// The index of the log entry.
     pub index: u64,
-    /// Which of its proposals.
+    /// The position of the proposal in the entry.
     pub proposal: u32,
-    /// Which of that one's changes; none: all.
+    /// The position of the change in the proposal, or `None` if the whole proposal was refused.
     pub change: Option<u32>,
 }
 
 impl State {
-    /// Does again what `txn` did, which some objects may have had already. Changes that `skips` had no effect. Keys of
-    /// objects that changed are added to `touched`.
+    /// Replays `txn`, whose changes some objects may already have. `skips` selects the changes that had no effect. The
+    /// keys of changed objects are added to `touched`.
     ///
     /// # Errors
-    /// An object is neither what the change was made on nor newer.
+    /// An object is neither the version that a splice was computed from, nor newer than the splice.
     pub(crate) fn redo(
         &mut self,
         txn: &Txn,
         skips: impl Fn(u32) -> bool,
         touched: &mut BTreeSet<Key>,
     ) -> Result<(), NotDone> {
-        let made = txn.changes.iter().map(|change| self.remade(change));
+        let made = txn.changes.iter().map(|change| self.written_object(change));
         let made = made.collect::<Result<Vec<_>, _>>()?;
         for ((change, made), number) in txn.changes.iter().zip(made).zip(0..) {
             if matches!(change, Change::Check { .. }) || skips(number) {
@@ -56,7 +62,7 @@ impl State {
                     self.insert(Arc::new(entry));
                     true
                 }
-                // What a splice was made on is gone already: it was removed later.
+                // Either a deletion, or a splice whose object is absent because a later entry deletes it.
                 None => self.remove(key).is_some(),
             };
             if changed {
@@ -66,8 +72,9 @@ impl State {
         Ok(())
     }
 
-    /// The object that `change` puts, if it can be told.
-    fn remade(&self, change: &Change) -> Result<Option<Encoded>, NotDone> {
+    /// Returns the object that `change` writes. `None` if it writes none, or if a splice's base version is no longer
+    /// there.
+    fn written_object(&self, change: &Change) -> Result<Option<Encoded>, NotDone> {
         let (key, at, splice) = match change {
             Change::Put { object, .. } => return Ok(Some(object.clone())),
             Change::Delete { .. } | Change::Check { .. } => return Ok(None),
@@ -118,7 +125,7 @@ mod tests {
         })
     }
 
-    /// What `name` is becomes `text`, as the difference to what `state` has.
+    /// Returns a splice that changes the data of `name` in `state` to `text`.
     fn splice(state: &State, name: &str, text: &str) -> Txn {
         let at = state.get(&key(name)).unwrap().revision;
         let txn = state.splice(Txn::update(key(name), at, object(text)));
@@ -132,7 +139,7 @@ mod tests {
         log.push((txn, result.is_ok() && state.revision() > before));
     }
 
-    /// From every mixture of objects as of the beginning and the end comes the end.
+    /// Every mix of old and new objects is replayed to the same final state.
     #[test]
     fn whatever_was_written_the_end_is_the_same() {
         let names = ["a", "b", "c", "d", "e"];

@@ -14,7 +14,8 @@ use serde_json::value::RawValue;
 
 use crate::entry::Entry;
 
-/// Metadata that begins later follows the object's content, as in a ConfigMap, and that has probably changed.
+/// The fast path needs `metadata` within this many bytes. Later metadata follows the object's content, as in a
+/// ConfigMap, and that has probably changed.
 const TYPE_META: usize = 160;
 
 #[derive(Deserialize)]
@@ -41,7 +42,8 @@ pub(super) fn updated(old: &Entry, json: Vec<u8>) -> Result<Encoded, MetaError> 
     })
 }
 
-/// The revision's slot and the node of `new`, if only `managedFields` and `resourceVersion` differ up to the metadata's end.
+/// Returns the position of the `resourceVersion` in `new`, and its `spec.nodeName`. Returns `None` unless the texts are
+/// equal up to the end of the metadata, apart from `managedFields` and `resourceVersion`.
 fn with_same_metadata(old: &[u8], new: &[u8]) -> Option<(Range<usize>, Option<String>)> {
     memchr::memmem::find(&new[..new.len().min(TYPE_META)], br#""metadata":"#)?;
     let Outline { metadata, spec } = serde_json::from_str(std::str::from_utf8(new).ok()?).ok()?;

@@ -1,4 +1,4 @@
-//! A process that ends anywhere in the writing of its objects finds the state that it had.
+//! A process that crashes at any point of write-behind recovers the state that it had.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,7 +54,7 @@ async fn open(disk: &Disk, digests: &Digests) -> Store {
         .unwrap()
 }
 
-/// Some change to some objects; a third of them is refused or without effect.
+/// A random transaction. About a third are refused or have no effect.
 fn some(random: &mut StdRng, store: &Store) -> Txn {
     let mut txn = Txn::new();
     let first = random.random_range(0..NAMES);
@@ -97,7 +97,7 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
             if random.random() {
                 let epoch = store.leadership().borrow().unwrap();
                 let reports = BTreeMap::from([(store.identity().node, store.supports())]);
-                // It may be there already.
+                // The level may have been raised already.
                 let _ = store.raise(epoch, &reports).await;
             }
             disk.fail_after(random.random_range(0..250));
@@ -133,7 +133,7 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
                 );
             }
         }
-        // It goes on from there as it went on the first time.
+        // After the restart, each entry gives the same state as it did the first time.
         let store = open(&disk, &digests).await;
         store.commit(Txn::new()).await.unwrap();
         let mut seen = BTreeMap::new();
@@ -145,9 +145,9 @@ async fn a_process_that_ends_anywhere_finds_the_state_it_had() {
     assert!(redone > 10, "{redone} times there was something to redo");
 }
 
-/// A follower's last turn may hold an entry, what it changed, and the end.
+/// A follower's last turn may hold an entry, its changes, and the shutdown.
 #[test]
-fn an_end_that_is_interrupted_leaves_no_objects_ahead_of_their_log() {
+fn an_interrupted_shutdown_leaves_no_objects_ahead_of_their_log() {
     let leader_id = Vote::new(1, 1).leader_id;
     let log_id = LogId {
         leader_id,
@@ -207,7 +207,7 @@ fn an_end_that_is_interrupted_leaves_no_objects_ahead_of_their_log() {
 }
 
 #[test]
-fn what_comes_without_a_word_is_taken_before_a_commit_is_late() {
+fn jobs_that_do_not_wake_the_writer_are_taken_before_the_commit_index_is_due() {
     let digests = Digests::default();
     let mut config = config(&digests);
     config.limits.behind.span = Duration::from_secs(3600);

@@ -1,4 +1,4 @@
-//! What a disk may do to a store: forget what was not flushed, and fail.
+//! Tests the store on disks that lose unflushed writes, or that fail.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,14 +74,14 @@ async fn a_power_cut_takes_nothing_acknowledged() {
             let revision = store.commit(put(&name)).await.unwrap().revision;
             acknowledged.push((name, revision));
         }
-        // Not shut down: what the store still meant to write is lost.
+        // The store is not shut down, so its pending writes are lost.
         disk = disk.power_cut();
     }
 }
 
 #[tokio::test]
 async fn a_disk_that_skips_flushes_is_noticed_by_the_test_above() {
-    // The fake's own proof: a store whose disk keeps nothing of a flush loses what it acknowledged.
+    // This checks the fake itself: on a disk that ignores flushes, acknowledged writes are lost.
     let disk = MemoryDisk::careful();
     let store = open(MemoryDisk::lying(&disk)).await;
     store.commit(put("a")).await.unwrap();
@@ -104,7 +104,7 @@ async fn a_disk_that_fails_ends_the_replica_and_acknowledges_nothing() {
         .unwrap();
     assert!(why.contains("no space left"), "{why}");
     assert!(!store.status().healthy);
-    // What was served goes on being readable.
+    // Committed objects stay readable.
     assert!(store.snapshot().entry(&key("a")).is_some());
 }
 
@@ -180,7 +180,7 @@ async fn an_entry_that_cannot_be_applied_stops_the_replica_and_is_not_skipped() 
     ] {
         let (mut disk, last) = used(level).await;
         let index = last.index + 1;
-        // Made of another object than the one that is there.
+        // This splice was computed from a different object than the stored one.
         let splice = Splice {
             head: 5_000,
             tail: 1,

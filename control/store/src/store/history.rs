@@ -18,11 +18,12 @@ impl Store {
         self.inner.served.hub.record_list(kind);
     }
 
-    /// The objects under `kind` (`/registry/<group>/<resource>/`) at exactly `revision`, which this replica has reached. Costs as
-    /// much as has changed there since. Other kinds are as they are now: ask for nothing else.
+    /// Returns the objects under `kind` (`/registry/<group>/<resource>/`) at exactly `revision`, which this replica has
+    /// reached. The cost is proportional to the kind's changes since then. Other kinds keep their current objects, so
+    /// do not read them from the result.
     ///
     /// # Errors
-    /// The ring does not reach back so far.
+    /// The watch history no longer reaches back to `revision`.
     pub fn past(&self, kind: &str, revision: Revision) -> Result<Snapshot, Gone> {
         let now = self.snapshot();
         if now.revision() == revision {
@@ -79,7 +80,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_what_a_snapshot_of_then_would_show() {
+    async fn a_past_revision_equals_the_snapshot_taken_then() {
         let bytes = 30_000;
         let rings = RingLimits {
             bytes,

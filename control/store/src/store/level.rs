@@ -1,4 +1,5 @@
-//! The level as a store has it: what it proposes, whom it admits, and how the level rises. What a level is: `level.rs`.
+//! How the store uses the cluster's feature level: to encode proposals, to admit members, and to raise it.
+//! `replication::level` defines levels.
 
 use std::collections::BTreeMap;
 
@@ -12,20 +13,20 @@ use crate::replication::members::MemberError;
 use crate::txn::{Epoch, Txn};
 
 impl Store {
-    /// The cluster's, as far as this replica has applied the log.
+    /// The cluster's level, as far as this replica has applied the log.
     #[must_use]
     pub fn level(&self) -> Level {
         self.snapshot().state().level()
     }
 
-    /// The highest that this replica supports.
+    /// The highest level that this replica supports.
     #[must_use]
     pub fn supports(&self) -> Level {
         self.inner.config.supports
     }
 
-    /// `txn` as it is proposed: in the newest form that the cluster's level knows.
-    pub(super) fn told(&self, txn: Txn) -> Txn {
+    /// Converts `txn` to the most compact form that the cluster's level allows.
+    pub(super) fn compacted(&self, txn: Txn) -> Txn {
         let snapshot = self.snapshot();
         match snapshot.state().level() >= Level::SPLICES {
             true => snapshot.state().splice(txn),
@@ -33,7 +34,7 @@ impl Store {
         }
     }
 
-    /// May a server be a member that supports the levels up to `supports`?
+    /// Checks that a server that supports the levels up to `supports` may be a member.
     ///
     /// # Errors
     /// It supports less than the cluster's level.
@@ -58,11 +59,12 @@ impl Store {
         self.members().add(id, address).await
     }
 
-    /// Raises the level to the highest one that every member supports, by what each was heard to say (`reports`, this
-    /// one's too), under the reign in which they were asked. The level then.
+    /// Raises the level to the highest one that every member supports, and returns the resulting level. `reports` has
+    /// each member's highest level, including this replica's, as collected during `epoch`.
     ///
     /// # Errors
-    /// See [`RaiseError`]; nothing is raised while a member is not heard, or supports no more than the level is.
+    /// See [`RaiseError`]. Nothing is raised while a member has not reported, or supports no more than the current
+    /// level.
     pub async fn raise(
         &self,
         epoch: Epoch,

@@ -1,11 +1,18 @@
-//! Reads that must not be old: the read-index barrier, and waiting for a revision.
+//! Linearizable reads, and reads that wait for a revision.
 //!
-//! A barrier asks the leader, and the leader a majority; so those who come while one is under way share the next one, as
-//! etcd's `linearizableReadLoop` does.
+//! A *barrier* gets the leader's read index, which the leader confirms with a quorum, and waits until this replica has
+//! applied it. Barriers run in *rounds*, one at a time. Reads that arrive during a round share the next one, as in
+//! etcd's `linearizableReadLoop`:
+//!
+//! ```text
+//! A arrives        A runs round 1
+//! B and C arrive   round 1 may predate a write that they must see, so they wait
+//! round 1 is done  A returns, and B or C runs round 2 for both
+//! ```
 
 use super::{Inner, Store};
 use crate::raft::LogId;
-use crate::replication::propose::{succeeded, target};
+use crate::replication::propose::{leader_replaced, target};
 use crate::sabotage::{self, Sabotage};
 use crate::snapshot::Snapshot;
 use caravel_api::Revision;
@@ -20,11 +27,11 @@ use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, sleep, timeout_at};
 
-/// A read that found no leader looks for one again after this.
-const AGAIN: Duration = Duration::from_millis(25);
+/// The pause before a read that found no leader is retried.
+const RETRY_PAUSE: Duration = Duration::from_millis(25);
 
-/// So many times at most a round lets others run before it begins.
-const MOMENTS: usize = 8;
+/// The most times that a round yields before it starts, so that more readers can join it.
+const MAX_YIELDS: usize = 8;
 
 /// No leader with a quorum confirmed that this state is current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +46,7 @@ pub struct TooNew {
     pub current: Revision,
 }
 
-/// Barriers one after another, each for everybody who came before it began. One of those who wait runs it.
+/// Runs one barrier at a time, each for all readers that arrived before it started. One of those readers runs it.
 #[derive(Clone, Default)]
 pub(super) struct Rounds(Arc<Mutex<Waiting>>);
 
@@ -57,7 +64,7 @@ enum Turn {
 /// The permit to run the next round. When it is dropped, also by a cancelled caller, it passes to another caller.
 struct RoundPermit {
     rounds: Option<Rounds>,
-    /// Whom this round is for.
+    /// The other readers that share this round.
     served: Vec<oneshot::Sender<Turn>>,
 }
 
@@ -66,28 +73,28 @@ impl Rounds {
         &self,
         round: impl AsyncFnOnce() -> Result<(), NoQuorum>,
     ) -> Result<(), NoQuorum> {
-        let mut baton = match self.come() {
-            Ok(baton) => baton,
+        let mut permit = match self.enter() {
+            Ok(permit) => permit,
             Err(turn) => match turn.await {
-                Ok(Turn::Run(baton)) => baton,
+                Ok(Turn::Run(permit)) => permit,
                 Ok(Turn::Passed(result)) => return result,
                 Err(_) => return Err(NoQuorum),
             },
         };
         self.gather().await;
-        baton.served = std::mem::take(&mut self.0.lock().next);
+        permit.served = std::mem::take(&mut self.0.lock().next);
         let result = round().await;
-        for waiter in baton.served.drain(..) {
-            // Who went away needs no answer.
+        for waiter in permit.served.drain(..) {
+            // The reader may have been cancelled.
             let _ = waiter.send(Turn::Passed(result));
         }
         result
     }
 
-    /// Whoever is on the way already comes along: asking a majority costs more than letting them.
+    /// Yields while more readers keep arriving. Letting them join is cheaper than another round trip to a quorum.
     async fn gather(&self) {
         let mut known = 0;
-        for _ in 0..MOMENTS {
+        for _ in 0..MAX_YIELDS {
             yield_now().await;
             let now = self.0.lock().next.len();
             if std::mem::replace(&mut known, now) == now {
@@ -96,8 +103,9 @@ impl Rounds {
         }
     }
 
-    /// The baton if nobody runs; else one's turn.
-    fn come(&self) -> Result<RoundPermit, oneshot::Receiver<Turn>> {
+    /// Returns the permit if no round is running. Otherwise queues the caller, and returns the channel on which it gets
+    /// a result or the permit.
+    fn enter(&self) -> Result<RoundPermit, oneshot::Receiver<Turn>> {
         let mut waiting = self.0.lock();
         if waiting.running {
             let (sender, turn) = oneshot::channel();
@@ -105,11 +113,11 @@ impl Rounds {
             Err(turn)
         } else {
             waiting.running = true;
-            Ok(self.baton())
+            Ok(self.permit())
         }
     }
 
-    fn baton(&self) -> RoundPermit {
+    fn permit(&self) -> RoundPermit {
         RoundPermit {
             rounds: Some(self.clone()),
             served: Vec::new(),
@@ -125,10 +133,10 @@ impl Drop for RoundPermit {
         let mut waiting = rounds.0.lock();
         waiting.next.append(&mut self.served);
         while let Some(next) = waiting.next.pop() {
-            match next.send(Turn::Run(rounds.baton())) {
+            match next.send(Turn::Run(rounds.permit())) {
                 Ok(()) => return,
-                // Gone: this one must not hand itself on.
-                Err(Turn::Run(mut baton)) => baton.rounds = None,
+                // That reader was cancelled. Disarm its permit, so that dropping it does not pass it on again.
+                Err(Turn::Run(mut permit)) => permit.rounds = None,
                 Err(Turn::Passed(_)) => {}
             }
         }
@@ -153,19 +161,21 @@ impl Store {
             match timeout_at(deadline, self.barrier()).await {
                 Ok(Ok(())) => return Ok(self.snapshot()),
                 // While a leader is being elected a read waits for it.
-                Ok(Err(NoQuorum)) if Instant::now() < deadline => sleep(AGAIN).await,
+                Ok(Err(NoQuorum)) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
                 Ok(Err(NoQuorum)) | Err(_) => return Err(NoQuorum),
             }
         }
     }
 
-    /// For an effect outside the datastore, which no commit fences. A leader that was paused has not yet heard of its successor.
+    /// Whether this replica is still the leader of `epoch` and hears a quorum. Check it before an effect outside the
+    /// datastore, which no commit fences: a leader that was paused has not yet heard of its successor.
     pub fn is_leader_with_quorum(&self, epoch: crate::Epoch) -> bool {
         *self.inner.leadership.borrow() == Some(epoch) && self.inner.detector.has_quorum()
     }
 
-    /// Waits until each write under an epoch that has timed out or was abandoned is applied, or has left this replica's log.
-    /// A read barrier does not cover those: without a quorum they wait in the log, and are committed when it returns.
+    /// Waits until every fenced write that has timed out or was abandoned is applied, or has left this replica's log. A
+    /// read barrier does not cover those: without a quorum they wait in the log, and are committed when the quorum
+    /// returns.
     pub async fn await_undecided_writes(&self) {
         let mut undecided = self.inner.served.undecided.subscribe();
         let Some(newest) = undecided.borrow().last().copied() else {
@@ -198,7 +208,7 @@ impl Store {
         if sabotage::on(Sabotage::StaleRead) && self.inner.raft.is_leader() {
             return Ok(());
         }
-        // Boxed: what a majority is asked with is deep, and whatever reads or writes holds it.
+        // The future that confirms a quorum is large, and is boxed because every read and write would embed it.
         self.inner
             .rounds
             .pass(async || self.confirm().boxed().await)
@@ -219,7 +229,7 @@ impl Store {
                 tokio::select! {
                     biased;
                     index = transport.read_index(&leader) => index.map_err(|_| NoQuorum)?,
-                    () = succeeded(raft, leader.id) => return Err(NoQuorum),
+                    () = leader_replaced(raft, leader.id) => return Err(NoQuorum),
                 }
             }
             Err(_) => return Err(NoQuorum),
@@ -264,7 +274,7 @@ mod tests {
     use tokio::sync::Notify;
 
     #[tokio::test]
-    async fn who_comes_during_a_round_shares_the_next() {
+    async fn readers_that_arrive_during_a_round_share_the_next() {
         let (rounds, count, go) = (Rounds::default(), Cell::new(0), Notify::new());
         let round = async || {
             count.set(count.get() + 1);
@@ -276,7 +286,7 @@ mod tests {
             while count.get() == 0 {
                 yield_now().await;
             }
-            // The first has begun its round: these are too late for it.
+            // The first reader has started its round, so these are too late for it.
             let late = async { tokio::join!(pass(), pass(), pass()) };
             let release = async {
                 while count.get() < 2 {
@@ -293,7 +303,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_comes_in_the_same_moment_shares_the_first() {
+    async fn simultaneous_readers_share_one_round() {
         let (rounds, count) = (Rounds::default(), Cell::new(0));
         let pass = || {
             rounds.pass(async || {
@@ -307,14 +317,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_round_that_fails_is_not_the_nexts() {
+    async fn a_failed_round_does_not_fail_the_next() {
         let rounds = Rounds::default();
         assert_eq!(rounds.pass(async || Err(NoQuorum)).await, Err(NoQuorum));
         assert_eq!(rounds.pass(async || Ok(())).await, Ok(()));
     }
 
     #[tokio::test]
-    async fn who_goes_away_in_the_middle_hands_on() {
+    async fn a_cancelled_reader_passes_the_permit_on() {
         let rounds = Rounds::default();
         let never = async || std::future::pending().await;
         let mut runs = Box::pin(rounds.pass(never));
@@ -328,7 +338,7 @@ mod tests {
         }
         drop(gone);
         drop(runs);
-        // It may have been given the round already, and never looked.
+        // It may already have received the permit without being polled.
         drop(chosen);
         assert_eq!(stays.await, Ok(()));
         assert_eq!(rounds.pass(async || Ok(())).await, Ok(()));

@@ -30,8 +30,8 @@ use crate::replication::retention::{Followers, Retention};
 use crate::replication::survey::{self, Survey};
 use crate::watch::Hub;
 
-/// How long a lone voter may take to lead itself.
-const ALONE_WITHIN: Duration = Duration::from_secs(30);
+/// How long a single voter may take to elect itself.
+const SELF_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Store {
     /// An `async fn` is compiled in each crate that polls it. The box keeps Raft in this crate: compiled once, and optimized.
@@ -128,7 +128,7 @@ impl Store {
         background::start_contact(&tasks, raft.clone(), seen, config.timing.contact);
         let roles = background::start_roles(&tasks, &raft);
         background::start_leadership(&tasks, roles.clone(), &served, leadership.clone());
-        background::start_resting(&tasks, raft.clone(), roles.clone());
+        background::start_ticker_control(&tasks, raft.clone(), roles.clone());
         background::start_elections(&tasks, raft.clone(), roles, detector.clone());
         background::start_view_maintenance(&tasks, &served);
         background::start_housekeeping(&tasks, &served, log.tail.clone());
@@ -145,7 +145,7 @@ impl Store {
         tasks.spawn("retention", retention.run());
         let members = Members { raft: raft.clone() };
         if let Some(alarm) = &alarm {
-            alarm.hear(transport.clone());
+            alarm.set_transport(transport.clone());
             background::start_hand_over(&tasks, members.clone(), alarm.clone());
             let reclaim = config.limits.reclaim;
             background::start_reclaim(
@@ -205,7 +205,8 @@ impl Store {
         Ok(store)
     }
 
-    /// Begins a new cluster if asked to; makes a lone voter lead without waiting for an election time-out.
+    /// Initializes a new cluster if `bootstrap` is set. A single voter elects itself without waiting for an election
+    /// timeout.
     async fn begin(&self) -> Result<(), OpenError> {
         let failed = |error: &dyn std::fmt::Display| OpenError::Raft(error.to_string());
         let Inner {
@@ -240,9 +241,9 @@ impl Store {
             let mut leadership = self.leadership();
             let led = tokio::select! {
                 biased;
-                // What it cannot apply is the reason, not the time that it took.
+                // If an entry cannot be applied, report that and not the timeout.
                 why = self.failure() => return Err(OpenError::Raft(why)),
-                led = timeout(ALONE_WITHIN, leadership.wait_for(Option::is_some)) => led,
+                led = timeout(SELF_ELECTION_TIMEOUT, leadership.wait_for(Option::is_some)) => led,
             };
             if !matches!(led, Ok(Ok(_))) {
                 return Err(OpenError::Raft(

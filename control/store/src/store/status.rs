@@ -1,4 +1,4 @@
-//! What a person or a metric wants to know of one replica. Read from memory; never waits.
+//! One replica's status, for operators and metrics. It is read from memory and never waits.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -15,18 +15,18 @@ use crate::entry;
 use crate::latency::Counted;
 use crate::replication::level::Level;
 
-/// What a person or a metric wants to know of a replica.
+/// A replica's role, log positions, sizes and latencies.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Status {
     pub node_id: u64,
     pub leader: Option<u64>,
     pub leads: bool,
-    /// For how long, within half a second.
+    /// How long this replica has been the leader, accurate to half a second.
     pub led: Option<Duration>,
     pub term: u64,
     pub voters: Vec<u64>,
     pub revision: Revision,
-    /// Of the cluster, as far as this replica has applied the log; and what it supports.
+    /// The cluster's feature level, as far as this replica has applied the log.
     pub level: Level,
     pub supports: Level,
     pub objects: usize,
@@ -38,21 +38,21 @@ pub struct Status {
     pub object_bytes: u64,
     /// Leaders seen since the start.
     pub leader_changes: u64,
-    /// How often the log told what became of writes that a leader never answered.
+    /// The number of forwarded batches whose outcome was taken from the log, because the leader did not respond.
     pub settled: u64,
     pub flushes: Counted,
     pub commits: Counted,
-    /// How long entries took to be on this replica's disk.
+    /// How long log entries took to become durable on this replica.
     pub appends: Counted,
-    /// Watches that are open, and how long changes waited for theirs.
+    /// The number of open watches.
     pub watchers: u64,
     pub watch_delays: Counted,
-    /// The last entries that a snapshot covers and that were purged from the log.
+    /// The index of the last entry that Raft's snapshot covers.
     pub snapshot: u64,
     pub purged: u64,
     /// False once a disk error has stopped this replica.
     pub healthy: bool,
-    /// Why writes are refused here while this replica leads: its disk is full.
+    /// The error message for writes, if this replica's disk is full.
     pub full: Option<String>,
     pub disk: DiskUsage,
     /// How long the current write to the disk has taken so far.
@@ -62,8 +62,8 @@ pub struct Status {
 }
 
 impl Store {
-    /// Bytes of the past that only readers keep in memory: snapshots, answers under way, watchers that are behind. The present
-    /// objects, their cached serializations and the rings' events are not among them.
+    /// The bytes of superseded objects that only readers keep in memory: through snapshots, responses in flight, and
+    /// lagging watchers. Current objects, their cached serializations and the watch history do not count.
     pub fn superseded(&self) -> u64 {
         let cached = self.inner.served.hub.retained()
             + crate::event::cached_frame_bytes()
@@ -72,7 +72,7 @@ impl Store {
         entry::held().saturating_sub(known)
     }
 
-    /// 0 for a new cluster. Each restore or reset raises it.
+    /// The cluster's generation: 0 for a new cluster, and higher after each restore or reset.
     pub fn generation(&self) -> u64 {
         let cluster = format!("{:032x}", self.inner.identity.cluster);
         crate::generation::of(self.snapshot().state(), &cluster)

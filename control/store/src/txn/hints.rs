@@ -10,14 +10,14 @@ use parking_lot::Mutex;
 
 use crate::entry::cache::Decoded;
 
-/// Gives a typed object at its new revision.
+/// Builds the typed object, given its new revision.
 type MakeDecoded = Box<dyn FnOnce(Revision) -> Decoded + Send>;
 
 #[derive(Default)]
 pub(crate) struct Hints {
-    /// The results of the splices, by the number of their change, in order.
+    /// The result of each splice, with the position of its change in the transaction, in order.
     pub spliced: Vec<(usize, Encoded)>,
-    /// The typed objects, by the number of their change.
+    /// The typed objects, each with the position of its change in the transaction.
     pub decoded: Vec<(usize, MakeDecoded)>,
 }
 

@@ -65,8 +65,8 @@ fn check_change(change: &Change) -> Result<(), Excess> {
     }
 }
 
-/// A writer may assemble an object without parsing it, but followers and each start do parse it. The two cheap tests spare
-/// ordinary objects that parse.
+/// Whether the JSON is nested too deeply to be parsed. A writer may assemble an object without parsing it, but
+/// followers and each start do parse it. The first two tests are cheap, and avoid the parse for ordinary objects.
 fn is_too_deep(json: &[u8]) -> bool {
     let mut brackets = memchr::memchr2_iter(b'{', b'[', json);
     brackets.nth(PARSER_DEPTH - 1).is_some()

@@ -9,9 +9,9 @@ const INCLUDED: usize = 2 << 10;
 
 /// The memory of a field in all its copies.
 struct Cost {
-    /// For each byte of its JSON.
+    /// The bytes charged for each byte of the field's JSON.
     text: usize,
-    /// For each occurrence of a piece of JSON.
+    /// The bytes charged for each occurrence of a token in the field's JSON.
     tokens: &'static [(&'static str, usize)],
 }
 
@@ -72,7 +72,8 @@ fn kept_fields(key: &Key, meta: &Meta) -> Fields {
     }
 }
 
-/// It searches for the fields' names instead of parsing, since it runs for every write. A label of the same name counts too.
+/// Estimates the bytes of an object's copied fields. It searches for the fields' names instead of parsing, since it
+/// runs for every write. A label of the same name counts too.
 pub(super) fn size(key: &Key, meta: &Meta, json: &[u8]) -> u64 {
     let mut size = 0;
     for (name, cost) in kept_fields(key, meta) {

@@ -19,7 +19,8 @@ use crate::state::single_kind;
 enum Source {
     Topics(Subscription),
     Kind(Arc<Ring>, watch::Receiver<()>),
-    /// With the position that the hub sees.
+    /// A range that spans several kinds. The watch shares its position with the hub, which keeps recent
+    /// events that it has not read.
     SeveralKinds(watch::Receiver<Revision>, Arc<AtomicU64>),
 }
 
@@ -99,7 +100,7 @@ impl Watch {
         Ok(watch)
     }
 
-    /// The next change, or how far nothing changed. Cancel-safe.
+    /// Waits for the next event, or for a progress report if the watch is idle. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchItem, Gone> {
         loop {
             if let Some(event) = self.try_next()? {
@@ -120,7 +121,7 @@ impl Watch {
         }
     }
 
-    /// The next change if there is one already.
+    /// Returns the next event without waiting, if there is one.
     pub fn try_next(&mut self) -> Result<Option<Arc<Event>>, Gone> {
         if self.queue.is_empty() {
             self.fill()?;
@@ -142,16 +143,17 @@ impl Watch {
             .map_or(self.position, |event| Revision(event.revision.0 - 1))
     }
 
-    /// Reads on until something matches or nothing is left.
+    /// Fills the queue: reads the history until an event matches or none is left.
     fn fill(&mut self) -> Result<(), Gone> {
         match &mut self.source {
             Source::Topics(_) => {}
             Source::Kind(_, changed) => changed.mark_unchanged(),
             Source::SeveralKinds(published, _) => published.mark_unchanged(),
         }
-        // Read before the rings: whatever is published is in them already.
+        // Read the published revision first: every event up to it is already in its ring.
         let until = *self.hub.published.borrow();
-        // At least once: a ring that was emptied ahead of this cursor ends it even when nothing new came.
+        // Read at least once, even without new events: if the ring has evicted past this cursor, the
+        // watch must end with `Gone`.
         loop {
             let from = self.position;
             self.position = self.read(until)?;

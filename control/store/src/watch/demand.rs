@@ -1,4 +1,4 @@
-//! Decides which events are kept beyond a kind's ordinary bytes: recent ones that somebody may still read (ADR 86).
+//! Decides which events a ring keeps beyond its byte limit: recent ones that a client may still read (ADR 86).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,12 +17,13 @@ pub(super) struct Demand {
     pub last_use: Option<Instant>,
 }
 
-/// The positions of the watches of several kinds. The controllers have one on all kinds, so these protect only what they have not read.
+/// The positions of the watches that span several kinds. The controllers always have one on all kinds, so such a watch
+/// protects only the events that it has not read.
 #[derive(Default)]
 pub(super) struct WideCursors(Mutex<Vec<Weak<AtomicU64>>>);
 
 impl WideCursors {
-    /// The watch stores its position in the result.
+    /// Registers a watch. It stores its position in the returned counter.
     pub fn open(&self, position: Revision) -> Arc<AtomicU64> {
         let cursor = Arc::new(AtomicU64::new(position.0));
         self.0.lock().push(Arc::downgrade(&cursor));
@@ -33,16 +34,18 @@ impl WideCursors {
         let mut cursors = self.0.lock();
         cursors.retain(|cursor| cursor.strong_count() > 0);
         let open = cursors.iter().filter_map(Weak::upgrade);
-        Revision(open.fold(u64::MAX, |least, it| least.min(it.load(Ordering::Relaxed))))
+        Revision(open.fold(u64::MAX, |least, cursor| {
+            least.min(cursor.load(Ordering::Relaxed))
+        }))
     }
 }
 
-/// What is the same for all kinds in one round of evictions.
+/// The inputs that all kinds share in one round of evictions.
 #[derive(Clone, Copy)]
 pub(super) struct Round {
     pub now: Instant,
     pub burst: Duration,
-    /// Every watch of several kinds has read up to here.
+    /// Every watch that spans several kinds has read up to this revision.
     pub read_by_all: Revision,
 }
 

@@ -1,4 +1,5 @@
-//! The task of a router that selects by fields: it decodes each event once, for all watchers and outside Raft's apply loop.
+//! The dispatcher: the task that routes events for a router whose attributes need a decoded object, such as field
+//! selectors. It decodes each event once for all watchers, and outside Raft's apply loop.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};

@@ -10,7 +10,7 @@ use crate::query::field::{Field, digest, keyed_hash};
 const MAX_CONDITIONS: usize = 8;
 const MAX_TOPICS: usize = 16;
 
-/// Something of an object that watches select by.
+/// A property of an object that watches select by.
 #[derive(Clone)]
 pub(super) enum Attribute {
     Namespace,
@@ -156,7 +156,7 @@ impl WatchFilter {
         self.0.is_empty()
     }
 
-    /// Identifies the set of attributes.
+    /// Hashes the filter's attributes. Watches with the same hash share a router.
     pub(super) fn router_id(&self) -> u64 {
         self.0
             .iter()

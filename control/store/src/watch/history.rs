@@ -10,20 +10,20 @@ use tokio::time::Instant;
 use super::Gone;
 use crate::event::Event;
 
-/// What an event outside the range counts towards a read's limit.
+/// The bytes that an event outside the range counts towards a read's limit.
 const SKIPPED_COST: usize = 512;
 /// Watchers that keep up have sent an event by this age, so its frames are freed.
 const FRAME_AGE: Duration = Duration::from_secs(5);
 
 pub(super) struct History {
-    /// With their revisions, so that a search does not visit the events.
+    /// Each event with a copy of its revision, so that a binary search need not dereference the events.
     events: VecDeque<(Revision, Arc<Event>)>,
     pub bytes: usize,
     /// The sum of [`Event::retained`].
     pub retained: usize,
-    /// Everything up to here may be missing.
+    /// Events up to this revision may have been evicted.
     pub floor: Revision,
-    /// The frames up to here were freed.
+    /// The cached frames of the events up to this revision have been freed.
     released: Revision,
 }
 
@@ -109,7 +109,8 @@ impl History {
         Some(event)
     }
 
-    /// Collects the events after `after` and up to `until`, and stops where they cost `most` bytes. Returns how far it came.
+    /// Collects the events in `range` after `after` and up to `until`, and stops once they cost `most` bytes. Returns
+    /// the revision that it has read up to.
     pub fn read(
         &self,
         range: &KeyRange,

@@ -20,7 +20,8 @@ use crate::event::Event;
 pub(super) const MAX_ROUTERS: usize = 64;
 /// Bytes of events that a cursor takes at once. They stay in memory until it is read, even if the ring evicts them.
 pub(super) const READ_AHEAD: usize = 128 << 10;
-/// A commit does not pay for a whole burst that has aged. Housekeeping evicts the rest.
+/// The most events that one push evicts, so that a commit does not pay for a whole expired burst. Housekeeping evicts
+/// the rest.
 const EVICTIONS_PER_PUSH: usize = 64;
 
 pub(super) struct Ring {
@@ -79,7 +80,7 @@ impl Ring {
         });
     }
 
-    /// Wakes the watchers of what was pushed. It must be published by now.
+    /// Wakes the watchers of the pushed events. Their revision must have been published.
     pub fn wake(&self) {
         let mut woken = Vec::new();
         for router in self.state.write().routers.values_mut() {
@@ -110,7 +111,8 @@ impl Ring {
         });
     }
 
-    /// `None` if the filter has no condition that can be routed by.
+    /// Subscribes a watch to its topics, and creates their router if necessary. Returns `None` if the filter has no
+    /// condition that can be routed by.
     pub fn subscribe(
         self: &Arc<Self>,
         hub: &Hub,

@@ -1,8 +1,14 @@
 //! Indexes the watchers of one kind by what they select, as kube-apiserver's cacher does by name and node.
 //!
-//! A router serves the watches that select by the same attributes, such as namespace and the label `app`. It has a topic for each
-//! combination of values that is watched. A topic lists the revisions of its events, so its watchers neither read the events of
-//! others nor expire when those are evicted.
+//! A *router* serves the watches that select by the same attributes. It has a *topic* for each combination of values
+//! that is watched. A topic lists the revisions of its events, so its watchers neither read the events of others nor
+//! expire when those are evicted.
+//!
+//! ```text
+//! router for namespace and the label app
+//!   topic (default, web): revisions 41, 52
+//!   topic (default, db):  revision 45
+//! ```
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -41,7 +47,7 @@ impl Drop for Dispatcher {
 }
 
 struct Topic {
-    /// `revisions` is complete after this one.
+    /// `revisions` lists every event of the topic after this revision.
     floor: Revision,
     revisions: VecDeque<Revision>,
     watchers: Vec<Arc<Notify>>,
@@ -127,7 +133,8 @@ impl Router {
         }
     }
 
-    /// The events up to `floor` cannot be routed.
+    /// Advances to `floor` without routing the events up to it. The watchers read those from the ring, or end with
+    /// `Gone`.
     pub fn skip_to(&mut self, floor: Revision) {
         self.routed = floor;
         for (id, topic) in &mut self.topics {

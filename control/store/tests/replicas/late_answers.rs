@@ -1,4 +1,4 @@
-//! Answers that reach a leader after it was deposed, as when its process was paused.
+//! Responses that reach a leader after it was deposed, as when its process was paused.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use crate::{Cluster, in_memory, put};
 
-/// For each leader and follower, whether the answers of their streams wait in the leader's buffer.
+/// For each leader and follower, whether the responses of their stream are held back.
 type Held = Arc<BTreeMap<(u64, u64), watch::Sender<bool>>>;
 
 /// Pipelines appends as gRPC does. A stream does not notice a partition: its requests just go unanswered.
@@ -164,7 +164,8 @@ async fn answers_from_before_a_read_do_not_confirm_a_deposed_leader() {
                 store.fresh_snapshot().await.is_ok()
             }
         });
-        // The first answer commits the entry, which the leader tells both. The second is not the answer to that.
+        // The first response commits the entry, and the leader notifies both followers. The second response
+        // predates that notification.
         for id in followers {
             sleep(MOMENT).await;
             held[&(old, id)].send_replace(false);

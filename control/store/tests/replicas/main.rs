@@ -67,7 +67,7 @@ impl Cluster {
         Cluster { links, stores }
     }
 
-    /// The replica that leads, apart from `but`.
+    /// Waits for a leader other than `but`, and returns its ID.
     async fn leader(&self, but: Option<u64>) -> u64 {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
@@ -87,7 +87,7 @@ impl Cluster {
         &self.stores[&(leader % 3 + 1)]
     }
 
-    /// As a client would: again and again while nothing happened.
+    /// Commits `txn`, and retries after errors as a client would.
     async fn commit(&self, on: u64, txn: Txn) -> Revision {
         let deadline = Instant::now() + Duration::from_secs(30);
         loop {
@@ -213,7 +213,7 @@ async fn a_new_leader_waits_for_a_slow_voter_before_it_refuses_a_change() {
     }
 }
 
-/// Their clocks would wait for two minutes.
+/// The election timers would wait for two minutes.
 #[tokio::test(start_paused = true)]
 async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silence() {
     let cluster = Cluster::new(|_| StoreConfig {
@@ -230,7 +230,7 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     let written = cluster.commit(old, put("a", Expect::Any)).await;
     cluster.all_reach(written).await;
 
-    // Each errs in turn: the other vouches for the leader, also after its own error.
+    // Each follower raises a false alarm in turn. The other one rejects its pre-vote, even after its own false alarm.
     let epoch = *cluster.stores[&old].leadership().borrow();
     for id in [others[1], others[0]] {
         cluster.stores[&id].peer().leader_ended(old).await;
@@ -239,7 +239,7 @@ async fn a_leader_whose_process_ended_is_replaced_without_waiting_for_its_silenc
     assert_eq!(*cluster.stores[&old].leadership().borrow(), epoch);
     cluster.commit(others[0], put("a", Expect::Any)).await;
 
-    // The first in order lacks what was written while it was cut off, so that it is the other's turn.
+    // The first candidate lacks the writes from while it was partitioned, so the second one must be elected.
     cluster.links.isolate(others[0]);
     let last = cluster.commit(old, put("b", Expect::Absent)).await;
     cluster.links.heal();
@@ -284,7 +284,7 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
         let name = format!("r{round}-after");
         let revision = cluster.commit(new, put(&name, Expect::Any)).await;
         acknowledged.push((name, revision));
-        // One that is cut off knows it; the others are in touch with each other.
+        // The partitioned replica loses contact, and the others keep it.
         in_touch(&cluster.stores[&old], false).await;
         assert!(*cluster.stores[&new].contact().borrow());
         cluster.links.heal();
@@ -306,7 +306,8 @@ async fn a_cut_off_leader_is_replaced_and_loses_nothing_acknowledged() {
     }
 }
 
-/// The same server leads again, yet what it decided in its former reign is not done: neither by its own check, nor by the log's.
+/// The same server becomes the leader again. Writes of its former epoch are still refused, both before they are
+/// proposed and when they are applied.
 #[tokio::test(start_paused = true)]
 async fn a_plan_from_a_former_epoch_is_never_done() {
     let cluster = Cluster::new(in_memory).await;
@@ -374,7 +375,7 @@ async fn one_that_was_long_away_catches_up_by_a_snapshot() {
             .commit(leader, put(&format!("n{}", n % 60), Expect::Any))
             .await;
     }
-    // Purging waits for replication that is under way; what was missed must be gone before the way is open again.
+    // Purging waits for replication in flight. The missed entries must be purged before the partition heals.
     let missed = |cluster: &Cluster| cluster.stores[&leader].status().log_bytes;
     let whole = missed(&cluster);
     for n in 0.. {
@@ -405,12 +406,12 @@ async fn one_that_was_long_away_catches_up_by_a_snapshot() {
             .collect::<Vec<_>>()
     };
     assert_eq!(found(&cluster.stores[&away]), expected);
-    // What lay between was not seen, and the watch says so.
+    // The snapshot skipped events, so the watch ends with `Gone`.
     assert!(matches!(
         timeout(Duration::from_secs(10), watch.next()).await,
         Ok(Err(Gone))
     ));
-    // And it is on its disk.
+    // The snapshot survives a restart.
     let store = cluster.stores.remove(&away).unwrap();
     cluster.links.leave(away);
     store.shutdown().await;

@@ -1,4 +1,4 @@
-//! What the store promises to everybody, on disk and in memory alike.
+//! The store's contract, tested both on disk and in memory.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -233,12 +233,12 @@ async fn a_watch_sees_every_change_once_and_in_order() {
             deleted.previous.as_ref().unwrap().revision,
             Revision(base + 2)
         );
-        // Encoded once for everybody.
+        // The frame is encoded once for all watchers.
         assert_eq!(
             deleted.frame(|| deleted.entry.json.clone()).as_ptr(),
             deleted.frame(|| deleted.entry.json.clone()).as_ptr()
         );
-        // From the middle of the past.
+        // A watch can start at a past revision.
         let mut late = store
             .watch(
                 KeyRange::prefix("/registry/core/configmaps/"),
@@ -248,7 +248,7 @@ async fn a_watch_sees_every_change_once_and_in_order() {
             .unwrap();
         assert_eq!(next_event(&mut late).await, expected[2]);
         assert_eq!(late.progress(), Revision(base + 3));
-        // Nothing of another kind.
+        // A watch of another kind gets no events.
         assert!(pods.try_next().unwrap().is_none());
         assert_eq!(pods.progress(), Revision(base + 4));
     })
@@ -291,7 +291,7 @@ async fn a_watch_that_falls_behind_is_told() {
             store.watch(maps.clone(), start).await,
             Err(WatchError::Gone)
         ));
-        // A busy kind takes nothing from a quiet one.
+        // A busy kind does not evict the history of a quiet one.
         assert!(quiet.try_next().unwrap().is_none());
         let now = store.snapshot().revision();
         let mut fresh = store.watch(maps, now).await.unwrap();

@@ -1,5 +1,5 @@
-//! Two levels in one cluster: three replicas of which one plays an older release, the same state on all of them after
-//! every entry, the raise once the old one is replaced, and what happens to whoever does not support it.
+//! A cluster in which one of three replicas imitates an older release. All replicas have the same state after every
+//! entry, the level rises once the old one is replaced, and a replica that does not support it is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -48,7 +48,7 @@ fn key(n: u64) -> Key {
     Key::from(format!("/registry/core/configmaps/default/n{n}"))
 }
 
-/// An object of which every version has most in common with the one before.
+/// An object whose versions differ only in a few bytes.
 fn object(n: u64, version: u64) -> Encoded {
     let rest = format!("rest of {n} ").repeat(60);
     let text = format!(r#"{{"metadata":{{"name":"n{n}"}},"a":"{version}","b":"{rest}"}}"#);
@@ -99,7 +99,7 @@ impl Cluster {
         }
     }
 
-    /// Raises the level as far as the members that are there support it, as a leader does that asks each of them.
+    /// Raises the level as a leader does, with the reports of the running members.
     async fn raise(&self) -> Result<Level, RaiseError> {
         let deadline = Instant::now() + WITHIN;
         loop {
@@ -123,7 +123,7 @@ impl Cluster {
             let (key, version) = (key(n % 7), object(n % 7, n));
             let deadline = Instant::now() + WITHIN;
             loop {
-                // Not of the replica's own copy, which may lag.
+                // A linearizable read, because the replica's own copy may lag.
                 let Ok(snapshot) = store.fresh_snapshot().await else {
                     assert!(Instant::now() < deadline, "no quorum for {n}");
                     continue;
@@ -154,7 +154,7 @@ impl Cluster {
         }
     }
 
-    /// All replicas have applied the same, and had the same state after every entry that each applied.
+    /// Checks that all replicas have applied the same entries, with the same state after each.
     async fn same_after_every_entry(&self) -> usize {
         let deadline = Instant::now() + WITHIN;
         let applied = |store: &Store| store.place().applied;
@@ -201,7 +201,7 @@ async fn two_levels_in_one_cluster_and_the_raise() {
     cluster.leader().await;
     cluster.write(0, 60).await;
     let at_level_1 = log_bytes(cluster.leader().await);
-    // Nobody may, as long as one could not follow.
+    // The level cannot rise while one member does not support the next.
     let refused = cluster.raise().await.unwrap_err();
     assert_eq!(
         refused,
@@ -216,12 +216,12 @@ async fn two_levels_in_one_cluster_and_the_raise() {
     assert!(entries > 60, "{entries}");
     assert!(cluster.stores.values().all(|store| store.level() == OLD));
 
-    // Nor while one is silent: nobody knows what it supports.
+    // Nor can it rise while a member is down and has not reported.
     cluster.stop(3).await;
     assert_eq!(cluster.raise().await, Err(RaiseError::Unheard(3)));
     cluster.start(3, NEW).await;
     assert_eq!(cluster.stores[&3].level(), OLD);
-    // One without a vote must be able to follow, too.
+    // A learner must support the level too.
     cluster.start(4, OLD).await;
     let leader = cluster.leader().await;
     leader.admit(4, "server-4", OLD).await.unwrap();
@@ -239,7 +239,7 @@ async fn two_levels_in_one_cluster_and_the_raise() {
     cluster.stop(4).await;
     cluster.digests.remove(&4);
     assert_eq!(cluster.raise().await, Ok(NEW));
-    // Asked again, it stays.
+    // Raising it again changes nothing.
     assert_eq!(cluster.raise().await, Ok(NEW));
     let before = log_bytes(cluster.leader().await);
     cluster.write(100, 60).await;
@@ -286,7 +286,7 @@ async fn who_supports_less_than_the_level_is_refused_and_stops() {
     cluster.write(0, 10).await;
     cluster.same_after_every_entry().await;
 
-    // Its own disk is above it: refused at the start, and it is not called damaged.
+    // The replica's data is above its level. It refuses to start, and does not report corruption.
     cluster.stop(3).await;
     let older = config(cluster.dir.path(), 3, OLD, &Digests::default());
     let refused = Store::open_with(older, cluster.links.transport(3)).await;
@@ -310,7 +310,7 @@ async fn who_supports_less_than_the_level_is_refused_and_stops() {
     );
     assert_eq!(leader.members().list().len(), 3);
 
-    // One that is fed all the same stops at the first entry that it does not know, and has applied nothing of it.
+    // A replica that is added regardless stops at the first unsupported entry, without applying any of it.
     let digests = Digests::default();
     let older = config(cluster.dir.path(), 4, OLD, &digests);
     let store = Store::open_with(older, cluster.links.transport(4)).await;
@@ -330,7 +330,7 @@ async fn who_supports_less_than_the_level_is_refused_and_stops() {
     cluster.end().await;
 }
 
-/// A snapshot carries the level: one that joins by it has it, one that does not support it stops.
+/// Snapshots and backups carry the level. A replica that does not support it refuses them.
 #[tokio::test]
 async fn a_snapshot_and_a_backup_carry_the_level() {
     let dir = tempfile::tempdir().unwrap();

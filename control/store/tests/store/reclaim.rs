@@ -24,7 +24,7 @@ fn put(number: usize, size: usize) -> Txn {
     })
 }
 
-/// Without the reserves.
+/// The length of the files under `path`, without their preallocated reserves.
 fn length(path: &Path) -> u64 {
     match fs::read_dir(path) {
         Ok(entries) => entries.flatten().map(|entry| length(&entry.path())).sum(),

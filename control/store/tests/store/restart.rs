@@ -1,4 +1,5 @@
-//! What is acknowledged survives: restarts, kill -9, and damage is refused by name.
+//! Acknowledged writes survive restarts and `kill -9`. A damaged datastore is refused, and the error
+//! names the file.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -196,7 +197,7 @@ async fn write_until_killed(dir: &Path) {
                     .commit(put(&format!("w{writer}-{start}-{}", n % 40), size))
                     .await
                     .unwrap();
-                // Only what is acknowledged is told.
+                // Only acknowledged writes are reported to the parent.
                 let line = format!(
                     "acknowledged w{writer}-{start}-{} {} .\n",
                     n % 40,
@@ -362,7 +363,7 @@ async fn damage_is_refused_and_named() {
         );
     }
 
-    // All that was ever written is in a journal still.
+    // Every write is still in a journal.
     let dir = tempfile::tempdir().unwrap();
     copy(origin.path(), dir.path());
     halve(&dir.path().join("data"));
@@ -375,7 +376,7 @@ async fn damage_is_refused_and_named() {
         .unwrap()
         .len();
     let mut noticed = 0;
-    // Of a journal, where it has records.
+    // In the journal, only the part that holds records is overwritten.
     for (file, length) in [("db", length), ("journal-0", 100_000)] {
         for step in 0..12 {
             let dir = tempfile::tempdir().unwrap();

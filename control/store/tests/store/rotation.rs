@@ -1,4 +1,4 @@
-//! A key is replaced while the store is used, and across restarts; what the old one encrypted is encrypted again.
+//! Rotates the key while the store is in use, and across restarts. Records of the old key are re-encrypted.
 
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::{Change, Expect, KeyError, Store, StoreConfig, Txn};
@@ -74,7 +74,7 @@ async fn a_restart_goes_on_where_it_stopped() {
     fill(&store, "before").await;
     store.hold_key(2, caravel_store::keys::random()).unwrap();
     store.shutdown().await;
-    // Held and not agreed on: the old one goes on.
+    // The new key is stored but not chosen, so the old one stays current.
     let store = open(dir.path()).await;
     assert_eq!(store.encryption_status().key, 1);
     store.use_key(2).await.unwrap();

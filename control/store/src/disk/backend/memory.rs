@@ -17,22 +17,23 @@ struct Trees {
     state: BTreeMap<u64, Generation>,
 }
 
-/// Objects, and the record of what was applied.
+/// A generation's objects and its applied record.
 type Generation = (BTreeMap<Key, Vec<u8>>, Option<Vec<u8>>);
 
-/// A disk in memory, shared by those that open it in turn.
+/// An in-memory disk. Clones share their contents, so a test can reopen it.
 #[derive(Clone, Default)]
 pub(crate) struct MemoryDisk {
     written: Arc<Mutex<Trees>>,
-    /// As of the last flush; kept only where a power cut is to be played.
+    /// The contents at the last flush. Kept only by tests that simulate a power failure.
     flushed: Option<Arc<Mutex<Trees>>>,
     failing: Arc<Mutex<Option<String>>>,
-    /// Objects are not kept: they are in the serving copy already, and nobody opens this disk again.
+    /// Whether objects are discarded. The store already has them in memory, and this disk is never
+    /// reopened.
     volatile: bool,
 }
 
 impl MemoryDisk {
-    /// Keeps only what the log needs while it runs.
+    /// A disk that keeps the log and the metadata, but no objects.
     pub fn volatile() -> Self {
         MemoryDisk {
             volatile: true,
@@ -40,7 +41,7 @@ impl MemoryDisk {
         }
     }
 
-    /// Remembers what was flushed, for [`MemoryDisk::power_cut`].
+    /// A disk that remembers what was flushed, for [`MemoryDisk::power_cut`].
     #[cfg(test)]
     pub fn careful() -> Self {
         MemoryDisk {
@@ -49,7 +50,7 @@ impl MemoryDisk {
         }
     }
 
-    /// The same disk behind a flush that does nothing.
+    /// A handle on `disk` whose flushes do nothing.
     #[cfg(test)]
     pub fn lying(disk: &Self) -> Self {
         MemoryDisk {
@@ -73,7 +74,7 @@ impl MemoryDisk {
         }
     }
 
-    /// From now on every write fails.
+    /// Makes every later write fail.
     #[cfg(test)]
     pub fn fail(&self, why: &str) {
         *self.failing.lock() = Some(why.to_owned());

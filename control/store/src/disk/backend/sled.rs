@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use sled::Batch;
 
 use super::{Backend, StateOp};
-use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RUNWAY};
+use crate::disk::disk_space::{self, DiskSpace, DiskUsage, InUse, RESERVE};
 use crate::disk::durable::make_dir;
 use defragment::Defragmentation;
 use disk::Disk;
@@ -49,14 +49,14 @@ mod tree;
 
 /// The row of a state tree's applied record. The other rows belong to `objects`.
 const APPLIED: &[u8] = b"a";
-/// How often the room is looked at.
-const LOOK: Duration = Duration::from_millis(50);
-/// So many bytes of the log are given to sled at once.
+/// How long the result of a check for free disk space is reused.
+const SPACE_CHECK_EVERY: Duration = Duration::from_millis(50);
+/// The bytes of log records that one step copies from a journal to sled.
 const STEP: usize = 32 << 10;
-/// And as many as this where much is written: what the longest turns owe.
-const STEPS: usize = 4 << 20;
-/// The most bytes of one of the log's journals.
-const JOURNAL: usize = 128 << 20;
+/// The upper limit of a step under heavy writes, which is enough to keep up with the largest turns.
+const MAX_STEP: usize = 4 << 20;
+/// The maximum size of each journal file.
+const JOURNAL_SIZE: usize = 128 << 20;
 
 pub(crate) struct SledBackend {
     dir: PathBuf,
@@ -67,13 +67,13 @@ pub(crate) struct SledBackend {
     meta: Tree,
     states: BTreeMap<u64, State>,
     room: DiskSpace,
-    looked: Option<Instant>,
+    space_checked_at: Option<Instant>,
     policy: Policy,
     /// Set while the journals are being shrunk: the unused bytes that each may keep.
     journal_slack: Option<usize>,
     defragmentation: Option<Defragmentation>,
     disposal: Disposal,
-    /// Dropped last: it has the directory's lock and descriptor.
+    /// Dropped last, because it holds the database's lock and the directory's descriptor.
     disk: Disk,
 }
 
@@ -83,7 +83,7 @@ impl SledBackend {
         let disk = Disk::open(dir, cache_bytes)?;
         let tree = |name: &str| disk.open_tree(name);
         let (log, meta) = (tree("log")?, tree("meta")?);
-        let log = caught(|| Log::open(log, dir, JOURNAL))?;
+        let log = caught(|| Log::open(log, dir, JOURNAL_SIZE))?;
         let mut states = BTreeMap::new();
         for name in disk.db.tree_names() {
             let generation = std::str::from_utf8(&name)
@@ -102,14 +102,14 @@ impl SledBackend {
             meta,
             states,
             room: DiskSpace::Enough,
-            looked: None,
+            space_checked_at: None,
             policy: Policy::default(),
             journal_slack: None,
             defragmentation: None,
             disposal: Disposal::default(),
             disk,
         };
-        // The names of all these files.
+        // Syncing the directory makes the names of newly created files durable.
         File::open(dir)?.sync_all()?;
         Ok(backend)
     }
@@ -137,7 +137,7 @@ fn failed(error: sled::Error) -> io::Error {
     match error {
         sled::Error::Io(error) => error,
         sled::Error::Corruption { at, .. } => damaged(match at {
-            // Only what it appends to is read by position.
+            // sled reports an offset only for its append-only file, `db`.
             Some(at) => format!("its file db is corrupt at byte {}", at.lid()),
             None => "one of its files (conf, db, snap.*) is corrupt".to_owned(),
         }),
@@ -145,7 +145,7 @@ fn failed(error: sled::Error) -> io::Error {
     }
 }
 
-/// sled reads lazily, and a damaged page may panic instead of failing.
+/// Runs `read`, and reports a panic as corruption. sled reads lazily, and may panic on a damaged page.
 fn caught<T>(read: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     catch_unwind(AssertUnwindSafe(read)).unwrap_or_else(|panic| Err(damaged(panic_text(&*panic))))
 }
@@ -170,19 +170,20 @@ fn remove_some(rows: sled::Iter, tree: &mut Tree, limit: usize) -> io::Result<us
     Ok(count)
 }
 
-/// Extends the runway of `file` where that is due. A file system that cannot is taken to have room.
-fn runway(file: &File) -> io::Result<DiskSpace> {
+/// Refills the preallocated reserve beyond the end of `file` if it is low, and reports the remaining space.
+/// The caller treats a file system that cannot preallocate as having enough.
+fn refill_reserve(file: &File) -> io::Result<DiskSpace> {
     let known = file.metadata()?;
     let left = (known.blocks() * 512).saturating_sub(known.len());
     if !disk_space::is_short(left) {
         let whole = fstatvfs(file)?;
-        // Zeros where the file system does not tell.
+        // A file system that does not report its size returns zeros.
         let full = whole.f_blocks > 0 && whole.f_bavail * whole.f_frsize < disk_space::SPARE;
         return Ok(disk_space::room(left, !full));
     }
-    match fallocate(file, FallocateFlags::KEEP_SIZE, known.len(), RUNWAY) {
-        Ok(()) => Ok(disk_space::room(RUNWAY, true)),
-        // What was got before the space ran out counts.
+    match fallocate(file, FallocateFlags::KEEP_SIZE, known.len(), RESERVE) {
+        Ok(()) => Ok(disk_space::room(RESERVE, true)),
+        // Blocks that were allocated before the space ran out still count.
         Err(Errno::NOSPC | Errno::DQUOT) => {
             let left = (file.metadata()?.blocks() * 512).saturating_sub(known.len());
             Ok(disk_space::room(left, false))
@@ -264,13 +265,14 @@ impl Backend for SledBackend {
                 Some(record) => pieces(record).len() as u32,
                 None => 1,
             };
-            // A batch is three writes more, and holds up all others.
+            // A batch costs three extra writes and blocks all other writers, so a single row is written
+            // directly.
             if !together && old.max(new) == 1 {
                 match record {
                     Some(record) => state.tree.insert(row, first(1, &record))?,
                     None => state.tree.remove(row)?,
                 }
-                self.disk.gave(take(&mut bytes))?;
+                self.disk.count_write(take(&mut bytes))?;
                 continue;
             }
             match record {
@@ -286,7 +288,7 @@ impl Backend for SledBackend {
             }
             if !together {
                 state.tree.apply_batch(take(&mut batch))?;
-                self.disk.gave(take(&mut bytes))?;
+                self.disk.count_write(take(&mut bytes))?;
             }
         }
         match applied {
@@ -297,7 +299,7 @@ impl Backend for SledBackend {
             Some(applied) => state.tree.insert(APPLIED, applied)?,
             None => {}
         }
-        self.disk.gave(bytes)
+        self.disk.count_write(bytes)
     }
 
     fn erased_bytes(&self, generation: u64, key: &Key) -> usize {
@@ -327,7 +329,8 @@ impl Backend for SledBackend {
                 let object = object?;
                 let key = object.key;
                 match object.old_row {
-                    // An unescaped row may be needed for another object.
+                    // An old row with an unescaped NUL may collide with another object's row, so it is
+                    // migrated now.
                     Some(row) if key.contains('\0') || object.record.is_none() => {
                         migrations.push((key.clone(), row));
                     }
@@ -398,21 +401,21 @@ impl Backend for SledBackend {
         Ok(self.states.keys().copied().collect())
     }
 
-    /// The log comes last: it may rely on all the rest.
+    /// Writes new log records last, because they may depend on any other write.
     fn flush(&mut self) -> io::Result<()> {
         self.sync()?;
         if self.log.write()? {
             return Ok(());
         }
         while self.log.has_older() {
-            self.step_late()?;
+            self.step_deferred()?;
         }
         self.sync()?;
         if self.log.write()? {
             return Ok(());
         }
-        // It is longer than a journal.
-        self.log.give_all(&mut self.disk)?;
+        // The new records do not fit into an empty journal, so they go directly to sled.
+        self.log.copy_all_to_sled(&mut self.disk)?;
         self.sync()
     }
 
@@ -423,15 +426,15 @@ impl Backend for SledBackend {
         self.flush()
     }
 
-    fn has_late(&self) -> bool {
-        self.log.is_late()
+    fn has_deferred(&self) -> bool {
+        self.log.is_copy_due()
     }
 
-    fn step_late(&mut self) -> io::Result<()> {
-        let mut rest = self.log.owed(STEPS).max(STEP);
+    fn step_deferred(&mut self) -> io::Result<()> {
+        let mut rest = self.log.owed(MAX_STEP).max(STEP);
         while rest > 0 && self.log.has_older() {
-            let given = self.log.give(STEP, &mut self.disk)?;
-            rest = rest.saturating_sub(given);
+            let copied = self.log.copy_to_sled(STEP, &mut self.disk)?;
+            rest = rest.saturating_sub(copied);
         }
         Ok(())
     }
@@ -449,11 +452,14 @@ impl Backend for SledBackend {
     }
 
     fn room(&mut self) -> DiskSpace {
-        if self.looked.is_none_or(|at| at.elapsed() >= LOOK) {
-            self.looked = Some(Instant::now());
+        if self
+            .space_checked_at
+            .is_none_or(|at| at.elapsed() >= SPACE_CHECK_EVERY)
+        {
+            self.space_checked_at = Some(Instant::now());
             let files = [&self.disk.file].into_iter().chain(self.log.growing());
             let rooms = files.map(|file| {
-                runway(file).unwrap_or_else(|error| {
+                refill_reserve(file).unwrap_or_else(|error| {
                     tracing::debug!(%error, "cannot determine the free disk space");
                     DiskSpace::Enough
                 })
@@ -472,7 +478,7 @@ mod tests {
     use super::*;
     use std::fs;
 
-    /// Files that no fdatasync of ours covers.
+    /// Counts sled's blob files, which our fdatasync does not cover.
     fn blobs(dir: &Path) -> usize {
         fs::read_dir(dir.join("blobs")).map_or(0, |files| files.count())
     }
@@ -500,7 +506,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bit_of_its_settings_that_turned_over_is_damage_or_harmless() {
+    fn a_flipped_bit_in_conf_is_reported_as_damage_or_harmless() {
         let dir = tempfile::tempdir().unwrap();
         drop(SledBackend::open(dir.path(), 1 << 20).unwrap());
         let conf = dir.path().join("conf");
@@ -521,7 +527,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_ends_leaves_what_only_a_journal_has() {
+    fn records_that_only_a_journal_has_survive_a_kill() {
         let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         let mut backend = SledBackend::open(dir.path(), 1 << 20).unwrap();
         let record = |index: u64| (index, vec![index as u8; 100 + index as usize]);
@@ -530,7 +536,7 @@ mod tests {
             backend.append(vec![record(index)]).unwrap();
             backend.flush_log().unwrap();
         }
-        // As it lies there while the process goes on.
+        // Opens a copy of the live files, which is what a killed process would leave.
         let found = || {
             for file in ["conf", "db", "journal-0", "journal-1"] {
                 fs::copy(dir.path().join(file), copy.path().join(file)).unwrap();
@@ -539,10 +545,10 @@ mod tests {
             backend.read_log(0, 100).unwrap()
         };
         assert_eq!(found(), of(1..50));
-        backend.log.give(1000, &mut backend.disk).unwrap();
+        backend.log.copy_to_sled(1000, &mut backend.disk).unwrap();
         backend.sync().unwrap();
         assert_eq!(found(), of(1..50));
-        // Entries that were taken back do not come again, whoever had them.
+        // Truncated entries do not reappear, whether they were in a journal or in sled.
         for from in [40, 5] {
             backend.truncate(from).unwrap();
             backend.flush().unwrap();

@@ -1,11 +1,17 @@
-//! Write-behind: persists objects after their writes were acknowledged, only the newest version of
-//! each key.
+//! Write-behind: persists objects after their writes were acknowledged, and only the newest version of each key.
 //!
-//! The log already has every change, so pending objects are written in small steps between jobs,
-//! followed by the applied record, up to which the objects are complete. A crash in between leaves
-//! a mix of old and new objects. The next start replays the log over them up to the end of that
-//! write (`state::redo`); `meta` records that end, and what cannot be derived from the log. A small
-//! checkpoint is written in one step and needs no replay. [`backlog`] decides when one is due.
+//! The log already has every change. Changes are collected in *checkpoints*, and [`backlog`] decides when one is due.
+//! It is then written in small steps between jobs:
+//!
+//! ```text
+//! redo record:      "objects may be as new as entry 120"
+//! objects:          a, b | c, d | e      (a few in each step)
+//! applied record:   "objects are complete up to entry 120"
+//! ```
+//!
+//! A crash in between leaves a mix of old and new objects. The next start replays the log over them up to the entry
+//! that the redo record names (`state::redo`). That record also lists the changes that had no effect, which cannot be
+//! derived from the log. A small checkpoint is written atomically and needs no replay.
 
 use std::collections::{BTreeMap, btree_map};
 use std::io;
@@ -27,42 +33,44 @@ use backlog::{Backlog, Checkpoint, cost};
 
 mod backlog;
 
-/// So many steps at most to write what waits: they grow with it, lest it grows without end.
-const STEPS: usize = 64;
-/// And so many where nothing more comes: at the default pace, some seconds.
+/// A step writes at least the backlog's bytes divided by this, so that the backlog cannot grow without bound.
+const BACKLOG_STEPS: usize = 64;
+/// The most steps for one checkpoint, which take a few seconds at the default pace.
 const PACED_STEPS: usize = 512;
-/// What takes no more steps than this is written in one.
-const LITTLE: usize = 4;
-/// The longest record that says what to redo: sled puts longer values where no sync of ours reaches.
-const RECORD: usize = 64 << 10;
-/// A start has the log applied so far without hearing of a leader; less than that it may lack what it needs to find one.
+/// A checkpoint of at most this many steps is written atomically, in one.
+const ATOMIC_STEPS: usize = 4;
+/// The longest redo record. sled would put a longer value in a blob file, which our fdatasync does not cover.
+const MAX_REDO_RECORD: usize = 64 << 10;
+/// How long a new commit index may stay unwritten. A restart applies the log up to the written index without a leader,
+/// and may need those entries to find one.
 pub(crate) const COMMITTED_AFTER: Duration = Duration::from_millis(100);
 
-/// What waits to be written, and what is being written.
+/// The state of write-behind: the pending checkpoints, and the one that is being written.
 #[derive(Default)]
 pub(crate) struct Behind {
     limits: WriteBehind,
     backlog: Backlog,
     committed: Option<(LogId, Instant)>,
     writing: Option<Writing>,
-    /// How far the objects on the disk are whole.
+    /// The last log entry up to which the objects on disk are complete.
     written: Option<LogId>,
-    /// Entries up to this may go once the objects no longer need them.
+    /// A deferred purge: entries up to this one are removed once their changes are in the objects on disk.
     purge: Option<LogId>,
-    /// The changes up to this entry are written without their lag.
+    /// Changes up to this entry are written at once, without waiting for their checkpoint to be due.
     hurry: Option<LogId>,
 }
 
 struct Writing {
     rest: btree_map::IntoIter<Key, Option<Arc<Entry>>>,
-    /// Of all of it.
+    /// The bytes of the whole checkpoint.
     bytes: usize,
     applied: Applied,
-    /// Not before then, unless a flush takes the last step along sooner: what is written together, a commit waits for.
+    /// The earliest time of the next step. A flush moves it forward to now. Without the pause, unflushed steps would
+    /// pile up and delay the next commit.
     next: Instant,
 }
 
-/// What a state on a disk lacked, after its log was redone over it.
+/// The changes that recovery replayed from the log, which still have to be written to the objects on disk.
 #[derive(Default)]
 pub(crate) struct Redone {
     pub changed: BTreeMap<Key, Option<Arc<Entry>>>,
@@ -107,14 +115,14 @@ impl Behind {
         self.hurry = self.hurry.max(self.backlog.end());
     }
 
-    /// What was written so far is on the disk.
+    /// Records a flush, after which the next step need not wait.
     pub fn flushed(&mut self) {
         if let Some(writing) = &mut self.writing {
             writing.next = Instant::now();
         }
     }
 
-    /// When there is something to do: at once, after some time, or not before something comes.
+    /// The time until work is due, or `None` if nothing is pending.
     pub fn wait(&self) -> Option<Duration> {
         self.objects_in()
             .into_iter()
@@ -136,7 +144,7 @@ impl Behind {
 }
 
 impl Writer {
-    /// Writes some of what waits, if it is time.
+    /// Writes the commit index and the next step of a checkpoint, each if it is due.
     pub(super) fn step_behind(&mut self) -> io::Result<()> {
         if self.behind.committed_in() == Some(Duration::ZERO) {
             self.write_committed()?;
@@ -160,7 +168,7 @@ impl Writer {
             .writing
             .as_ref()
             .map_or(0, |writing| writing.bytes);
-        let grown = (self.behind.backlog.bytes / STEPS).max(all / PACED_STEPS);
+        let grown = (self.behind.backlog.bytes / BACKLOG_STEPS).max(all / PACED_STEPS);
         let most = self.behind.limits.step.max(grown);
         let mut bytes = 0;
         let mut ops: Vec<StateOp> = Vec::new();
@@ -207,9 +215,9 @@ impl Writer {
         else {
             return Ok(());
         };
-        let limit = LITTLE * self.behind.limits.step;
+        let limit = ATOMIC_STEPS * self.behind.limits.step;
         let erased = |key| self.backend.erased_bytes(self.generation, key);
-        let little = bytes <= limit && changed.keys().map(erased).sum::<usize>() <= limit;
+        let is_small = bytes <= limit && changed.keys().map(erased).sum::<usize>() <= limit;
         self.write_committed()?;
         let redo = Redo {
             generation: self.generation,
@@ -217,7 +225,7 @@ impl Writer {
             skipped,
         };
         let record = record::redo(&redo);
-        if little || record.len() > RECORD {
+        if is_small || record.len() > MAX_REDO_RECORD {
             let ops = changed.into_iter();
             let ops = ops.map(|(key, entry)| self.object(key, entry)).collect();
             return self.end_behind(ops, &redo.until);
@@ -248,7 +256,7 @@ impl Writer {
         self.purge_waiting()
     }
 
-    /// Another state is on the disk, whole as of `applied`.
+    /// Resets write-behind after the objects on disk were replaced with a state that is complete up to `applied`.
     pub(super) fn replace_behind(&mut self, applied: Option<LogId>) -> io::Result<()> {
         let purge = self.behind.purge;
         self.behind = Behind::new(self.behind.limits, applied, Redone::default());
@@ -263,7 +271,8 @@ impl Writer {
         }
     }
 
-    /// Entries up to `up_to` are no longer needed; true if they may go now. Else they go when the objects have what they changed.
+    /// Whether the entries up to `up_to` can be purged now. If not, the purge is deferred until their changes are in
+    /// the objects on disk.
     pub(super) fn may_purge(&mut self, up_to: LogId) -> bool {
         let now = Some(up_to) <= self.behind.written;
         if !now {
@@ -272,7 +281,7 @@ impl Writer {
         now
     }
 
-    /// Lets entries go that the objects on the disk have.
+    /// Records the log's new start. Later steps remove the entries up to `up_to`.
     pub(super) fn purge(&mut self, up_to: LogId) -> io::Result<()> {
         if self.behind.purge <= Some(up_to) {
             self.behind.purge = None;

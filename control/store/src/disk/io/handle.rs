@@ -19,17 +19,17 @@ use crate::raft::{LogEntry, LogId, TypeConfig, Vote};
 use crate::state::State;
 use crate::state::redo::Skipped;
 
-/// Jobs taken in one turn.
-const TURN: usize = 4096;
+/// The most jobs in one turn, which is a batch of jobs that share a flush.
+const MAX_TURN_JOBS: usize = 4096;
 const WAITING_BYTES: usize = 256 << 10;
 
 pub(crate) type Reply<T> = oneshot::Sender<io::Result<T>>;
 
 pub(crate) enum Job {
-    /// Log entries that continue the log; the callback is for when they are flushed.
+    /// Appends log entries. The callback is called once they are flushed.
     Append(Vec<LogEntry>, IOFlushed<TypeConfig>),
     Vote(Vote, Reply<()>),
-    /// Written behind, with what was applied.
+    /// Records the commit index. It is written later, by write-behind.
     Committed(LogId),
     Truncate {
         from: u64,
@@ -39,13 +39,13 @@ pub(crate) enum Job {
         up_to: LogId,
         reply: Reply<()>,
     },
-    /// What an applied entry changed; written behind.
+    /// The changes of applied entries. They are written later, by write-behind.
     State {
         changed: Vec<(Key, Option<Arc<Entry>>)>,
         skipped: Vec<Skipped>,
         applied: Applied,
     },
-    /// Replace the whole state.
+    /// Replaces all objects with those of a snapshot.
     Install {
         state: Arc<State>,
         applied: Applied,
@@ -55,12 +55,12 @@ pub(crate) enum Job {
         range: Range<u64>,
         reply: Reply<Vec<LogEntry>>,
     },
-    /// Seal with another key from now on.
+    /// Encrypts with another key from now on.
     ChooseKey {
         id: u32,
         reply: Reply<Result<(), KeyError>>,
     },
-    /// Check for unused disk space.
+    /// Checks for unused disk space.
     Reclaim {
         in_use: InUse,
         min_waste: u64,
@@ -71,7 +71,8 @@ pub(crate) enum Job {
 }
 
 impl Job {
-    /// Whether nobody waits for the job, and it holds little memory. The next job then brings it along.
+    /// Whether the job need not wake the disk thread, because nobody waits for it and it holds little
+    /// memory.
     pub fn can_wait(&self) -> bool {
         match self {
             Job::State { changed, .. } => {
@@ -83,7 +84,7 @@ impl Job {
     }
 }
 
-/// Where jobs are sent. In tests without a disk they are done at once, by the sender.
+/// Submits jobs to the writer. For an in-memory store, the sender runs them itself.
 #[derive(Clone)]
 pub(crate) enum IoHandle {
     Thread(Arc<Sender>),
@@ -108,11 +109,11 @@ impl IoHandle {
         }
     }
 
-    /// Sends a job and waits for its answer.
+    /// Sends a job and waits for its result.
     pub async fn ask<T>(&self, job: impl FnOnce(Reply<T>) -> Job) -> io::Result<T> {
-        let (reply, answer) = oneshot::channel();
+        let (reply, result) = oneshot::channel();
         self.send(job(reply))?;
-        answer.await.map_err(|_| stopped())?
+        result.await.map_err(|_| stopped())?
     }
 }
 
@@ -123,10 +124,10 @@ fn stopped() -> io::Error {
 /// The body of the `raft-io` thread.
 pub(crate) fn run(mut writer: Writer, jobs: Receiver) {
     let mut waiting = Vec::new();
-    while let Some(come) = jobs.take(&writer.wait(), TURN) {
-        waiting.extend(come);
+    while let Some(arrived) = jobs.take(&writer.wait(), MAX_TURN_JOBS) {
+        waiting.extend(arrived);
         if !writer.has_room(&waiting) {
-            // They would pile up for as long as the disk is full.
+            // Periodic checks would pile up for as long as the disk is full.
             waiting.retain(|job| !matches!(job, Job::Reclaim { .. }));
             continue;
         }

@@ -10,7 +10,7 @@ use crate::disk::backend::StateOp;
 use crate::disk::record::{self, Applied, names};
 use crate::state::State;
 
-/// Bytes of objects installed between two turns.
+/// The bytes of objects that one step writes.
 const STEP_BYTES: usize = 64 << 10;
 
 pub(super) struct Install {
@@ -44,7 +44,7 @@ impl Writer {
             self.install = Some(install);
             return Ok(());
         }
-        // All of it is there: one pointer switches to it.
+        // All objects are written. Updating the generation record switches to them atomically.
         let applied = self
             .encryptor
             .encrypt("applied", b"", &record::applied(&install.applied));
@@ -57,7 +57,7 @@ impl Writer {
             .push(std::mem::replace(&mut self.generation, install.generation));
         self.replace_behind(install.applied.log_id)?;
         self.reencrypt_from_start();
-        Done::Reply(install.reply).tell(Ok(()));
+        Done::Reply(install.reply).send(Ok(()));
         Ok(())
     }
 }

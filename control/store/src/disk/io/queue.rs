@@ -14,7 +14,7 @@ use super::{Job, Wait};
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
-    come: Condvar,
+    wakeup: Condvar,
 }
 
 #[derive(Default)]
@@ -23,7 +23,7 @@ struct State {
     asleep: SleepState,
     /// When the thread began its current turn.
     busy_since: Option<Instant>,
-    /// No sender is left, or no receiver.
+    /// Whether the sender or the receiver has been dropped.
     closed: bool,
 }
 
@@ -36,14 +36,14 @@ enum SleepState {
     UntilWoken,
 }
 
-/// Where jobs are sent. The receiver is told when this is dropped.
+/// The sending half of the queue. Dropping it wakes the receiver.
 pub(crate) struct Sender(Arc<Shared>);
 
-/// The disk thread's end.
+/// The receiving half of the queue, which the disk thread holds.
 pub(crate) struct Receiver(Arc<Shared>);
 
-/// Unbounded, because a sender may not block an async worker; what may wait here is bounded by the proposals in
-/// flight and by openraft's own channels.
+/// Creates the queue. It is unbounded, because a sender must not block an async worker. The limit on proposals in
+/// flight and openraft's own channels bound its length.
 pub(crate) fn queue() -> (Sender, Receiver) {
     let shared = Arc::new(Shared::default());
     (Sender(shared.clone()), Receiver(shared))
@@ -57,7 +57,7 @@ impl Sender {
         since.map(|since| since.elapsed()).unwrap_or_default()
     }
 
-    /// False: the receiver is gone, and so is the job.
+    /// Queues a job. Returns false, and drops the job, if the receiver is gone.
     pub fn send(&self, job: Job) -> bool {
         let mut state = self.0.state.lock();
         if state.closed {
@@ -74,7 +74,7 @@ impl Sender {
         state.jobs.push_back(job);
         drop(state);
         if wake {
-            self.0.come.notify_one();
+            self.0.wakeup.notify_one();
         }
         true
     }
@@ -83,12 +83,13 @@ impl Sender {
 impl Drop for Sender {
     fn drop(&mut self) {
         self.0.state.lock().closed = true;
-        self.0.come.notify_one();
+        self.0.wakeup.notify_one();
     }
 }
 
 impl Receiver {
-    /// Takes at most `limit` jobs, once there are some or the wait is over. `None`: there are none, and none will come.
+    /// Takes up to `limit` jobs, as soon as there are any or `wait` has elapsed. Returns `None` once the queue is empty
+    /// and closed.
     pub fn take(&self, wait: &Wait, limit: usize) -> Option<Vec<Job>> {
         let mut state = self.0.state.lock();
         state.busy_since = None;
@@ -97,13 +98,14 @@ impl Receiver {
                 Wait::ForJob => {
                     state.asleep = SleepState::UntilWoken;
                     self.0
-                        .come
+                        .wakeup
                         .wait_while(&mut state, |state| state.jobs.is_empty() && !state.closed);
                 }
-                // Jobs that can wait come without a word, so the wait is for being woken.
+                // Jobs that can wait arrive without a notification, so the condition is the sleep state and not the
+                // queue's length.
                 Wait::AtMost(time) if !time.is_zero() => {
                     state.asleep = SleepState::ForAWhile;
-                    self.0.come.wait_while_for(
+                    self.0.wakeup.wait_while_for(
                         &mut state,
                         |state| state.asleep == SleepState::ForAWhile && !state.closed,
                         *time,
@@ -126,7 +128,7 @@ impl Drop for Receiver {
     fn drop(&mut self) {
         let mut state = self.0.state.lock();
         state.closed = true;
-        // Whoever waits for an answer to one of these sees that there is none.
+        // Dropping the jobs closes their reply channels, so no caller waits for ever.
         let left = std::mem::take(&mut state.jobs);
         drop(state);
         drop(left);
@@ -167,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_wait_wakes_only_a_sleeper_without_an_end() {
+    fn a_job_that_can_wait_wakes_only_an_untimed_sleep() {
         let hour = Duration::from_secs(3600);
         for (wait, jobs, taken) in [
             (Wait::ForJob, vec![lazy(1)], 1),
@@ -187,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_while_ends_with_what_came_meanwhile() {
+    fn a_timed_sleep_returns_the_jobs_that_arrived_meanwhile() {
         let (sender, receiver) = queue();
         let begun = Instant::now();
         let thread = caravel_host::spawn_thread("test", move || {

@@ -13,20 +13,20 @@ use super::{Done, Reply, Writer};
 use crate::disk::encryption::{EncryptionError, Encryptor};
 use crate::keys::KeyError;
 
-/// Bytes of objects encrypted again between two turns.
+/// The bytes of objects that one step re-encrypts.
 const STEP_BYTES: usize = 64 << 10;
 
-/// What may still be encrypted with an older key.
+/// The records that may still be encrypted with an older key.
 #[derive(Default)]
 pub(crate) struct OldRecords {
-    /// Log records below this; 0: none.
+    /// Log records below this index. 0 if there are none.
     pub log_below: u64,
-    /// Objects, from the start or after the one named.
+    /// The position of the scan that re-encrypts objects and metadata, or `None` if none is needed.
     pub state: Option<After>,
 }
 
 impl OldRecords {
-    /// A record outside the log was met.
+    /// Schedules the scan if a record outside the log was found to have an older key.
     pub fn see(&mut self, is_old: bool) {
         if is_old && self.state.is_none() {
             self.state = Some(After::default());
@@ -34,7 +34,7 @@ impl OldRecords {
     }
 }
 
-/// The last object that is done.
+/// The last object that was re-encrypted, or `None` before the first.
 #[derive(Default)]
 pub(crate) struct After(Option<Key>);
 
@@ -46,36 +46,36 @@ impl Writer {
         reply: Reply<Result<(), KeyError>>,
         done: &mut Vec<Done>,
     ) -> io::Result<()> {
-        // What waits was encrypted before.
+        // The pending log records were encrypted with the old key.
         self.write_log()?;
         let chosen = self.encryptor.choose(id);
         if chosen.is_ok() {
             self.old.log_below = self.log_end;
             self.old.state = Some(After::default());
-            self.tell_old();
+            self.publish_old_records();
             tracing::info!(key = id, "re-encrypting records with a new key");
         }
         done.push(Done::Chosen(chosen, reply));
         Ok(())
     }
 
-    /// A snapshot that was being installed may hold records of both keys.
+    /// Restarts a running scan after a snapshot was installed, because that may hold records of both keys.
     pub(super) fn reencrypt_from_start(&mut self) {
         if self.old.state.is_some() {
             self.old.state = Some(After::default());
         }
     }
 
-    /// Some records more; nothing while a snapshot is being installed, which is written anew anyway.
+    /// Re-encrypts the next records. Objects are skipped while a snapshot is being installed, since it replaces them.
     pub(super) fn step_reencrypt(&mut self) -> io::Result<()> {
         if self.old.log_below > 0
             && self.purge_below.is_none()
             && (self.purged_below >= self.old.log_below || self.log_end == 0)
         {
-            // A key may be put aside now, so that no power cut may bring back what it encrypted.
+            // The old key may be retired after this, so a power failure must not bring back the purged records.
             self.flush()?;
             self.old.log_below = 0;
-            self.tell_old();
+            self.publish_old_records();
         }
         if self.install.is_some() {
             return Ok(());
@@ -91,8 +91,9 @@ impl Writer {
             let mut ops = Vec::new();
             for (key, encrypted) in records {
                 if self.encryptor.is_old(&encrypted) {
-                    let again = again(&self.encryptor, "state", key.as_bytes(), encrypted)?;
-                    ops.push((key, Some(again)));
+                    let reencrypted =
+                        reencrypted(&self.encryptor, "state", key.as_bytes(), encrypted)?;
+                    ops.push((key, Some(reencrypted)));
                 }
             }
             if !ops.is_empty() {
@@ -104,24 +105,24 @@ impl Writer {
         if let Some(encrypted) = self.backend.applied(self.generation)?
             && self.encryptor.is_old(&encrypted)
         {
-            let again = again(&self.encryptor, "applied", b"", encrypted)?;
+            let reencrypted = reencrypted(&self.encryptor, "applied", b"", encrypted)?;
             self.backend
-                .state(self.generation, Vec::new(), Some(&again))?;
+                .state(self.generation, Vec::new(), Some(&reencrypted))?;
         }
         for (name, encrypted) in self.backend.meta()? {
             if self.encryptor.is_old(&encrypted) {
-                let again = again(&self.encryptor, "meta", name.as_bytes(), encrypted)?;
-                self.backend.put_meta(&name, &again)?;
+                let reencrypted = reencrypted(&self.encryptor, "meta", name.as_bytes(), encrypted)?;
+                self.backend.put_meta(&name, &reencrypted)?;
             }
         }
         self.write_log()?;
         self.flush()?;
-        self.tell_old();
+        self.publish_old_records();
         tracing::info!("everything but the log is encrypted with the current key");
         Ok(())
     }
 
-    pub(super) fn tell_old(&self) {
+    pub(super) fn publish_old_records(&self) {
         let encryptor = &self.encryptor;
         encryptor
             .old_log_below
@@ -132,7 +133,7 @@ impl Writer {
     }
 }
 
-fn again(
+fn reencrypted(
     encryptor: &Encryptor,
     tree: &str,
     place: &[u8],

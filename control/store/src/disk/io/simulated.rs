@@ -8,7 +8,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{Job, Wait, Writer};
 
-/// How long the next turn of writing takes, up to and with its flush.
+/// Returns the simulated duration of the next batch of writes, including its flush.
 pub type Latency = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// The body of the disk thread, as a task.

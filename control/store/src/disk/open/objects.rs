@@ -23,8 +23,8 @@ use crate::replication::level;
 use crate::state::State;
 use crate::state::redo::Skipped;
 
-/// Log entries read at once.
-const TOGETHER: u64 = 256;
+/// The number of log entries that are read at once.
+const READ_BATCH: u64 = 256;
 
 pub(super) fn load_applied(
     backend: &mut dyn Backend,
@@ -42,7 +42,8 @@ pub(super) fn load_applied(
     record::read_applied(&opened).map_err(|error| io::Error::new(error.kind(), error.to_string()))
 }
 
-/// The state as of its applied record, or as of the end of what was being written over it.
+/// Loads the state as of its applied record. If a checkpoint was being written, replays the log up
+/// to the end of that checkpoint.
 pub(super) fn load_state(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -110,7 +111,7 @@ fn decode(
     Ok(Arc::new(entry))
 }
 
-/// Does again what the entries after `from` did, up to where objects were being written.
+/// Replays the log entries after `from`, up to the end of the interrupted checkpoint.
 fn redo_log(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
@@ -129,7 +130,7 @@ fn redo_log(
     );
     while next < end {
         let first = next;
-        for (index, encrypted) in backend.read_log(first, end.min(first + TOGETHER))? {
+        for (index, encrypted) in backend.read_log(first, end.min(first + READ_BATCH))? {
             if index != next {
                 break;
             }
@@ -139,15 +140,15 @@ fn redo_log(
                 continue;
             };
             for (proposal, number) in batch.0.iter().zip(0..) {
-                let has_none = |change| {
+                let is_skipped = |change| {
                     skipped.contains(&Skipped {
                         index,
                         proposal: number,
                         change,
                     })
                 };
-                if !has_none(None) {
-                    let redone = state.redo(&proposal.txn, |at| has_none(Some(at)), &mut touched);
+                if !is_skipped(None) {
+                    let redone = state.redo(&proposal.txn, |at| is_skipped(Some(at)), &mut touched);
                     redone.map_err(|error| invalid(error.to_string()))?;
                 }
             }

@@ -132,7 +132,7 @@ impl<'a> In<'a> {
         In::up_to(VERSION, record).map(|(_, input)| input)
     }
 
-    /// A record of which there are versions from the first to `newest`, and which it is.
+    /// Starts to read a record of any version up to `newest`, and returns its version too.
     pub(crate) fn up_to(newest: u8, record: &'a [u8]) -> Result<(u8, Self), RecordError> {
         match record.split_first() {
             Some((version, rest)) if (VERSION..=newest).contains(version) => {

@@ -1,7 +1,8 @@
-//! Copies the database to a new directory in small steps, and exchanges the two (ADR 56). sled reuses free space, but rarely returns it.
+//! Defragments the database: copies it to a new directory in small steps, and then exchanges the two directories (ADR
+//! 56). sled reuses free space, but rarely returns it to the file system.
 //!
-//! The exchange is the commit point. Until then the copy counts for nothing, and any failure only discards it. The journals are
-//! not copied: both directories link to the same files.
+//! The exchange is the commit point. Until then the copy is never read, and any failure only discards it. The journals
+//! are not copied: both directories have hard links to the same files.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,18 +16,18 @@ use super::disk::Disk;
 use super::journal::JOURNALS;
 use super::spawn::{Disposal, remove_unused};
 use super::tree::Tree;
-use super::{SledBackend, caught, runway};
-use crate::disk::disk_space::{DiskSpace, RUNWAY};
+use super::{SledBackend, caught, refill_reserve};
+use crate::disk::disk_space::{DiskSpace, RESERVE};
 
-/// Bytes copied between two turns.
+/// The bytes that one step copies.
 const STEP: usize = 64 << 10;
 /// Free space that a copy leaves to the live database and to others.
-pub const HEADROOM: u64 = 2 * RUNWAY;
+pub const HEADROOM: u64 = 2 * RESERVE;
 
 /// A copy in progress.
 pub struct Defragmentation {
     pub disk: Disk,
-    /// Bytes of rows.
+    /// The bytes of keys and values copied so far.
     copied: u64,
 }
 
@@ -68,7 +69,8 @@ impl SledBackend {
         self.trees().try_for_each(|tree| tree.begin_copy(&db))
     }
 
-    /// An error is one of the live database.
+    /// Copies some rows, and exchanges the directories once the copy is complete. A failure of the copy only abandons
+    /// it, so an error means that the live database is unusable.
     pub(super) fn step_defragmentation(&mut self) -> io::Result<()> {
         let is_complete = match caught(|| self.copy_some()) {
             Ok(is_complete) => is_complete,
@@ -88,7 +90,7 @@ impl SledBackend {
             RenameFlags::EXCHANGE,
         ) {
             Ok(()) => self.adopt_copy(),
-            // It may have happened, so neither database may be written again.
+            // The exchange may have happened, so neither database may be written again.
             Err(Errno::IO) => Err(Errno::IO.into()),
             Err(error) => {
                 self.abandon_defragmentation(&error.into());
@@ -97,13 +99,13 @@ impl SledBackend {
         }
     }
 
-    /// True once the copy is complete and durable.
+    /// Copies the next rows. Returns true once the copy is complete and durable.
     fn copy_some(&mut self) -> io::Result<bool> {
         let Some(copy) = &self.defragmentation else {
             return Ok(false);
         };
         // sled cannot continue after ENOSPC, so the copy has a reserve too, if the file system can make one.
-        let space = runway(&copy.disk.file).unwrap_or(DiskSpace::Enough);
+        let space = refill_reserve(&copy.disk.file).unwrap_or(DiskSpace::Enough);
         if space != DiskSpace::Enough || copy.disk.free_bytes()? < HEADROOM {
             return Err(io::ErrorKind::StorageFull.into());
         }
@@ -137,7 +139,8 @@ impl SledBackend {
         Ok(())
     }
 
-    /// Nothing is written before the exchange is durable: the old database would lack it.
+    /// Switches to the copy after the exchange. The exchange is synced first: if a crash undid it, later writes would
+    /// be lost.
     fn adopt_copy(&mut self) -> io::Result<()> {
         File::open(self.dir.join(".."))?.sync_all()?;
         let Some(Defragmentation { disk, copied }) = self.defragmentation.take() else {

@@ -88,7 +88,7 @@ impl Bench {
                 }
                 13 => {
                     let SledBackend { log, disk, .. } = &mut self.backend;
-                    log.give(10_000, disk).unwrap();
+                    log.copy_to_sled(10_000, disk).unwrap();
                 }
                 _ => {
                     self.log.end += 1;
@@ -189,8 +189,8 @@ fn a_large_value_is_found_after_the_directory_was_renamed() {
     bench.backend.begin_defragmentation();
     bench.finish();
     // sled keeps it in a file of its own, which it opens by path.
-    bench.both(|it| it.put_meta("large", &vec![7; 600_000]));
-    bench.both(|it| it.flush());
+    bench.both(|backend| backend.put_meta("large", &vec![7; 600_000]));
+    bench.both(|backend| backend.flush());
     assert!(
         fs::read_dir(bench.backend.dir.join("blobs"))
             .unwrap()

@@ -19,7 +19,7 @@ use super::pieces::damaged;
 use super::tree::Tree;
 use super::{caught, failed, leftovers, panic_text};
 
-/// sled is flushed once it was given this many bytes, which keeps each flush short. One large object can exceed it.
+/// sled is synced after this many bytes of writes, which keeps each sync short. One large object can exceed it.
 const SYNC_EVERY: usize = 64 << 10;
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -27,11 +27,12 @@ pub struct Disk {
     pub db: Db,
     /// Dropped after `db`.
     _release: Release,
-    /// Opened again to be synced, and to be given room beyond its end.
+    /// Our own descriptor of sled's file `db`, for syncing it and for preallocating space beyond its end.
     pub file: File,
-    /// Bytes given to sled since the last sync.
+    /// The bytes written to sled since the last sync.
     unsynced: usize,
-    /// sled opens files by path while it runs, and a defragmentation renames the directory. So its path is this descriptor's.
+    /// sled opens files by path while it runs, and a defragmentation renames the directory. So sled is given the path
+    /// of this descriptor in `/proc`.
     directory: File,
 }
 
@@ -47,19 +48,19 @@ impl Drop for Release {
         {
             thread::sleep(Duration::from_millis(1));
         }
-        // Closing would not do it: a child process that is being started shares the lock.
+        // Closing the file would not release the lock: a child process that is being started shares it.
         _ = self.0.unlock();
     }
 }
 
-/// `None` without `/proc`.
+/// Returns a path to `directory` that survives a rename, or `None` if `/proc` is not mounted.
 fn path_of(directory: &File) -> Option<PathBuf> {
     let path = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
     path.is_dir().then_some(path)
 }
 
 impl Disk {
-    /// All that was found in `dir` is durable when this returns.
+    /// Opens or creates the database in `dir`. Its existing contents are durable when this returns.
     pub fn open(dir: &Path, cache_bytes: u64) -> io::Result<Self> {
         leftovers::remove(dir)?;
         let directory = File::open(dir)?;
@@ -74,11 +75,12 @@ impl Disk {
         let db = catch_unwind(AssertUnwindSafe(open))
             .map_err(|panic| damaged(format!("sled could not read it: {}", panic_text(&*panic))))?
             .map_err(|error| match error {
-                // Its settings, which are never changed, are read as others; sled blames another version of itself.
+                // Our settings never change, so a mismatch means that `conf` is corrupt. sled would blame another
+                // version of itself.
                 sled::Error::Unsupported(why) => {
                     damaged(format!("its file conf is corrupt: {why}"))
                 }
-                // It names the file that it cannot lock.
+                // A locking error names the file by its path in `/proc`. Show the real path.
                 sled::Error::Io(error) if error.raw_os_error().is_none() => {
                     let (path, dir) = (path.to_string_lossy(), dir.to_string_lossy());
                     io::Error::new(error.kind(), error.to_string().replace(&*path, &dir))
@@ -90,7 +92,7 @@ impl Disk {
             .read(true)
             .write(true)
             .open(dir.join("db"))?;
-        // A process that was killed may have left what it found unsynced.
+        // A killed process may have left unsynced writes.
         file.sync_all()?;
         File::open(dir.join("conf"))?.sync_all()?;
         Ok(Disk {
@@ -110,12 +112,12 @@ impl Disk {
         path_of(&self.directory).is_some()
     }
 
-    /// Of sled's file, without the reserve.
+    /// The length of sled's file, without the preallocated reserve.
     pub fn length(&self) -> u64 {
         self.file.metadata().map_or(0, |known| known.len())
     }
 
-    /// Unlimited if the file system does not tell.
+    /// The free bytes of the file system, or `u64::MAX` if it does not report its size.
     pub fn free_bytes(&self) -> io::Result<u64> {
         let whole = fstatvfs(&self.file)?;
         Ok(match whole.f_blocks {
@@ -124,8 +126,8 @@ impl Disk {
         })
     }
 
-    /// sled was given so many bytes more.
-    pub fn gave(&mut self, bytes: usize) -> io::Result<()> {
+    /// Counts `bytes` as written to sled, and syncs once `SYNC_EVERY` is reached.
+    pub fn count_write(&mut self, bytes: usize) -> io::Result<()> {
         self.unsynced += bytes;
         if self.unsynced < SYNC_EVERY {
             return Ok(());

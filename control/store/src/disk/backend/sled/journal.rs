@@ -1,8 +1,13 @@
-//! One of the two journal files to which new log records are written in turn.
+//! A journal: one of the two files to which new Raft log records are appended alternately.
 //!
-//! A file is written sequentially, then reused from its start. Each record's checksum covers the
-//! previous record's checksum, so stale data after the newest record is never mistaken for its
-//! continuation.
+//! A journal is written sequentially, and then overwritten from its start. One such pass is a *round*. Each header
+//! repeats the previous record's checksum, so the records of a round form a chain. Reading stops where the chain
+//! breaks, and so never mistakes a stale record of an earlier round for the next one:
+//!
+//! ```text
+//! round 1:  | 1 | 2 | 3 | 4 | 5 |
+//! round 2:  | 8 | 9 | 3 | 4 | 5 |    3 does not name 9's checksum: only 8 and 9 are read
+//! ```
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Read as _};
@@ -11,37 +16,38 @@ use std::path::Path;
 
 use bytes::{Buf as _, BufMut as _};
 
-/// The files, in the database's directory.
+/// The names of the journal files in the database's directory.
 pub const JOURNALS: [&str; 2] = ["journal-0", "journal-1"];
-/// It grows by so much, filled with zeros: a write into what is there changes neither its length nor its blocks.
+/// The file grows by this many zero bytes at a time. Later writes then change neither its length nor its blocks, so
+/// syncing them is cheap.
 const GROW: usize = 256 << 10;
-/// Before each record: its index (8 bytes), its length (4), the checksum of the record before it (4), and its own of all this
-/// and the record (4).
+/// The length of a record's header: its index (8 bytes), its length (4), the previous record's checksum (4), and its
+/// own checksum (4).
 const HEADER: usize = 20;
 /// No log reaches this index: at 10,000 entries a second, it takes over 50 years.
 const MAX_INDEX: u64 = 1 << 44;
 
 pub struct Journal {
     file: File,
-    /// The most bytes of it.
+    /// The size at which the journal is full.
     size: usize,
     length: usize,
     end: usize,
-    /// The newest record's checksum; a random number where there is none.
+    /// The newest record's checksum, or a random number if this round has no record yet.
     last: u32,
 }
 
-/// Where a record is.
+/// The location of a record in its journal.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Extent {
     at: usize,
     length: usize,
-    /// The checksum of the record before it.
+    /// The previous record's checksum.
     before: u32,
 }
 
 impl Extent {
-    /// The offset of its header.
+    /// The offset of the record's header.
     pub fn start(&self) -> usize {
         self.at - HEADER
     }
@@ -52,7 +58,8 @@ impl Extent {
 }
 
 impl Journal {
-    /// Opens or makes the file; with it come the places of its records by index, up to the first that is not whole.
+    /// Opens or creates the file. Also returns the index and location of each record, up to the first one that is torn
+    /// or stale.
     pub fn open(path: &Path, size: usize) -> io::Result<(Self, Vec<(u64, Extent)>)> {
         let file = OpenOptions::new()
             .read(true)
@@ -61,7 +68,7 @@ impl Journal {
             .truncate(false)
             .mode(0o600)
             .open(path)?;
-        // A process that was killed may have left what it wrote unsynced.
+        // A killed process may have left unsynced writes.
         file.sync_all()?;
         let mut journal = Journal {
             length: usize::try_from(file.metadata()?.len()).unwrap_or(size),
@@ -101,17 +108,17 @@ impl Journal {
         Ok(found)
     }
 
-    /// Is there room for `records` in this round?
+    /// Whether `records` fit into the rest of this round.
     pub fn fits(&self, records: &[(u64, Vec<u8>)]) -> bool {
         self.end + size(records) <= self.size
     }
 
-    /// Is it more than half full?
-    pub fn is_half(&self) -> bool {
+    /// Whether the journal is more than half full.
+    pub fn is_half_full(&self) -> bool {
         self.end > self.size / 2
     }
 
-    /// Adds records that fit; they are on the disk when this returns.
+    /// Appends `records` and syncs them. The caller has checked that they fit.
     pub fn write(&mut self, records: &[(u64, Vec<u8>)]) -> io::Result<Vec<Extent>> {
         let (mut bytes, mut places) = (Vec::with_capacity(size(records)), Vec::new());
         let mut last = self.last;
@@ -141,12 +148,12 @@ impl Journal {
         &self.file
     }
 
-    /// Of the file.
+    /// The length of the file, including its unused end.
     pub fn length(&self) -> usize {
         self.length
     }
 
-    /// Where the next record goes.
+    /// The offset at which the next record is written.
     pub fn end(&self) -> usize {
         self.end
     }
@@ -158,7 +165,7 @@ impl Journal {
         self.file.sync_data()
     }
 
-    /// The file, if it is still to grow: it needs room on the disk.
+    /// Returns the file if it has not reached its full size, and so will need more disk space.
     pub fn growing(&self) -> Option<&File> {
         (self.length < self.size).then_some(&self.file)
     }
@@ -169,24 +176,24 @@ impl Journal {
         Ok(record)
     }
 
-    /// The next record goes to the start. What is here may be read back until then.
+    /// Starts a new round. Until its first write, a restart still finds the old records.
     pub fn restart(&mut self) {
         (self.end, self.last) = (0, caravel_host::random::value());
     }
 
-    /// Forgets the record at `place` and all after it: they are never read back.
+    /// Durably discards the record at `place` and all later ones.
     pub fn cut(&mut self, place: &Extent) -> io::Result<()> {
         (self.end, self.last) = (place.start(), place.before);
         self.forget()
     }
 
-    /// Forgets everything.
+    /// Durably discards all records.
     pub fn clear(&mut self) -> io::Result<()> {
         self.restart();
         self.forget()
     }
 
-    /// From now on nothing can be written.
+    /// Makes every later write fail, by reopening the file read-only.
     #[cfg(test)]
     pub fn fail(&mut self, path: &Path) {
         self.file = File::open(path).expect("it is there");
@@ -243,7 +250,7 @@ fn size(records: &[(u64, Vec<u8>)]) -> usize {
         .sum()
 }
 
-/// Of a record, where it stands and what it stands behind.
+/// The checksum of a record, its index, and the previous record's checksum.
 fn checksum(index: u64, before: u32, record: &[u8]) -> u32 {
     let mut sum = crc32fast::Hasher::new();
     sum.update(&index.to_be_bytes());
@@ -283,14 +290,14 @@ mod tests {
     }
 
     #[test]
-    fn a_round_ends_where_an_older_one_is_left() {
+    fn stale_records_of_an_earlier_round_are_not_read() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut journal) = at(&dir);
         journal.write(&some(1..30)).unwrap();
         journal.write(&some(30..40)).unwrap();
         assert_eq!(found(&path), some(1..40));
         journal.restart();
-        // As long as the first three were, so that the fourth stands right behind.
+        // These have the same length as the first three, so the stale fourth record follows directly.
         journal.write(&some(8..11)).unwrap();
         assert_eq!(found(&path), some(8..11));
         let (mut journal, _) = Journal::open(&path, SIZE).unwrap();
@@ -302,13 +309,13 @@ mod tests {
     }
 
     #[test]
-    fn what_was_cut_off_does_not_come_again() {
+    fn truncated_records_do_not_reappear() {
         let dir = tempfile::tempdir().unwrap();
         let (path, mut journal) = at(&dir);
         let places = journal.write(&some(1..30)).unwrap();
         journal.cut(&places[9]).unwrap();
         assert_eq!(found(&path), some(1..10));
-        // Another record of the same length, and behind it what was there.
+        // The new record has the same length as the old one, so the stale records follow directly.
         let other = (10, vec![0xff; some(10..11)[0].1.len()]);
         journal.write(std::slice::from_ref(&other)).unwrap();
         assert_eq!(found(&path), [some(1..10), vec![other]].concat());

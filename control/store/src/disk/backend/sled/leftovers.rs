@@ -9,7 +9,8 @@ use super::journal::JOURNALS;
 /// A snapshot ends with its length (8 bytes) and its CRC-32.
 const TRAILER: usize = 12;
 
-/// What is kept is durable afterwards. Does nothing while another process has the database: its files are still being written.
+/// Removes the half-written files in `dir`, and syncs the rest. Does nothing while another process has the database
+/// open, because it may still be writing them.
 pub fn remove(dir: &Path) -> io::Result<()> {
     let Ok(db) = File::open(dir.join("db")) else {
         return remove_files(dir);
@@ -19,13 +20,14 @@ pub fn remove(dir: &Path) -> io::Result<()> {
     }
     // sled's next snapshot may refer to what a killed process left unsynced.
     let removed = db.sync_all().and_then(|()| remove_files(dir));
-    // Closing would not do it: a child process that is being started shares the lock.
+    // Closing the file would not release the lock: a child process that is being started shares it.
     db.unlock()?;
     removed
 }
 
 fn remove_files(dir: &Path) -> io::Result<()> {
-    // The journals are made after `conf` is synced. It has only constants, and sled writes it again.
+    // The journals are created after `conf` is synced, so without them `conf` may be torn. It holds only constants, and
+    // sled writes it again.
     let is_new = !dir.join(JOURNALS[0]).try_exists()?;
     for entry in fs::read_dir(dir)? {
         let entry = entry?;
@@ -34,7 +36,8 @@ fn remove_files(dir: &Path) -> io::Result<()> {
         if name == "conf" && is_new {
             fs::remove_file(path)?;
         } else if name.starts_with("snap.") && name.ends_with(".generating") {
-            // A complete one must stay: its rename may have been undone after sled erased the segments that it replaces.
+            // A complete snapshot must stay: a crash may have undone its rename after sled erased the segments that it
+            // replaces.
             match is_complete(&fs::read(&path)?) {
                 true => File::open(path)?.sync_all()?,
                 false => fs::remove_file(path)?,
@@ -79,8 +82,10 @@ mod tests {
         drop(open());
         let mut paths = fs::read_dir(dir.path())
             .unwrap()
-            .map(|it| it.unwrap().path());
-        let snapshot = paths.find(|it| it.file_stem().unwrap() == "snap").unwrap();
+            .map(|file| file.unwrap().path());
+        let snapshot = paths
+            .find(|path| path.file_stem().unwrap() == "snap")
+            .unwrap();
         let unrenamed = snapshot.with_added_extension("generating");
         caravel_host::files::rename(snapshot, &unrenamed).unwrap();
         remove(dir.path()).unwrap();

@@ -1,11 +1,18 @@
 //! The Raft log on disk: two alternating journals, and sled for the entries that outlive them.
 //!
-//! A commit waits for one journal write. Most entries are purged before their journal is reused and
-//! never reach sled. The others are copied to sled beforehand, in small steps.
+//! A commit waits for one write to the *active* journal. When that is full, the *other* journal is overwritten from its
+//! start. Most entries are purged before then and never reach sled. The rest are copied to sled in small steps, once
+//! the active journal is half full. For example:
 //!
-//! In sled a record is split into pieces, and the first piece is written last, so a torn record has
-//! no first piece. Pieces are inserted one by one: sled preserves their order across a power
-//! failure, and a batch costs two more writes.
+//! ```text
+//! sled      other journal    active journal    memory
+//! 40..50    50..80           80..95            95..97 (not written yet)
+//!           ^ must be purged or copied to sled before the active journal is full
+//! ```
+//!
+//! In sled a record is split into pieces, and the first piece is written last, so a torn record has no first piece.
+//! Pieces are inserted one by one: sled preserves their order across a power failure, and a batch costs two more
+//! writes.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -22,11 +29,12 @@ mod shrink;
 
 type Record = (u64, Vec<u8>);
 
-/// Bytes given to sled for each that is written to the second half of a journal: then the other one is free when this is full.
+/// The bytes copied to sled for each byte written to the second half of the active journal. At this rate the other
+/// journal is free before the active one is full.
 const PACE: usize = 3;
 
 /// A record that is only in a journal.
-struct Late {
+struct JournalRecord {
     index: u64,
     journal: usize,
     place: Extent,
@@ -35,24 +43,26 @@ struct Late {
 pub struct Log {
     pub tree: Tree,
     journals: [Journal; 2],
-    /// Which of them is written.
+    /// The index of the journal that is being written.
     active: usize,
-    /// Not on the disk yet.
+    /// Appended records that are not on the disk yet.
     new: Vec<Record>,
-    /// After all that sled has, in order.
-    late: VecDeque<Late>,
-    /// sled has changes that no journal has, and was not synced since: new records must not be durable before them.
-    ahead: bool,
-    /// Bytes that sled should have been given by now.
+    /// The records that are only in a journal, in order. They follow those in sled.
+    late: VecDeque<JournalRecord>,
+    /// Whether sled has unsynced changes of the log that no journal has. New records must not become durable before
+    /// them.
+    sled_is_ahead: bool,
+    /// The bytes that should have been copied to sled by now, according to `PACE`.
     owed: usize,
-    /// sled has, or no longer needs, records of the other journal, and was not synced since.
-    given: bool,
-    /// Bytes, since they were last read.
+    /// Whether records were copied to sled or purged since its last sync. Their journal must not be reused before the
+    /// next one.
+    copied: bool,
+    /// The bytes written to the journals since the last call of `take_written`.
     written: usize,
 }
 
 impl Log {
-    /// With journals of at most `size` bytes.
+    /// Opens the log, with journals of at most `size` bytes each.
     pub fn open(mut tree: Tree, dir: &Path, size: usize) -> io::Result<Self> {
         remove_torn(&mut tree)?;
         let last = tree.last_key()?;
@@ -61,15 +71,15 @@ impl Log {
         let (second, of_second) = Journal::open(&dir.join(JOURNALS[1]), size)?;
         let found = [of_first, of_second].into_iter().enumerate();
         let found = found.flat_map(|(journal, records)| {
-            let late = move |(index, place)| Late {
+            let late = move |(index, place)| JournalRecord {
                 index,
                 journal,
                 place,
             };
             records.into_iter().map(late)
         });
-        // What sled has was given to it, whole.
-        let mut late: Vec<Late> = found.filter(|late| late.index >= end).collect();
+        // Journal records below `end` were already copied to sled completely.
+        let mut late: Vec<JournalRecord> = found.filter(|late| late.index >= end).collect();
         late.sort_by_key(|late| late.index);
         Ok(Log {
             tree,
@@ -77,9 +87,9 @@ impl Log {
             active: late.last().map_or(0, |late| late.journal),
             new: Vec::new(),
             late: late.into(),
-            ahead: false,
+            sled_is_ahead: false,
             owed: 0,
-            given: false,
+            copied: false,
             written: 0,
         })
     }
@@ -88,9 +98,10 @@ impl Log {
         self.new.extend(records);
     }
 
-    /// Writes what is new to a journal, and it is durable. False: sled must be synced first, or given something.
+    /// Writes the new records to the active journal and syncs it. Returns false, without writing, if sled must first be
+    /// synced or must take over the other journal's records.
     pub fn write(&mut self) -> io::Result<bool> {
-        if self.ahead || !self.has_room() {
+        if self.sled_is_ahead || !self.has_room() {
             return Ok(false);
         }
         if self.new.is_empty() {
@@ -100,24 +111,25 @@ impl Log {
         let journal = self.active;
         let bytes: usize = places.iter().map(Extent::length).sum();
         self.written += bytes;
-        if self.is_late() {
+        if self.is_copy_due() {
             self.owed += PACE * bytes;
         }
         let written = self.new.drain(..).zip(places);
-        self.late.extend(written.map(|((index, _), place)| Late {
-            index,
-            journal,
-            place,
-        }));
+        self.late
+            .extend(written.map(|((index, _), place)| JournalRecord {
+                index,
+                journal,
+                place,
+            }));
         Ok(true)
     }
 
-    /// Turns to the other journal if this one is full and that one is no longer needed.
+    /// Whether the new records fit. Switches journals if the active one is full and the other is no longer needed.
     fn has_room(&mut self) -> bool {
         if self.journals[self.active].fits(&self.new) {
             return true;
         }
-        if self.given || self.has_older() {
+        if self.copied || self.has_older() {
             return false;
         }
         self.switch();
@@ -129,60 +141,61 @@ impl Log {
         self.journals[self.active].restart();
     }
 
-    /// Is something only in the journal that is written next?
+    /// Whether the other journal still has records that sled lacks.
     pub fn has_older(&self) -> bool {
         let front = self.late.front();
         front.is_some_and(|late| late.journal != self.active)
     }
 
-    /// Is it time to give sled what the other journal has?
-    pub fn is_late(&self) -> bool {
-        self.has_older() && self.journals[self.active].is_half()
+    /// Whether it is time to copy the other journal's records to sled.
+    pub fn is_copy_due(&self) -> bool {
+        self.has_older() && self.journals[self.active].is_half_full()
     }
 
-    /// How much to give sled, lest a commit waits for it later; no more than `most` at once, for the next one waits, too.
+    /// Takes up to `most` of the bytes that are due to be copied to sled. Copying early keeps a later commit from
+    /// waiting for all of them, and the limit keeps the next commit from waiting long.
     pub fn owed(&mut self, most: usize) -> usize {
         let now = self.owed.min(most);
         self.owed -= now;
         now
     }
 
-    /// Gives sled the oldest that it does not have, some `limit` bytes; returns how many.
-    pub fn give(&mut self, limit: usize, disk: &mut Disk) -> io::Result<usize> {
-        let mut given = 0;
-        while given < limit
+    /// Copies about `limit` bytes of the oldest journal-only records to sled. Returns the bytes copied.
+    pub fn copy_to_sled(&mut self, limit: usize, disk: &mut Disk) -> io::Result<usize> {
+        let mut copied = 0;
+        while copied < limit
             && let Some(late) = self.late.pop_front()
         {
             let record = self.journals[late.journal].read(&late.place)?;
-            self.given = true;
+            self.copied = true;
             insert(&mut self.tree, late.index, &record, disk)?;
-            given += record.len();
+            copied += record.len();
         }
-        Ok(given)
+        Ok(copied)
     }
 
-    /// Gives sled everything.
-    pub fn give_all(&mut self, disk: &mut Disk) -> io::Result<()> {
-        self.give(usize::MAX, disk)?;
+    /// Copies every record to sled, including those that no journal has yet.
+    pub fn copy_all_to_sled(&mut self, disk: &mut Disk) -> io::Result<()> {
+        self.copy_to_sled(usize::MAX, disk)?;
         for (index, record) in self.new.drain(..) {
-            self.ahead = true;
+            self.sled_is_ahead = true;
             insert(&mut self.tree, index, &record, disk)?;
         }
         Ok(())
     }
 
-    /// All that sled was told is durable there.
+    /// Records that sled has been synced.
     pub fn synced(&mut self) {
-        (self.ahead, self.given) = (false, false);
+        (self.sled_is_ahead, self.copied) = (false, false);
     }
 
-    /// Removes every record from `from` on. sled was synced.
+    /// Removes every record from `from` on. The caller has synced sled.
     pub fn truncate(&mut self, from: u64) -> io::Result<()> {
         self.new.retain(|(index, _)| *index < from);
         let kept = self.late.partition_point(|late| late.index < from);
         if kept == 0 {
-            // What sled has is still in the journals, too, and would come again from there. The newer one first: an interruption
-            // leaves no hole.
+            // Records that were copied to sled are still in the journals, and a restart would restore them from there.
+            // The newer journal is cleared first, so that an interruption leaves no gap.
             for journal in [self.active, 1 - self.active] {
                 self.journals[journal].clear()?;
             }
@@ -194,8 +207,8 @@ impl Log {
             self.journals[first.journal].cut(&first.place)?;
         }
         self.late.truncate(kept);
-        // From the end backwards, so that an interruption leaves no hole; of each record the first piece first, because the
-        // others are none without it.
+        // Remove records from the end backwards, so that an interruption leaves no gap. Each record's first piece is
+        // removed first, because the other pieces are ignored without it.
         while let Some(key) = self.tree.last_key()? {
             let index = index_of(&key)?;
             if index < from {
@@ -207,21 +220,21 @@ impl Log {
                 self.tree.remove(key.map_err(failed)?)?;
             }
         }
-        self.ahead = true;
+        self.sled_is_ahead = true;
         Ok(())
     }
 
-    /// Removes records below `below`, at most `limit` rows of sled's; returns how many it had.
+    /// Removes the records below `below`, but at most `limit` rows of sled. Returns the number of rows removed.
     pub fn purge(&mut self, below: u64, limit: usize) -> io::Result<usize> {
         let gone = self.late.partition_point(|late| late.index < below);
         self.late.drain(..gone);
-        // Their journal is not written again before it is durable that they are not needed.
-        self.given = true;
+        // Their journal must not be reused until the purge is durable.
+        self.copied = true;
         let rows = self.tree.range(..below.to_be_bytes());
         remove_some(rows, &mut self.tree, limit)
     }
 
-    /// Every record of `from..to`, in order.
+    /// Calls `each` with every record in `from..to`, in order.
     pub fn each(
         &self,
         from: u64,
@@ -257,7 +270,8 @@ impl Log {
             } else if joiner.is_open() {
                 joiner.further(&value)?
             } else {
-                // Of a record that is half purged. That none is missing is seen by its index.
+                // A piece of a half-purged record. If a needed record is missing, the caller detects the gap in the
+                // indexes.
                 None
             };
             if let Some((index, record)) = whole {
@@ -267,30 +281,32 @@ impl Log {
         joiner.end()
     }
 
-    /// The files that need room on the disk to grow, now or soon.
+    /// The journal files that will need more disk space, now or soon.
     pub fn growing(&self) -> impl Iterator<Item = &File> {
         let active = &self.journals[self.active];
-        let next = active.is_half().then(|| &self.journals[1 - self.active]);
+        let next = active
+            .is_half_full()
+            .then(|| &self.journals[1 - self.active]);
         let journals = [Some(active), next].into_iter().flatten();
         journals.filter_map(Journal::growing)
     }
 }
 
-/// A record may be longer than what is given between two syncs.
+/// Writes a record to sled, with its first piece last. sled may be synced between the pieces of a long record.
 fn insert(tree: &mut Tree, index: u64, record: &[u8], disk: &mut Disk) -> io::Result<()> {
     let pieces = pieces(record);
     let count = pieces.len() as u32;
     for (at, piece) in (0..).zip(pieces).skip(1) {
         tree.insert(log_piece(index, at), piece)?;
-        disk.gave(piece.len())?;
+        disk.count_write(piece.len())?;
     }
     let first = first(count, record);
     let length = first.len();
     tree.insert(index.to_be_bytes(), first)?;
-    disk.gave(length)
+    disk.count_write(length)
 }
 
-/// Removes what was written of a record whose first piece was not.
+/// Removes the pieces of a record whose first piece was never written.
 fn remove_torn(tree: &mut Tree) -> io::Result<()> {
     while let Some(key) = tree.last_key()? {
         let head = index_of(&key)?.to_be_bytes();
@@ -331,7 +347,7 @@ mod tests {
             log.append(vec![(last, vec![7; 100])]);
             assert!(log.write().unwrap());
         }
-        // The newer one cannot be written any more.
+        // Writes to the newer journal fail from now on.
         log.journals[1].fail(&dir.path().join(JOURNALS[1]));
         assert!(log.truncate(6).is_err());
         let mut found = Vec::new();
@@ -351,7 +367,7 @@ mod tests {
         backend
             .append(vec![(1, long.clone()), (2, long.clone())])
             .unwrap();
-        backend.log.give_all(&mut backend.disk).unwrap();
+        backend.log.copy_all_to_sled(&mut backend.disk).unwrap();
         assert!(!backend.purge(2, 1).unwrap());
         for at in [1, 2] {
             let piece = &long[..PIECE];

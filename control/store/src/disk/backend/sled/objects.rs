@@ -1,11 +1,18 @@
-//! Lays out objects as the rows of a state tree, and reads them back (ADR 93 and 94).
+//! Lays out objects as the rows (key-value pairs) of a sled tree, and reads them back (ADR 93 and 94).
 //!
-//! The first row of an object with a short key is `k` and its key, with `FF` after each NUL. That of a long key is `l` and the key's
-//! SHA-256, and the key is stored before the record. The row of a further piece is the first row, a NUL and the piece's number.
+//! An object's record is split into pieces, and each piece has a row:
+//!
+//! ```text
+//! first piece, short key:   'k', the key with FF after each NUL
+//! first piece, long key:    'l', the key's SHA-256 (the key is stored before the record)
+//! each further piece:       the first piece's row, NUL, the piece's number
+//! ```
+//!
 //! UTF-8 has no `FF` and no number begins with it, so two objects never share a row.
 //!
-//! Releases up to 0.5.0 put every key in its rows, and did not escape NUL. Their first rows can look like pieces, or sort between
-//! another object's pieces. The reader therefore finds pieces by the count in the first row, and never by their order.
+//! Releases up to 0.5.0 put every key in its rows, and did not escape NUL. Their first rows can look like pieces, or
+//! sort between another object's pieces. The reader therefore finds pieces by the count in the first row, and never by
+//! their order.
 
 use std::collections::HashMap;
 use std::io;
@@ -97,11 +104,11 @@ pub fn migrate(tree: &mut Tree, disk: &mut Disk, old_row: &IVec) -> io::Result<u
         let mut batch = Batch::default();
         insert(&mut batch, &row, &content);
         tree.apply_batch(batch)?;
-        disk.gave(content.len())?;
+        disk.count_write(content.len())?;
     }
     for at in 1..object.pieces {
         tree.remove(piece_row(old_row, at))?;
-        disk.gave(old_row.len() + PIECE)?;
+        disk.count_write(old_row.len() + PIECE)?;
     }
     tree.remove(old_row)?;
     Ok(split_header(&tree.get(&row)?.ok_or_else(missing)?)?.0)

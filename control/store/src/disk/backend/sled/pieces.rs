@@ -6,12 +6,13 @@
 
 use std::io;
 
-/// The longest value given to sled. A page of them must stay below 128 KiB, a quarter of sled's segment.
+/// The longest value that is written to sled. A page of such values must stay below 128 KiB, a quarter
+/// of sled's segment.
 pub const PIECE: usize = 4 << 10;
-/// First byte of a stored record: the layout of pieces.
+/// The first byte of a stored record: the version of this layout.
 const VERSION: u8 = 1;
 const HEADER: usize = 5;
-/// Cut up; at least one piece.
+/// Splits `record` into pieces. An empty record has one empty piece.
 pub fn pieces(record: &[u8]) -> impl ExactSizeIterator<Item = &[u8]> {
     let count = record.len().div_ceil(PIECE).max(1);
     (0..count).map(|at| &record[at * PIECE..record.len().min((at + 1) * PIECE)])
@@ -42,7 +43,8 @@ pub fn split_header(value: &[u8]) -> io::Result<(u32, &[u8])> {
     Ok((count, piece))
 }
 
-/// Puts pieces back together. `None` until the last one has come.
+/// Reassembles records from their pieces. `first` and `further` return a record once its last piece has
+/// arrived.
 pub struct Joiner<K> {
     open: Option<(K, u32, Vec<u8>)>,
 }
@@ -52,7 +54,7 @@ impl<K> Joiner<K> {
         Joiner { open: None }
     }
 
-    /// Has a record begun that is not whole?
+    /// Whether a record has been started and still lacks pieces.
     pub fn is_open(&self) -> bool {
         self.open.is_some()
     }

@@ -1,25 +1,26 @@
-//! Decides when the database is defragmented. Pure: time is counted in checks.
+//! Decides when the database is defragmented. It reads no clock: time is counted in periodic checks.
 
 use super::defragment::HEADROOM;
-use crate::disk::disk_space::RUNWAY;
+use crate::disk::disk_space::RESERVE;
 
-/// A new database has this many bytes for each byte of rows, in percent: at least, and at most.
+/// The lower and upper bound of a fresh database's size, in percent of the bytes of its rows.
 const OVERHEAD: (u64, u64) = (200, 400);
 /// Heavy writes would soon use the free space again, so then this many times `min_waste` is tolerated.
 const BUSY_WASTE: u64 = 32;
-/// Checks after a defragmentation: at least so many, and ten for each that it took.
+/// The pause after a defragmentation, in checks: at least `PAUSE`, and `PAUSE_PER_CHECK` for each
+/// check that it lasted.
 const PAUSE: u64 = 6;
 const PAUSE_PER_CHECK: u64 = 10;
 /// The pause doubles with each failure, up to a day by default.
 const LONGEST_PAUSE: u64 = 17_280;
 
-/// What a check finds, in bytes.
+/// The sizes that a check observes, in bytes.
 #[derive(Clone, Copy)]
 pub struct Observed {
     pub file: u64,
-    /// Of the rows in it.
+    /// The live rows in the file.
     pub live: u64,
-    /// On the file system.
+    /// The free space of the file system.
     pub free: u64,
     pub is_quiet: bool,
 }
@@ -28,13 +29,13 @@ pub struct Observed {
 pub enum Decision {
     Wait,
     Start,
-    /// It is due, and needs so many free bytes.
+    /// A defragmentation is due, but needs this many free bytes.
     NoSpace(u64),
 }
 
 #[derive(Default)]
 pub struct Policy {
-    /// That of the last copy, in percent.
+    /// The size of the last copy, in percent of the bytes of its rows.
     overhead: u64,
     was_due: bool,
     pause: u64,
@@ -52,11 +53,12 @@ impl Policy {
         let expected = seen.live * self.overhead.clamp(OVERHEAD.0, OVERHEAD.1) / 100;
         let tolerated = min_waste * if seen.is_quiet { 1 } else { BUSY_WASTE };
         let is_due = seen.file > expected + expected / 2 + tolerated;
-        // Due twice, so that write-behind has caught up with the deletions.
+        // It must be due in two checks in a row, so that write-behind has caught up with the
+        // deletions.
         if !std::mem::replace(&mut self.was_due, is_due) || !is_due {
             return Decision::Wait;
         }
-        let needed = expected + expected / 4 + RUNWAY + HEADROOM;
+        let needed = expected + expected / 4 + RESERVE + HEADROOM;
         if seen.free < needed {
             self.failed();
             return Decision::NoSpace(needed);
@@ -65,12 +67,12 @@ impl Policy {
         Decision::Start
     }
 
-    /// A check during a defragmentation.
+    /// Counts a check that happens during a defragmentation.
     pub fn still_running(&mut self) {
         self.running += 1;
     }
 
-    /// `rows` bytes took `file` bytes in the new database.
+    /// Records a finished defragmentation, in which `rows` bytes became a file of `file` bytes.
     pub fn completed(&mut self, file: u64, rows: u64) {
         self.overhead = file * 100 / rows.max(1);
         self.pause = PAUSE.max(self.running * PAUSE_PER_CHECK);

@@ -8,7 +8,7 @@ use super::policy::{Decision, Observed};
 use super::{STEP, SledBackend};
 use crate::disk::disk_space::{DiskUsage, InUse};
 
-/// A store is quiet if it logs less between two checks.
+/// A store is quiet if it writes fewer bytes than this to its log between two checks.
 const QUIET: usize = 2 << 20;
 
 impl SledBackend {
@@ -18,7 +18,7 @@ impl SledBackend {
         self.journal_slack = is_quiet.then_some(2 * min_waste as usize);
         if self.defragmentation.is_some() {
             self.policy.still_running();
-        // With a second state, a snapshot is being installed or its predecessor removed.
+        // A second generation means that a snapshot is being installed, or that its predecessor is being removed.
         } else if self.states.len() == 1 && !self.disposal.is_running() {
             let seen = Observed {
                 file: self.disk.length(),
@@ -55,11 +55,11 @@ impl SledBackend {
             self.journal_slack = None;
             return Ok(());
         };
-        // A journal's records are given up only when it is durable that they are not needed.
+        // A journal may drop records only after their purge, or their copy in sled, is durable.
         self.sync()?;
         self.log.shrink(shrink, STEP, &mut self.disk)?;
         // Truncating a file also frees its reserve.
-        self.looked = None;
+        self.space_checked_at = None;
         Ok(())
     }
 }

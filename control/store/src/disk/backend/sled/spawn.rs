@@ -13,7 +13,7 @@ use super::disk::Disk;
 pub struct Disposal(Option<JoinHandle<()>>);
 
 impl Disposal {
-    /// `disk` is in `dir`, and none of its trees is open.
+    /// Closes `disk` and deletes its directory `dir`. None of its trees may still be open.
     pub fn start(disk: Option<Disk>, dir: PathBuf) -> Self {
         let dispose = move || {
             // sled panics if its last sync fails.

@@ -1,7 +1,7 @@
 //! A sled tree that can be copied to another database while it is in use.
 //!
-//! During a copy every write goes to both trees, so they are equal once the rows from before have been copied. One thread does both.
-//! A failure of the copy never fails a write: it ends the copy.
+//! During a copy every write goes to both trees, so they are equal once the older rows have been copied. One thread
+//! does both the writing and the copying. A failure of the copy never fails a write: it only aborts the copy.
 
 use std::io;
 use std::ops::{Bound, RangeBounds};
@@ -88,7 +88,7 @@ impl Tree {
 
     fn write(&mut self, write: impl Fn(&sled::Tree) -> sled::Result<()>) -> io::Result<()> {
         write(&self.live).map_err(failed)?;
-        if let Some(mirror) = self.mirror.as_mut().filter(|it| it.error.is_none()) {
+        if let Some(mirror) = self.mirror.as_mut().filter(|mirror| mirror.error.is_none()) {
             mirror.error = caught(|| write(&mirror.tree).map_err(failed)).err();
         }
         Ok(())
@@ -104,7 +104,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Copies rows of about `limit` bytes, and returns their size. 0: the copy is complete.
+    /// Copies about `limit` bytes of rows, and returns their size. Returns 0 once the copy is complete.
     pub fn copy_some(&mut self, limit: usize) -> io::Result<usize> {
         let Some(mirror) = &mut self.mirror else {
             return Err(io::Error::other("a tree was created during the copy"));
@@ -131,7 +131,7 @@ impl Tree {
         Ok(copied)
     }
 
-    /// The complete copy becomes the tree.
+    /// Replaces the live tree with its completed copy.
     pub fn adopt_copy(&mut self) {
         if let Some(mirror) = self.mirror.take() {
             self.live = mirror.tree;

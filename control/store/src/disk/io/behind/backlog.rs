@@ -30,7 +30,7 @@ pub(super) struct Checkpoint {
     pub skipped: Vec<Skipped>,
     pub applied: Applied,
     pub bytes: usize,
-    /// These two include the changes that a later one has replaced.
+    /// `changes` and `replay_bytes` also count changes that a later one has replaced.
     changes: usize,
     replay_bytes: usize,
     first_change: Instant,
@@ -65,7 +65,7 @@ impl Backlog {
         let now = Instant::now();
         let open = self
             .checkpoints
-            .pop_back_if(|it| now < it.closes_at(limits));
+            .pop_back_if(|last| now < last.closes_at(limits));
         let mut open = open.unwrap_or_else(|| Checkpoint {
             changed: BTreeMap::new(),
             skipped: Vec::new(),
@@ -97,7 +97,11 @@ impl Backlog {
     /// The time until the oldest checkpoint is due, if there is one.
     pub fn due_in(&self, limits: &WriteBehind) -> Option<Duration> {
         let oldest = self.checkpoints.front()?;
-        let replay_bytes: usize = self.checkpoints.iter().map(|it| it.replay_bytes).sum();
+        let replay_bytes: usize = self
+            .checkpoints
+            .iter()
+            .map(|checkpoint| checkpoint.replay_bytes)
+            .sum();
         if replay_bytes > REPLAY_FACTOR * limits.bytes {
             return Some(Duration::ZERO);
         }

@@ -7,7 +7,7 @@ use super::{Disk, Journal, Log};
 
 /// Records are moved to sled if they keep a journal that is this many times their size.
 const SPARSE: usize = 8;
-/// Bytes cut off at once, so that no commit waits long.
+/// The bytes that one step cuts off a long journal, so that no commit waits long.
 const CUT: usize = 32 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,12 +16,13 @@ pub enum Shrink {
     Trim { journal: usize, length: usize },
     /// Moves the last records of the older journal to sled.
     Drain,
-    /// Turns to the other journal early, because this one begins with purged records.
+    /// Switches to the other journal early, because the active one begins with purged records.
     Switch,
 }
 
 impl Log {
-    /// The next step that frees at least `slack` bytes, now or later. `may_grow`: the disk has space for other files to grow first.
+    /// Returns the next step that frees at least `slack` bytes, at once or through a later step. `may_grow` says
+    /// whether the disk has space for other files to grow first.
     pub fn next_shrink(&self, slack: usize, may_grow: bool) -> Option<Shrink> {
         let (active, other) = (self.active, 1 - self.active);
         let trim = |journal: usize, used: usize| {
@@ -46,7 +47,7 @@ impl Log {
         next.or_else(|| trim(active, end))
     }
 
-    /// sled was synced. It is given about `limit` bytes at most.
+    /// Performs one step, which copies at most about `limit` bytes to sled. The caller has synced sled.
     pub fn shrink(&mut self, shrink: Shrink, limit: usize, disk: &mut Disk) -> io::Result<()> {
         match shrink {
             Shrink::Trim { journal, length } => {
@@ -55,7 +56,7 @@ impl Log {
                 }
                 self.journals[journal].trim(length)
             }
-            Shrink::Drain => self.give(limit, disk).map(drop),
+            Shrink::Drain => self.copy_to_sled(limit, disk).map(drop),
             Shrink::Switch => {
                 self.switch();
                 self.journals[self.active].clear()
