@@ -1,4 +1,5 @@
-//! TLS on the peers' port. It follows a CA rotation, and closes the connections whose client certificate is of a dropped CA.
+//! Accepts TLS connections on the peer port. It follows a CA rotation, and closes the connections whose client
+//! certificate was signed by a CA that is no longer trusted.
 
 use crate::tls::{PeerTls, server_of};
 use caravel_auth::certificate::parse_pem;
@@ -24,11 +25,12 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::Connected;
 
-const HANDSHAKE: Duration = Duration::from_secs(10);
-/// Connections that have not shown a server's certificate. The address with the most loses its oldest.
-const STRANGERS: usize = 1024;
-/// After a failed accept, which mostly means that descriptors ran out.
-const PAUSE: Duration = Duration::from_millis(20);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most connections that have not presented a server's certificate. Beyond it, the address with the most
+/// connections loses its oldest one.
+const MAX_UNAUTHENTICATED: usize = 1024;
+/// The pause after a failed accept, which usually means that file descriptors ran out.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(20);
 
 #[derive(Clone)]
 pub(crate) struct Acceptor {
@@ -37,7 +39,7 @@ pub(crate) struct Acceptor {
 }
 
 impl Acceptor {
-    /// Admits the holders of any certificate of the CA. That it is a server's is checked with each call.
+    /// Accepts any client certificate of the cluster's CA. Each call then checks that it is a server's certificate.
     pub fn new(tls: &PeerTls) -> Result<Self, TlsError> {
         let clients = chain_verifier(&parse_pem(&tls.ca))?;
         let key = PrivateKeyDer::from_pem_slice(tls.key.as_bytes())
@@ -62,7 +64,7 @@ impl Acceptor {
     }
 }
 
-/// The connections that completed their handshake.
+/// Accepts connections, and yields those that complete their TLS handshake.
 pub(crate) fn connections(
     listener: TcpListener,
     acceptor: watch::Receiver<Acceptor>,
@@ -71,15 +73,15 @@ pub(crate) fn connections(
     let accepted = accepted.filter_map(async |stream: io::Result<TcpStream>| {
         if let Err(error) = &stream {
             tracing::warn!(%error, "accept a peer's connection");
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(ACCEPT_PAUSE).await;
         }
         stream.ok()
     });
-    let strangers = Pool::new(STRANGERS);
+    let unauthenticated = Pool::new(MAX_UNAUTHENTICATED);
     let handshakes =
-        accepted.map(move |stream| handshake(stream, acceptor.clone(), strangers.clone()));
-    // More than the pool holds, so that a full pool does not stop accepting.
-    let done = handshakes.buffer_unordered(2 * STRANGERS);
+        accepted.map(move |stream| handshake(stream, acceptor.clone(), unauthenticated.clone()));
+    // Allow more handshakes than the pool holds, so that a full pool does not stop accepting.
+    let done = handshakes.buffer_unordered(2 * MAX_UNAUTHENTICATED);
     done.filter_map(|done| {
         let done = done.inspect_err(|error| tracing::debug!(%error, "a peer's TLS handshake"));
         std::future::ready(done.ok().map(Ok))
@@ -89,16 +91,17 @@ pub(crate) fn connections(
 async fn handshake(
     stream: TcpStream,
     mut acceptor: watch::Receiver<Acceptor>,
-    strangers: Pool<IpAddr>,
+    unauthenticated: Pool<IpAddr>,
 ) -> io::Result<Connection> {
     let too_many = || io::Error::other("too many connections without a server's certificate");
     let evicted = CancellationToken::new();
-    let permit = strangers.take_replacing(stream.peer_addr()?.ip(), 1, evicted.clone());
+    let permit = unauthenticated.take_replacing(stream.peer_addr()?.ip(), 1, evicted.clone());
     let permit = permit.map_err(|_| too_many())?;
-    // Without it a response waits for the other side's delayed acknowledgement, 40 ms.
+    // Without `TCP_NODELAY`, a response waits 40 ms for the other side's delayed acknowledgement.
     stream.set_nodelay(true)?;
     let tls = acceptor.borrow_and_update().tls.clone();
-    let stream = evicted.run_until_cancelled(tokio::time::timeout(HANDSHAKE, tls.accept(stream)));
+    let stream =
+        evicted.run_until_cancelled(tokio::time::timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)));
     let stream = stream.await.ok_or_else(too_many)???;
     let chain = stream.get_ref().1.peer_certificates();
     let chain = chain.unwrap_or_default().to_vec();
@@ -124,6 +127,7 @@ async fn handshake(
 
 pub(crate) struct Connection {
     stream: TlsStream<TcpStream>,
+    /// Resolves when the connection must be closed: its CA is no longer trusted, or it was evicted from the pool.
     /// `None` once it has resolved.
     revoked: Option<BoxFuture<'static, ()>>,
 }
@@ -142,7 +146,8 @@ impl AsyncRead for Connection {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.revoked.take_if(|it| it.poll_unpin(cx).is_ready());
+        self.revoked
+            .take_if(|revoked| revoked.poll_unpin(cx).is_ready());
         match self.revoked {
             Some(_) => Pin::new(&mut self.stream).poll_read(cx, buf),
             None => Poll::Ready(Err(io::Error::other(
@@ -199,14 +204,14 @@ mod tests {
         };
         let (_sender, acceptor) = watch::channel(Acceptor::new(&tls).unwrap());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let strangers = Pool::new(2);
+        let unauthenticated = Pool::new(2);
         let mut connections = Vec::new();
         for _ in 0..3 {
             let client = caravel_host::net::connect(listener.local_addr().unwrap())
                 .await
                 .unwrap();
             let (stream, _) = listener.accept().await.unwrap();
-            let mut pending = handshake(stream, acceptor.clone(), strangers.clone()).boxed();
+            let mut pending = handshake(stream, acceptor.clone(), unauthenticated.clone()).boxed();
             assert!(pending.as_mut().now_or_never().is_none());
             connections.push((client, pending));
         }

@@ -1,4 +1,4 @@
-//! What a failed call means to consensus: nobody was reached, or something went wrong on the way.
+//! Converts between gRPC statuses and Raft's errors. Above all, it decides whether a failed call can have taken effect.
 
 use caravel_store::{ForwardError, TypeConfig};
 use openraft::AnyError;
@@ -6,7 +6,7 @@ use openraft::errors::{NetworkError, RPCError, StreamingError, Unreachable};
 use std::error::Error as _;
 use tonic::{Code, ConnectError, Status};
 
-/// Was no connection made, so that nothing can have happened?
+/// Whether the call failed while connecting, so that it cannot have taken effect.
 pub(crate) fn unreached(status: &Status) -> bool {
     let mut cause = status.source();
     while let Some(error) = cause {
@@ -18,7 +18,7 @@ pub(crate) fn unreached(status: &Status) -> bool {
     false
 }
 
-/// Does the peer refuse this server?
+/// Whether the peer refuses this server, because of its certificate, its cluster or its membership.
 #[must_use]
 pub fn refuses(status: &Status) -> bool {
     matches!(
@@ -27,13 +27,13 @@ pub fn refuses(status: &Status) -> bool {
     )
 }
 
-/// A peer that refuses this server will do so again: no use in trying at once.
-fn settled(status: &Status) -> bool {
+/// Whether an immediate retry would fail too: the peer refuses this server, or is unavailable.
+fn is_persistent(status: &Status) -> bool {
     refuses(status) || status.code() == Code::Unavailable
 }
 
 pub(crate) fn rpc(status: Status) -> RPCError<TypeConfig> {
-    if unreached(&status) || settled(&status) {
+    if unreached(&status) || is_persistent(&status) {
         Unreachable::new(&status).into()
     } else {
         NetworkError::new(&status).into()
@@ -48,7 +48,7 @@ pub(crate) fn streaming(status: Status) -> StreamingError<TypeConfig> {
     }
 }
 
-/// A message of the peer that cannot be read.
+/// The status for a peer's message that cannot be decoded.
 pub(crate) fn malformed(error: &caravel_store::RecordError) -> Status {
     Status::internal(format!("the message cannot be read: {error}"))
 }
@@ -57,8 +57,8 @@ pub(crate) fn late() -> Status {
     Status::deadline_exceeded("the server did not respond in time")
 }
 
-/// Whether a forwarded write may have happened. Only a peer that answered knows that it did not: the client's side calls a
-/// connection that fell silent "unavailable" too, and what was sent on it may have been done.
+/// Decides whether a forwarded write may have taken effect. Only a response from the peer proves that it did not: tonic
+/// also reports a connection that went silent as `Unavailable`, and a request on that may have been processed.
 pub(crate) fn forwarded(status: &Status) -> ForwardError {
     let answered = status.source().is_none();
     if unreached(status) || (answered && status.code() == Code::Unavailable) {
@@ -70,7 +70,7 @@ pub(crate) fn forwarded(status: &Status) -> ForwardError {
     }
 }
 
-/// A consensus that has stopped.
+/// The status with which a server responds once its Raft has stopped.
 pub(crate) fn stopped(error: &dyn std::fmt::Display) -> Status {
     let error = AnyError::error(error.to_string());
     Status::unavailable(format!(
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_surely_did_not_happen_is_nothing() {
+    fn a_write_counts_as_not_done_only_if_that_is_certain() {
         for (status, expected) in [
             (Status::unavailable("not the leader"), ForwardError::Nothing),
             (Status::aborted("lost"), ForwardError::Unknown),
@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_fell_silent_tells_nothing() {
+    fn a_silent_connection_leaves_the_outcome_unknown() {
         let mut silent = Status::unavailable("keep-alive timed out");
         silent.set_source(std::sync::Arc::new(std::io::Error::other(
             "keep-alive timed out",

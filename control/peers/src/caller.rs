@@ -1,4 +1,5 @@
-//! Who speaks: the metadata of every call between servers, and the check of it against certificate, cluster and roster.
+//! Authenticates calls between servers. Each call names its sender in gRPC metadata, which is checked against the
+//! client certificate, the cluster ID and the roster.
 
 use crate::reports::REMOVED;
 use crate::{roster, tls};
@@ -11,19 +12,19 @@ const FROM: &str = "caravel-from";
 const INCARNATION: &str = "caravel-incarnation";
 const TO: &str = "caravel-to";
 
-/// The other side of a call, as it says; [`Caller::check`] makes sure.
+/// The identity that the sender of a call claims. [`Caller::check`] verifies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Caller {
     pub cluster: u128,
     pub from: u64,
-    /// 0: it has no disk yet, because it is only joining.
+    /// The random ID of the sender's data directory, or 0 for a joining server that has none yet.
     pub incarnation: u64,
-    /// Whom it means to speak with.
+    /// The ID of the server that the call is meant for, or 0 for any server.
     pub to: u64,
 }
 
 impl Caller {
-    /// Puts this into the metadata of a call.
+    /// Writes this identity into the metadata of a request.
     pub(crate) fn sign<T>(&self, request: &mut Request<T>) {
         let fields = [
             (CLUSTER, format!("{:032x}", self.cluster)),
@@ -48,7 +49,7 @@ impl Caller {
         })
     }
 
-    /// The caller of a request, if it may speak.
+    /// Returns the caller of a request, if it is authenticated and allowed to call this server.
     ///
     /// # Errors
     /// PERMISSION_DENIED or FAILED_PRECONDITION, with the reason.
@@ -91,7 +92,7 @@ impl Caller {
     }
 }
 
-/// As a status; a server that was removed finds it in the metadata.
+/// Adds the metadata that tells the caller that it was removed from the cluster.
 fn removed(status: Status) -> Status {
     let mut status = status;
     status
@@ -100,7 +101,7 @@ fn removed(status: Status) -> Status {
     status
 }
 
-/// The server that the client certificate was issued to.
+/// The ID of the server that the client certificate was issued to.
 pub(crate) fn server_of<T>(request: &Request<T>) -> Result<u64, Status> {
     let certificates = request.peer_certs();
     certificates
@@ -114,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_metadata_says_who_and_to_whom() {
+    fn the_metadata_names_the_sender_and_the_receiver() {
         let caller = Caller {
             cluster: 7 << 100,
             from: 2,

@@ -1,10 +1,11 @@
-//! The sending side: gRPC over mutual TLS, two connections to each server so that a heartbeat never waits behind bulk.
+//! The client side of the peer protocol: gRPC over mutual TLS. There are two connections to each server, so that a
+//! heartbeat never waits behind log entries or a snapshot.
 //!
-//! Until [`GrpcTransport::speak_as`] this server has no certificate, and everybody is unreachable.
+//! Until [`GrpcTransport::speak_as`] is called, this server has no certificate, and every call fails.
 
 use crate::call::{forwarded, late, malformed, refuses, rpc, streaming};
-use crate::commits::together;
-use crate::connections::{CONNECT, Connection, Connections, Lane, PING};
+use crate::commits::coalesce_commits;
+use crate::connections::{CONNECT_TIMEOUT, Connection, Connections, Lane, PING};
 use crate::reports::PeerReports;
 use crate::{Caller, PeerTls};
 use async_trait::async_trait;
@@ -40,17 +41,17 @@ use tokio::time::timeout;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
-/// A write or a barrier that was handed to the leader.
+/// The timeout of a write or a read-index request that is forwarded to the leader, and of key transfers.
 const FORWARD_WITHIN: Duration = Duration::from_secs(10);
-/// A question that a person waits for.
+/// The timeout of a status request, for which a user may be waiting.
 const OBSERVE_WITHIN: Duration = Duration::from_secs(2);
-/// A change of the membership, which may wait until a learner has caught up.
+/// The timeout of a membership change, which may wait until a learner has caught up.
 const CHANGE_WITHIN: Duration = Duration::from_secs(90);
-/// The longest message: the most that may wait to be proposed, with room for its frame.
-pub(crate) const MESSAGE: usize = 72 << 20;
-const _: () = assert!(caravel_store::MAX_TRANSACTION + (8 << 20) <= MESSAGE);
-/// Connections that may break during one snapshot.
-const BREAKS: usize = 5;
+/// The maximum size of a gRPC message: the bytes that may wait to be proposed, plus framing.
+pub(crate) const MAX_MESSAGE: usize = 72 << 20;
+const _: () = assert!(caravel_store::MAX_TRANSACTION + (8 << 20) <= MAX_MESSAGE);
+/// How often one snapshot transfer is resumed after its connection broke.
+const MAX_RESUMES: usize = 5;
 
 /// The identity that this server presents to its peers.
 struct LocalIdentity {
@@ -58,12 +59,12 @@ struct LocalIdentity {
     tls: PeerTls,
 }
 
-/// What a server sends to its peers with.
+/// Sends Raft's RPCs and the cluster's management calls to other servers.
 #[derive(Default)]
 pub struct GrpcTransport {
     me: Mutex<Option<Arc<LocalIdentity>>>,
     pub(crate) connections: Connections,
-    heard: Arc<PeerReports>,
+    reports: Arc<PeerReports>,
     /// Runs the connections to and from peers. Without one, each runs where it is first used.
     runtime: Option<Handle>,
 }
@@ -74,7 +75,8 @@ impl GrpcTransport {
         Arc::default()
     }
 
-    /// A transport whose connections run on Raft's thread, whichever thread makes a call. So does the port that is served with it.
+    /// Creates a transport whose connections run on Raft's thread, whichever thread makes a call. A peer port that is
+    /// served with this transport runs there too.
     #[must_use]
     pub fn on(thread: &DedicatedThread) -> Arc<Self> {
         Arc::new(Self {
@@ -88,7 +90,7 @@ impl GrpcTransport {
         self.runtime.as_ref().map(Handle::enter)
     }
 
-    /// Who this server is, from now on.
+    /// Sets the identity and the certificate that this server presents, and drops the open connections.
     pub fn speak_as(&self, identity: Identity, tls: PeerTls) {
         let caller = Caller {
             cluster: identity.cluster,
@@ -101,13 +103,13 @@ impl GrpcTransport {
         self.connections.clear();
     }
 
-    /// What this server presents to its peers, and the CAs that it trusts.
+    /// This server's certificate, and the CAs that it trusts.
     #[must_use]
     pub fn tls(&self) -> Option<PeerTls> {
         self.me.lock().as_ref().map(|me| me.tls.clone())
     }
 
-    /// The hashes of those CAs, the signing one first.
+    /// The hashes of the trusted CAs, starting with the one that signed this server's certificate.
     #[must_use]
     pub fn trusted_cas(&self) -> Vec<String> {
         let hashes = |tls: PeerTls| caravel_auth::certificate::hashes(&tls.ca);
@@ -117,7 +119,7 @@ impl GrpcTransport {
     /// Becomes true when a peer says that this server was removed from the cluster.
     #[must_use]
     pub fn removed(&self) -> watch::Receiver<bool> {
-        self.heard.removed()
+        self.reports.removed()
     }
 
     fn client(
@@ -125,7 +127,8 @@ impl GrpcTransport {
         to: &Target,
         lane: Lane,
     ) -> Result<(PeerClient<Channel>, Caller, Connection), Status> {
-        // Held until the connection is stored, so that none is kept with a certificate that was just replaced.
+        // The lock is held until the connection is stored, so that none is kept with a certificate that was just
+        // replaced.
         let me = self.me.lock();
         let me = me
             .as_ref()
@@ -135,15 +138,15 @@ impl GrpcTransport {
             ..me.caller
         };
         let _runtime = self.enter();
-        let way = self.connections.to(to, lane, &me.tls)?;
-        let client = PeerClient::new(way.channel.clone())
-            .max_decoding_message_size(MESSAGE)
-            .max_encoding_message_size(MESSAGE);
-        Ok((client, caller, way))
+        let connection = self.connections.to(to, lane, &me.tls)?;
+        let client = PeerClient::new(connection.channel.clone())
+            .max_decoding_message_size(MAX_MESSAGE)
+            .max_encoding_message_size(MAX_MESSAGE);
+        Ok((client, caller, connection))
     }
 
-    fn late(&self, way: &Connection) -> Status {
-        self.connections.unanswered(way);
+    fn late(&self, connection: &Connection) -> Status {
+        self.connections.record_timeout(connection);
         late()
     }
 
@@ -158,19 +161,19 @@ impl GrpcTransport {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let (client, caller, way) = self.client(to, lane)?;
+        let (client, caller, connection) = self.client(to, lane)?;
         let mut request = Request::new(request);
         caller.sign(&mut request);
         match timeout(within, ask(client, request)).await {
-            Ok(Ok(answer)) => {
-                way.answered();
-                Ok(answer.into_inner())
+            Ok(Ok(response)) => {
+                connection.record_response();
+                Ok(response.into_inner())
             }
             Ok(Err(status)) => {
-                self.heard.failure(&status);
+                self.reports.failure(&status);
                 Err(status)
             }
-            Err(_) => Err(self.late(&way)),
+            Err(_) => Err(self.late(&connection)),
         }
     }
 
@@ -188,20 +191,20 @@ impl GrpcTransport {
             body: wire::encode(request),
             full: false,
         };
-        let answer = self
+        let response = self
             .call(to, Lane::Prompt, within, frame, ask)
             .await
-            .inspect_err(|status| self.heard.refusal(to.id, status))?;
-        self.heard.answer(to.id, answer.full);
-        wire::decode(&answer.body).map_err(|error| malformed(&error))
+            .inspect_err(|status| self.reports.refusal(to.id, status))?;
+        self.reports.record_response(to.id, response.full);
+        wire::decode(&response.body).map_err(|error| malformed(&error))
     }
 
-    /// The keys everything durable is encrypted with, and which of them is used (0: the highest).
+    /// Fetches the keys for encryption at rest from `to`, with the ID of the current one (0 means the highest).
     ///
     /// # Errors
-    /// As the peer's status.
+    /// The status of the failed call.
     pub async fn keys(&self, to: &Target) -> Result<(BTreeMap<u32, [u8; 32]>, u32), Status> {
-        let answer = self
+        let response = self
             .call(
                 to,
                 Lane::Prompt,
@@ -210,8 +213,8 @@ impl GrpcTransport {
                 |mut client, request| async move { client.keys(request).await },
             )
             .await?;
-        let current = answer.current;
-        let keys = answer.keys.into_iter().map(|(id, key)| {
+        let current = response.current;
+        let keys = response.keys.into_iter().map(|(id, key)| {
             let key: [u8; 32] = key
                 .try_into()
                 .map_err(|_| Status::internal("a key must be 32 bytes long"))?;
@@ -220,10 +223,10 @@ impl GrpcTransport {
         Ok((keys.collect::<Result<_, Status>>()?, current))
     }
 
-    /// Gives `to` a key to hold; it is on its disk when this returns.
+    /// Sends `to` an encryption key, which it has stored durably when this returns.
     ///
     /// # Errors
-    /// As the peer's status; FAILED_PRECONDITION: it has another key of this number.
+    /// The status of the failed call. FAILED_PRECONDITION means that the peer has a different key with this ID.
     pub async fn hold_key(&self, to: &Target, id: u32, key: [u8; 32]) -> Result<(), Status> {
         let request = HoldKeyRequest {
             id,
@@ -240,10 +243,10 @@ impl GrpcTransport {
         .map(|_| ())
     }
 
-    /// How `to` does, and what it knows of the others if it leads.
+    /// Fetches the status of `to`. A leader also reports the progress of its followers.
     ///
     /// # Errors
-    /// As the peer's status.
+    /// The status of the failed call.
     pub async fn observe(&self, to: &Target) -> Result<ObserveResponse, Status> {
         self.call(
             to,
@@ -255,10 +258,10 @@ impl GrpcTransport {
         .await
     }
 
-    /// Asks `to` to admit a server.
+    /// Asks `to` to admit a server to the cluster.
     ///
     /// # Errors
-    /// As the peer's status.
+    /// The status of the failed call.
     pub async fn admit(&self, to: &Target, request: AdmitRequest) -> Result<AdmitResponse, Status> {
         self.call(
             to,
@@ -270,10 +273,10 @@ impl GrpcTransport {
         .await
     }
 
-    /// Asks `to`, which leads, to change the membership.
+    /// Asks the leader `to` to change the membership.
     ///
     /// # Errors
-    /// As the peer's status.
+    /// The status of the failed call.
     pub async fn change(
         &self,
         to: &Target,
@@ -289,19 +292,21 @@ impl GrpcTransport {
         .await
     }
 
-    /// Another server's state.
+    /// Downloads a snapshot of the state of `to`, to replace this server's unreadable objects.
     pub async fn state(&self, to: &Target) -> Result<Received, Status> {
-        let (mut client, caller, way) = self.client(to, Lane::Bulk)?;
+        let (mut client, caller, connection) = self.client(to, Lane::Bulk)?;
         let mut request = Request::new(StateRequest {});
         caller.sign(&mut request);
-        let asked = timeout(CHANGE_WITHIN, client.state(request).boxed()).await;
-        let mut parts = asked.unwrap_or_else(|_| Err(self.late(&way)))?.into_inner();
+        let started = timeout(CHANGE_WITHIN, client.state(request).boxed()).await;
+        let mut parts = started
+            .unwrap_or_else(|_| Err(self.late(&connection)))?
+            .into_inner();
         let mut meta = None;
         let mut assembly = Assembly::new();
         let damaged = |error: TransferError| Status::data_loss(error.to_string());
         loop {
             let part = timeout(CHANGE_WITHIN, parts.message()).await;
-            let part = part.unwrap_or_else(|_| Err(self.late(&way)))?;
+            let part = part.unwrap_or_else(|_| Err(self.late(&connection)))?;
             match part.and_then(|part| part.part) {
                 Some(snapshot_part::Part::Begin(begin)) => {
                     let head: SnapshotHead =
@@ -324,16 +329,16 @@ impl GrpcTransport {
         let request = SnapshotProgressRequest {
             transfer: transfer.to_vec(),
         };
-        let answer = self
+        let response = self
             .call(
                 to,
                 Lane::Prompt,
-                CONNECT,
+                CONNECT_TIMEOUT,
                 request,
                 |mut client, request| async move { client.snapshot_progress(request).await },
             )
             .await?;
-        Ok(answer.frames)
+        Ok(response.frames)
     }
 
     async fn send_snapshot(
@@ -348,16 +353,16 @@ impl GrpcTransport {
         let mut breaks = 0;
         loop {
             let parts = parts(&transfer, head, image.frames(), from);
-            let (mut client, caller, way) = self.client(to, Lane::Bulk)?;
+            let (mut client, caller, connection) = self.client(to, Lane::Bulk)?;
             let mut request = Request::new(parts);
             caller.sign(&mut request);
             let sent = timeout(within, client.snapshot(request).boxed()).await;
             match sent
-                .unwrap_or_else(|_| Err(self.late(&way)))
+                .unwrap_or_else(|_| Err(self.late(&connection)))
                 .map(Response::into_inner)
             {
                 Ok(frame) => return wire::decode(&frame.body).map_err(|error| malformed(&error)),
-                Err(status) if breaks == BREAKS || answered(&status) => return Err(status),
+                Err(status) if breaks == MAX_RESUMES || is_rejected(&status) => return Err(status),
                 Err(status) => {
                     breaks += 1;
                     tokio::time::sleep(PING).await;
@@ -372,8 +377,8 @@ impl GrpcTransport {
     }
 }
 
-/// The peer itself said no; trying again changes nothing.
-fn answered(status: &Status) -> bool {
+/// Whether the peer itself rejected the snapshot, so that resuming the transfer would not help.
+fn is_rejected(status: &Status) -> bool {
     let unfit = [Code::DataLoss, Code::InvalidArgument];
     refuses(status) || unfit.contains(&status.code())
 }
@@ -438,7 +443,7 @@ impl Transport for GrpcTransport {
     }
 
     fn full(&self) -> BTreeSet<u64> {
-        self.heard.full()
+        self.reports.full()
     }
 
     async fn appends(
@@ -447,27 +452,27 @@ impl Transport for GrpcTransport {
         requests: BoxStream<'static, AppendEntriesRequest<TypeConfig>>,
         option: RPCOption,
     ) -> Result<Appended, RPCError<TypeConfig>> {
-        let frames = together(requests).map(|request| Frame {
+        let frames = coalesce_commits(requests).map(|request| Frame {
             body: wire::encode(&request),
             full: false,
         });
-        let (mut client, caller, way) = self.client(to, Lane::Bulk).map_err(rpc)?;
+        let (mut client, caller, connection) = self.client(to, Lane::Bulk).map_err(rpc)?;
         let mut request = Request::new(frames.boxed());
         caller.sign(&mut request);
         let begun = timeout(option.hard_ttl(), client.appends(request).boxed()).await;
-        let answers = begun
-            .unwrap_or_else(|_| Err(self.late(&way)))
+        let responses = begun
+            .unwrap_or_else(|_| Err(self.late(&connection)))
             .map_err(|status| {
-                self.heard.failure(&status);
-                self.heard.refusal(to.id, &status);
+                self.reports.failure(&status);
+                self.reports.refusal(to.id, &status);
                 rpc(status)
             })?;
-        way.answered();
-        // Ends where the peer ends it: with the requests, or after a refusal.
-        let (heard, id) = (self.heard.clone(), to.id);
-        let read = answers.into_inner().map(move |answer| {
-            let frame = answer.map_err(rpc)?;
-            heard.answer(id, frame.full);
+        connection.record_response();
+        // The peer ends this stream after the last request, or after it has rejected one.
+        let (reports, id) = (self.reports.clone(), to.id);
+        let read = responses.into_inner().map(move |response| {
+            let frame = response.map_err(rpc)?;
+            reports.record_response(id, frame.full);
             wire::decode::<AppendResult<TypeConfig>>(&frame.body)
                 .map_err(|error| rpc(malformed(&error)))
         });
@@ -551,7 +556,7 @@ impl Transport for GrpcTransport {
     }
 
     async fn read_index(&self, to: &Target) -> Result<Option<LogId>, ForwardError> {
-        let answer = self
+        let response = self
             .call(
                 to,
                 Lane::Prompt,
@@ -561,6 +566,6 @@ impl Transport for GrpcTransport {
             )
             .await
             .map_err(|status| forwarded(&status))?;
-        wire::decode(&answer.body).map_err(|_| ForwardError::Nothing)
+        wire::decode(&response.body).map_err(|_| ForwardError::Nothing)
     }
 }

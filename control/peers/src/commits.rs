@@ -1,8 +1,9 @@
-//! What a leader tells followers of its commits, without a message for each.
+//! Piggybacks the leader's commit index on its next append, to save a message for each commit.
 //!
-//! Every append says how far the leader has committed; when there is no entry to go with it, consensus sends one that says
-//! nothing else. Under load the next entries follow within a millisecond, while whoever wrote still waits for his answer: such an
-//! append waits for them and is left out then. What a follower's watchers see last is that much later.
+//! Every append carries the commit index. When there are no new entries, openraft sends an empty append only to
+//! announce it. Under load the next entries follow within a millisecond, so an empty append is held back briefly, and
+//! dropped if another request arrives. In return, a follower's watchers may see the last write of a burst that much
+//! later.
 
 use std::time::Duration;
 
@@ -11,17 +12,17 @@ use futures::{Stream, StreamExt as _, stream};
 use openraft::raft::AppendEntriesRequest;
 use tokio::time::timeout;
 
-/// Timers have steps of a millisecond, so that it may be two.
-const PATIENCE: Duration = Duration::from_millis(1);
+/// How long an empty append is held back. Timers have a resolution of a millisecond, so it may be twice this.
+const HOLD_BACK: Duration = Duration::from_millis(1);
 
-/// `requests` without those that the next one makes needless.
-pub(crate) fn together(
+/// Returns `requests` without the empty appends that the next request supersedes.
+pub(crate) fn coalesce_commits(
     requests: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
 ) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static {
     stream::unfold(requests.fuse(), async |mut requests| {
         let mut request = requests.next().await?;
         while request.entries.is_empty() {
-            match timeout(PATIENCE, requests.next()).await {
+            match timeout(HOLD_BACK, requests.next()).await {
                 Ok(Some(later)) => request = later,
                 Ok(None) | Err(_) => break,
             }
@@ -55,7 +56,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_commit_goes_with_the_next_entries_or_alone_if_none_come() {
         let (sender, requests) = mpsc::unbounded();
-        let mut sent = Box::pin(together(requests).map(|request| {
+        let mut sent = Box::pin(coalesce_commits(requests).map(|request| {
             let commit = request.leader_commit.map(|id| id.index);
             (commit, request.entries.len())
         }));
@@ -71,7 +72,7 @@ mod tests {
         assert_eq!(sent.next().await, Some((Some(1), 2)));
         assert_eq!(sent.next().await, Some((Some(4), 1)));
         assert_eq!(sent.next().await, Some((Some(5), 0)));
-        sleep(PATIENCE * 2).await;
+        sleep(HOLD_BACK * 2).await;
         sender.unbounded_send(append(6, 0)).unwrap();
         drop(sender);
         assert_eq!(sent.next().await, Some((Some(6), 0)));

@@ -1,9 +1,9 @@
-//! Connections to other servers: one for each lane, opened on first use, and checked by HTTP/2 pings, since a stopped process keeps
-//! its sockets open.
+//! Pools the connections to other servers. Each server gets one for each *lane*: small, urgent calls or bulk data. A
+//! connection is opened on first use, and is checked by HTTP/2 pings, since a stopped process keeps its sockets open.
 //!
-//! Pings begin once a connection is established. One that lost packets before that waits for TCP's retransmission, over a minute, and
-//! tonic limits only the part before TLS. So when a call times out on a connection that has been silent for a while, the connection is
-//! dropped, and the next call opens a new one.
+//! Pings begin once a connection is established. One that lost packets before that waits for TCP's retransmission, over
+//! a minute, and tonic limits only the part before TLS. So when a call times out on a connection that has been silent
+//! for a while, the connection is dropped, and the next call opens a new one.
 
 use crate::PeerTls;
 use crate::failure::NotConnected;
@@ -18,22 +18,23 @@ use tokio::time::Instant;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
-/// A connection that is not made by then is not made.
-pub(crate) const CONNECT: Duration = Duration::from_secs(2);
+/// The timeout for establishing a TCP connection.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// A silent connection is pinged this often.
 pub(crate) const PING: Duration = Duration::from_secs(1);
-/// On a slow link, a ping waits long behind the data in the socket.
+/// The timeout of a ping. On a slow link, a ping waits long behind the data in the socket.
 pub(crate) const PONG: Duration = Duration::from_secs(30);
-/// A dead link shows sooner: the kernel closes a connection on which nothing was acknowledged for this long.
+/// `TCP_USER_TIMEOUT`, which detects a dead link sooner than pings: the kernel closes a connection whose data is
+/// unacknowledged for this long.
 pub(crate) const UNACKNOWLEDGED: Duration = Duration::from_secs(4);
-/// In flight towards one server.
+/// The HTTP/2 flow-control window: the bytes that may be in flight on one connection.
 pub(crate) const WINDOW: u32 = 8 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    /// Heartbeats, votes, writes and barriers.
+    /// Heartbeats, votes, forwarded writes and read-index requests.
     Prompt,
-    /// Log and snapshots.
+    /// Log entries and snapshots.
     Bulk,
 }
 
@@ -42,13 +43,13 @@ pub(crate) struct Connection {
     to: (u64, Lane),
     address: String,
     pub channel: Channel,
-    /// When it was begun, or had an answer last.
-    heard: Arc<Mutex<Instant>>,
+    /// When the connection was created, or last received a response.
+    last_response: Arc<Mutex<Instant>>,
 }
 
 impl Connection {
-    pub fn answered(&self) {
-        *self.heard.lock() = Instant::now();
+    pub fn record_response(&self) {
+        *self.last_response.lock() = Instant::now();
     }
 }
 
@@ -68,30 +69,30 @@ impl Connections {
         let to = redirected.as_ref().unwrap_or(to);
         let mut connections = self.open.lock();
         let known = connections.get(&(to.id, lane));
-        if let Some(way) = known.filter(|way| way.address == to.address) {
-            return Ok(way.clone());
+        if let Some(connection) = known.filter(|connection| connection.address == to.address) {
+            return Ok(connection.clone());
         }
-        let way = Connection {
+        let connection = Connection {
             to: (to.id, lane),
             address: to.address.clone(),
             channel: connect(to, tls)?,
-            heard: Arc::new(Mutex::new(Instant::now())),
+            last_response: Arc::new(Mutex::new(Instant::now())),
         };
-        connections.insert(way.to, way.clone());
-        Ok(way)
+        connections.insert(connection.to, connection.clone());
+        Ok(connection)
     }
 
-    /// A call on `way` had no answer in time. Who is slow and speaks is kept; so is who was just begun.
-    pub fn unanswered(&self, way: &Connection) {
-        if way.heard.lock().elapsed() < CONNECT {
+    /// Drops `connection` after a call on it has timed out, unless it is new or has received a response recently.
+    pub fn record_timeout(&self, connection: &Connection) {
+        if connection.last_response.lock().elapsed() < CONNECT_TIMEOUT {
             return;
         }
         let mut connections = self.open.lock();
         if connections
-            .get(&way.to)
-            .is_some_and(|known| Arc::ptr_eq(&known.heard, &way.heard))
+            .get(&connection.to)
+            .is_some_and(|known| Arc::ptr_eq(&known.last_response, &connection.last_response))
         {
-            connections.remove(&way.to);
+            connections.remove(&connection.to);
         }
     }
 }
@@ -113,7 +114,7 @@ fn connect(to: &Target, tls: &PeerTls) -> Result<Channel, Status> {
     let mut tcp = HttpConnector::new();
     tcp.enforce_http(false);
     tcp.set_nodelay(true);
-    tcp.set_connect_timeout(Some(CONNECT));
+    tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
     tcp.set_tcp_user_timeout(Some(UNACKNOWLEDGED));
     let tcp = tower::ServiceExt::<tonic::transport::Uri>::map_err(tcp, |error| {
         NotConnected(Box::new(error))

@@ -22,14 +22,14 @@ const MAX_HOSTS: usize = 16;
 pub struct Discovery<'a> {
     pub store: &'a Store,
     pub transport: &'a GrpcTransport,
-    /// IP:PORT of this server's peer port.
+    /// The `IP:PORT` of this server's peer port.
     pub own_address: &'a str,
-    /// The hosts of `join`, with IPv6 addresses in brackets.
+    /// The hosts of the `join` setting, with IPv6 addresses in brackets.
     pub hosts: Vec<String>,
 }
 
 impl Discovery<'_> {
-    /// Runs until it is dropped. An ordinary start is over before the first probe.
+    /// Probes the other members until it is dropped. An ordinary start has finished before the first probe.
     pub async fn run(&self) -> Infallible {
         loop {
             sleep(INTERVAL).await;
@@ -112,7 +112,8 @@ pub(crate) fn announced(store: &Store, transport: &GrpcTransport, id: u64, addre
     }
 }
 
-/// The stored address, and each host with the member's last peer port and with this server's.
+/// Returns the addresses to probe: the stored one, and each host with the member's last peer port and with this
+/// server's.
 fn candidates(stored: &str, own: &str, hosts: &[String]) -> BTreeSet<String> {
     let mut addresses = BTreeSet::from([stored.to_owned()]);
     for (_, port) in [stored, own]

@@ -1,6 +1,8 @@
-//! Snapshots on their way in: put together frame by frame, and kept for a while when the connection breaks.
+//! Reassembles an incoming snapshot frame by frame, and keeps a partial one so that the leader can resume
+//! it after a broken connection.
 //!
-//! One at a time: a newer transfer drops an older one. What nobody continued within [`KEEP`] is let go.
+//! Only one transfer is kept: a newer one replaces an older one. A transfer that is not resumed within
+//! [`KEEP`] is discarded.
 
 use caravel_host::blocking;
 use caravel_store::{Assembly, Image, Snapshot, TransferError};
@@ -8,19 +10,19 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// How long a broken transfer may be continued.
+/// How long an interrupted transfer can be resumed.
 pub(crate) const KEEP: Duration = Duration::from_secs(60);
 
-/// One attempt of a leader to bring this replica up to date.
+/// One snapshot that is being received.
 pub(crate) struct Transfer {
     id: Vec<u8>,
-    /// Frames that arrived whole.
+    /// The number of frames received.
     frames: u64,
     assembly: Assembly,
     touched: Instant,
 }
 
-/// Why a part does not fit.
+/// Why a part of a snapshot is rejected.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum PartError {
     #[error("the transfer continues at frame {asked}, but {have} have arrived")]
@@ -31,12 +33,12 @@ pub(crate) enum PartError {
     Damaged(#[from] TransferError),
 }
 
-/// The transfer that is, or was, under way.
+/// The interrupted transfer, if there is one.
 #[derive(Default)]
 pub(crate) struct Incoming(Mutex<Option<Transfer>>);
 
 impl Incoming {
-    /// Frames of `id` that have arrived, 0 for a transfer that is not known.
+    /// The number of frames received of the transfer `id`, or 0 if it is unknown.
     pub fn arrived(&self, id: &[u8]) -> u64 {
         let waiting = self.0.lock();
         waiting
@@ -45,7 +47,7 @@ impl Incoming {
             .map_or(0, |transfer| transfer.frames)
     }
 
-    /// Takes up a transfer at frame `from`. A new one shares unchanged objects with `current`.
+    /// Starts or resumes a transfer at frame `from`. A new one shares unchanged objects with `current`.
     pub fn begin(&self, id: &[u8], from: u64, current: &Snapshot) -> Result<Transfer, PartError> {
         let known = self.0.lock().take().filter(|transfer| transfer.id == id);
         let transfer = known.unwrap_or_else(|| Transfer {
@@ -62,13 +64,13 @@ impl Incoming {
         Ok(transfer)
     }
 
-    /// Puts a transfer aside whose connection broke.
+    /// Keeps a transfer whose connection broke, so that it can be resumed.
     pub fn keep(&self, mut transfer: Transfer) {
         transfer.touched = Instant::now();
         *self.0.lock() = Some(transfer);
     }
 
-    /// Lets go of what nobody continued.
+    /// Discards the transfer if it was not resumed in time.
     pub fn expire(&self) {
         let mut waiting = self.0.lock();
         if waiting
@@ -87,7 +89,7 @@ impl Transfer {
         Ok(())
     }
 
-    /// The state, once all of `sent` frames are there.
+    /// Returns the received state, after checking that all `sent` frames have arrived.
     pub fn finish(self, sent: u64) -> Result<Image, PartError> {
         if self.frames != sent {
             return Err(PartError::Short {

@@ -1,7 +1,8 @@
-//! A leader's stream to a follower, of appends or a snapshot. When it breaks, the follower checks whether the leader's process has exited.
+//! Detects that the leader's process has exited, without waiting for an election timeout.
 //!
-//! A machine that is switched off or partitioned only goes silent, which takes an election time-out to detect. A killed process leaves a
-//! kernel that refuses connections to its port, which is known at once.
+//! When a leader's stream of appends or of a snapshot breaks, the follower *probes* the leader: it connects to its peer
+//! port. A killed process leaves a kernel that refuses the connection, so the follower starts an election at once. A
+//! machine that is switched off or partitioned only goes silent, which still takes an election timeout to detect.
 
 use crate::listener::LeaderProbes;
 use caravel_store::Peer;
@@ -13,42 +14,43 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// A process that is ending closes one socket after the other.
-const LOOKS: usize = 5;
-const BETWEEN: Duration = Duration::from_millis(20);
-/// A refusal takes one round trip.
-const WITHIN: Duration = Duration::from_secs(1);
+/// How often a probe connects. An exiting process closes its sockets one by one, so its port may still be open at
+/// first.
+const PROBE_ATTEMPTS: usize = 5;
+const PROBE_PAUSE: Duration = Duration::from_millis(20);
+/// The timeout of each attempt. A refusal takes one round trip.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this server hears by.
+/// Tracks the streams that this server receives from leaders.
 #[derive(Clone)]
 pub(crate) struct LeaderStreams {
     peer: Peer,
-    /// At whom. Several lines break off at once: one look is enough.
-    looking: Arc<Mutex<BTreeSet<u64>>>,
-    looks: LeaderProbes,
+    /// The IDs of the servers that are being probed. Several streams break at once, and one probe is enough.
+    probing: Arc<Mutex<BTreeSet<u64>>>,
+    probes: LeaderProbes,
 }
 
-/// Kept as long as the line lasts.
+/// A guard that lives as long as one stream. Dropping it before `end` starts a probe.
 pub(crate) struct LeaderStream {
-    lines: LeaderStreams,
-    /// Who speaks on it.
+    leader_streams: LeaderStreams,
+    /// The ID of the sending server.
     from: u64,
-    /// It said all that it had to say, or was told no.
+    /// Whether the stream ended normally: it was complete, or this server rejected it.
     ended: AtomicBool,
 }
 
 impl LeaderStreams {
-    pub fn new(peer: Peer, looks: LeaderProbes) -> Self {
+    pub fn new(peer: Peer, probes: LeaderProbes) -> Self {
         Self {
             peer,
-            looking: Arc::default(),
-            looks,
+            probing: Arc::default(),
+            probes,
         }
     }
 
     pub fn from(&self, from: u64) -> LeaderStream {
         LeaderStream {
-            lines: self.clone(),
+            leader_streams: self.clone(),
             from,
             ended: AtomicBool::new(false),
         }
@@ -66,33 +68,33 @@ impl Drop for LeaderStream {
         if self.ended.load(Ordering::Acquire) {
             return;
         }
-        if !self.lines.looking.lock().insert(self.from) {
+        if !self.leader_streams.probing.lock().insert(self.from) {
             return;
         }
-        let look = LeaderProbe {
-            looking: self.lines.looking.clone(),
+        let probe = LeaderProbe {
+            probing: self.leader_streams.probing.clone(),
             at: self.from,
         };
-        let peer = self.lines.peer.clone();
-        self.lines.looks.begin(broken(peer, look));
+        let peer = self.leader_streams.peer.clone();
+        self.leader_streams.probes.begin(probe_leader(peer, probe));
     }
 }
 
-/// A look that is under way, or will never be.
+/// Marks a server as being probed until it is dropped, even if the probe never runs.
 struct LeaderProbe {
-    looking: Arc<Mutex<BTreeSet<u64>>>,
+    probing: Arc<Mutex<BTreeSet<u64>>>,
     at: u64,
 }
 
 impl Drop for LeaderProbe {
     fn drop(&mut self) {
-        self.looking.lock().remove(&self.at);
+        self.probing.lock().remove(&self.at);
     }
 }
 
-async fn broken(peer: Peer, look: LeaderProbe) {
-    let from = look.at;
-    for _ in 0..LOOKS {
+async fn probe_leader(peer: Peer, probe: LeaderProbe) {
+    let from = probe.at;
+    for _ in 0..PROBE_ATTEMPTS {
         let Some(leader) = peer.leader().filter(|leader| leader.id == from) else {
             return;
         };
@@ -103,13 +105,13 @@ async fn broken(peer: Peer, look: LeaderProbe) {
             );
             return peer.leader_ended(from).await;
         }
-        sleep(BETWEEN).await;
+        sleep(PROBE_PAUSE).await;
     }
 }
 
-/// Does the machine say that nobody listens there?
+/// Whether a connection to `address` is refused, which means that the machine is up and nothing listens there.
 async fn refuses(address: &str) -> bool {
-    match timeout(WITHIN, caravel_host::net::connect(address)).await {
+    match timeout(PROBE_TIMEOUT, caravel_host::net::connect(address)).await {
         Ok(Err(error)) => error.kind() == io::ErrorKind::ConnectionRefused,
         Ok(Ok(_)) | Err(_) => false,
     }
@@ -123,23 +125,23 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     #[tokio::test]
-    async fn one_look_at_a_leader_is_enough() {
-        let looks = LeaderProbes::new(CancellationToken::new());
+    async fn a_leader_is_probed_once_at_a_time() {
+        let probes = LeaderProbes::new(CancellationToken::new());
         let store = Store::memory().await.unwrap();
-        let lines = LeaderStreams::new(store.peer(), looks.clone());
+        let leader_streams = LeaderStreams::new(store.peer(), probes.clone());
         for (broken_off, under_way) in [(9, 1), (9, 1), (8, 2), (9, 2)] {
-            drop(lines.from(broken_off));
-            assert_eq!(looks.count(), under_way);
+            drop(leader_streams.from(broken_off));
+            assert_eq!(probes.count(), under_way);
         }
-        while looks.count() > 0 {
+        while probes.count() > 0 {
             tokio::task::yield_now().await;
         }
-        let ended = lines.from(9);
+        let ended = leader_streams.from(9);
         ended.end();
         drop(ended);
-        assert_eq!(looks.count(), 0);
-        drop(lines.from(9));
-        assert_eq!(looks.count(), 1, "once the other has ended");
+        assert_eq!(probes.count(), 0);
+        drop(leader_streams.from(9));
+        assert_eq!(probes.count(), 1, "once the other has ended");
     }
 
     #[tokio::test]

@@ -29,7 +29,7 @@ const DRAIN: Duration = Duration::from_secs(2);
 /// The running peer listener. It stops when dropped.
 pub struct PeerServer {
     tasks: JoinSet<()>,
-    looks: LeaderProbes,
+    probes: LeaderProbes,
     stop: CancellationToken,
     certificate: PortCertificate,
 }
@@ -40,14 +40,15 @@ pub struct PortCertificate(watch::Sender<Acceptor>);
 
 impl PortCertificate {
     /// # Errors
-    /// A certificate or key that cannot be used.
+    /// The certificate or its key is invalid.
     pub fn replace(&self, tls: &PeerTls) -> Result<(), TlsError> {
         self.0.send_replace(Acceptor::new(tls)?);
         Ok(())
     }
 }
 
-/// Tasks that calls leave behind. They end with the port.
+/// The tasks that probe a leader after its stream broke. They outlive their calls, and stop with
+/// the listener.
 #[derive(Clone)]
 pub(crate) struct LeaderProbes {
     tasks: TaskTracker,
@@ -62,11 +63,11 @@ impl LeaderProbes {
         }
     }
 
-    /// Outside a runtime, or in one that is shutting down, there is nothing to look for.
-    pub fn begin(&self, look: impl Future<Output = ()> + Send + 'static) {
+    /// Spawns a probe. It does nothing outside a runtime, or in one that is shutting down.
+    pub fn begin(&self, probe: impl Future<Output = ()> + Send + 'static) {
         if let Ok(runtime) = Handle::try_current() {
-            let look = self.stop.clone().run_until_cancelled_owned(look);
-            self.tasks.spawn_on(look, &runtime);
+            let probe = self.stop.clone().run_until_cancelled_owned(probe);
+            self.tasks.spawn_on(probe, &runtime);
         }
     }
 
@@ -88,18 +89,18 @@ impl PeerServer {
         self.certificate.clone()
     }
 
-    /// Completes when the listener stops, which it also does if one of its tasks ends.
+    /// Resolves when the listener stops, which it also does if one of its tasks exits.
     pub fn stopped(&self) -> impl Future<Output = ()> + use<> {
         self.stop.clone().cancelled_owned()
     }
 
-    /// Stops hearing others, and waits for what is under way.
+    /// Stops accepting calls, and waits up to `DRAIN` for those in progress.
     pub async fn stop(mut self) {
         self.stop.cancel();
-        self.looks.tasks.close();
+        self.probes.tasks.close();
         let all = async {
             while self.tasks.join_next().await.is_some() {}
-            self.looks.tasks.wait().await;
+            self.probes.tasks.wait().await;
         };
         if tokio::time::timeout(DRAIN, all).await.is_err() {
             tracing::debug!("calls from other servers were aborted");
@@ -107,16 +108,17 @@ impl PeerServer {
     }
 }
 
-/// Refuses the other holders of the CA's certificates before their message is read.
+/// Refuses clients whose certificate is of the cluster's CA but is not a server's, before their
+/// message is read.
 fn only_servers(request: Request<()>) -> Result<Request<()>, Status> {
     crate::caller::server_of(&request)?;
     Ok(request)
 }
 
-/// Serves the peers' port on `listener`.
+/// Serves the peer port on `listener`.
 ///
 /// # Errors
-/// A certificate or key that cannot be used.
+/// The certificate or its key is invalid.
 pub fn serve(
     listener: TcpListener,
     tls: &PeerTls,
@@ -127,12 +129,12 @@ pub fn serve(
     let (certificate, acceptor) = watch::channel(Acceptor::new(tls)?);
     let incoming = Arc::new(Incoming::default());
     let stop = CancellationToken::new();
-    let looks = LeaderProbes::new(stop.clone());
+    let probes = LeaderProbes::new(stop.clone());
     let service = PeerService {
         membership: Membership::new(store.clone(), transport.clone()),
         peer: store.peer(),
         incoming: incoming.clone(),
-        lines: LeaderStreams::new(store.peer(), looks.clone()),
+        leader_streams: LeaderStreams::new(store.peer(), probes.clone()),
     };
     let router = Server::builder()
         .http2_keepalive_interval(Some(PING))
@@ -145,12 +147,12 @@ pub fn serve(
     let guard = stop.clone().drop_guard();
     tasks.spawn(async move {
         let _guard = guard;
-        // The socket was registered with the runtime that bound it.
+        // Move the socket to this runtime. It was registered with the one that bound it.
         let listener = match listener.into_std().and_then(TcpListener::from_std) {
             Ok(listener) => listener,
             Err(error) => return tracing::error!(%error, "cannot serve the peer port"),
         };
-        // Accepted sockets inherit it.
+        // Accepted sockets inherit this timeout.
         if let Err(error) = SockRef::from(&listener).set_tcp_user_timeout(Some(UNACKNOWLEDGED)) {
             tracing::warn!(%error, "only pings will detect dead connections of peers");
         }
@@ -176,7 +178,7 @@ pub fn serve(
     });
     Ok(PeerServer {
         tasks,
-        looks,
+        probes,
         stop,
         certificate: PortCertificate(certificate),
     })

@@ -1,4 +1,5 @@
-//! Admitting, promoting and removing servers, and handing over the leadership: by whoever leads, asked on any server.
+//! Admits, promotes and removes servers, and transfers the leadership. Any server takes such a request, and forwards
+//! it to the leader.
 
 use crate::call::refuses;
 use crate::client::GrpcTransport;
@@ -11,11 +12,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tonic::{Code, Status};
 
-/// How long a new server may take to catch up before it is left a learner.
+/// How long a new server may take to catch up. After that it remains a learner.
 const CATCH_UP: Duration = Duration::from_secs(60);
-/// How long a change waits for a leader, and for one to take over.
+/// How long a change waits for a leader, and for a leadership transfer to finish.
 const LEADER_WITHIN: Duration = Duration::from_secs(20);
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why the membership was not changed.
 #[derive(Debug, thiserror::Error)]
@@ -54,14 +55,14 @@ impl From<Status> for MembershipError {
     }
 }
 
-/// How far a new server has come.
+/// The result of admitting a server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Admission {
-    /// False: a learner still.
+    /// False if the server is still a learner, because it has not caught up yet.
     pub voter: bool,
 }
 
-/// The membership as one server can change it.
+/// Changes the membership from any server: locally on the leader, and by forwarding elsewhere.
 #[derive(Clone)]
 pub struct Membership {
     store: Store,
@@ -77,13 +78,13 @@ impl Membership {
         Self { store, transport }
     }
 
-    /// This server's copy of the state.
+    /// This server's store.
     #[must_use]
     pub fn store(&self) -> &Store {
         &self.store
     }
 
-    /// How this server speaks with the others.
+    /// The transport to the other servers.
     #[must_use]
     pub fn transport(&self) -> &GrpcTransport {
         &self.transport
@@ -115,19 +116,19 @@ impl Membership {
                 };
                 match self.transport.admit(&leader, request).await {
                     Err(status) if status.code() == Code::Unavailable => {}
-                    Ok(answer) => {
+                    Ok(response) => {
                         return Ok(Admission {
-                            voter: answer.voter,
+                            voter: response.voter,
                         });
                     }
                     Err(status) => return Err(status.into()),
                 }
             }
-            again(deadline).await?;
+            pause_before_retry(deadline).await?;
         }
     }
 
-    /// Takes a server out for ever.
+    /// Removes a server permanently. Its ID is never reused.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -135,7 +136,7 @@ impl Membership {
         self.change(Change::Remove(id)).await.map(|_| ())
     }
 
-    /// Gives a learner its vote.
+    /// Promotes a learner to a voter.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -143,7 +144,7 @@ impl Membership {
         self.change(Change::Promote(id)).await.map(|_| ())
     }
 
-    /// Hands the leadership over; who leads then.
+    /// Transfers the leadership to `to`, or to the reachable voter with the longest log. Returns the new leader's ID.
     ///
     /// # Errors
     /// See [`MembershipError`].
@@ -170,15 +171,15 @@ impl Membership {
                 };
                 match self.transport.change(&leader, request).await {
                     Err(status) if status.code() == Code::Unavailable => {}
-                    Ok(answer) => return Ok(answer.leader),
+                    Ok(response) => return Ok(response.leader),
                     Err(status) => return Err(status.into()),
                 }
             }
-            again(deadline).await?;
+            pause_before_retry(deadline).await?;
         }
     }
 
-    /// Who leads, if it is another server.
+    /// Returns the leader, if that is another server.
     #[must_use]
     pub fn elsewhere(&self) -> Option<Target> {
         let leader = self.store.members().leader()?;
@@ -186,17 +187,18 @@ impl Membership {
     }
 }
 
-async fn again(deadline: Instant) -> Result<(), MembershipError> {
+async fn pause_before_retry(deadline: Instant) -> Result<(), MembershipError> {
     if Instant::now() >= deadline {
         return Err(MembershipError::Unreached(
             "there is no leader with a quorum".into(),
         ));
     }
-    sleep(AGAIN).await;
+    sleep(RETRY_PAUSE).await;
     Ok(())
 }
 
-/// A joining server exits when it is refused, so one that meets another server's join is told to retry.
+/// A joining server exits when it is refused, so a conflict with another membership change is reported as a retryable
+/// error.
 fn not_admitted(error: MemberError) -> MembershipError {
     match error {
         MemberError::Busy => MembershipError::Unreached(error.to_string()),
@@ -245,13 +247,14 @@ impl LocalMembership<'_> {
         self.leads()?;
         let store = &self.0.store;
         if id == store.identity().node {
-            // Whoever takes over removes this server; it cannot tell of its own end.
+            // A leader does not remove itself, since it could not report the result. It hands over, and the next
+            // leader removes it.
             self.lead(None).await?;
             return Err(MembershipError::NotLeader);
         }
         match store.members().remove(id).await {
             Ok(()) => {}
-            // Invited and never admitted, or removed by a call whose answer was lost.
+            // The server was invited but never admitted, or was removed by a call whose response was lost.
             Err(MemberError::Unknown(_)) if known(store, id)? => {}
             Err(error) => return Err(error.into()),
         }

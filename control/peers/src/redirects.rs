@@ -15,12 +15,12 @@ struct Redirect {
     expires: Instant,
 }
 
-/// By member ID.
+/// The redirects, by member ID.
 #[derive(Default)]
 pub(crate) struct Redirects(Mutex<BTreeMap<u64, Redirect>>);
 
 impl Redirects {
-    /// `member` has the membership's address, and was seen at `address`.
+    /// Records that `member`, whose address is the one in the Raft membership, was found at `address`.
     pub fn insert(&self, member: &Target, address: &str, now: Instant) {
         let redirect = Redirect {
             from: member.address.clone(),
@@ -37,7 +37,8 @@ impl Redirects {
         }
     }
 
-    /// Any change of the member's stored address ends its redirect.
+    /// Returns the member at its new address, if it has a redirect. Any change of its stored address
+    /// removes the redirect.
     pub fn resolve(&self, member: &Target, now: Instant) -> Option<Target> {
         let mut redirects = self.0.lock();
         let redirect = redirects.get(&member.id)?;

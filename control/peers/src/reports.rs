@@ -6,23 +6,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use tonic::Status;
 
-/// Metadata of an answer that tells a server it was removed.
+/// The metadata key of a response that tells a server that it was removed.
 pub(crate) const REMOVED: &str = "caravel-removed";
 
 /// What the peers last reported about themselves and about this server.
 #[derive(Default)]
 pub(crate) struct PeerReports {
     removed: watch::Sender<bool>,
-    /// Whose disk is full.
+    /// The IDs of the peers whose disk is full.
     full: Mutex<BTreeSet<u64>>,
-    /// Who refuses this server, and why.
+    /// The peers that refuse this server, with their reasons.
     refused: Mutex<BTreeMap<u64, String>>,
 }
 
 impl PeerReports {
-    /// `id` answered, and says whether its disk is full. Heartbeats ask often enough, also for the news that there is room
-    /// again.
-    pub(crate) fn answer(&self, id: u64, full: bool) {
+    /// Records a response from `id`, which says whether its disk is full. Heartbeats are frequent enough to keep this
+    /// up to date.
+    pub(crate) fn record_response(&self, id: u64, full: bool) {
         {
             let mut known = self.full.lock();
             match full {
@@ -35,7 +35,7 @@ impl PeerReports {
         }
     }
 
-    /// A call failed: was it because this server was removed?
+    /// Checks whether a failed call says that this server was removed.
     pub(crate) fn failure(&self, status: &Status) {
         if status.metadata().contains_key(REMOVED) {
             self.removed
@@ -43,7 +43,8 @@ impl PeerReports {
         }
     }
 
-    /// `id` does not follow or vote as it was asked. A refusal comes with every heartbeat and is said once.
+    /// Records that `id` refuses this server's calls. The refusal recurs with every heartbeat, so each reason is logged
+    /// only once.
     pub(crate) fn refusal(&self, id: u64, status: &Status) {
         if !refuses(status) {
             return;
@@ -74,24 +75,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_said_last_counts() {
-        let heard = PeerReports::default();
-        heard.answer(2, true);
-        heard.answer(3, false);
-        assert_eq!(heard.full(), BTreeSet::from([2]));
-        heard.answer(2, false);
-        assert_eq!(heard.full(), BTreeSet::new());
+    fn the_latest_report_counts() {
+        let reports = PeerReports::default();
+        reports.record_response(2, true);
+        reports.record_response(3, false);
+        assert_eq!(reports.full(), BTreeSet::from([2]));
+        reports.record_response(2, false);
+        assert_eq!(reports.full(), BTreeSet::new());
         for (status, refuses) in [
             (Status::unavailable("gone"), false),
             (Status::aborted("again"), false),
             (Status::failed_precondition("another cluster"), true),
             (Status::permission_denied("no server"), true),
         ] {
-            heard.refusal(2, &status);
-            assert_eq!(heard.refused(), usize::from(refuses), "{status}");
-            heard.answer(2, false);
-            assert_eq!(heard.refused(), 0);
+            reports.refusal(2, &status);
+            assert_eq!(reports.refused(), usize::from(refuses), "{status}");
+            reports.record_response(2, false);
+            assert_eq!(reports.refused(), 0);
         }
-        assert!(!*heard.removed().borrow());
+        assert!(!*reports.removed().borrow());
     }
 }

@@ -14,7 +14,8 @@ use tonic::{Code, Status};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
 const INTERVAL: Duration = Duration::from_secs(10);
-/// Of one response, which has the newest first. That is ten years of daily rotations.
+/// The most keys that are taken from one response, which lists the newest first. That is ten years of daily
+/// rotations.
 const MAX_KEYS: usize = 4096;
 
 /// Fetches each member's keys once, since later ones are distributed by their rotation. Never returns.
@@ -66,7 +67,8 @@ async fn try_fetch(transport: &GrpcTransport, from: &Target, dir: &Path) -> Resu
     on_disk(move || retired::add(&dir, &keys)).await
 }
 
-/// Includes the keys that are about to be retired, but neither the current key nor the next.
+/// Returns this server's retired keys for a peer. It includes keys that are about to be retired, but neither the
+/// current key nor the next.
 pub(crate) async fn serve(store: &Store) -> Result<RetiredKeysResponse, Status> {
     let dir = store.keys_dir().to_owned();
     let all = on_disk(move || retired::all(&dir)).await?;

@@ -1,7 +1,16 @@
-//! Every server that ever belonged to the cluster, kept in its state: a number is given once, and a disk is known again.
+//! The roster: a record of every server that has ever belonged to the cluster, stored in the datastore.
 //!
-//! openraft does not stop a wiped disk from voting. So each number goes with the incarnation of one disk, and a server
-//! that was removed stays on the roster as removed. No kind lies under this prefix: no API request reads it.
+//! openraft does not stop a server with a wiped disk from voting. So the roster binds each server ID to one
+//! *incarnation*, the random ID of a data directory. An ID is assigned only once, and a removed server keeps its
+//! record:
+//!
+//! ```text
+//! invite:  id 4, incarnation 0
+//! write:   id 4, incarnation 77            calls from any other disk are refused
+//! remove:  id 4, incarnation 77, removed   all calls are refused
+//! ```
+//!
+//! No kind is stored under the roster's prefix, so no API request reads it.
 
 use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::{Change, CommitError, Expect, Level, NoQuorum, Snapshot, Store, Txn};
@@ -9,29 +18,29 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 const PREFIX: &str = "/registry/caravel/servers/";
-/// Attempts at a number while other servers join at the same time.
+/// How often a write is attempted while it conflicts with those of other joining servers.
 const ATTEMPTS: usize = 16;
 
-/// One server.
+/// One server's record in the roster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Member {
     pub id: u64,
     pub name: String,
-    /// IP:PORT of the peers' port.
+    /// The `IP:PORT` of its peer port.
     pub peer_address: String,
-    /// https://IP:PORT of its API.
+    /// The URL of its API server: `https://IP:PORT`.
     pub api_url: String,
-    /// Of its disk; 0 until it has one.
+    /// The random ID of its data directory, or 0 until it has one.
     pub incarnation: u64,
     pub removed: bool,
-    /// The highest level of log entries that it supports, as it said at its last start; 0: a release of before levels.
+    /// The highest feature level that it reported at its last start. 0 for a release from before levels.
     #[serde(default)]
     pub supports: u32,
 }
 
 impl Member {
-    /// What it supports.
+    /// The highest feature level that it supports.
     #[must_use]
     pub fn supports(&self) -> Level {
         Level::told(self.supports)
@@ -61,7 +70,7 @@ pub enum RosterError {
     Encode(String),
 }
 
-/// Where the roster lies: what a restored cluster must not take over.
+/// The roster's key range, which a restore must leave out.
 #[must_use]
 pub fn range() -> KeyRange {
     KeyRange::prefix(PREFIX)
@@ -71,10 +80,10 @@ fn key(id: u64) -> Key {
     Key::from(format!("{PREFIX}{id:020}"))
 }
 
-/// Every server on the roster, in order of numbers, those removed too.
+/// Returns every server on the roster by ID, including removed ones.
 ///
 /// # Errors
-/// A record that cannot be read.
+/// A record cannot be decoded.
 pub fn all(snapshot: &Snapshot) -> Result<Vec<Member>, RosterError> {
     let members = snapshot.list(&KeyRange::prefix(PREFIX)).map(|entry| {
         let id = entry.key.as_str().rsplit('/').next().unwrap_or_default();
@@ -84,20 +93,20 @@ pub fn all(snapshot: &Snapshot) -> Result<Vec<Member>, RosterError> {
     members.collect()
 }
 
-/// Servers that were admitted and not removed.
+/// Returns the servers that were admitted and not removed.
 ///
 /// # Errors
-/// A record that cannot be read.
+/// A record cannot be decoded.
 pub fn living(snapshot: &Snapshot) -> Result<Vec<Member>, RosterError> {
     let mut members = all(snapshot)?;
     members.retain(|member| !member.removed && member.incarnation != 0);
     Ok(members)
 }
 
-/// What is known of server `id`.
+/// Returns the record of server `id`.
 ///
 /// # Errors
-/// A record that cannot be read.
+/// The record cannot be decoded.
 pub fn find(snapshot: &Snapshot, id: u64) -> Result<Option<Member>, RosterError> {
     match snapshot.entry(&key(id)) {
         None => Ok(None),
@@ -107,11 +116,11 @@ pub fn find(snapshot: &Snapshot, id: u64) -> Result<Option<Member>, RosterError>
     }
 }
 
-/// May server `id` with this disk speak? A server that the roster does not have yet may: a replica that is new itself
-/// knows nobody.
+/// Checks that server `id` may make calls with this incarnation. A server without a record is allowed, because a
+/// replica that has just joined has an empty roster.
 ///
 /// # Errors
-/// It was removed, or its disk is another one.
+/// The server was removed, or is registered with another incarnation.
 pub fn admits(snapshot: &Snapshot, id: u64, incarnation: u64) -> Result<(), RosterError> {
     match find(snapshot, id)? {
         Some(member) if member.removed => Err(RosterError::Removed(id)),
@@ -122,7 +131,7 @@ pub fn admits(snapshot: &Snapshot, id: u64, incarnation: u64) -> Result<(), Rost
     }
 }
 
-/// A number nobody ever had, for a server of this name that is about to join.
+/// Reserves a new ID for a server that is about to join under `name`.
 ///
 /// # Errors
 /// See [`RosterError`].
@@ -147,7 +156,8 @@ pub async fn invite(store: &Store, name: &str) -> Result<u64, RosterError> {
     Err(RosterError::Busy)
 }
 
-/// Writes down a server with its disk and addresses. Its number must have been given, or be the caller's own.
+/// Stores a server's record, with its incarnation and addresses. Its ID must come from `invite`, or be the caller's
+/// own.
 ///
 /// # Errors
 /// See [`RosterError`].
@@ -180,7 +190,7 @@ pub async fn write(store: &Store, member: &Member) -> Result<(), RosterError> {
     Err(RosterError::Busy)
 }
 
-/// Marks a server as removed: from now on nobody of the cluster hears it.
+/// Marks a server as removed, after which every member refuses its calls.
 ///
 /// # Errors
 /// See [`RosterError`].

@@ -1,8 +1,8 @@
-//! The receiving side: every call is checked for who speaks, then handed to this replica.
+//! The server side of the peer protocol. It authenticates each call, and passes it to this replica.
 
 use crate::Caller;
 use crate::call::{malformed, stopped};
-use crate::client::{MESSAGE, parts};
+use crate::client::{MAX_MESSAGE, parts};
 use crate::incoming::{Incoming, PartError, Transfer};
 use crate::leader_stream::LeaderStreams;
 use crate::membership::{Membership, MembershipError};
@@ -27,19 +27,19 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use std::sync::Arc;
 use tonic::{Request, Response, Status, Streaming};
 
-/// What the peers' port needs of a server.
+/// The gRPC service on the peer port.
 pub(crate) struct PeerService {
     pub membership: Membership,
     pub peer: Peer,
     pub incoming: Arc<Incoming>,
-    pub lines: LeaderStreams,
+    pub leader_streams: LeaderStreams,
 }
 
 impl PeerService {
     pub(crate) fn into_server(self) -> PeerServer<Self> {
         PeerServer::new(self)
-            .max_decoding_message_size(MESSAGE)
-            .max_encoding_message_size(MESSAGE)
+            .max_decoding_message_size(MAX_MESSAGE)
+            .max_encoding_message_size(MAX_MESSAGE)
     }
 
     fn check<T>(&self, request: &Request<T>) -> Result<Caller, Status> {
@@ -70,7 +70,7 @@ impl PeerService {
         Ok(caller)
     }
 
-    /// Reads a message of a caller that may speak.
+    /// Authenticates a request and decodes its message.
     fn read<T: Wire>(&self, request: Request<Frame>) -> Result<T, Status> {
         self.check(&request)?;
         decode(&request.into_inner().body).map_err(|error| malformed(&error))
@@ -121,9 +121,9 @@ fn decode<T: Wire>(body: &[u8]) -> Result<T, RecordError> {
     caravel_host::blocking_if_large(body.len(), || wire::decode(body))
 }
 
-/// What whoever leads says must be in this server's log or state. What this release does not know of it is never left out:
-/// it stops this server.
-fn followed<T: Wire>(peer: &Peer, body: &[u8]) -> Result<T, RecordError> {
+/// Decodes a message from the leader. A version that this release does not know halts this server, because skipping a
+/// part of the log or of a snapshot would make its state diverge.
+fn decode_from_leader<T: Wire>(peer: &Peer, body: &[u8]) -> Result<T, RecordError> {
     decode(body).inspect_err(|error: &RecordError| {
         if error.is_newer() {
             peer.halt(error);
@@ -138,7 +138,7 @@ fn refused(error: PartError) -> Status {
     }
 }
 
-fn changed(error: &MembershipError) -> Status {
+fn membership_status(error: &MembershipError) -> Status {
     match error {
         MembershipError::NotLeader | MembershipError::Unreached(_) => {
             Status::unavailable(error.to_string())
@@ -146,7 +146,7 @@ fn changed(error: &MembershipError) -> Status {
         MembershipError::Refused(_) | MembershipError::Roster(_) => {
             Status::failed_precondition(error.to_string())
         }
-        // What this means is said where it is shown.
+        // Only the cause is sent. The caller adds that the outcome is unknown.
         MembershipError::Unsettled(why) => Status::aborted(why.as_str()),
     }
 }
@@ -155,10 +155,10 @@ fn changed(error: &MembershipError) -> Status {
 impl PeerRpc for PeerService {
     async fn append(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         self.check_leader(&request)?;
-        let request = followed(&self.peer, &request.into_inner().body);
+        let request = decode_from_leader(&self.peer, &request.into_inner().body);
         let request = request.map_err(|error| malformed(&error))?;
-        let answer = self.peer.append(request).await;
-        Ok(self.frame(&answer.map_err(|error| stopped(&error))?))
+        let response = self.peer.append(request).await;
+        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
     }
 
     type AppendsStream = BoxStream<'static, Result<Frame, Status>>;
@@ -169,15 +169,15 @@ impl PeerRpc for PeerService {
     ) -> Result<Response<Self::AppendsStream>, Status> {
         let caller = self.check_leader(&request)?;
         let peer = self.peer.clone();
-        let line = Arc::new(self.lines.from(caller.from));
-        let ended = line.clone();
-        // A broken stream or a message that cannot be read ends the appends; the leader begins anew.
+        let leader_stream = Arc::new(self.leader_streams.from(caller.from));
+        let ended = leader_stream.clone();
+        // A broken stream or an undecodable message ends the appends, and the leader opens a new stream.
         let requests = request
             .into_inner()
             .map(move |message| {
                 let read = message
                     .ok()
-                    .and_then(|frame| followed(&peer, &frame.body).ok());
+                    .and_then(|frame| decode_from_leader(&peer, &frame.body).ok());
                 if read.is_none() {
                     tracing::debug!(from = caller.from, "a replication stream was interrupted");
                 }
@@ -190,30 +190,30 @@ impl PeerRpc for PeerService {
             .take_while(|read: &Option<AppendEntriesRequest<TypeConfig>>| ready(read.is_some()))
             .filter_map(ready);
         let peer = self.peer.clone();
-        let answers = self.peer.appends(requests).map(move |answer| {
-            let answer = answer.map_err(|error| stopped(&error))?;
-            if answer.is_err() {
-                // A refusal is the last answer.
-                line.end();
+        let responses = self.peer.appends(requests).map(move |response| {
+            let response = response.map_err(|error| stopped(&error))?;
+            if response.is_err() {
+                // A rejection ends the stream normally.
+                leader_stream.end();
             }
             Ok(Frame {
-                body: wire::encode(&answer),
+                body: wire::encode(&response),
                 full: peer.is_full(),
             })
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(responses.boxed()))
     }
 
     async fn vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         let request: VoteRequest<TypeConfig> = self.read(request)?;
-        let answer = self.peer.vote(request).await;
-        Ok(self.frame(&answer.map_err(|error| stopped(&error))?))
+        let response = self.peer.vote(request).await;
+        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
     }
 
     async fn pre_vote(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         let request: VoteRequest<TypeConfig> = self.read(request)?;
-        let answer = self.peer.pre_vote(request).await;
-        Ok(self.frame(&answer.map_err(|error| stopped(&error))?))
+        let response = self.peer.pre_vote(request).await;
+        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
     }
 
     async fn snapshot_progress(
@@ -230,7 +230,7 @@ impl PeerRpc for PeerService {
         request: Request<Streaming<SnapshotPart>>,
     ) -> Result<Response<Frame>, Status> {
         let caller = self.check_leader(&request)?;
-        let line = self.lines.from(caller.from);
+        let leader_stream = self.leader_streams.from(caller.from);
         let mut parts = request.into_inner();
         let Some(SnapshotPart {
             part: Some(Part::Begin(begin)),
@@ -240,7 +240,7 @@ impl PeerRpc for PeerService {
                 "a snapshot must begin with its header",
             ));
         };
-        let head = followed(&self.peer, &begin.head);
+        let head = decode_from_leader(&self.peer, &begin.head);
         let head: SnapshotHead = head.map_err(|error| malformed(&error))?;
         let current = self.membership.store().snapshot();
         let transfer = self
@@ -254,10 +254,10 @@ impl PeerRpc for PeerService {
             meta: head.meta,
             snapshot: image,
         };
-        let answer = self.peer.snapshot(head.vote, snapshot).await;
-        line.end();
+        let response = self.peer.snapshot(head.vote, snapshot).await;
+        leader_stream.end();
         tracing::info!("a snapshot was installed");
-        Ok(self.frame(&answer.map_err(|error| stopped(&error))?))
+        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
     }
 
     type StateStream = BoxStream<'static, Result<SnapshotPart, Status>>;
@@ -282,8 +282,8 @@ impl PeerRpc for PeerService {
 
     async fn transfer_leader(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
         let request: TransferLeaderRequest<TypeConfig> = self.read(request)?;
-        let answer = self.peer.transfer_leader(request).await;
-        Ok(self.frame(&answer.map_err(|error| stopped(&error))?))
+        let response = self.peer.transfer_leader(request).await;
+        Ok(self.frame(&response.map_err(|error| stopped(&error))?))
     }
 
     async fn propose(&self, request: Request<Frame>) -> Result<Response<Frame>, Status> {
@@ -393,24 +393,25 @@ impl PeerRpc for PeerService {
         request: Request<AdmitRequest>,
     ) -> Result<Response<AdmitResponse>, Status> {
         let caller = self.check(&request)?;
-        let asked = request.into_inner();
-        // Who speaks for another was asked by it, and takes this server to lead.
-        let on_behalf = asked.id != caller.from;
+        let admit_request = request.into_inner();
+        // A server that asks on behalf of another is forwarding the request to the leader, so it is not forwarded
+        // again.
+        let on_behalf = admit_request.id != caller.from;
         let member = Member {
-            id: asked.id,
-            name: asked.name,
-            peer_address: asked.peer_address,
-            api_url: asked.api_url,
-            incarnation: asked.incarnation,
+            id: admit_request.id,
+            name: admit_request.name,
+            peer_address: admit_request.peer_address,
+            api_url: admit_request.api_url,
+            incarnation: admit_request.incarnation,
             removed: false,
-            supports: asked.supports,
+            supports: admit_request.supports,
         };
         let admission = if on_behalf {
             self.membership.here().admit(&member).await
         } else {
             self.membership.admit(member).await
         };
-        let admission = admission.map_err(|error| changed(&error))?;
+        let admission = admission.map_err(|error| membership_status(&error))?;
         Ok(Response::new(AdmitResponse {
             voter: admission.voter,
         }))
@@ -432,7 +433,7 @@ impl PeerRpc for PeerService {
                 ));
             }
         };
-        let leader = done.map_err(|error| changed(&error))?;
+        let leader = done.map_err(|error| membership_status(&error))?;
         Ok(Response::new(ChangeResponse { leader }))
     }
 }
@@ -450,7 +451,7 @@ mod tests {
     use std::time::Duration;
     use tokio::time::timeout;
 
-    /// A release of after this one leads, and sends an entry of a version that this one does not know.
+    /// The leader runs a later release, and sends an entry of an unknown version.
     #[tokio::test]
     async fn an_entry_of_a_later_release_stops_this_server() {
         let store = Store::memory().await.unwrap();
@@ -471,13 +472,13 @@ mod tests {
             }],
         };
         let mut body = wire::encode(&request);
-        assert!(followed::<AppendEntriesRequest<TypeConfig>>(&peer, &body).is_ok());
+        assert!(decode_from_leader::<AppendEntriesRequest<TypeConfig>>(&peer, &body).is_ok());
         assert!(store.status().healthy);
         // A log id, a kind, an epoch and the level come after the entry's version.
         let version = body.len() - (24 + 1 + 16 + 4) - 1;
         assert_eq!(body[version], 2);
         body[version] = 3;
-        let refused = followed::<AppendEntriesRequest<TypeConfig>>(&peer, &body);
+        let refused = decode_from_leader::<AppendEntriesRequest<TypeConfig>>(&peer, &body);
         assert!(matches!(refused, Err(RecordError::Version(3))));
         let why = timeout(Duration::from_secs(5), store.failure()).await;
         let why = why.unwrap();

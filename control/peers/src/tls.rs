@@ -1,4 +1,5 @@
-//! What a server shows its peers, and whom it believes: certificates of the cluster's CA made for servers only.
+//! Mutual TLS between servers. Each presents a certificate of the cluster's CA that names its server ID, and accepts
+//! only such certificates.
 
 use caravel_auth::authority::{PEER_GROUP, PEER_PREFIX, peer_name};
 use caravel_auth::certificate::parse_pem;
@@ -11,7 +12,7 @@ use rustls::{CertificateError, RootCertStore};
 use std::sync::Arc;
 use tonic::transport::{ClientTlsConfig, Endpoint, Identity};
 
-/// A server's certificate for its peers, all PEM.
+/// A server's peer certificate, its key and the trusted CAs, all in PEM.
 #[derive(Clone)]
 pub struct PeerTls {
     /// The trusted CAs; the first one signed the certificate.
@@ -21,7 +22,7 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Makes `endpoint` speak with server `id` and nobody else.
+    /// Configures `endpoint` for mutual TLS with server `id`. Any other certificate is refused.
     pub(crate) fn towards(
         &self,
         id: u64,
@@ -56,7 +57,8 @@ fn only_server(
     }))
 }
 
-/// A server without the date may be refused for its old certificate. The other's proves a later time, by which it gets a new one.
+/// Learns the time from a peer's verified certificate if this machine's clock is unset. Peers may refuse this server's
+/// old certificate, and it needs a later time to issue a new one.
 fn learn_time(verified: &[u8]) {
     if signing_time::is_impossible(caravel_api::clock::machine())
         && let Some(validity) = Validity::of_der(verified)
@@ -66,7 +68,7 @@ fn learn_time(verified: &[u8]) {
     }
 }
 
-/// The number of the server that a certificate (DER) was made for; none if it was made for somebody else.
+/// Returns the ID of the server that a certificate (DER) was issued to, or `None` if it is not a server's.
 pub(crate) fn server_of(certificate: &[u8]) -> Option<u64> {
     let (_, certificate) = x509_parser::parse_x509_certificate(certificate).ok()?;
     let subject = certificate.subject();
@@ -91,7 +93,7 @@ mod tests {
         let of = |pem: &str| server_of(&parse_pem(pem)[0]);
         assert_eq!(of(&authority.issue_peer(7).unwrap().cert_pem), Some(7));
         assert_eq!(of(&authority.issue_admin().unwrap().cert_pem), None);
-        // A user who is named like a server is in no server's group.
+        // A user can be named like a server, but is not in the servers' group.
         let liar = authority.issue_client("caravel:server:7", None).unwrap();
         assert_eq!(of(&liar.cert_pem), None);
         assert_eq!(server_of(b"nothing"), None);
@@ -101,7 +103,7 @@ mod tests {
     fn a_server_speaks_with_servers_only() {
         let authority = Authority::create(DEFAULT_ISSUER).unwrap();
         let (_, request) = signing_request("server").unwrap();
-        // As the first release signed it for who had a node's join token.
+        // The first release signed such a certificate for any holder of a node's join token.
         let node = authority
             .sign_node_server(&peer_name(7), &request, &[], NotBefore::Recent)
             .unwrap();

@@ -34,12 +34,12 @@ struct Server {
 }
 
 impl Server {
-    /// `id` 1 begins the cluster; others wait to be admitted.
+    /// Server 1 bootstraps the cluster. The others wait to be admitted.
     async fn start(authority: &Authority, id: u64, cluster: Option<u128>) -> Server {
         Server::supporting(authority, id, cluster, Level::HIGHEST).await
     }
 
-    /// One that plays an older release.
+    /// Starts a server that supports the levels up to `supports`, to imitate an older release.
     async fn supporting(
         authority: &Authority,
         id: u64,
@@ -135,7 +135,7 @@ async fn three(authority: &Authority) -> Vec<Server> {
         let id = roster::invite(&servers[0].store, "x").await.unwrap();
         assert_eq!(id, expected);
         let server = Server::start(authority, id, Some(me.cluster)).await;
-        // Any server takes the request; the second one must hand it on.
+        // Any server takes the request. The second server must forward it to the leader.
         let by = servers.last().unwrap().target();
         let answer = server.transport.admit(&by, server.request()).await.unwrap();
         assert!(answer.voter);
@@ -300,10 +300,10 @@ async fn strangers_and_refilled_disks_are_refused() {
     let servers = three(&authority).await;
     let cluster = servers[0].store.identity().cluster;
     let to = servers[0].target();
-    // Another cluster's authority.
+    // A certificate of another cluster's CA.
     let stranger = Server::start(&Authority::create("other").unwrap(), 2, Some(cluster)).await;
     assert!(stranger.transport.keys(&to).await.is_err());
-    // A certificate of the cluster that is no server's.
+    // A certificate of this cluster that is not a server's.
     let user = authority.issue_admin().unwrap();
     let outsider = GrpcTransport::new();
     let tls = PeerTls {
@@ -314,7 +314,7 @@ async fn strangers_and_refilled_disks_are_refused() {
     outsider.speak_as(servers[1].store.identity(), tls);
     let refused = outsider.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("not a server's"), "{refused}");
-    // A server's own certificate on a disk that was wiped and filled anew, and one under another's number.
+    // A server's own certificate with a wiped and recreated disk, and then with another server's ID.
     let wiped = Server::start(&authority, 2, Some(cluster)).await;
     let refused = wiped.transport.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("a different disk"), "{refused}");
@@ -330,10 +330,10 @@ async fn strangers_and_refilled_disks_are_refused() {
     liar.speak_as(lies, tls);
     let refused = liar.keys(&to).await.unwrap_err();
     assert!(refused.message().contains("server 2's"), "{refused}");
-    // Who may speak does get the keys.
+    // An authenticated server gets the keys.
     let (keys, current) = servers[1].transport.keys(&to).await.unwrap();
     assert_eq!((keys.len(), current), (1, 1));
-    // And hands over new ones, whole or not at all.
+    // It can also send new keys, but cannot replace an existing one.
     servers[1]
         .transport
         .hold_key(&to, 2, [7; 32])
@@ -378,7 +378,7 @@ async fn the_level_rises_by_what_servers_say_and_an_older_one_is_not_admitted() 
     let id = roster::invite(&servers[0].store, "old").await.unwrap();
     let old = Server::supporting(&authority, id, Some(cluster), Level::FIRST).await;
     for supports in [1, 0] {
-        // 0: a release that does not know of levels says nothing.
+        // A release from before levels reports 0.
         let request = AdmitRequest {
             supports,
             ..old.request()
@@ -392,7 +392,8 @@ async fn the_level_rises_by_what_servers_say_and_an_older_one_is_not_admitted() 
         assert_eq!(refused.message(), expected);
     }
     assert_eq!(servers[0].store.members().list().len(), 3);
-    // One that says more than it can stops at the first entry that it does not know, be it admitted before or not.
+    // A server that overstates its level stops at the first entry that it cannot read, whether or not it was admitted
+    // by then.
     let request = AdmitRequest {
         supports: Level::HIGHEST.0,
         ..old.request()
@@ -406,7 +407,8 @@ async fn the_level_rises_by_what_servers_say_and_an_older_one_is_not_admitted() 
     assert!(why.contains("supports levels up to 1"), "{why}");
 }
 
-/// A way to `to` that breaks once, when `most` bytes went along it. How many went since, too.
+/// Starts a proxy to `to` that breaks its connection once, after `most` bytes. Returns its address and a count of the
+/// bytes sent.
 async fn breaks_once(to: String, most: usize) -> (String, Arc<AtomicUsize>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -471,7 +473,7 @@ async fn a_snapshot_goes_on_where_its_connection_broke() {
         .snapshot(&target, vote, snapshot, RPCOption::new(WITHIN))
         .await;
     answer.unwrap();
-    // What was on its way when it broke is sent again, and no more.
+    // Only the data that was in flight when the connection broke is sent again.
     let sent = sent.load(Ordering::Relaxed);
     let all = OBJECTS * SIZE;
     assert!(
@@ -480,7 +482,7 @@ async fn a_snapshot_goes_on_where_its_connection_broke() {
     );
 }
 
-/// A way to `to` whose first connection is accepted and never spoken on, as where packets are lost from then on.
+/// Starts a proxy to `to` that accepts its first connection and never responds on it, as if packets were lost.
 async fn silent_once(to: String) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -497,7 +499,7 @@ async fn silent_once(to: String) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_that_was_half_made_when_the_way_broke_is_left() {
+async fn a_connection_that_goes_silent_during_its_handshake_is_replaced() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let servers = three(&authority).await;
     let to = Target {
