@@ -1,7 +1,7 @@
-//! The decision: which node, or why none. Pure.
+//! Filters and scores nodes for one pod, or reports why none is feasible. Pure.
 //!
-//! Upstream: `pkg/scheduler/schedule_one.go`. In large clusters only part of the nodes is looked at, starting each time
-//! where the last look ended.
+//! Upstream: `pkg/scheduler/schedule_one.go`. In large clusters only some of the nodes are evaluated, and each search
+//! starts where the previous one stopped.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -11,22 +11,22 @@ use crate::cache::pod::PodView;
 use crate::config::profile::Profile;
 use crate::plugins::{Filter, Plugin, Verdict};
 
-/// Below this many nodes all are looked at (upstream's `minFeasibleNodesToFind`).
-const FEW: usize = 100;
+/// In a cluster with fewer nodes, all are evaluated (upstream's `minFeasibleNodesToFind`).
+const MIN_FEASIBLE_NODES: usize = 100;
 
-/// Stands for a plugin's name where an extender refused.
+/// The plugin name that is reported when an extender rejects a node.
 pub const EXTENDER: &str = "Extender";
 
-/// Why one node does not fit; `helpless` as in [`Verdict`].
+/// Why a filter rejected one node. See [`Verdict`] for `unresolvable`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unfit {
     pub plugin: &'static str,
     pub reasons: Vec<Cow<'static, str>>,
-    pub helpless: bool,
+    pub unresolvable: bool,
 }
 
 impl Unfit {
-    pub fn by_extender(reason: Option<String>, helpless: bool) -> Unfit {
+    pub fn by_extender(reason: Option<String>, unresolvable: bool) -> Unfit {
         let reason = reason.map_or(
             "node(s) were not accepted by an extender".into(),
             Cow::Owned,
@@ -34,7 +34,7 @@ impl Unfit {
         Unfit {
             plugin: EXTENDER,
             reasons: vec![reason],
-            helpless,
+            unresolvable,
         }
     }
 }
@@ -42,13 +42,13 @@ impl Unfit {
 /// The filter results and scores of the extenders, by node.
 #[derive(Debug, Default)]
 pub struct ExtenderResult {
-    /// The nodes they accept.
+    /// The nodes that the extenders accept, with their summed scores.
     pub scores: HashMap<String, i64>,
     pub refused: HashMap<String, Unfit>,
 }
 
 impl ExtenderResult {
-    fn judge(&self, node: &str) -> Option<Unfit> {
+    fn evaluate(&self, node: &str) -> Option<Unfit> {
         let refusal = || {
             self.refused
                 .get(node)
@@ -62,23 +62,23 @@ impl ExtenderResult {
 /// The nodes that passed all filters; at least one.
 pub struct FeasibleNodes<'a> {
     pub nodes: Vec<&'a NodeView>,
-    /// Nodes looked at: the next look begins after them.
-    pub looked_at: usize,
+    /// The number of nodes that were evaluated. The next search starts after them.
+    pub evaluated: usize,
 }
 
-/// Why there is no node for the pod.
+/// Why no node is feasible for the pod (upstream's `FitError`).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Refusal {
-    /// How many nodes there are.
+    /// The number of nodes in the cluster.
     pub nodes: usize,
-    /// Said of the pod as a whole, before any node was asked.
+    /// A reason that applies to the pod as a whole, found before any node was evaluated.
     pub whole: Option<Cow<'static, str>>,
     pub verdicts: BTreeMap<String, Unfit>,
-    /// Nodes left out beforehand.
+    /// The number of nodes that were skipped because the pod's node affinity names others.
     pub left_out: usize,
 }
 
-/// The filters that have something to say about a pod.
+/// The filters that apply to one pod, prepared for it.
 pub struct Filters<'a>(Vec<(&'static Plugin, Filter<'a>)>);
 
 impl<'a> Filters<'a> {
@@ -92,30 +92,34 @@ impl<'a> Filters<'a> {
             .iter()
             .filter_map(move |(plugin, filter)| match filter(node) {
                 Verdict::Fits => None,
-                Verdict::Unfit { reasons, helpless } => Some((
+                Verdict::Unfit {
+                    reasons,
+                    unresolvable,
+                } => Some((
                     *plugin,
                     Unfit {
                         plugin: plugin.name,
                         reasons,
-                        helpless,
+                        unresolvable,
                     },
                 )),
             })
     }
 
-    /// The first refusal of a node.
-    pub fn judge(&self, node: &NodeView) -> Option<Unfit> {
+    /// Returns the first filter's rejection of the node, or `None` if it passes all of them.
+    pub fn evaluate(&self, node: &NodeView) -> Option<Unfit> {
         self.refusals(node).next().map(|(_, unfit)| unfit)
     }
 }
 
-/// Finds enough nodes that fit. Begins at the pod's nominated node, or else at `start`, which turns from pod to pod.
+/// Evaluates nodes until enough are feasible. It starts at the pod's nominated node, or else at `start`, which rotates
+/// from pod to pod.
 pub fn search<'a>(
     profile: &Profile,
     pod: &PodView,
     cluster: &'a Cluster,
     start: usize,
-    opinion: Option<&ExtenderResult>,
+    extender_result: Option<&ExtenderResult>,
 ) -> Result<FeasibleNodes<'a>, Refusal> {
     let mut refusal = Refusal {
         nodes: cluster.nodes().len(),
@@ -162,9 +166,9 @@ pub fn search<'a>(
         .limit_nodes((first..count).chain(0..first).map(candidate))
     {
         let unfit = filters
-            .judge(node)
-            .or_else(|| filters.judge(&cluster.with_promised(node, pod)?))
-            .or_else(|| opinion?.judge(&node.name));
+            .evaluate(node)
+            .or_else(|| filters.evaluate(&cluster.with_nominated(node, pod)?))
+            .or_else(|| extender_result?.evaluate(&node.name));
         match unfit {
             None => nodes.push(node),
             Some(unfit) => refused.push((&node.name, unfit)),
@@ -181,30 +185,31 @@ pub fn search<'a>(
         return Err(refusal);
     }
     Ok(FeasibleNodes {
-        looked_at: nodes.len() + refused.len(),
+        evaluated: nodes.len() + refused.len(),
         nodes,
     })
 }
 
-/// How many fitting nodes are enough; a percentage of 0 is upstream's adaptive one.
+/// The number of feasible nodes at which the search stops. A percentage of 0 selects upstream's adaptive one.
 fn enough(nodes: usize, percentage: usize) -> usize {
-    if nodes < FEW {
+    if nodes < MIN_FEASIBLE_NODES {
         return nodes.max(1);
     }
     let percentage = match percentage {
         0 => 50usize.saturating_sub(nodes / 125).max(5),
         given => given,
     };
-    (nodes * percentage / 100).max(FEW)
+    (nodes * percentage / 100).max(MIN_FEASIBLE_NODES)
 }
 
-/// The nominated node if it fits, else the one with the highest score; `pick` chooses one of so many equals.
+/// Returns the nominated node if it is feasible, and otherwise the one with the highest score. `pick` breaks ties:
+/// given their number, it returns an index.
 pub fn best<'a>(
     profile: &Profile,
     pod: &'a PodView,
     cluster: &'a Cluster,
     fitting: &[&'a NodeView],
-    opinion: Option<&ExtenderResult>,
+    extender_result: Option<&ExtenderResult>,
     pick: &mut dyn FnMut(usize) -> usize,
 ) -> &'a NodeView {
     let nominated = cluster.nomination(&pod.name);
@@ -214,7 +219,7 @@ pub fn best<'a>(
     {
         return node;
     }
-    let extended = |node: &NodeView| opinion?.scores.get(&node.name).copied();
+    let extended = |node: &NodeView| extender_result?.scores.get(&node.name).copied();
     let mut totals: Vec<i64> = fitting
         .iter()
         .map(|node| extended(node).unwrap_or(0))

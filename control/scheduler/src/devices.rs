@@ -1,4 +1,8 @@
-//! Dynamic resource allocation: what a pod's ResourceClaims need of a node, and which devices they would get there. Pure.
+//! Dynamic resource allocation (DRA): whether a node can satisfy a pod's ResourceClaims, and with which devices. Pure.
+//!
+//! Each scheduling attempt reads the pod's claims into a [`Demand`]. The filter evaluates that on each node, and
+//! remembers the devices that the search has *picked* there. The picks on the chosen node become *grants*: the
+//! allocations and reservations that are written before the pod is bound.
 //!
 //! Upstream: `pkg/scheduler/framework/plugins/dynamicresources`.
 
@@ -38,7 +42,7 @@ use search::{Effort, Pick, Stop};
 
 pub const PLUGIN: &str = "DynamicResources";
 
-/// A pod's claims, looked up when a node is sought.
+/// The device requirements of a pod, read for each scheduling attempt.
 #[derive(Clone, Debug, Default)]
 pub struct Devices {
     /// Why no node can take the pod.
@@ -48,7 +52,7 @@ pub struct Devices {
     pub demand: Option<Arc<Demand>>,
 }
 
-/// Views are compared before their devices are looked up.
+/// Always equal, because pod views are compared before their devices are read.
 impl PartialEq for Devices {
     fn eq(&self, _: &Devices) -> bool {
         true
@@ -68,7 +72,7 @@ pub struct Demand {
 #[derive(Debug)]
 struct Allocated {
     claim: Arc<ResourceClaim>,
-    /// `None` for every node.
+    /// The nodes on which the allocation is available, or `None` for every node.
     nodes: Option<Arc<[NodeTerm]>>,
     /// Its binding conditions have failed or timed out.
     has_failed: bool,
@@ -85,16 +89,16 @@ struct Plan {
 #[derive(Debug, Default)]
 struct Progress {
     effort: Effort,
-    /// By the extended resources that a node does not advertise.
+    /// The plans, by the set of extended resources that a node does not advertise itself.
     plans: HashMap<Vec<String>, Arc<Plan>>,
     nodes: HashMap<String, (Arc<Plan>, Vec<Pick>)>,
-    /// Allocated claims that kept the pod off a node, by index.
+    /// The indexes of the allocated claims that made a node infeasible.
     unavailable: BTreeSet<usize>,
     error: Option<String>,
 }
 
 impl Devices {
-    /// `is_pending`: is another pod's allocation for this claim being written?
+    /// Reads the pod's claims. `is_pending` says whether another pod's allocation of a claim is being written.
     pub fn read(
         pod: &Arc<Pod>,
         requests: &Amounts,
@@ -118,7 +122,8 @@ impl Devices {
         }
     }
 
-    /// Does the pod get this resource from a claim, on a node that advertises this?
+    /// Whether the pod gets `resource` from a DeviceClass, because a node with this `allocatable` does not advertise
+    /// it.
     pub fn provide(&self, resource: &str, allocatable: &Amounts) -> bool {
         self.classes.contains_key(resource) && allocatable.get(resource) == 0
     }
@@ -129,7 +134,7 @@ impl Devices {
         }
     }
 
-    /// The error of a selector, once nodes have been judged.
+    /// The error of a CEL selector, if one failed while nodes were evaluated.
     pub fn error(&self) -> Option<String> {
         self.demand.as_ref()?.found.lock().error.clone()
     }
@@ -177,13 +182,13 @@ impl Demand {
             wanted,
             rules: rules
                 .collect::<Result<_, _>>()
-                .map_err(|it| it.to_string())?,
+                .map_err(|error| error.to_string())?,
             found: Mutex::default(),
         })
     }
 
-    /// The error is the reason why the node does not fit.
-    pub fn judge(
+    /// Searches for devices on the node, and remembers them. The error is the reason why the node is infeasible.
+    pub fn evaluate(
         &self,
         node: Location<'_>,
         allocatable: &Amounts,
@@ -196,9 +201,9 @@ impl Demand {
         if found.nodes.contains_key(node.name) {
             return Ok(());
         }
-        let is_usable = |it: &Allocated| {
-            !it.has_failed
-                && it
+        let is_usable = |allocated: &Allocated| {
+            !allocated.has_failed
+                && allocated
                     .nodes
                     .as_ref()
                     .is_none_or(|terms| pool::selects(terms, node))
@@ -243,7 +248,7 @@ impl Demand {
             let class = |name: &str| {
                 classes
                     .values()
-                    .find(|it| name_of(&***it).name == name)
+                    .find(|class| name_of(&***class).name == name)
                     .cloned()
             };
             wanted.push(Arc::new(ClaimRequests::with_classes(claim.into(), &class)?));
@@ -253,32 +258,35 @@ impl Demand {
         Ok(plan)
     }
 
-    /// Higher where the pod gets earlier alternatives of `firstAvailable`.
+    /// Scores a node higher if the pod gets earlier alternatives of `firstAvailable` there.
     pub fn score(&self, node: &str) -> i64 {
         let found = self.found.lock();
         let Some((plan, picks)) = found.nodes.get(node) else {
             return 0;
         };
-        let chosen: BTreeSet<_> = picks.iter().map(|it| (it.claim, it.request)).collect();
+        let chosen: BTreeSet<_> = picks
+            .iter()
+            .map(|pick| (pick.claim, pick.request))
+            .collect();
         let score = |(claim, (request, choice)): (usize, (usize, usize))| {
             plan.wanted[claim].requests[request][choice].score
         };
         chosen.into_iter().map(score).sum()
     }
 
-    /// What the pod gets on a node that was judged to fit.
+    /// Returns the allocations that the pod gets on a node that has passed `evaluate`.
     pub(crate) fn grants(&self, node: &str) -> Option<Grants> {
         let found = self.found.lock();
         let (plan, picks) = found.nodes.get(node)?;
-        let old = self.allocated.iter().filter_map(|it| {
+        let old = self.allocated.iter().filter_map(|allocated| {
             Some(Grant {
-                allocation: claims::allocation(&it.claim)?.clone(),
-                claim: it.claim.clone(),
+                allocation: claims::allocation(&allocated.claim)?.clone(),
+                claim: allocated.claim.clone(),
                 is_new: false,
             })
         });
         let new = plan.wanted.iter().enumerate().map(|(index, wanted)| {
-            let own: Vec<&Pick> = picks.iter().filter(|it| it.claim == index).collect();
+            let own: Vec<&Pick> = picks.iter().filter(|pick| pick.claim == index).collect();
             Grant {
                 claim: wanted.claim.clone(),
                 allocation: result::allocation(wanted, &own, node),
@@ -292,10 +300,15 @@ impl Demand {
         })
     }
 
-    /// The allocated claims that kept the pod off a node, and those that an earlier attempt has left reserved for it.
+    /// The allocated claims that made a node infeasible, and those that an earlier attempt has left reserved for the
+    /// pod.
     pub(crate) fn unavailable(&self) -> Vec<Arc<ResourceClaim>> {
         let (found, uid) = (self.found.lock(), self.pod.metadata.uid());
-        let all = self.allocated.iter().map(|it| &it.claim).enumerate();
+        let all = self
+            .allocated
+            .iter()
+            .map(|allocated| &allocated.claim)
+            .enumerate();
         all.filter(|(index, claim)| {
             found.unavailable.contains(index) || claims::is_reserved_for(claim, uid)
         })
@@ -304,7 +317,7 @@ impl Demand {
     }
 }
 
-/// In the pod's order, and each once.
+/// Returns the pod's ResourceClaims in the order of its spec, without duplicates.
 fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, String> {
     let (own, generated) = (name_of(pod), claims::generated_names(pod));
     let mut all = BTreeMap::new();
@@ -319,7 +332,7 @@ fn claims_of(pod: &Pod, objects: &Snapshot) -> Result<Vec<Arc<ResourceClaim>>, S
             (None, None) => return Err(format!("pod \"{own}\": ResourceClaim not created yet")),
         };
         let claim = objects.get::<ResourceClaim>(&ObjectName::new(own.namespace.clone(), name));
-        let claim = claim.map_err(|it| it.to_string())?;
+        let claim = claim.map_err(|error| error.to_string())?;
         let claim =
             claim.ok_or_else(|| format!("resourceclaim.resource.k8s.io {name:?} not found"))?;
         if claim.metadata.deletion_timestamp.is_some() {

@@ -1,10 +1,11 @@
-//! A refusal in words, exactly as upstream's (`framework.FitError`): people and tools search for them.
+//! Formats the message for an unschedulable pod exactly as upstream's `framework.FitError`, because
+//! people and tools search for that text.
 
 use std::collections::BTreeMap;
 
 use crate::decide::Refusal;
 
-/// What is said when there is no node at all.
+/// The message for a cluster without nodes.
 pub const NO_NODES: &str = "no nodes available to schedule pods";
 
 /// `0/3 nodes are available: 1 Insufficient cpu, 2 node(s) were unschedulable. preemption: ...`
@@ -36,7 +37,7 @@ pub fn explain(refusal: &Refusal, preemption: &str) -> String {
     message
 }
 
-/// ` 1 this, 2 that.`, sorted as text.
+/// Formats reasons with their counts, sorted as text: ` 1 this, 2 that.`
 pub fn counted(reasons: &BTreeMap<impl std::fmt::Display, usize>) -> String {
     let mut parts: Vec<String> = reasons
         .iter()

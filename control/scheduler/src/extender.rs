@@ -18,7 +18,7 @@ use wire::{field, items, members, text};
 /// Extenders score from 0 to 10, plugins from 0 to 100.
 const SCALE: i64 = 10;
 
-/// An empty verb is not called.
+/// One configured extender. A verb that is empty is not called.
 #[derive(Clone, Debug)]
 pub struct Extender {
     pub client: reqwest::Client,
@@ -28,17 +28,20 @@ pub struct Extender {
     pub preempt_verb: String,
     pub bind_verb: String,
     pub weight: i64,
-    /// It is sent names instead of whole objects.
+    /// `nodeCacheCapable`: the extender is sent names instead of whole objects.
     pub has_cache: bool,
     pub ignorable: bool,
-    /// It is asked only about pods that use one of these; about all if there is none.
+    /// `managedResources`: the extender is called only for pods that use one of these, or for all
+    /// pods if the list is empty.
     pub resources: Vec<String>,
 }
 
-/// By node: the victims' uids, and how many of them violate a budget.
+/// Preemption candidates by node: the victims' UIDs, and how many of them violate a
+/// PodDisruptionBudget.
 pub type Proposal = BTreeMap<String, (Vec<String>, usize)>;
 
-/// Has each extender filter what the one before it left, then adds up their scores.
+/// Calls each extender's filter with the nodes that the previous one accepted, and then sums their
+/// scores.
 pub async fn rank(
     extenders: &[Extender],
     pod: &Pod,
@@ -51,14 +54,14 @@ pub async fn rank(
         if extender.filter_verb.is_empty() || nodes.is_empty() {
             continue;
         }
-        let answer = extender
+        let reply = extender
             .call(
                 &extender.filter_verb,
                 extender.arguments(pod, &nodes, objects),
             )
             .await;
-        if let Some(answer) = extender.unless_ignorable(answer)? {
-            refused.extend(refusals(&answer, &nodes));
+        if let Some(reply) = extender.unless_ignorable(reply)? {
+            refused.extend(refusals(&reply, &nodes));
             nodes.retain(|node| !refused.contains_key(node));
         }
     }
@@ -67,15 +70,15 @@ pub async fn rank(
         if extender.prioritize_verb.is_empty() || nodes.len() < 2 {
             continue;
         }
-        let answer = extender
+        let reply = extender
             .call(
                 &extender.prioritize_verb,
                 extender.arguments(pod, &nodes, objects),
             )
             .await;
-        let answer =
-            answer.inspect_err(|error| tracing::warn!(error, "an extender's scores are ignored"));
-        for host in answer.iter().flat_map(items) {
+        let reply =
+            reply.inspect_err(|error| tracing::warn!(error, "an extender's scores are ignored"));
+        for host in reply.iter().flat_map(items) {
             if let Some(total) = scores.get_mut(text(host, "Host")) {
                 let score = field(host, "Score").as_i64().unwrap_or(0);
                 *total = total.saturating_add(score.saturating_mul(extender.weight * SCALE));
@@ -85,15 +88,15 @@ pub async fn rank(
     Ok(ExtenderResult { scores, refused })
 }
 
-/// The offered nodes that a filter's answer does not keep.
-fn refusals(answer: &Value, offered: &[String]) -> Vec<(String, Unfit)> {
-    let names = items(field(answer, "NodeNames")).filter_map(Value::as_str);
+/// Returns the offered nodes that a filter's response does not keep, with their reasons.
+fn refusals(reply: &Value, offered: &[String]) -> Vec<(String, Unfit)> {
+    let names = items(field(reply, "NodeNames")).filter_map(Value::as_str);
     let objects =
-        items(field(field(answer, "Nodes"), "items")).map(|node| text(&node["metadata"], "name"));
+        items(field(field(reply, "Nodes"), "items")).map(|node| text(&node["metadata"], "name"));
     let kept: std::collections::HashSet<&str> = names.chain(objects).collect();
     let refusal = |node: &String| {
-        let unresolvable = field(answer, "FailedAndUnresolvableNodes")[node].as_str();
-        let reason = unresolvable.or(field(answer, "FailedNodes")[node].as_str());
+        let unresolvable = field(reply, "FailedAndUnresolvableNodes")[node].as_str();
+        let reason = unresolvable.or(field(reply, "FailedNodes")[node].as_str());
         (
             node.clone(),
             Unfit::by_extender(reason.map(wire::shortened), unresolvable.is_some()),
@@ -136,13 +139,13 @@ pub async fn review(
         } else {
             "NodeNameToVictims"
         };
-        let answer = extender
+        let reply = extender
             .call(&extender.preempt_verb, json!({"Pod": pod, key: nodes}))
             .await;
-        let Some(answer) = extender.unless_ignorable(answer)? else {
+        let Some(reply) = extender.unless_ignorable(reply)? else {
             continue;
         };
-        proposal = members(field(&answer, "NodeNameToMetaVictims"))
+        proposal = members(field(&reply, "NodeNameToMetaVictims"))
             .filter_map(|(node, victims)| {
                 let uids = items(field(victims, "Pods")).map(|pod| text(pod, "UID").to_owned());
                 let proposed = proposal.get(node)?.1;
@@ -173,7 +176,8 @@ impl Extender {
         !self.filter_verb.is_empty() || !self.prioritize_verb.is_empty()
     }
 
-    /// `None` if the call failed and the extender is ignorable.
+    /// Asks the extender to bind the pod. Returns `None` if the call failed and the extender is
+    /// ignorable.
     pub async fn bind(&self, pod: &Pod, node: &str) -> Result<Option<()>, String> {
         let meta = &pod.metadata;
         let arguments = json!({"PodName": meta.name, "PodNamespace": meta.namespace, "PodUID": meta.uid, "Node": node});
@@ -191,8 +195,8 @@ impl Extender {
 
     async fn call(&self, verb: &str, arguments: Value) -> Result<Value, String> {
         let url = format!("{}/{verb}", self.url);
-        let answer = wire::post(&self.client, &url, arguments).await;
-        answer.map_err(|why| format!("failed {verb} with extender at URL {url}, {why}"))
+        let reply = wire::post(&self.client, &url, arguments).await;
+        reply.map_err(|why| format!("failed {verb} with extender at URL {url}, {why}"))
     }
 
     fn unless_ignorable<T>(&self, result: Result<T, String>) -> Result<Option<T>, String> {

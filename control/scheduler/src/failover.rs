@@ -26,7 +26,7 @@ pub enum Placement {
         node: String,
         preempted: Vec<ObjectName>,
     },
-    /// With the message that the pending pod would get.
+    /// No node is feasible. This holds the message that the pending pod would get.
     Unschedulable(String),
     Unknown(&'static str),
 }
@@ -34,7 +34,7 @@ pub enum Placement {
 /// A pod that its controller would replace.
 pub struct Displaced<'a> {
     pub pod: &'a Pod,
-    /// It stays `Terminating` beside its replacement, and still counts for anti-affinity.
+    /// Whether it stays `Terminating` beside its replacement, and so still counts for anti-affinity.
     pub lingers: bool,
 }
 
@@ -44,12 +44,13 @@ pub struct Simulation<'a> {
     deadline: Deadline,
     cluster: Cluster,
     budgets: Budgets,
-    /// Each changed pod as it was. Copying the cache for each node instead would cost the square of the cluster's size.
+    /// The previous state of each pod that a simulated failure has changed. Copying the cache for each node instead
+    /// would cost the square of the cluster's size.
     undo: Vec<(ObjectName, Option<Arc<PodInfo>>)>,
 }
 
 impl<'a> Simulation<'a> {
-    /// Reads all nodes and pods. `None` if one cannot be decoded.
+    /// Reads all nodes and pods. Returns `None` if one cannot be decoded.
     pub fn new(objects: &'a Snapshot, config: &'a Config, deadline: Deadline) -> Option<Self> {
         Some(Self {
             objects,
@@ -61,7 +62,8 @@ impl<'a> Simulation<'a> {
         })
     }
 
-    /// The placement of each pod's replacement. They compete for room, the highest priority first. Extenders are not called.
+    /// Simulates the failure of `node`, and returns the placement of each pod's replacement. Replacements are scheduled
+    /// in order of priority, and extenders are not called. The cache is restored afterwards.
     pub fn fail(&mut self, node: &Node, pods: &[Displaced<'_>]) -> Vec<Placement> {
         // A failed node stays in the cluster, and so remains a topology domain.
         let mut failed = node.clone();
@@ -201,11 +203,11 @@ fn replacement(old: &Pod) -> Pod {
     let mut pod = old.clone();
     pod.status = None;
     pod.metadata.deletion_timestamp = None;
-    // No real pod has such a name.
+    // A `+` is invalid in names, so this cannot collide with a real pod.
     pod.metadata.name.get_or_insert_default().push('+');
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = None;
-    // It gets new ephemeral volumes wherever it runs.
+    // The replacement gets new ephemeral volumes wherever it runs.
     spec.volumes
         .get_or_insert_default()
         .retain(|volume| volume.ephemeral.is_none());

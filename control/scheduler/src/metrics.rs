@@ -115,7 +115,7 @@ impl Metrics {
     }
 }
 
-/// Follows the pending pods of one scheduler. Its queues count as empty once it is dropped.
+/// Records the metrics of one scheduler's pending pods. Dropping it resets the queue gauges to zero.
 #[derive(Default)]
 pub(crate) struct Tracker {
     pub metrics: Arc<Metrics>,
@@ -139,17 +139,25 @@ impl Tracker {
         });
     }
 
-    /// An attempt that resumes after the extenders' response is not a new one.
+    /// Records the start of an attempt. One that resumes after the extenders' response is not a new one.
     pub fn begin(&mut self, pod: &ObjectName, profile: &Arc<Profile>) {
-        if let Some(progress) = self.pods.get_mut(pod).filter(|it| it.current.is_none()) {
+        if let Some(progress) = self
+            .pods
+            .get_mut(pod)
+            .filter(|progress| progress.current.is_none())
+        {
             progress.attempts += 1;
             progress.current = Some((profile.clone(), Instant::now()));
         }
     }
 
-    /// Only the first result of an attempt counts.
+    /// Records an attempt's result. Only the first result of an attempt counts.
     pub fn finish(&mut self, pod: &ObjectName, result: &str) {
-        if let Some((profile, began)) = self.pods.get_mut(pod).and_then(|it| it.current.take()) {
+        if let Some((profile, began)) = self
+            .pods
+            .get_mut(pod)
+            .and_then(|progress| progress.current.take())
+        {
             let labels = [profile.name.as_str(), result];
             self.metrics.attempts.with_label_values(&labels).inc();
             let duration = self.metrics.attempt_duration.with_label_values(&labels);
@@ -158,7 +166,11 @@ impl Tracker {
     }
 
     pub fn bound(&mut self, pod: &ObjectName) {
-        let Some(progress) = self.pods.get(pod).filter(|it| it.current.is_some()) else {
+        let Some(progress) = self
+            .pods
+            .get(pod)
+            .filter(|progress| progress.current.is_some())
+        else {
             return;
         };
         let attempts = match progress.attempts {

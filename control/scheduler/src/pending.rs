@@ -1,4 +1,5 @@
-//! Why a pod is pending: every filter's verdict on every node, and what would help. Pure.
+//! Explains why a pod is pending, for `explain-pending` and the UI: every filter's result on every
+//! node, and what would help. Pure.
 
 use caravel_controllers::devices::claims;
 use caravel_controllers::engine::action::name_of;
@@ -20,9 +21,9 @@ use crate::volumes::Volumes;
 #[derive(Debug, Serialize)]
 pub struct Report {
     pub pod: String,
-    /// About the pod as a whole.
+    /// Findings about the pod as a whole.
     pub notes: Vec<String>,
-    /// A volume claim or a resource claim keeps the pod from every node.
+    /// Whether a PersistentVolumeClaim or a ResourceClaim makes every node infeasible.
     #[serde(skip)]
     pub has_unusable_claim: bool,
     pub nodes: Vec<NodeReport>,
@@ -31,7 +32,7 @@ pub struct Report {
 #[derive(Debug, Serialize)]
 pub struct NodeReport {
     pub name: String,
-    /// Empty if the pod fits.
+    /// The filters that reject the node. Empty if the pod fits.
     pub refusals: Vec<Finding>,
 }
 
@@ -97,7 +98,7 @@ pub fn explain(pod: &Pod, config: &Config, objects: &Snapshot) -> Result<Report,
     let cluster = cluster(objects, Deadline::default())?;
     let filters = Filters::new(&profile, &view, &cluster);
     for node in cluster.nodes() {
-        let fuller = cluster.with_promised(node, &view);
+        let fuller = cluster.with_nominated(node, &view);
         report.nodes.push(node_report(
             &view,
             fuller.as_ref().unwrap_or(node),
@@ -147,7 +148,7 @@ fn notes(pod: &Pod, config: &Config) -> Vec<String> {
     notes
 }
 
-/// It is incomplete once `deadline` has passed.
+/// Builds the scheduler's cache from a snapshot. The result is incomplete if `deadline` passes.
 pub(crate) fn cluster(objects: &Snapshot, deadline: Deadline) -> Result<Cluster, Undecodable> {
     let mut cluster = Cluster::default();
     for node in deadline.limit(objects.all::<Node>(None)) {

@@ -1,7 +1,7 @@
-//! What decides on which nodes a pod can be and would best be: one list, in the order in which nodes are asked.
+//! The filter and score plugins, as one list in the order in which they run.
 //!
 //! Order and weights are those of upstream's default profile (`pkg/scheduler/apis/config/v1/default_plugins.go`).
-//! Preferring nodes that have the image is absent: nodes here share images by their own means.
+//! `ImageLocality` is absent, because nodes here share images with each other.
 
 use std::borrow::Cow;
 
@@ -30,31 +30,32 @@ mod volume_restrictions;
 /// Upstream's `MaxNodeScore`.
 pub const MAX_SCORE: i64 = 100;
 
-/// Can the pod be on the node?
+/// A filter's result for one node.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Verdict {
     Fits,
-    /// `helpless`: no pod's going would help (upstream's `UnschedulableAndUnresolvable`).
+    /// The node is rejected. `unresolvable` means that preemption cannot help (upstream's
+    /// `UnschedulableAndUnresolvable`).
     Unfit {
         reasons: Vec<Cow<'static, str>>,
-        helpless: bool,
+        unresolvable: bool,
     },
 }
 
 impl Verdict {
-    /// Unfit, unless another pod goes.
-    pub fn crowded(reason: &'static str) -> Verdict {
+    /// Rejects the node for a reason that preemption may resolve.
+    pub fn unschedulable(reason: &'static str) -> Verdict {
         Verdict::Unfit {
             reasons: vec![Cow::Borrowed(reason)],
-            helpless: false,
+            unresolvable: false,
         }
     }
 
-    /// Unfit, whoever goes.
-    pub fn never(reason: &'static str) -> Verdict {
+    /// Rejects the node for a reason that preemption cannot resolve.
+    pub fn unresolvable(reason: &'static str) -> Verdict {
         Verdict::Unfit {
             reasons: vec![Cow::Borrowed(reason)],
-            helpless: true,
+            unresolvable: true,
         }
     }
 }
@@ -62,24 +63,25 @@ impl Verdict {
 pub type Filter<'a> = Box<dyn Fn(&NodeView) -> Verdict + 'a>;
 pub type Score<'a> = Box<dyn Fn(&NodeView) -> i64 + 'a>;
 
-/// One concern. Preparing answers `None` when the pod gives it nothing to do.
+/// A scheduler plugin. Its filter and its score are prepared once for each pod, and then called for each node.
+/// Preparing returns `None` if the plugin does not apply to the pod.
 #[derive(Debug)]
 pub struct Plugin {
     pub name: &'static str,
     pub filter: Option<for<'a> fn(&'a PodView, &'a Cluster) -> Option<Filter<'a>>>,
     pub score: Option<Scoring>,
-    /// Can this change help a pod that the filter refused?
+    /// The queueing hint: whether this change can help a pod that the filter rejected.
     pub helps: fn(&PodView, Change<'_>) -> bool,
     /// Pods with equal inputs must get the same result from `helps` for any [`Change::Pod`].
     pub hint_input: fn(&PodView) -> HintInput,
-    /// What a person can do about a node that the filter refused.
+    /// Suggests what a user can do about a node that the filter rejected.
     pub advice: fn(&PodView, &NodeView) -> Vec<String>,
 }
 
 #[derive(Debug)]
 pub struct Scoring {
     pub weight: i64,
-    /// The last are the nodes that fit.
+    /// Prepares the score for one pod. The last argument is the feasible nodes.
     pub prepare: for<'a> fn(&'a PodView, &'a Cluster, &[&'a NodeView]) -> Option<Score<'a>>,
     pub normalise: fn(&mut [i64]),
 }
@@ -212,7 +214,7 @@ pub static PLUGINS: &[Plugin] = &[
 
 fn as_it_is(_: &mut [i64]) {}
 
-/// Upstream's `DefaultNormalizeScore`: the highest becomes 100.
+/// Upstream's `DefaultNormalizeScore`: scales the scores so that the highest becomes 100.
 fn most_best(scores: &mut [i64]) {
     let max = scores.iter().copied().max().unwrap_or(0);
     if max > 0 {
@@ -222,7 +224,7 @@ fn most_best(scores: &mut [i64]) {
     }
 }
 
-/// The same, reversed: none becomes 100.
+/// The reverse of `most_best`: a score of 0 becomes 100, and the highest becomes 0.
 fn fewest_best(scores: &mut [i64]) {
     let max = scores.iter().copied().max().unwrap_or(0);
     scores.iter_mut().for_each(|score| {

@@ -1,7 +1,8 @@
-//! Would it help if pods of lower priority went? Answers in words, and with the victims.
+//! Preemption: finds the pods of lower priority whose deletion would make a pod schedulable.
 //!
-//! Upstream: `framework/preemption`, `defaultpreemption`: a node helps if the pod fits once all pods of lower priority are
-//! gone; of these as many as possible are put back, first those that a budget protects, then the most important.
+//! A node is a *candidate* if the pod fits once all pods of lower priority are removed. As many of those as possible
+//! are then put back: first the ones that a PodDisruptionBudget protects, then by priority. The rest are the *victims*.
+//! Upstream: `framework/preemption` and `defaultpreemption`.
 
 use std::borrow::Cow;
 use std::cmp::Reverse;
@@ -20,16 +21,17 @@ const NO_VICTIMS: &str = "No preemption victims found for incoming pod";
 const NOT_HELPFUL: &str = "Preemption is not helpful for scheduling";
 const TIMED_OUT: &str = "timed out looking for preemption victims";
 
-/// Who would have to go, and from where.
+/// The pods that must be preempted on one node.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Victims {
     pub node: String,
     pub pods: Vec<Arc<PodInfo>>,
-    /// How many of them a budget does not allow.
+    /// How many of these pods violate a PodDisruptionBudget.
     pub violations: usize,
 }
 
-/// Nodes where preemption helps, or why there is none. `start` turns from pod to pod.
+/// Returns the nodes on which preemption helps, with their victims, or a message that says why there is none. The
+/// search begins at the offset `start`, which varies from pod to pod.
 pub fn candidates(
     profile: &Profile,
     pod: &PodView,
@@ -44,7 +46,10 @@ pub fn candidates(
     if !pod.preempts {
         return Err("not eligible due to preemptionPolicy=Never.".to_owned());
     }
-    let crowded = refusal.verdicts.iter().filter(|(_, unfit)| !unfit.helpless);
+    let crowded = refusal
+        .verdicts
+        .iter()
+        .filter(|(_, unfit)| !unfit.unresolvable);
     let nodes: Vec<&NodeView> = crowded.filter_map(|(name, _)| cluster.node(name)).collect();
     let (percentage, at_least) = pod.args.candidates;
     let enough = (nodes.len() * percentage / 100).max(at_least);
@@ -79,7 +84,7 @@ pub fn candidates(
     ))
 }
 
-/// The pods that must go from one node.
+/// Selects the victims on one node, or returns the reasons why preemption does not help there.
 fn victims(
     pod: &PodView,
     node: &NodeView,
@@ -103,15 +108,16 @@ fn victims(
         .collect();
 
     let mut trial = cluster
-        .with_promised(node, pod)
+        .with_nominated(node, pod)
         .unwrap_or_else(|| node.clone());
     for other in &lower {
-        trial.suppose_gone(&other.name);
+        trial.trial_remove(&other.name);
     }
-    if let Some(unfit) = filters.judge(&trial) {
+    if let Some(unfit) = filters.evaluate(&trial) {
         return Err(unfit.reasons);
     }
-    // The least important use up what the budgets allow. A pod that is terminating anyway costs nothing.
+    // The least important pods use up the disruptions that the budgets allow. A pod that is already terminating costs
+    // nothing.
     lower.sort_by_key(|other| (other.terminating, Reverse(other.priority), other.created));
     lower.reverse();
     let mut lower: Vec<_> = budgets
@@ -125,9 +131,9 @@ fn victims(
         if pod.deadline.has_passed() {
             return Err(vec![TIMED_OUT.into()]);
         }
-        trial.suppose_back(other.clone());
-        if filters.judge(&trial).is_some() {
-            trial.suppose_gone(&other.name);
+        trial.trial_restore(other.clone());
+        if filters.evaluate(&trial).is_some() {
+            trial.trial_remove(&other.name);
         }
     }
     if trial.gone.is_empty() {
@@ -144,7 +150,8 @@ fn victims(
     })
 }
 
-/// Compares, in this order: violated budgets, the highest priority of a victim, the sum of all, their number, their age.
+/// Picks the candidate with the fewest budget violations. Ties go to the lowest maximum priority of a victim, then the
+/// lowest sum of priorities, the fewest victims, and the youngest ones.
 pub fn cheapest(candidates: Vec<Victims>) -> Option<Victims> {
     candidates.into_iter().min_by_key(|victims| {
         let priorities = victims

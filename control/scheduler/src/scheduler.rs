@@ -1,4 +1,14 @@
-//! What the scheduler knows and what it makes of it: changes come in, steps to carry out go out. No task, no socket.
+//! The scheduler's state machine. Watch events and the outcomes of steps go in, and steps for the executor come out. It
+//! does no I/O.
+//!
+//! An *attempt* filters and scores the nodes for one pod. A *step* is the write or the extender call that follows. For
+//! a pod that needs all of them, the steps are:
+//!
+//! ```text
+//! Rank (extenders) -> Reserve (volumes) -> Claim (devices) -> Bind
+//! ```
+//!
+//! A pod without a feasible node preempts others, or is parked until a change can help it.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -32,7 +42,7 @@ mod claiming;
 mod post_filter;
 mod pre_bind;
 
-/// The tables of pending pods are freed after a backlog of more.
+/// The tables of pending pods are shrunk after a backlog of more than this many pods has drained.
 const SPARE_CAPACITY: usize = 512;
 const TIMED_OUT: &str = "the scheduling attempt exceeded its time limit";
 
@@ -41,19 +51,20 @@ pub struct Scheduler {
     config: Arc<Config>,
     cluster: Cluster,
     queue: Queue,
-    /// Pods that wait, as they were last seen.
+    /// The pending pods, as they were last seen.
     waiting: HashMap<ObjectName, Box<PodView>>,
     parked: Parked,
     /// Pods whose affinity terms select namespaces by label, as they were last seen.
     selecting_namespaces: HashMap<ObjectName, Arc<Entry>>,
-    /// Where the next search begins.
+    /// The position of the node at which the next search starts.
     start: usize,
     reservations: Reservations,
     claiming: claiming::Claiming,
     /// Victims whose deletion is being written, by the uid of their preemptor.
     evicting: HashMap<String, Vec<Arc<PodInfo>>>,
-    /// Extenders expect to be asked about one pod at a time. Pods that need none do not wait for them.
-    consulting: bool,
+    /// Whether an extender call is in flight. Extenders expect one pod at a time, but pods that need none do not wait
+    /// for them.
+    is_calling_extender: bool,
     due: VecDeque<Step>,
     tracker: Tracker,
     pub quarantine: Quarantine,
@@ -73,7 +84,7 @@ impl Scheduler {
         }
     }
 
-    /// Forgets everything but the pods that have caused panics.
+    /// Discards all state except the record of the pods that have caused panics.
     pub fn reset(&mut self) {
         let mut quarantine = std::mem::take(&mut self.quarantine);
         quarantine.release();
@@ -81,7 +92,7 @@ impl Scheduler {
         self.quarantine = quarantine;
     }
 
-    /// Runs `work` with `pod` as the suspect.
+    /// Runs `work`, and blames `pod` if it panics.
     pub fn on_pod(&mut self, pod: ObjectName, work: impl FnOnce(&mut Self)) {
         let outer = self.suspect.replace(pod);
         work(self);
@@ -116,14 +127,14 @@ impl Scheduler {
         }
     }
 
-    /// The next step of the attempts so far.
+    /// Takes the next step that is waiting to be executed.
     pub fn next_step(&mut self) -> Option<Step> {
         self.due.pop_front()
     }
 
     /// Attempts the next pod, if one is ready. The caller then [charges](Self::charge) its namespace.
     pub fn attempt_next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<ObjectName> {
-        let name = self.queue.take(!self.consulting)?;
+        let name = self.queue.take(!self.is_calling_extender)?;
         self.parked.remove(&name);
         let began = Instant::now();
         self.on_pod(name.clone(), |scheduler| {
@@ -140,7 +151,7 @@ impl Scheduler {
         self.queue.charge(namespace, took, now);
     }
 
-    /// The next thing to do, as if attempts took no time.
+    /// Runs attempts until one produces a step, as if they took no time.
     #[cfg(test)]
     pub fn next(&mut self, snapshot: &Snapshot, now: Instant) -> Option<Step> {
         while self.due.is_empty() {
@@ -149,11 +160,11 @@ impl Scheduler {
         self.next_step()
     }
 
-    /// A step ended.
+    /// Processes the outcome of a step.
     pub fn ended(&mut self, pod: &HeldPod, outcome: Outcome, snapshot: &Snapshot, now: Instant) {
         match outcome {
             Outcome::Claimed(claimed) => return self.claimed(pod, claimed, snapshot, now),
-            Outcome::Ranked(_) | Outcome::Reviewed(..) => self.consulting = false,
+            Outcome::Ranked(_) | Outcome::Reviewed(..) => self.is_calling_extender = false,
             Outcome::Preempted => {
                 self.evicting.remove(pod.uid());
             }
@@ -164,14 +175,16 @@ impl Scheduler {
             return;
         }
         match outcome {
-            // The watch reports the binding.
-            Outcome::Bound(Ok(())) | Outcome::Told(Ok(())) | Outcome::Claimed(_) => {}
+            // A successful binding is processed when the watch reports it.
+            Outcome::Bound(Ok(())) | Outcome::Reported(Ok(())) | Outcome::Claimed(_) => {}
             Outcome::Bound(Err(_)) | Outcome::Preempted | Outcome::Released => {
                 self.retry(&name, now)
             }
-            Outcome::Told(Err(_)) => self.queue.wake(&name, ATTEMPT_FAILURE, now),
+            Outcome::Reported(Err(_)) => self.queue.wake(&name, ATTEMPT_FAILURE, now),
             Outcome::Reserved(result) => self.reserved(&name, &result, snapshot, now),
-            Outcome::Ranked(Ok(opinion)) => self.attempt(&name, Some(&opinion), snapshot, now),
+            Outcome::Ranked(Ok(extender_result)) => {
+                self.attempt(&name, Some(&extender_result), snapshot, now)
+            }
             Outcome::Reviewed(Ok(proposal), message) => {
                 self.reviewed(pod, proposal, message, snapshot, now)
             }
@@ -179,18 +192,19 @@ impl Scheduler {
         }
     }
 
-    /// False also when another pod has taken the name.
+    /// Whether the pod is still pending. False if a new pod has taken its name.
     fn is_waiting(&self, name: &ObjectName, pod: &HeldPod) -> bool {
         self.waiting
             .get(name)
             .is_some_and(|view| view.uid == pod.uid())
     }
 
-    /// Looks for a node. Runs again with the extenders' opinion, since other pods are placed while they answer.
+    /// Runs one scheduling attempt. It runs again with the extenders' result, since other pods are placed while they
+    /// respond.
     fn attempt(
         &mut self,
         name: &ObjectName,
-        opinion: Option<&ExtenderResult>,
+        extender_result: Option<&ExtenderResult>,
         snapshot: &Snapshot,
         now: Instant,
     ) {
@@ -200,7 +214,7 @@ impl Scheduler {
             .as_ref()
             .and_then(|(_, pod)| self.config.profile(pod).cloned());
         let (Some((held, pod)), Some(profile)) = (pod, profile) else {
-            // The watch has yet to report what happened to it.
+            // The pod was bound, deleted or replaced, and the watch has not reported that yet.
             return self.retry(name, now);
         };
         self.tracker.begin(name, &profile);
@@ -226,12 +240,13 @@ impl Scheduler {
             view.devices.limit_time(view.deadline);
         }
         let began = Instant::now();
-        let found = search(&profile, &view, &self.cluster, self.start, opinion);
+        let found = search(&profile, &view, &self.cluster, self.start, extender_result);
         self.tracker
             .metrics
             .extension_point("Filter", &profile.name, "Success", began);
         if found.is_err() && view.devices.demand.is_some() {
-            // The search for devices can be slow: its retries must not hold up newer pods, or end at the same nodes each time.
+            // The search for devices can be slow. Its retries must not delay newer pods, or run out of budget on the
+            // same nodes each time.
             self.queue.demote(name, time::after(time::now(), 60));
             self.start = self.start.wrapping_add(devices::NODES_PER_ATTEMPT);
         }
@@ -245,16 +260,23 @@ impl Scheduler {
             Ok(found) => found,
             Err(refusal) => return self.refused(&held, &profile, view, &refusal, snapshot, now),
         };
-        if opinion.is_none() {
-            self.start = self.start.wrapping_add(found.looked_at);
+        if extender_result.is_none() {
+            self.start = self.start.wrapping_add(found.evaluated);
             if self.config.extenders_of(&pod).any(Extender::ranks) {
                 let nodes = found.nodes.iter().map(|node| node.name.clone()).collect();
-                return self.ask(&held, Work::Rank(nodes));
+                return self.push_step(&held, Work::Rank(nodes));
             }
         }
         let pick = &mut |equals| caravel_host::random::range(0..equals);
         let began = Instant::now();
-        let node = best(&profile, &view, &self.cluster, &found.nodes, opinion, pick);
+        let node = best(
+            &profile,
+            &view,
+            &self.cluster,
+            &found.nodes,
+            extender_result,
+            pick,
+        );
         self.tracker
             .metrics
             .extension_point("Score", &profile.name, "Success", began);
@@ -278,18 +300,18 @@ impl Scheduler {
         self.place(name, now, |cluster| cluster.assume(&view, &node));
         #[cfg(test)]
         crate::engine::quarantine::inject_panic("attempt", name);
-        self.ask(&held, work);
+        self.push_step(&held, work);
     }
 
-    fn ask(&mut self, pod: &HeldPod, work: Work) {
-        self.consulting |= matches!(work, Work::Rank(_) | Work::Review(..));
+    fn push_step(&mut self, pod: &HeldPod, work: Work) {
+        self.is_calling_extender |= matches!(work, Work::Rank(_) | Work::Review(..));
         self.due.push_back(Step {
             pod: pod.clone(),
             work,
         });
     }
 
-    /// Releases what the attempt held, and tries again after the back-off.
+    /// Releases what the attempt held, and retries the pod after its back-off.
     fn retry(&mut self, name: &ObjectName, now: Instant) {
         self.tracker.finish(name, "error");
         self.release(name, now);
@@ -298,10 +320,10 @@ impl Scheduler {
 
     fn fail(&mut self, pod: &HeldPod, message: &str, now: Instant) {
         self.retry(&pod.name(), now);
-        self.tell(pod, reporting::ERROR, message);
+        self.report(pod, reporting::ERROR, message);
     }
 
-    fn tell(&mut self, pod: &HeldPod, reason: &str, message: &str) {
+    fn report(&mut self, pod: &HeldPod, reason: &str, message: &str) {
         let result = if reason == reporting::ERROR {
             "error"
         } else {
@@ -310,16 +332,16 @@ impl Scheduler {
         self.tracker.finish(&pod.name(), result);
         let nominated = self.cluster.nomination(&pod.name());
         let decoded = pod.decode();
-        let told = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
-        let update = told.map(|told| {
+        let updated = reporting::unscheduled(&decoded, reason, message, nominated, time::now());
+        let update = updated.map(|updated| {
             if pod.is_small() {
-                Action::update_status(&told)
+                Action::update_status(&updated)
             } else {
-                Action::update_stored_status(pod.entry.clone(), told.status)
+                Action::update_stored_status(pod.entry.clone(), updated.status)
             }
         });
         let event = Box::new(reporting::failed(&decoded, message));
-        self.ask(pod, Work::Tell(event, Vec::from_iter(update)));
+        self.push_step(pod, Work::Report(event, Vec::from_iter(update)));
     }
 }
 

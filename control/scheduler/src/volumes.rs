@@ -1,7 +1,10 @@
-//! What a pod's claims ask of a node: to reach the volumes that they are bound to, and to have some for the others.
+//! Checks whether a node can serve a pod's PersistentVolumeClaims.
 //!
-//! Upstream: `plugins/volumebinding/binder.go`. What must be written before the pod may go to its node is worked out here; the
-//! binder does the rest.
+//! The node must be able to reach the volume of each *bound* claim. An *open* claim is an unbound one with
+//! `WaitForFirstConsumer`: it needs a matching free volume on the node, or a class that can provision one there.
+//!
+//! This module also builds the writes that must precede the pod's binding. The PersistentVolume controller does the
+//! rest. Upstream: `plugins/volumebinding/binder.go`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,25 +32,25 @@ pub(crate) const NO_ROOM: &str = "node(s) did not have enough free storage";
 const GONE: &str = "node(s) unavailable due to one or more pvc(s) bound to non-existent pv(s)";
 const NO_PROVISIONER: &str = "kubernetes.io/no-provisioner";
 
-/// What the claims of one pod ask.
+/// The requirements of one pod's PersistentVolumeClaims.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Volumes {
-    /// Why no node will do, whatever it is like.
+    /// A reason that makes every node infeasible, such as a missing claim.
     pub refusal: Option<String>,
-    /// Where bound volumes can be reached.
+    /// The node affinities of the bound volumes.
     bound: Vec<Bound>,
-    /// Is there a bound volume that does not exist?
+    /// Whether a claim is bound to a volume that does not exist.
     gone: bool,
-    /// Claims that get their volumes with the pod's node, the smallest first.
+    /// The claims that are bound once the pod has a node, smallest first.
     open: Vec<Open>,
-    /// Claims that no other pod may use beside this one.
-    pub alone: Vec<String>,
+    /// The names of its `ReadWriteOncePod` claims, which no other pod may use.
+    pub exclusive_claims: Vec<String>,
     pub(crate) limits: Option<csi::Limits>,
-    /// Present if an open claim is of the built-in provisioner.
+    /// The nodes' local-path space. Present only if an open claim uses the built-in provisioner.
     ledger: Option<Arc<Ledger>>,
 }
 
-/// What volumes need to know of a node.
+/// A node's name and labels, which node selector terms are matched against.
 #[derive(Clone, Copy)]
 pub struct Location<'a> {
     pub name: &'a str,
@@ -61,32 +64,32 @@ type VolumeTopology = Vec<NodeTerm>;
 struct Bound {
     claim: String,
     topology: VolumeTopology,
-    /// The node that holds it, if its node affinity names only one.
+    /// The node that holds the volume, if its node affinity names only one.
     node: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 struct Open {
     claim: Arc<PersistentVolumeClaim>,
-    /// The node for which a volume is being made already.
+    /// The node for which a volume is already being provisioned.
     selected: Option<String>,
-    /// Volumes that are there, best first.
+    /// The existing volumes that match the claim, best first.
     volumes: Vec<(Arc<PersistentVolume>, VolumeTopology)>,
     class: Option<Arc<StorageClass>>,
-    /// Where a new volume has room. `None` is everywhere.
+    /// Selects the nodes with storage capacity for a new volume. `None` stands for every node.
     room: Option<Vec<Selector>>,
-    /// For the built-in provisioner, until a node is selected.
+    /// The space that the built-in provisioner needs. Set only until a node is selected.
     request: Option<Request>,
 }
 
-/// How a claim gets its volume on a node.
+/// How an open claim gets its volume on a node: an existing one, or a newly provisioned one.
 enum Choice<'a> {
-    Have(&'a PersistentVolume),
-    Make,
+    Existing(&'a PersistentVolume),
+    Provision,
 }
 
 impl Volumes {
-    /// Reads what the pod's claims are now. Volumes that `is_taken` were promised to other pods.
+    /// Reads the pod's claims from the snapshot. `is_taken` says whether a volume was already chosen for another pod.
     pub fn read(
         pod: &Pod,
         cluster: &Snapshot,
@@ -117,7 +120,7 @@ impl Volumes {
                 .iter()
                 .any(|mode| mode == "ReadWriteOncePod")
             {
-                found.alone.push(name);
+                found.exclusive_claims.push(name);
             }
             claims.push(name_of(&*claim));
             found.add(claim, cluster, is_taken)?;
@@ -166,10 +169,12 @@ impl Volumes {
             .chain(indexes::free_volumes(&indexed, claim_class(&claim)))
             .filter(|volume| !is_taken(volume.metadata.name()));
         let mut volumes = matching::candidates(volumes, &claim, false);
-        // Unlike upstream's binder, its scheduler does not prefer fewer access modes.
+        // Unlike upstream's PersistentVolume controller, upstream's scheduler does not prefer fewer access modes.
         volumes.sort_by_cached_key(|volume| matching::capacity(volume));
-        let room = class.as_ref().map(|it| csi::room(&claim, it, cluster));
-        let request = class.as_ref().and_then(|it| Request::of(&claim, it));
+        let room = class
+            .as_ref()
+            .map(|class| csi::room(&claim, class, cluster));
+        let request = class.as_ref().and_then(|class| Request::of(&claim, class));
         self.open.push(Open {
             request: request.filter(|_| annotation(&claim.metadata, SELECTED_NODE).is_none()),
             room: room.transpose()?.flatten(),
@@ -184,23 +189,24 @@ impl Volumes {
         Ok(())
     }
 
-    /// Lets go of the store's views, which keep old objects in memory. For a pod that is parked.
+    /// Drops the store's views, which keep old objects in memory. Called when the pod is parked.
     pub fn release_views(&mut self) {
         self.limits = None;
         self.ledger = None;
     }
 
-    /// Have the claims nothing to ask?
+    /// Whether the claims place no constraint on the node.
     pub fn are_free(&self) -> bool {
         self.bound.is_empty() && !self.gone && self.open.is_empty()
     }
 
-    /// Is there something to be bound before the pod is?
+    /// Whether a claim must be bound before the pod is.
     pub fn are_open(&self) -> bool {
         !self.open.is_empty()
     }
 
-    /// The claims whose bound volumes exclude this node, each with the only node that holds its volume.
+    /// The claims whose bound volumes exclude this node, each with the only node that holds its volume, if there is
+    /// one.
     pub fn unreachable(&self, node: Location<'_>) -> impl Iterator<Item = (&str, Option<&str>)> {
         let bound = self.bound.iter();
         bound
@@ -208,23 +214,24 @@ impl Volumes {
             .map(|volume| (volume.claim.as_str(), volume.node.as_deref()))
     }
 
-    /// Why the node will not do; empty if it will.
+    /// The reasons why the node is infeasible. Empty if it fits.
     pub fn refusals(&self, node: Location<'_>) -> Vec<&'static str> {
         let mut reasons = Vec::new();
         if self.unreachable(node).next().is_some() {
             reasons.push(ELSEWHERE);
         }
         let lacks_room = |(open, choice): &(&Open, Choice<'_>)| {
-            let is_new = matches!(choice, Choice::Make) && open.selected.is_none();
+            let is_new = matches!(choice, Choice::Provision) && open.selected.is_none();
             let room = open.room.as_ref().filter(|_| is_new);
-            room.is_some_and(|all| !all.iter().any(|it| it.matches(node.labels)))
+            room.is_some_and(|all| !all.iter().any(|selector| selector.matches(node.labels)))
         };
         match self.choose(node) {
             None => reasons.push(NONE_TO_BIND),
             Some(chosen) => {
-                // Free space is left to the provisioner: a change of it does not wake waiting pods.
-                let refuses =
-                    |(it, fit): &(&Request, Fit)| !it.overcommit && *fit == Fit::Overcommitted;
+                // Actual free space is left to the provisioner, because a change of it does not requeue waiting pods.
+                let refuses = |(request, fit): &(&Request, Fit)| {
+                    !request.overcommit && *fit == Fit::Overcommitted
+                };
                 if chosen.iter().any(lacks_room) || self.fits(node, &chosen).iter().any(refuses) {
                     reasons.push(NO_ROOM);
                 }
@@ -236,7 +243,7 @@ impl Volumes {
         reasons
     }
 
-    /// Does the pod need a new local-path volume?
+    /// Whether the pod needs a new local-path volume.
     pub fn need_space(&self) -> bool {
         self.ledger.is_some()
     }
@@ -254,13 +261,16 @@ impl Volumes {
     ) -> Vec<(&'a Request, Fit)> {
         let new = chosen
             .iter()
-            .filter(|(_, choice)| matches!(choice, Choice::Make));
+            .filter(|(_, choice)| matches!(choice, Choice::Provision));
         let requests = Vec::from_iter(new.filter_map(|(open, _)| open.request.as_ref()));
-        let fits = self.ledger.as_ref().map(|it| it.fits(node.name, &requests));
+        let fits = self
+            .ledger
+            .as_ref()
+            .map(|ledger| ledger.fits(node.name, &requests));
         requests.into_iter().zip(fits.unwrap_or_default()).collect()
     }
 
-    /// A volume for every open claim on this node, or `None`.
+    /// Chooses a volume for every open claim on this node, or returns `None` if one cannot be satisfied.
     fn choose(&self, node: Location<'_>) -> Option<Vec<(&Open, Choice<'_>)>> {
         let mut chosen: Vec<(&Open, Choice<'_>)> = Vec::new();
         for open in &self.open {
@@ -268,12 +278,12 @@ impl Volumes {
                 if *selected != node.name {
                     return None;
                 }
-                chosen.push((open, Choice::Make));
+                chosen.push((open, Choice::Provision));
                 continue;
             }
             let taken = |volume: &PersistentVolume| {
                 chosen.iter().any(|(_, choice)| {
-                    matches!(choice, Choice::Have(other) if other.metadata.name == volume.metadata.name)
+                    matches!(choice, Choice::Existing(other) if other.metadata.name == volume.metadata.name)
                 })
             };
             let there = open
@@ -281,8 +291,8 @@ impl Volumes {
                 .iter()
                 .find(|(volume, place)| reaches(place, node) && !taken(volume));
             let choice = match there {
-                Some((volume, _)) => Choice::Have(volume),
-                None if makes(open.class.as_deref()?, node) => Choice::Make,
+                Some((volume, _)) => Choice::Existing(volume),
+                None if can_provision(open.class.as_deref()?, node) => Choice::Provision,
                 None => return None,
             };
             chosen.push((open, choice));
@@ -290,29 +300,30 @@ impl Volumes {
         Some(chosen)
     }
 
-    /// What to write so that the open claims get their volumes on this node, and which volumes are promised by it.
+    /// Returns the writes that give the open claims their volumes on this node, and the names of the existing volumes
+    /// that they take.
     pub fn reserve(&self, node: Location<'_>) -> (Vec<Action>, Vec<String>) {
         let (mut actions, mut promised) = (Vec::new(), Vec::new());
         for (open, choice) in self.choose(node).unwrap_or_default() {
             match choice {
-                Choice::Have(volume) => {
+                Choice::Existing(volume) => {
                     promised.extend(volume.metadata.name.clone());
                     let tied = binding::volume_to_claim(volume, &open.claim);
                     actions.extend(tied.iter().map(Action::update));
                 }
-                Choice::Make if open.selected.is_none() => {
+                Choice::Provision if open.selected.is_none() => {
                     let mut claim = (*open.claim).clone();
                     binding::annotate(&mut claim.metadata, SELECTED_NODE, node.name);
                     actions.push(Action::update(&claim));
                 }
-                Choice::Make => {}
+                Choice::Provision => {}
             }
         }
         (actions, promised)
     }
 }
 
-/// The claim, if pods may have it at all.
+/// Returns the claim if the pod may use it, and otherwise the reason why not.
 fn usable(
     pod: &Pod,
     volume: &Volume,
@@ -370,7 +381,7 @@ fn place(volume: &PersistentVolume) -> VolumeTopology {
         .unwrap_or_default()
 }
 
-/// The name or host name of the one node that its node affinity allows.
+/// The name or host name of the only node that the volume's node affinity allows.
 pub fn only_node(volume: &PersistentVolume) -> Option<String> {
     let affinity = volume.spec.as_ref()?.node_affinity.as_ref()?;
     let [term] = &affinity.required.as_ref()?.node_selector_terms[..] else {
@@ -392,14 +403,15 @@ fn reaches(place: &VolumeTopology, node: Location<'_>) -> bool {
             .any(|term| term.matches(node.name, node.labels))
 }
 
-/// Can a volume of the class be made for this node?
-fn makes(class: &StorageClass, node: Location<'_>) -> bool {
+/// Whether the class can provision a volume for this node.
+fn can_provision(class: &StorageClass, node: Location<'_>) -> bool {
     !class.provisioner.is_empty()
         && class.provisioner != NO_PROVISIONER
         && local_path::allowed(class, node.labels)
 }
 
-/// How far the claims of a pod are that was promised `node`: `None` where some are still to be bound.
+/// Checks the claims of a pod that was assigned `node`. Returns `None` while some are still unbound, and an error if
+/// one cannot be bound there.
 pub fn settled(pod: &Pod, node: Location<'_>, cluster: &Snapshot) -> Option<Result<(), String>> {
     let volumes = match Volumes::read(pod, cluster, &|_| false) {
         Ok(volumes) => volumes,

@@ -8,22 +8,24 @@ use std::collections::{BTreeMap, BTreeSet};
 use caravel_api::selector::{Operator, Requirement, Selector};
 use k8s_openapi::api::core::v1::{PodAffinityTerm, PodSpec};
 
-/// Which pods a pod wants near or far.
+/// A pod's inter-pod affinity and anti-affinity terms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PodRules {
-    pub near: Vec<PodTerm>,
-    pub far: Vec<PodTerm>,
-    /// Preferences by weight; far ones have negative weights.
+    pub required_affinity: Vec<PodTerm>,
+    pub required_anti_affinity: Vec<PodTerm>,
+    /// The preferred terms with their weights. Anti-affinity terms have negative weights.
     pub preferred: Vec<(i64, PodTerm)>,
 }
 
-/// Pods of these namespaces that this selector selects, in the same place by `topology_key`.
+/// One `PodAffinityTerm`. It matches the pods that `selector` selects in `namespaces`, and applies
+/// to the nodes that share their value of the label `topology_key`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct PodTerm {
     pub selector: Selector,
     pub topology_key: String,
     pub namespaces: BTreeSet<String>,
-    /// Namespaces by label; `{}` is all of them. The others are worked out by [`PodRules::resolve`].
+    /// Selects further namespaces by label. An empty selector matches all of them;
+    /// [`PodRules::resolve`] adds the matches of any other to `namespaces`.
     pub namespace_selector: Option<Selector>,
 }
 
@@ -38,7 +40,7 @@ impl PodRules {
                 .required_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten();
-            rules.near = required
+            rules.required_affinity = required
                 .map(|term| PodTerm::read(term, namespace))
                 .collect();
             for term in near
@@ -57,7 +59,7 @@ impl PodRules {
                 .required_during_scheduling_ignored_during_execution
                 .iter()
                 .flatten();
-            rules.far = required
+            rules.required_anti_affinity = required
                 .map(|term| PodTerm::read(term, namespace))
                 .collect();
             for term in far
@@ -75,12 +77,17 @@ impl PodRules {
     }
 
     pub fn is_empty(&self) -> bool {
-        self.near.is_empty() && self.far.is_empty() && self.preferred.is_empty()
+        self.required_affinity.is_empty()
+            && self.required_anti_affinity.is_empty()
+            && self.preferred.is_empty()
     }
 
     pub fn terms(&self) -> impl Iterator<Item = &PodTerm> {
         let preferred = self.preferred.iter().map(|(_, term)| term);
-        self.near.iter().chain(&self.far).chain(preferred)
+        self.required_affinity
+            .iter()
+            .chain(&self.required_anti_affinity)
+            .chain(preferred)
     }
 
     pub fn selects_namespaces_by_label(&self) -> bool {
@@ -88,10 +95,16 @@ impl PodRules {
             .any(|term| term.namespace_selector.is_some() && !term.is_for_all_namespaces())
     }
 
-    /// Works out which namespaces are selected by label.
+    /// Adds to each term the namespaces that its namespace selector matches, as `selected` lists
+    /// them.
     pub fn resolve(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
         let preferred = self.preferred.iter_mut().map(|(_, term)| term);
-        for term in self.near.iter_mut().chain(&mut self.far).chain(preferred) {
+        for term in self
+            .required_affinity
+            .iter_mut()
+            .chain(&mut self.required_anti_affinity)
+            .chain(preferred)
+        {
             if let Some(selector) = term
                 .namespace_selector
                 .as_ref()
@@ -123,7 +136,7 @@ impl PodTerm {
         }
     }
 
-    /// The namespace, if the term selects in exactly one.
+    /// The term's namespace, if it selects pods in exactly one.
     pub fn only_namespace(&self) -> Option<&str> {
         let is_single = self.namespaces.len() == 1 && !self.is_for_all_namespaces();
         let first = self.namespaces.first().map(String::as_str);
@@ -141,18 +154,19 @@ impl PodTerm {
     }
 }
 
-/// How evenly pods are to be spread over the places that a label names.
+/// One of a pod's `topologySpreadConstraints`.
 #[derive(Clone, Debug, PartialEq)]
 pub struct SpreadRule {
     pub max_skew: i64,
     pub key: String,
-    /// `DoNotSchedule`; else only preferred.
+    /// True for `DoNotSchedule`, and false for `ScheduleAnyway`.
     pub hard: bool,
     pub selector: Selector,
     pub min_domains: Option<i64>,
-    /// Count only nodes that the pod's node rules allow.
+    /// `nodeAffinityPolicy: Honor`: only nodes that match the pod's node selector and node affinity
+    /// count.
     pub honor_affinity: bool,
-    /// Count only nodes whose taints the pod tolerates.
+    /// `nodeTaintsPolicy: Honor`: only nodes whose taints the pod tolerates count.
     pub honor_taints: bool,
 }
 

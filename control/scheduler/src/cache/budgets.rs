@@ -13,11 +13,12 @@ use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
 use crate::cache::pod_info::PodInfo;
 
-/// Only the budgets that select a possible victim are read.
+/// The disruptions that PodDisruptionBudgets still allow. Only the budgets that select a possible victim are read.
 #[derive(Default)]
 pub struct Budgets {
     cluster: Option<Cluster>,
-    /// By budget, the victims whose deletion is still being written.
+    /// For each budget, the victims whose deletion is still being written, and which its status therefore does not
+    /// count yet.
     spent: BTreeMap<ObjectName, BTreeSet<String>>,
 }
 
@@ -65,7 +66,7 @@ impl Budgets {
         }
     }
 
-    /// For each pod, whether deleting it after those before it violates a budget.
+    /// For each pod, whether deleting it after the ones before it in `pods` violates a budget.
     pub fn violations(&self, pods: &[Arc<PodInfo>]) -> Vec<bool> {
         let mut disruptions = BTreeMap::<ObjectName, usize>::new();
         let violates = |pod: &Arc<PodInfo>| {

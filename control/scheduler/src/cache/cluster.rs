@@ -1,8 +1,11 @@
-//! The scheduler's cache of nodes and their pods, updated incrementally.
-//!
-//! A scheduled pod is assumed to be on its node before the store shows the binding. Until then, an
-//! event that shows the pod without a node does not remove it. Upstream:
+//! The scheduler's cache of nodes and their pods, updated incrementally. Upstream:
 //! `pkg/scheduler/backend/cache`.
+//!
+//! - A *placed* pod counts towards a node's resources. It is either bound or assumed.
+//! - An *assumed* pod has been scheduled, but the store does not show its binding yet. Until it does, an event
+//!   that shows the pod without a node does not remove it.
+//! - A *nominated* pod has preempted others, and waits for them to terminate on its nominated node.
+//! - A *trial copy* is a clone of a node on which preemption removes victims and adds nominated pods.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -22,7 +25,7 @@ use crate::volumes::Location;
 #[derive(Clone, Debug, Default)]
 pub struct NodeView {
     pub name: String,
-    /// Is there such a node, or only pods that name it?
+    /// Whether the Node object exists. If not, this view only holds the pods that name the node.
     pub known: bool,
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
@@ -32,17 +35,18 @@ pub struct NodeView {
     pub pods: BTreeMap<Arc<ObjectName>, Arc<PodInfo>>,
     /// The number of its pods of each priority.
     pub priorities: BTreeMap<i32, u32>,
-    /// What its pods ask for together.
+    /// The sum of its pods' requests.
     pub requested: Amounts,
-    /// The same, with assumed amounts where pods ask for nothing.
+    /// The same sum for scoring, with default amounts for containers that request no CPU or memory.
     pub assumed: Amounts,
     pub ports: Vec<HostPort>,
-    /// In a trial copy: the pods taken off and the nominated pods put on. Filters correct their counts by them.
+    /// In a trial copy, the pods that were removed (`gone`) and the nominated pods that were added (`coming`).
+    /// Filters adjust their precomputed counts by them.
     pub gone: Vec<Arc<PodInfo>>,
     pub coming: Vec<Arc<PodInfo>>,
 }
 
-/// What may help an unschedulable pod.
+/// A change in the cluster that may make an unschedulable pod schedulable.
 #[derive(Clone, Copy)]
 pub enum Change<'a> {
     NodeAdded(&'a NodeView),
@@ -51,13 +55,14 @@ pub enum Change<'a> {
         before: &'a NodeView,
         after: &'a NodeView,
     },
-    /// A pod came to the node, changed there or left it.
+    /// A pod was added to the node, updated, or removed from it.
     Pod {
         node: &'a NodeView,
         before: Option<&'a PodInfo>,
         after: Option<&'a PodInfo>,
     },
-    /// This claim changed, or else a volume or a class.
+    /// The named PersistentVolumeClaim changed. `None` stands for any other storage object, such as a volume or
+    /// a class.
     Storage(Option<&'a ObjectName>),
 }
 
@@ -81,7 +86,7 @@ impl NodeView {
         self.max_pods = pods.map_or(0, |pods| pods.value());
     }
 
-    /// Does it look the same to scheduling?
+    /// Whether the two versions of a node are equal in every field that scheduling reads.
     fn is_same(&self, other: &NodeView) -> bool {
         self.known == other.known
             && self.labels == other.labels
@@ -98,7 +103,7 @@ impl NodeView {
         }
     }
 
-    /// The taints that keep the pod away.
+    /// The node's `NoSchedule` and `NoExecute` taints that the pod does not tolerate.
     pub fn untolerated(&self, pod: &PodView) -> impl Iterator<Item = &Taint> {
         self.taints.iter().filter(|taint| {
             matches!(&*taint.effect, "NoSchedule" | "NoExecute")
@@ -106,23 +111,23 @@ impl NodeView {
         })
     }
 
-    pub fn suppose_gone(&mut self, name: &ObjectName) {
+    pub fn trial_remove(&mut self, name: &ObjectName) {
         let pod = self.take(name);
         self.gone.extend(pod);
     }
 
-    pub fn suppose_back(&mut self, pod: Arc<PodInfo>) {
+    pub fn trial_restore(&mut self, pod: Arc<PodInfo>) {
         self.gone.retain(|other| other.name != pod.name);
         self.add(pod);
     }
 
-    /// By how much a sum over this trial copy's pods differs from the real node's.
+    /// Returns by how much the sum of `count` over this trial copy's pods differs from the real node's.
     pub fn correction(&self, count: impl Fn(&PodInfo) -> i64) -> i64 {
         let sum = |pods: &[Arc<PodInfo>]| pods.iter().map(|pod| count(pod)).sum::<i64>();
         sum(&self.coming) - sum(&self.gone)
     }
 
-    /// Returns the pod's key.
+    /// Adds a pod and its requests to the node, and returns the pod's shared key.
     fn add(&mut self, pod: Arc<PodInfo>) -> Arc<ObjectName> {
         self.requested.add(&pod.requests);
         self.assumed.add(&pod.assumed_requests);
@@ -150,26 +155,26 @@ impl NodeView {
     }
 }
 
-/// All nodes.
+/// The cache: all nodes, with their placed and nominated pods.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    /// The first `known` exist. The others are only named by pods.
+    /// The first `known` nodes exist. The others are only named by pods.
     nodes: IndexMap<String, NodeView>,
     known: usize,
-    /// The pods of all nodes.
+    /// Every placed pod, by name.
     places: HashMap<Arc<ObjectName>, Arc<PodInfo>>,
-    /// Pods placed by us that the store does not show yet, by uid.
+    /// The UIDs of the assumed pods, whose binding the store does not show yet.
     assumed: HashMap<ObjectName, String>,
-    /// Pods for which others were made to go, with the nodes where they are to have the room.
+    /// The nominated node of each pod that has preempted others.
     nominated: HashMap<ObjectName, String>,
-    /// The same by node.
+    /// The nominated pods, by node.
     nominees: HashMap<String, BTreeMap<ObjectName, Arc<PodInfo>>>,
     groups: Groups,
     pub devices: Inventory,
 }
 
 impl Cluster {
-    /// The nodes there are.
+    /// The nodes that exist.
     pub fn nodes(&self) -> impl ExactSizeIterator<Item = &NodeView> {
         self.nodes[..self.known].values()
     }
@@ -189,9 +194,11 @@ impl Cluster {
         self.nodes.get(name).filter(|node| node.known)
     }
 
-    /// The nodes of the pods that `selects` accepts, each with a count. A node may appear several times.
+    /// Returns the nodes of the pods that `selects` accepts, each with a number of pods. A node may appear
+    /// several times.
     ///
-    /// Only pods that match `selector` in `namespace` are sure to be offered to `selects`.
+    /// The index narrows the search, so `selects` is guaranteed to see only the pods that match `selector` in
+    /// `namespace`.
     pub fn selected<F: Fn(&Group) -> bool>(
         &self,
         selector: &Selector,
@@ -223,7 +230,7 @@ impl Cluster {
             .filter_map(|(name, count)| Some((self.node(name)?, *count)))
     }
 
-    /// A node appeared or changed. Returns it as it was, if the change matters to scheduling.
+    /// Adds or updates a node. Returns its previous view if the change matters to scheduling.
     pub fn set_node(&mut self, node: &Node) -> Option<NodeView> {
         let mut index = self.index_of(node.metadata.name());
         if index >= self.known {
@@ -237,7 +244,7 @@ impl Cluster {
         (!view.is_same(&before)).then_some(before)
     }
 
-    /// Adds the node as an unknown one if it is missing.
+    /// Returns the node's index. A missing node is added as one that does not exist.
     fn index_of(&mut self, name: &str) -> usize {
         self.nodes.get_index_of(name).unwrap_or_else(|| {
             let view = NodeView {
@@ -260,7 +267,7 @@ impl Cluster {
         }
     }
 
-    /// A pod is, or is not any more, on the node that it names.
+    /// Records a pod's `spec.nodeName`. An unbound pod is removed from the cache, unless it is assumed.
     pub fn set_pod(&mut self, pod: PodInfo) {
         match pod.node.clone() {
             Some(node) => {
@@ -276,13 +283,13 @@ impl Cluster {
         }
     }
 
-    /// A pod is gone or finished.
+    /// Removes a pod that was deleted or has terminated.
     pub fn remove_pod(&mut self, name: &ObjectName) {
         self.assumed.remove(name);
         self.take(name);
     }
 
-    /// A pod was decided on: it takes its place at once.
+    /// Places a pod on its chosen node before the binding is written.
     pub fn assume(&mut self, pod: &PodInfo, node: &str) {
         self.take(&pod.name);
         self.assumed.insert(pod.name.clone(), pod.uid.clone());
@@ -293,14 +300,14 @@ impl Cluster {
         self.put(placed, node);
     }
 
-    /// A decision could not be carried out.
+    /// Removes an assumed pod whose binding failed or was abandoned.
     pub fn forget(&mut self, name: &ObjectName) {
         if self.assumed.remove(name).is_some() {
             self.take(name);
         }
     }
 
-    /// Others go from `node` so that this pod may come.
+    /// Nominates a pod for `node`, on which its victims are being preempted.
     pub fn nominate(&mut self, pod: &PodInfo, node: &str) {
         self.forget_nomination(&pod.name);
         self.nominated.insert(pod.name.clone(), node.to_owned());
@@ -314,7 +321,7 @@ impl Cluster {
             .insert(pod.name.clone(), Arc::new(nominee));
     }
 
-    /// Returns the pod as it was counted on its nominated node.
+    /// Clears a pod's nomination, and returns the pod as it was counted on its nominated node.
     pub fn forget_nomination(&mut self, name: &ObjectName) -> Option<Arc<PodInfo>> {
         let node = self.nominated.remove(name)?;
         let nominees = self.nominees.get_mut(&node)?;
@@ -335,13 +342,14 @@ impl Cluster {
         nominees.filter(|pod| !self.places.contains_key(&pod.name))
     }
 
-    /// The node where a pod is to have room.
+    /// The pod's nominated node.
     pub fn nomination(&self, name: &ObjectName) -> Option<&str> {
         self.nominated.get(name).map(String::as_str)
     }
 
-    /// The node as it will be when those have come that were promised room and matter as much as `pod`.
-    pub fn with_promised(&self, node: &NodeView, pod: &PodInfo) -> Option<NodeView> {
+    /// Returns a trial copy of the node with the other nominated pods whose priority is at least that of `pod`.
+    /// `None` if there are none.
+    pub fn with_nominated(&self, node: &NodeView, pod: &PodInfo) -> Option<NodeView> {
         let mut promised = self
             .nominees(&node.name)
             .filter(|other| other.priority >= pod.priority && other.name != pod.name)

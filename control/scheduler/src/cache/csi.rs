@@ -31,7 +31,7 @@ static CAPACITIES_BY_CLASS: Index<CSIStorageCapacity> =
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Volume {
     driver: String,
-    /// Before the volume is provisioned, its claim.
+    /// The CSI volume handle, or the claim's name if the volume is not provisioned yet.
     handle: String,
 }
 
@@ -47,7 +47,7 @@ impl Summary for Volume {
     }
 }
 
-/// By driver.
+/// The most volumes that a node can attach, by CSI driver.
 #[derive(Debug, PartialEq)]
 struct NodeLimits(BTreeMap<String, usize>);
 
@@ -91,7 +91,8 @@ impl Summary for Provisioner {
     }
 }
 
-/// The PersistentVolume of each VolumeAttachment, by node and attachment. These count until they are detached, also without a pod.
+/// The PersistentVolume of each VolumeAttachment, by node and attachment. A volume counts until it is detached, even if
+/// no pod uses it.
 #[derive(Clone, Debug, Default, PartialEq)]
 struct Attached(OrdMap<(String, String), ObjectName>);
 
@@ -135,7 +136,7 @@ pub struct Limits {
 }
 
 impl Limits {
-    /// `None` for a pod whose drivers have no limit on any node.
+    /// Returns `None` if none of the pod's CSI drivers has a limit on any node.
     pub fn read(claims: &[ObjectName], snapshot: &Snapshot) -> Option<Self> {
         let any_limit = || {
             snapshot
@@ -172,7 +173,7 @@ impl Limits {
         }
     }
 
-    /// `claims` are those of the pods on the node.
+    /// Whether the node can attach the pod's volumes. `claims` are those of the pods that are already on it.
     pub fn allow(&self, node: &str, claims: impl Iterator<Item = ObjectName>) -> bool {
         let Some(limits) = self.nodes.get(&ObjectName::cluster(node)) else {
             return true;
@@ -191,7 +192,8 @@ impl Limits {
     }
 }
 
-/// The nodes that have room for the claim's volume. `None` if its driver does not publish that.
+/// Returns selectors for the nodes with enough CSIStorageCapacity for the claim, or `None` if its driver does not
+/// publish capacity.
 pub fn room(
     claim: &PersistentVolumeClaim,
     class: &StorageClass,

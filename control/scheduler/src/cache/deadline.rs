@@ -1,13 +1,15 @@
-//! The time limit of one scheduling attempt. A tenant chooses the number of its pod's terms, constraints and selectors.
+//! The time limit of one scheduling attempt. It is needed because a tenant chooses the number of its pod's affinity
+//! terms, constraints and selectors.
 //!
-//! Loops over them, and over nodes, stop once it has passed. Their results are then incomplete, and the attempt discards them.
+//! Loops over those, and over nodes, stop once the deadline has passed. Their results are then incomplete, and the
+//! attempt discards them.
 
 use std::time::{Duration, Instant};
 
-/// A debug build is several times slower.
+/// The time limit. A debug build is several times slower.
 const ATTEMPT: Duration = Duration::from_secs(if cfg!(debug_assertions) { 20 } else { 2 });
 
-/// The default never passes.
+/// The time at which an attempt is aborted. The default, `None`, never passes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Deadline(pub Option<Instant>);
 
@@ -20,7 +22,7 @@ impl Deadline {
         self.0.is_some_and(|deadline| Instant::now() >= deadline)
     }
 
-    /// As [`Self::limit`], for steps that usually cost less than reading the clock, so it is read at every eighth.
+    /// Like [`Self::limit`], but reads the clock only at every eighth item, for items that cost less than reading it.
     pub fn limit_nodes<I: IntoIterator>(self, nodes: I) -> impl Iterator<Item = I::Item> {
         let nodes = nodes.into_iter().enumerate();
         nodes
@@ -28,7 +30,7 @@ impl Deadline {
             .map(|(_, node)| node)
     }
 
-    /// The items that are reached in time.
+    /// Yields the items until the deadline has passed.
     pub fn limit<I: IntoIterator>(self, items: I) -> impl Iterator<Item = I::Item> {
         items.into_iter().take_while(move |_| !self.has_passed())
     }

@@ -1,6 +1,12 @@
-//! Placed pods that no selector can tell apart, counted by node and indexed by label.
+//! Indexes placed pods for inter-pod affinity and topology spread.
 //!
-//! Affinity and topology spread test a selector once for each group, and only for the groups that the index offers.
+//! A *group* is the pods that no selector can distinguish: they have the same namespace, labels and affinity terms.
+//! It is counted by node, and indexed by label. A selector is then tested once for each group that the index
+//! offers, and not once for each pod:
+//!
+//! ```text
+//! 100 replicas with app=web  ->  one group: {node-a: 60, node-b: 40}
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{BuildHasher, RandomState};
@@ -11,11 +17,11 @@ use indexmap::IndexMap;
 
 use crate::cache::affinity::{PodRules, PodTerm};
 
-/// In the index, the place of a label or a namespace that is not given.
+/// The wildcard in an index key, which stands for any label or any namespace.
 const ANY: u64 = 0;
 /// A requirement with more values is not used to index an affinity term.
 const MAX_INDEXED_VALUES: usize = 16;
-/// Entries of the index that are counted to find the rarest label of an affinity term.
+/// The most index entries that are counted to find the rarest label of an affinity term.
 const MAX_COUNTED: usize = 16;
 
 /// The fields of a pod that affinity and topology spread can see.
@@ -36,7 +42,7 @@ pub struct Placed {
     anchors: Vec<(u64, u64)>,
 }
 
-/// The hash of a label, the hash of a namespace, and a group's id. A collision only adds a candidate.
+/// An index of (label hash, namespace hash, group ID). A hash collision only adds a candidate.
 #[derive(Clone, Debug, Default)]
 struct Postings(BTreeSet<(u64, u64, u64)>);
 
@@ -53,15 +59,15 @@ pub struct Groups {
     ids: HashMap<Arc<Group>, u64>,
     placed: HashMap<u64, Placed>,
     next_id: u64,
-    /// By the labels that a group has.
+    /// Indexes the groups by their own labels.
     by_label: Postings,
-    /// By one label that each of a group's affinity terms requires.
+    /// Indexes the groups by one label that each of their affinity terms requires.
     by_term: Postings,
     hasher: RandomState,
 }
 
 impl Groups {
-    /// Returns the one copy of the group that its pods share.
+    /// Counts one more pod of `group` on `node`. Returns the copy of the group that all its pods share.
     pub fn add(&mut self, group: Group, node: &str) -> Option<&Group> {
         let known = self.ids.get(&group).copied();
         let id = known.unwrap_or_else(|| self.insert(group));
@@ -131,7 +137,8 @@ impl Groups {
         if choices.is_empty() {
             choices.push(vec![ANY]);
         }
-        // The requirement with the fewest groups decides. The limit grows, so that no long list is read to its end.
+        // Use the requirement that matches the fewest groups. The limit grows in rounds, so that no long list is
+        // read to its end.
         let mut limit = 8;
         loop {
             for labels in &choices {
@@ -147,7 +154,8 @@ impl Groups {
         }
     }
 
-    /// A superset of the groups that have an affinity term which selects such a pod.
+    /// Returns a superset of the groups with an affinity term that selects a pod with this namespace and these
+    /// labels.
     pub fn with_terms_for(
         &self,
         namespace: &str,
@@ -168,7 +176,8 @@ impl Groups {
         ids.into_iter().filter_map(|id| self.placed.get(&id))
     }
 
-    /// Every pod that the term selects has one of these labels, in that namespace.
+    /// Returns the index keys of a term, as hashes of label and namespace. Every pod that the term selects has one
+    /// of them.
     fn anchors(&self, term: &PodTerm) -> Vec<(u64, u64)> {
         let namespace = term.only_namespace();
         let namespace = namespace.map_or(ANY, |name| self.hasher.hash_one(name));
@@ -228,7 +237,7 @@ mod tests {
             labels: Arc::new(labels.map(|(key, value)| (key.into(), value.into())).into()),
             terminating: false,
             rules: Arc::new(PodRules {
-                far: vec![far],
+                required_anti_affinity: vec![far],
                 ..PodRules::default()
             }),
         }
@@ -259,8 +268,10 @@ mod tests {
                 groups.add(pods[pods.len() - 1].clone(), "n");
             }
             let asked = random_group(random);
-            let term = &asked.rules.far[0];
-            let selects = |a: &Group, b: &Group| a.rules.far[0].selects(&b.namespace, &b.labels);
+            let term = &asked.rules.required_anti_affinity[0];
+            let selects = |a: &Group, b: &Group| {
+                a.rules.required_anti_affinity[0].selects(&b.namespace, &b.labels)
+            };
             let selected = groups
                 .candidates(&term.selector, term.only_namespace())
                 .filter(|placed| selects(&asked, &placed.group));
@@ -292,7 +303,7 @@ mod tests {
             groups.add(own(&format!("n{number}"), "t7"), "n");
         }
         let asked = own("a", "t7");
-        let selector = &asked.rules.far[0].selector;
+        let selector = &asked.rules.required_anti_affinity[0].selector;
         assert_eq!(groups.candidates(selector, Some("a")).count(), 1);
         assert!(groups.with_terms_for("a", &asked.labels).count() <= 2);
     }

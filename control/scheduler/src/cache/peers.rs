@@ -16,7 +16,8 @@ use k8s_openapi::api::core::v1::{Namespace, Pod, ReplicationController, Service}
 use crate::cache::affinity::SpreadRule;
 use crate::cache::pod::PodView;
 
-/// Fills in what a pod's own spec does not say.
+/// Fills in the pod's default spread selector and constraints, and resolves its namespace
+/// selectors.
 pub fn complete(view: &mut PodView, pod: &Pod, cluster: &Snapshot) {
     if view.spread.is_empty() {
         view.peers = peers(pod, cluster);
@@ -40,7 +41,8 @@ pub fn namespaces(selector: &Selector, cluster: &Snapshot) -> Vec<String> {
     selected.map(|entry| entry.meta.name.clone()).collect()
 }
 
-/// The pods that do the same work as this one; none where nothing says so.
+/// Returns the selector of the pod's peers: the pods of the same Services and controller. `None` if
+/// it has neither.
 fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let meta = Meta {
         namespace: pod.metadata.namespace().to_owned(),
@@ -60,7 +62,8 @@ fn peers(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     (!all.is_empty()).then_some(all)
 }
 
-/// The selector of the pod's controller, if it is of a kind that keeps like pods.
+/// The selector of the pod's controller, if that is a ReplicaSet, a StatefulSet or a
+/// ReplicationController.
 fn owners(pod: &Pod, cluster: &Snapshot) -> Option<Selector> {
     let owner = pod
         .metadata

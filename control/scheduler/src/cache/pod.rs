@@ -29,22 +29,23 @@ pub const SCHEDULER: &str = "default-scheduler";
 #[derive(Clone, Debug, PartialEq)]
 pub struct PodView {
     pub info: PodInfo,
-    /// May it make others go?
+    /// Whether it may preempt other pods, which `preemptionPolicy: Never` forbids.
     pub preempts: bool,
     pub nodes: NodeRules,
     pub tolerations: Vec<Toleration>,
     pub spread: Vec<SpreadRule>,
-    /// The pods that do the same work (by services and owner), to be spread when the pod has no rule of its own.
+    /// Selects the pods of the same Services and controller, which are spread by default if the pod has no
+    /// constraints of its own.
     pub peers: Option<Selector>,
-    /// What its claims ask of a node, looked up when one is sought.
+    /// The requirements of its PersistentVolumeClaims. Filled in for each scheduling attempt.
     pub volumes: Volumes,
-    /// Its ResourceClaims, as far as they are named.
+    /// The names of its ResourceClaims, without those that have not been generated yet.
     pub resource_claims: Vec<String>,
-    /// What these need of a node, looked up when one is sought.
+    /// The requirements of its ResourceClaims. Filled in for each scheduling attempt.
     pub devices: Devices,
-    /// Its profile's settings, filled in when a node is sought.
+    /// Its profile's plugin arguments. Filled in for each scheduling attempt.
     pub args: Arc<Args>,
-    /// Of the attempt that this view was read for.
+    /// The deadline of the attempt that this view was read for.
     pub deadline: Deadline,
 }
 
@@ -134,11 +135,11 @@ impl PodView {
             && other
                 .claims
                 .iter()
-                .any(|claim| self.volumes.alone.contains(claim))
+                .any(|claim| self.volumes.exclusive_claims.contains(claim))
     }
 }
 
-/// Does the pod wait for its scheduler?
+/// Whether the pod waits to be scheduled: it is active, unbound, and has no scheduling gates.
 pub fn needs_node(pod: &Pod) -> bool {
     let Some(spec) = &pod.spec else { return false };
     spec.node_name.as_deref().is_none_or(str::is_empty)
@@ -167,7 +168,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn who_is_ours() {
+    fn only_ungated_pending_pods_of_this_scheduler_are_scheduled() {
         let cases = [
             (json!({"spec": {"containers": []}}), true),
             (

@@ -14,7 +14,7 @@ use crate::cache::resources::Amounts;
 pub struct PodInfo {
     pub name: ObjectName,
     pub uid: String,
-    /// Shared with its [`Group`] once it is placed, as are the rules in `pods`.
+    /// The labels, and the affinity terms in `pods`, are shared with the pod's [`Group`] once it is placed.
     pub labels: Arc<BTreeMap<String, String>>,
     pub pods: Arc<PodRules>,
     pub created: Option<Timestamp>,
@@ -24,11 +24,11 @@ pub struct PodInfo {
     pub requests: Amounts,
     pub assumed_requests: Amounts,
     pub ports: Vec<HostPort>,
-    /// Claims it uses, in its namespace.
+    /// The names of the PersistentVolumeClaims that it uses.
     pub claims: Vec<String>,
 }
 
-/// A port of the node that a container takes.
+/// A container's `hostPort`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct HostPort {
     pub ip: String,
@@ -37,7 +37,8 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// Two cannot be on one node. No address, or 0.0.0.0, is every address.
+    /// Whether the two ports cannot be used on one node. An empty address, or 0.0.0.0, stands for every
+    /// address.
     pub fn conflicts(&self, other: &HostPort) -> bool {
         let any = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
         self.port == other.port
@@ -47,7 +48,7 @@ impl HostPort {
 }
 
 impl PodInfo {
-    /// Works out which namespaces its affinity terms select by label.
+    /// Resolves the namespace selectors of its affinity terms.
     pub fn resolve_namespaces(&mut self, selected: impl Fn(&Selector) -> Vec<String>) {
         Arc::make_mut(&mut self.pods).resolve(selected);
     }
@@ -61,7 +62,7 @@ impl PodInfo {
         }
     }
 
-    /// Does it use this claim or, if none is named, any?
+    /// Whether it uses this PersistentVolumeClaim or, for `None`, any claim.
     pub fn uses(&self, claim: Option<&ObjectName>) -> bool {
         match claim {
             Some(claim) => {
@@ -87,18 +88,27 @@ impl PodInfo {
         term.selects(&self.name.namespace, &self.labels)
     }
 
-    /// Does the other pod satisfy all of its required affinity?
+    /// Whether this pod has required affinity terms, and `other` matches all of them.
     pub fn wants(&self, other: &PodInfo) -> bool {
-        !self.pods.near.is_empty() && self.pods.near.iter().all(|term| other.matches(term))
+        !self.pods.required_affinity.is_empty()
+            && self
+                .pods
+                .required_affinity
+                .iter()
+                .all(|term| other.matches(term))
     }
 
-    /// The topology keys by which its anti-affinity keeps it from the other pod.
+    /// The topology keys of this pod's required anti-affinity terms that match `other`.
     pub fn avoids<'a>(&'a self, other: &'a PodInfo) -> impl Iterator<Item = &'a str> {
-        let terms = self.pods.far.iter().filter(|term| other.matches(term));
+        let terms = self
+            .pods
+            .required_anti_affinity
+            .iter()
+            .filter(|term| other.matches(term));
         terms.map(|term| term.topology_key.as_str())
     }
 
-    /// The same in both directions.
+    /// The topology keys of either pod's required anti-affinity terms that match the other pod.
     pub fn conflicts<'a>(&'a self, other: &'a PodInfo) -> impl Iterator<Item = &'a str> {
         self.avoids(other).chain(other.avoids(self))
     }

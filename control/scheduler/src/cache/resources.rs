@@ -7,11 +7,11 @@ use caravel_pod::resources::{self, ResourceList};
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
 
-/// What a container without a request counts as when nodes are compared (never when it must fit).
+/// The default requests of a container that has none. They count only for scoring, never for filtering.
 const ASSUMED_MILLI_CPU: i64 = 100;
 const ASSUMED_MEMORY: i64 = 200 * 1024 * 1024;
 
-/// Amounts of resources. Cpu in thousandths, all else in whole units.
+/// Amounts of resources: CPU in millicores, and everything else in whole units.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Amounts {
     pub milli_cpu: i64,
@@ -21,7 +21,8 @@ pub struct Amounts {
 }
 
 impl Amounts {
-    /// From a resource list; `pods` is no resource of a pod and is left out, as is what cannot be read.
+    /// Reads a resource list. It ignores `pods`, which no pod requests, and quantities that cannot be
+    /// parsed.
     pub fn read(list: Option<&BTreeMap<String, Written>>) -> Amounts {
         Amounts::of(&resources::read(list))
     }
@@ -70,12 +71,12 @@ impl Amounts {
     }
 }
 
-/// What a pod needs at its largest moment.
+/// The pod's effective requests, with its init containers, sidecars and overhead.
 pub fn requests(spec: &PodSpec) -> Amounts {
     Amounts::of(&resources::requests(spec))
 }
 
-/// The same with an assumed amount of cpu and memory for each container that names none.
+/// The pod's requests for scoring, with default CPU and memory for each container that requests none.
 pub fn assumed_requests(spec: &PodSpec) -> Amounts {
     let assumed = [
         ("cpu".to_owned(), Quantity::from_milli(ASSUMED_MILLI_CPU)),

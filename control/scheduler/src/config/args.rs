@@ -9,23 +9,25 @@ use crate::cache::affinity::SpreadRule;
 
 #[derive(Clone, Debug, PartialEq)]
 pub struct Args {
-    /// Extended resources that need not fit: by name, and by the part before the slash.
+    /// Extended resources that `NodeResourcesFit` ignores: by name, and by the domain before the
+    /// slash.
     pub ignored_resources: Vec<String>,
     pub ignored_groups: Vec<String>,
     pub strategy: Strategy,
     /// The resources that the strategy scores, with their weights.
     pub scored: Vec<(String, i64)>,
-    /// Applies to every pod, beside its own node affinity.
+    /// The node affinity that applies to every pod, in addition to its own.
     pub added_affinity: NodeRules,
-    /// How strongly a placed pod's required affinity attracts the pods it selects.
+    /// The weight with which a placed pod's required affinity attracts the pods that it selects.
     pub hard_affinity_weight: i64,
     pub ignore_existing_preferences: bool,
-    /// For pods without spread constraints; `None` for the system's.
+    /// The spread constraints for pods without their own. `None` selects the system defaults.
     pub default_spread: Option<Vec<SpreadRule>>,
     pub volume_timeout: Duration,
-    /// For the binding conditions of devices.
+    /// How long a pod waits for the binding conditions of its devices.
     pub binding_timeout: Duration,
-    /// Preemption compares the larger of this percentage and this number of nodes.
+    /// How many candidate nodes preemption compares, as (percentage of nodes, absolute number). The
+    /// larger one applies.
     pub candidates: (usize, usize),
 }
 

@@ -26,7 +26,7 @@ pub fn unique<'a>(name: &str, values: impl Iterator<Item = &'a String>) -> Resul
     Ok(())
 }
 
-/// Reads a value and refuses the fields that its type drops. The API's types drop unknown ones silently.
+/// Deserializes a value, and refuses unknown fields. The API's types would drop those silently.
 pub fn strictly<T: Serialize + DeserializeOwned>(name: &str, written: &Value) -> Result<T> {
     let read = T::deserialize(written).context(name.to_owned())?;
     all_kept(name, written, &serde_json::to_value(&read)?)?;

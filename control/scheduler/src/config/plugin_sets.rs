@@ -36,7 +36,7 @@ struct Named {
     weight: i64,
 }
 
-/// Names with weights.
+/// Plugin names with their weights.
 type List = Vec<(&'static str, i64)>;
 
 pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
@@ -44,7 +44,8 @@ pub fn read(sets: &BTreeMap<String, PluginSet>) -> Result<Profile> {
         check(point, set).with_context(|| format!("plugins.{point}"))?;
     }
     let (filters, scores) = (enabled(sets, "filter")?, enabled(sets, "score")?);
-    // A plugin prepares and runs in one step here.
+    // A plugin's pre-filter or pre-score step is part of its filter or score here, so it cannot be
+    // disabled separately.
     for (point, running) in [("preFilter", &filters), ("preScore", &scores)] {
         // Earlier releases let DynamicResources be disabled at any point.
         for (name, _) in running

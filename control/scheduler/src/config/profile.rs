@@ -14,10 +14,11 @@ use crate::plugins::{PLUGINS, Plugin};
 pub struct Profile {
     pub name: String,
     pub filters: Vec<&'static Plugin>,
-    /// With their weights.
+    /// The score plugins with their weights.
     pub scores: Vec<(&'static Plugin, i64)>,
     pub preempts: bool,
-    /// The search ends when this percentage of nodes fits; 0 adapts it to the cluster's size.
+    /// `percentageOfNodesToScore`: the search stops once this percentage of nodes is feasible. 0
+    /// adapts it to the cluster's size.
     pub percentage: usize,
     pub args: Arc<Args>,
 }
@@ -44,7 +45,8 @@ impl Profile {
         self.filters.iter().any(|filter| filter.name == plugin)
     }
 
-    /// The pod with all that a search for its node needs, except its volumes.
+    /// Reads a pod for a scheduling attempt with this profile. The caller adds its volumes and
+    /// devices.
     pub fn view(&self, pod: &Pod, objects: &Snapshot) -> PodView {
         let mut view = PodView::read(pod);
         view.args = self.args.clone();

@@ -1,4 +1,4 @@
-//! Files that are accepted, and the words in which others are refused.
+//! Which configuration files are accepted, and the errors for the others.
 
 use super::*;
 

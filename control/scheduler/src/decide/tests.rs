@@ -1,4 +1,4 @@
-//! Which node, and in which words none: nodes and pods in, a line out.
+//! Tests of the decision: nodes and pods in, and the chosen node or the refusal's message out.
 
 use k8s_openapi::api::core::v1::{Node, Pod};
 use serde_json::{Value, json};
@@ -315,7 +315,7 @@ fn an_assumed_pod_holds_its_place_until_it_is_seen_or_forgotten() {
     let mut cluster = cluster(&[node("a", json!({}))], &[]);
     let (first, second) = (pod("first", cpu("3")), pod("second", cpu("3")));
     cluster.assume(&first, "a");
-    // News of the pod without a node changes nothing.
+    // An event that shows the pod without a node changes nothing.
     cluster.set_pod(first.info.clone());
     assert!(decided(&second, &cluster).contains("Insufficient cpu"));
     cluster.forget(&first.name);
@@ -323,7 +323,7 @@ fn an_assumed_pod_holds_its_place_until_it_is_seen_or_forgotten() {
 }
 
 #[test]
-fn room_that_was_promised_is_kept_for_who_matters_as_much() {
+fn a_nomination_reserves_capacity_against_equal_or_lower_priority() {
     let mut cluster = cluster(&[node("a", json!({}))], &[]);
     let important = pod(
         "important",

@@ -7,7 +7,8 @@ use caravel_controllers::engine::action::name_of;
 use jiff::Timestamp;
 use k8s_openapi::api::resource::v1::ResourceClaim;
 
-/// `None` if the devices are ready, else how long the driver has left. An error if it has failed or is late.
+/// Returns `None` if the claim's devices are ready, and otherwise the time that the driver has left. It
+/// fails if the driver has reported a failure or timed out.
 pub fn awaited(
     claim: &ResourceClaim,
     timeout: Duration,
@@ -22,16 +23,21 @@ pub fn awaited(
     };
     let mut ready = true;
     for result in results(allocation) {
-        let reported = claim.status.iter().flat_map(|it| &it.devices).flatten();
-        let reported = reported.filter(|it| {
-            (&it.driver, &it.pool, &it.device) == (&result.driver, &result.pool, &result.device)
-                && (it.share_id.is_none() || it.share_id == result.share_id)
+        let reported = claim
+            .status
+            .iter()
+            .flat_map(|status| &status.devices)
+            .flatten();
+        let reported = reported.filter(|device| {
+            (&device.driver, &device.pool, &device.device)
+                == (&result.driver, &result.pool, &result.device)
+                && (device.share_id.is_none() || device.share_id == result.share_id)
         });
-        let conditions = reported.flat_map(|it| &it.conditions).flatten();
+        let conditions = reported.flat_map(|device| &device.conditions).flatten();
         let met = |name: &String| {
             conditions
                 .clone()
-                .find(|it| it.type_ == *name && it.status == "True")
+                .find(|condition| condition.type_ == *name && condition.status == "True")
         };
         if let Some(failed) = result
             .binding_failure_conditions
@@ -48,12 +54,12 @@ pub fn awaited(
             .binding_conditions
             .iter()
             .flatten()
-            .all(|it| met(it).is_some());
+            .all(|name| met(name).is_some());
     }
     let since = allocation
         .allocation_timestamp
         .as_ref()
-        .map_or(now, |it| it.0);
+        .map_or(now, |time| time.0);
     let waited = Duration::try_from(now.duration_since(since)).unwrap_or_default();
     match timeout.saturating_sub(waited) {
         _ if ready => Ok(None),

@@ -6,17 +6,18 @@ use caravel_api::Quantity;
 use k8s_openapi::api::resource::v1::{CapacityRequirements, Device, DeviceCapacity};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Written;
 
-/// Validation has refused what cannot be parsed.
+/// Parses a quantity. Validation has already refused invalid ones.
 pub fn amount(written: &Written) -> Quantity {
     Quantity::try_from(written).unwrap_or_else(|_| Quantity::from_value(0))
 }
 
-/// The amount of each of the device's capacities. `None` if it lacks a requested one, has too little, or its policy refuses.
+/// Returns how much of each of the device's capacities the request consumes. `None` if the device lacks a requested
+/// capacity, has too little of it, or its request policy refuses the amount.
 pub fn consumption(
     requested: Option<&CapacityRequirements>,
     device: &Device,
 ) -> Option<BTreeMap<String, Quantity>> {
-    let requested = requested.and_then(|it| it.requests.as_ref());
+    let requested = requested.and_then(|capacity| capacity.requests.as_ref());
     let has = |name| {
         device
             .capacity
@@ -27,7 +28,7 @@ pub fn consumption(
         return None;
     }
     let each = device.capacity.iter().flatten().map(|(name, capacity)| {
-        let taken = rounded(requested.and_then(|it| it.get(name)), capacity)?;
+        let taken = rounded(requested.and_then(|requests| requests.get(name)), capacity)?;
         let fits = !taken.is_negative() && taken <= amount(&capacity.value);
         fits.then(|| (name.clone(), taken))
     });
@@ -37,17 +38,17 @@ pub fn consumption(
 fn rounded(requested: Option<&Written>, capacity: &DeviceCapacity) -> Option<Quantity> {
     let policy = capacity.request_policy.as_ref();
     let Some(requested) = requested.map(amount) else {
-        let default = policy.and_then(|it| it.default.as_ref());
+        let default = policy.and_then(|policy| policy.default.as_ref());
         return Some(amount(default.unwrap_or(&capacity.value)));
     };
-    if let Some(values) = policy.and_then(|it| it.valid_values.as_ref()) {
+    if let Some(values) = policy.and_then(|policy| policy.valid_values.as_ref()) {
         return values
             .iter()
             .map(amount)
-            .filter(|it| *it >= requested)
+            .filter(|value| *value >= requested)
             .min();
     }
-    let Some(range) = policy.and_then(|it| it.valid_range.as_ref()) else {
+    let Some(range) = policy.and_then(|policy| policy.valid_range.as_ref()) else {
         return Some(requested);
     };
     let min = amount(&range.min);

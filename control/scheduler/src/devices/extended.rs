@@ -1,4 +1,5 @@
-//! Extended resources that a DeviceClass provides. On a node that does not advertise them, the scheduler makes a claim for the pod.
+//! Extended resources that a DeviceClass provides. On a node that does not advertise them, the scheduler creates a
+//! ResourceClaim for the pod.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -16,10 +17,11 @@ use k8s_openapi::api::resource::v1::{
 
 use super::capacity::amount;
 
-/// By resource name.
+/// The DeviceClass of each extended resource, by resource name.
 pub type Classes = BTreeMap<String, Arc<DeviceClass>>;
 
-/// Of several classes with one `extendedResourceName`, the newest counts, then the first by name.
+/// Returns the DeviceClass that provides `resource`. Of several with that `extendedResourceName`, the newest wins, and
+/// then the first by name.
 pub fn class_of(resource: &str, objects: &Snapshot) -> Option<Arc<DeviceClass>> {
     if let Some(name) = resource.strip_prefix(IMPLICIT) {
         return objects.get(&ObjectName::cluster(name)).ok().flatten();
@@ -27,12 +29,12 @@ pub fn class_of(resource: &str, objects: &Snapshot) -> Option<Arc<DeviceClass>> 
     let all = objects.all::<DeviceClass>(None).flatten();
     all.filter(|class| {
         let spec = class.spec.as_ref();
-        spec.and_then(|it| it.extended_resource_name.as_deref()) == Some(resource)
+        spec.and_then(|spec| spec.extended_resource_name.as_deref()) == Some(resource)
     })
     .min_by_key(|class| Reverse(class.metadata.creation_timestamp.clone()))
 }
 
-/// The claim for these resources, and which container gets which of its requests.
+/// Builds the ResourceClaim for these resources, and maps each container to its requests in that claim.
 pub fn claim(
     pod: &Pod,
     classes: &Classes,
@@ -40,15 +42,13 @@ pub fn claim(
     let (mut requests, mut mappings) = (Vec::new(), Vec::new());
     for (resource, class) in classes {
         for (name, count, containers) in split(pod, resource) {
-            mappings.extend(
-                containers
-                    .into_iter()
-                    .map(|it| ContainerExtendedResourceRequest {
-                        container_name: it.to_owned(),
-                        request_name: name.clone(),
-                        resource_name: resource.clone(),
-                    }),
-            );
+            mappings.extend(containers.into_iter().map(|container| {
+                ContainerExtendedResourceRequest {
+                    container_name: container.to_owned(),
+                    request_name: name.clone(),
+                    resource_name: resource.clone(),
+                }
+            }));
             let exactly = ExactDeviceRequest {
                 device_class_name: class.metadata.name().to_owned(),
                 allocation_mode: Some("ExactCount".to_owned()),
@@ -91,16 +91,17 @@ fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
         .init_containers
         .iter()
         .flatten()
-        .map(|it| (it, is_sidecar(it)));
+        .map(|container| (container, is_sidecar(container)));
     let all = init
-        .chain(spec.containers.iter().map(|it| (it, true)))
+        .chain(spec.containers.iter().map(|container| (container, true)))
         .enumerate();
-    let all =
-        all.filter_map(|(index, (it, lasting))| Some((index, lasting, part(index, it, resource)?)));
-    let (mut lasting, brief): (Vec<_>, Vec<_>) = all.partition(|it| it.1);
+    let all = all.filter_map(|(index, (container, lasting))| {
+        Some((index, lasting, part(index, container, resource)?))
+    });
+    let (mut lasting, brief): (Vec<_>, Vec<_>) = all.partition(|entry| entry.1);
     let mut rest: Option<Part<'a>> = None;
     for (index, _, (name, mut missing, container)) in brief {
-        for (_, _, (_, count, users)) in lasting.iter_mut().filter(|it| it.0 > index) {
+        for (_, _, (_, count, users)) in lasting.iter_mut().filter(|entry| entry.0 > index) {
             if missing <= 0 {
                 break;
             }
@@ -115,7 +116,11 @@ fn split<'a>(pod: &'a Pod, resource: &str) -> Vec<Part<'a>> {
             }
         }
     }
-    lasting.into_iter().map(|it| it.2).chain(rest).collect()
+    lasting
+        .into_iter()
+        .map(|entry| entry.2)
+        .chain(rest)
+        .collect()
 }
 
 fn part<'a>(index: usize, container: &'a Container, resource: &str) -> Option<Part<'a>> {

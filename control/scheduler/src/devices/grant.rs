@@ -1,4 +1,4 @@
-//! The writes that give a pod its claims, or take them back. Pure.
+//! The writes that allocate and reserve a pod's ResourceClaims, or release them. Pure.
 
 use caravel_api::ObjectMetaExt;
 use caravel_controllers::Action;
@@ -9,11 +9,11 @@ use caravel_controllers::engine::action::name_of;
 use k8s_openapi::api::core::v1::{ContainerExtendedResourceRequest, Pod};
 use k8s_openapi::api::resource::v1::{AllocationResult, ResourceClaim};
 
-/// What a pod gets on its node.
+/// The ResourceClaims that a pod gets on its node, with their allocations.
 #[derive(Debug, Default)]
 pub struct Grants {
     pub node: String,
-    /// A claim for extended resources is the last, and has no name until it is created.
+    /// A claim for extended resources comes last, and has no name until it is created.
     pub claims: Vec<Grant>,
     pub mappings: Vec<ContainerExtendedResourceRequest>,
 }
@@ -22,19 +22,20 @@ pub struct Grants {
 pub struct Grant {
     pub claim: std::sync::Arc<ResourceClaim>,
     pub allocation: AllocationResult,
-    /// The scheduler has just chosen these devices.
+    /// Whether this attempt chose the devices. If not, the claim was already allocated.
     pub is_new: bool,
 }
 
 impl Grants {
     pub fn new_allocations(&self) -> impl Iterator<Item = &AllocationResult> {
-        let new = self.claims.iter().filter(|it| it.is_new);
-        new.map(|it| &it.allocation)
+        let new = self.claims.iter().filter(|grant| grant.is_new);
+        new.map(|grant| &grant.allocation)
     }
 }
 
 impl Grant {
-    /// The next write to the stored claim; `None` when it is allocated as decided and reserved for the pod.
+    /// Returns the next write to the stored claim, or `None` once it is allocated as decided and reserved for
+    /// the pod.
     pub fn next_write(&self, stored: &ResourceClaim, pod: &Pod) -> Result<Option<Action>, String> {
         let meanwhile = |what| {
             Err(format!(
@@ -71,20 +72,26 @@ impl Grant {
     }
 }
 
-/// The API server may spell the other fields differently.
+/// Whether two allocations have the same devices and nodes. The API server may normalize the other fields.
 fn is_same(a: &AllocationResult, b: &AllocationResult) -> bool {
-    let devices = |it| {
-        results(it)
-            .iter()
-            .map(|it| (&it.driver, &it.pool, &it.device, &it.share_id))
+    let devices = |allocation| {
+        results(allocation).iter().map(|result| {
+            (
+                &result.driver,
+                &result.pool,
+                &result.device,
+                &result.share_id,
+            )
+        })
     };
     a.node_selector == b.node_selector && devices(a).eq(devices(b))
 }
 
-/// Ends the pod's reservation, and deallocates the claim if nobody else has one. `None` if that changes nothing.
+/// Removes the pod's reservation, and deallocates the claim if it has no other consumer. Returns `None` if that
+/// changes nothing.
 pub fn withdraw(claim: &ResourceClaim, pod: &str) -> Option<Action> {
     let mut others = consumers(claim).to_vec();
-    others.retain(|it| it.uid != pod);
+    others.retain(|consumer| consumer.uid != pod);
     let mut changed = claim.clone();
     let status = changed.status.get_or_insert_default();
     if others.is_empty() {

@@ -1,4 +1,4 @@
-//! The published devices and their allocations, kept up to date change by change.
+//! The devices that ResourceSlices publish, and their allocations, updated incrementally from watch events.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, OnceLock};
@@ -10,13 +10,13 @@ use super::pool::{Pool, selects, terms};
 use super::usage::Usage;
 use crate::volumes::Location;
 
-/// Driver and pool.
+/// The names of a driver and of one of its pools.
 pub type PoolId = (String, String);
 
 #[derive(Clone, Debug, Default)]
 struct Published {
     slices: BTreeMap<String, Arc<ResourceSlice>>,
-    /// Built at first use: a driver publishes its slices one by one.
+    /// Built on first use, since a driver publishes its slices one by one.
     pool: OnceLock<Pool>,
 }
 
@@ -24,11 +24,11 @@ struct Published {
 pub struct Inventory {
     slices: HashMap<String, Arc<ResourceSlice>>,
     pools: HashMap<PoolId, Published>,
-    /// The number of slices of each pool, by their `nodeName`.
+    /// For each `nodeName`, the number of slices that each pool has with it.
     by_node: HashMap<Option<String>, BTreeMap<PoolId, usize>>,
     /// Stored allocations, by claim.
     allocations: HashMap<ObjectName, AllocationResult>,
-    /// Also counts the allocations that are still to be written.
+    /// The devices in use, including allocations that are not written yet.
     pub usage: Usage,
 }
 
@@ -66,7 +66,7 @@ impl Inventory {
         }
     }
 
-    /// Records what a claim has. True if a device became free.
+    /// Records a claim's stored allocation. Returns true if a device became free.
     pub fn set_claim(&mut self, claim: &ObjectName, allocation: Option<&AllocationResult>) -> bool {
         let old = match allocation {
             Some(allocation) => {
@@ -78,7 +78,8 @@ impl Inventory {
         old.is_some_and(|old| self.usage.remove(&old))
     }
 
-    /// The pools that may have devices for a node, by name. A faulty pool is listed if one of its slices may be for the node.
+    /// The pools that may have devices for a node, sorted by name. A faulty pool is included only if one of its slices
+    /// may serve the node.
     pub fn pools_of(&self, node: Location<'_>) -> Vec<(&PoolId, &Pool)> {
         let lists = [Some(node.name.to_owned()), None].map(|key| self.by_node.get(&key));
         let ids: BTreeSet<_> = lists
@@ -89,7 +90,8 @@ impl Inventory {
         let each = ids.into_iter().filter_map(|id| {
             let Published { slices, pool } = self.pools.get(id)?;
             let pool = pool.get_or_init(|| Pool::build(slices));
-            let concerns = pool.fault.is_none() || slices.values().any(|it| may_serve(it, node));
+            let concerns =
+                pool.fault.is_none() || slices.values().any(|slice| may_serve(slice, node));
             concerns.then_some((id, pool))
         });
         each.collect()

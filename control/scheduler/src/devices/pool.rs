@@ -17,9 +17,9 @@ use crate::volumes::Location;
 
 #[derive(Clone, Debug, Default)]
 pub struct Pool {
-    /// Why nothing can be allocated from it.
+    /// Why nothing can be allocated from the pool, if that is so.
     pub fault: Option<Fault>,
-    /// By slice name, then in the driver's order.
+    /// The devices, ordered by slice name and then as the driver lists them.
     pub offers: Vec<Arc<Offer>>,
     /// The capacity of each shared counter, in billionths.
     pub counters: Vec<i128>,
@@ -45,15 +45,18 @@ pub struct Offer {
 
 impl Pool {
     pub fn build(slices: &BTreeMap<String, Arc<ResourceSlice>>) -> Pool {
-        let newest = slices.values().map(|it| it.spec.pool.generation).max();
+        let newest = slices
+            .values()
+            .map(|slice| slice.spec.pool.generation)
+            .max();
         let current = slices.values();
         let current: Vec<_> = current
-            .filter(|it| Some(it.spec.pool.generation) == newest)
+            .filter(|slice| Some(slice.spec.pool.generation) == newest)
             .collect();
         let count = current.len() as i64;
         let pool = match current
             .iter()
-            .all(|it| it.spec.pool.resource_slice_count == count)
+            .all(|slice| slice.spec.pool.resource_slice_count == count)
         {
             true => Pool::complete(&current).map_err(Fault::Invalid),
             false => Err(Fault::Incomplete),
@@ -69,7 +72,7 @@ impl Pool {
         let mut sets = Sets::new();
         for set in slices
             .iter()
-            .flat_map(|it| &it.spec.shared_counters)
+            .flat_map(|slice| &slice.spec.shared_counters)
             .flatten()
         {
             let mut indices = HashMap::new();
@@ -103,7 +106,7 @@ impl Pool {
     }
 }
 
-/// The index of each counter, by the names of its set and of itself.
+/// The index of each counter, by counter set and counter name.
 type Sets<'a> = HashMap<&'a str, HashMap<&'a str, usize>>;
 
 fn consumption(device: &Device, sets: &Sets<'_>) -> Result<Vec<(usize, i128)>, String> {
@@ -137,7 +140,9 @@ pub fn terms(selector: &NodeSelector) -> Arc<[NodeTerm]> {
 }
 
 pub fn selects(terms: &[NodeTerm], node: Location<'_>) -> bool {
-    terms.iter().any(|it| it.matches(node.name, node.labels))
+    terms
+        .iter()
+        .any(|term| term.matches(node.name, node.labels))
 }
 
 impl Offer {
@@ -145,7 +150,7 @@ impl Offer {
         &self.slice.spec.devices.as_deref().unwrap_or_default()[self.index]
     }
 
-    /// Can several claims have it at once?
+    /// Whether several claims can use the device at once (`allowMultipleAllocations`).
     pub fn is_shared(&self) -> bool {
         self.device().allow_multiple_allocations == Some(true)
     }
@@ -172,30 +177,35 @@ impl Offer {
     pub fn attribute(&self, name: &str) -> Option<&DeviceAttribute> {
         let all = self.device().attributes.as_ref()?;
         let short = || name.strip_prefix(&self.id.driver)?.strip_prefix('/');
-        all.get(name).or_else(|| all.get(short()?)).filter(|it| {
-            it.bool.is_some() || it.int.is_some() || it.string.is_some() || it.version.is_some()
-        })
+        all.get(name)
+            .or_else(|| all.get(short()?))
+            .filter(|attribute| {
+                attribute.bool.is_some()
+                    || attribute.int.is_some()
+                    || attribute.string.is_some()
+                    || attribute.version.is_some()
+            })
     }
 
-    /// The variable `device` of a selector.
+    /// The value of the variable `device` in a CEL selector.
     pub fn variable(&self) -> &device::Device {
         self.variable.get_or_init(|| {
             let attributes = self.device().attributes.iter().flatten();
             let capacity = self.device().capacity.iter().flatten();
-            let quantity = |it: Quantity| Value::Quantity(it.into());
+            let quantity = |parsed: Quantity| Value::Quantity(parsed.into());
             device::Device::new(
                 &self.id.driver,
                 self.is_shared(),
-                attributes.filter_map(|(name, it)| Some((name.as_str(), value(it)?))),
-                capacity.map(|(name, it)| (name.as_str(), quantity(amount(&it.value)))),
+                attributes.filter_map(|(name, attribute)| Some((name.as_str(), value(attribute)?))),
+                capacity.map(|(name, capacity)| (name.as_str(), quantity(amount(&capacity.value)))),
             )
         })
     }
 }
 
-fn value(it: &DeviceAttribute) -> Option<Value> {
-    (it.bool.map(Value::Bool))
-        .or(it.int.map(Value::Int))
-        .or_else(|| it.string.as_ref().map(Value::text))
-        .or_else(|| Value::semver(it.version.as_ref()?))
+fn value(attribute: &DeviceAttribute) -> Option<Value> {
+    (attribute.bool.map(Value::Bool))
+        .or(attribute.int.map(Value::Int))
+        .or_else(|| attribute.string.as_ref().map(Value::text))
+        .or_else(|| Value::semver(attribute.version.as_ref()?))
 }

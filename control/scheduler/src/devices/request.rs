@@ -29,16 +29,16 @@ pub struct Request {
     pub spec: DeviceSubRequest,
     pub class: Arc<DeviceClass>,
     pub admin_access: bool,
-    /// `None` for all matching devices.
+    /// The number of devices, or `None` for `allocationMode: All`.
     pub count: Option<usize>,
-    /// Higher for an earlier alternative; 0 where there is no choice.
+    /// Higher for an earlier alternative of `firstAvailable`, and 0 for an exact request.
     pub score: i64,
-    /// The claim's constraints that apply to it, by index.
+    /// The indexes of the claim's constraints that apply to this request.
     pub constraints: Vec<usize>,
 }
 
 impl Request {
-    /// Does the `requests` field of a constraint or a configuration include it?
+    /// Whether the `requests` field of a constraint or a configuration includes this request.
     pub fn is_among(&self, names: Option<&Vec<String>>) -> bool {
         let parent = self.name.split('/').next();
         let named = |name: &String| *name == self.name || Some(name.as_str()) == parent;
@@ -47,7 +47,7 @@ impl Request {
 }
 
 impl ClaimRequests {
-    /// The error says why no node can satisfy the claim.
+    /// Resolves the claim's requests. The error says why no node can satisfy the claim.
     pub fn read(claim: Arc<ResourceClaim>, objects: &Snapshot) -> Result<ClaimRequests, String> {
         let class = |name: &str| objects.get(&ObjectName::cluster(name)).ok().flatten();
         ClaimRequests::with_classes(claim, &class)
@@ -61,10 +61,17 @@ impl ClaimRequests {
             claim: claim.clone(),
             requests: Vec::new(),
         };
-        for request in spec(&claim).iter().flat_map(|it| &it.requests).flatten() {
+        for request in spec(&claim)
+            .iter()
+            .flat_map(|devices| &devices.requests)
+            .flatten()
+        {
             let choices = alternatives(request).into_iter();
             let choices = choices.map(|(name, spec, score)| {
-                let admin_access = request.exactly.as_ref().and_then(|it| it.admin_access);
+                let admin_access = request
+                    .exactly
+                    .as_ref()
+                    .and_then(|exact| exact.admin_access);
                 wanted.request(name, spec, score, admin_access == Some(true), class)
             });
             let choices = choices.collect::<Result<_, _>>()?;
@@ -103,19 +110,26 @@ impl ClaimRequests {
             score,
         };
         let all = self.constraints().iter().enumerate();
-        let applying = all.filter(|(_, it)| request.is_among(it.requests.as_ref()));
+        let applying = all.filter(|(_, constraint)| request.is_among(constraint.requests.as_ref()));
         request.constraints = applying.map(|(index, _)| index).collect();
         Ok(request)
     }
 
     pub fn constraints(&self) -> &[DeviceConstraint] {
-        let all = spec(&self.claim).and_then(|it| it.constraints.as_deref());
+        let all = spec(&self.claim).and_then(|devices| devices.constraints.as_deref());
         all.unwrap_or_default()
     }
 
-    /// The fewest devices that satisfy it, of the requests that `count`.
+    /// The fewest devices that can satisfy the claim, counting only the requests that `counts`
+    /// accepts.
     pub fn fewest(&self, counts: impl Fn(&Request) -> bool) -> usize {
-        let size = |it: &Request| if counts(it) { it.count.unwrap_or(1) } else { 0 };
+        let size = |request: &Request| {
+            if counts(request) {
+                request.count.unwrap_or(1)
+            } else {
+                0
+            }
+        };
         let least = |choices: &Vec<Request>| choices.iter().map(size).min().unwrap_or(0);
         self.requests
             .iter()
@@ -135,13 +149,13 @@ pub fn too_many(claim: &ResourceClaim, count: usize) -> String {
     )
 }
 
-/// Names, specs and scores.
+/// Returns the name, spec and score of each alternative of a request. An exact request has one.
 fn alternatives(request: &DeviceRequest) -> Vec<(String, DeviceSubRequest, i64)> {
     let Some(exact) = request.exactly.clone() else {
         let listed = request.first_available.iter().flatten().zip((1..=8).rev());
-        let named = |it: &DeviceSubRequest| format!("{}/{}", request.name, it.name);
+        let named = |subrequest: &DeviceSubRequest| format!("{}/{}", request.name, subrequest.name);
         return listed
-            .map(|(it, score)| (named(it), it.clone(), score))
+            .map(|(subrequest, score)| (named(subrequest), subrequest.clone(), score))
             .collect();
     };
     let spec = DeviceSubRequest {

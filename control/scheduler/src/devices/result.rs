@@ -1,4 +1,4 @@
-//! A claim's `status.allocation` from the picked devices.
+//! Builds a claim's `status.allocation` from the picked devices.
 
 use caravel_api::{generate, time};
 use k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement, NodeSelectorTerm};
@@ -13,7 +13,7 @@ use super::search::Pick;
 pub fn allocation(wanted: &ClaimRequests, picks: &[&Pick], node: &str) -> AllocationResult {
     let request = |pick: &Pick| &wanted.requests[pick.request.0][pick.request.1];
     let mut chosen: Vec<&Request> = picks.iter().map(|pick| request(pick)).collect();
-    chosen.dedup_by_key(|it| it.name.clone());
+    chosen.dedup_by_key(|request| request.name.clone());
     AllocationResult {
         allocation_timestamp: Some(time::time(time::now())),
         devices: Some(DeviceAllocationResult {
@@ -51,46 +51,47 @@ fn result(request: &Request, pick: &Pick) -> DeviceRequestAllocationResult {
     }
 }
 
-/// Each class's once, then the claim's, which drivers let win.
+/// Collects the device configuration: each class's once, and then the claim's, to which drivers
+/// give precedence.
 fn config(wanted: &ClaimRequests, chosen: &[&Request]) -> Vec<DeviceAllocationConfiguration> {
     let mut all = Vec::new();
     for (index, request) in chosen.iter().enumerate() {
         let same_class =
-            |it: &&&Request| it.spec.device_class_name == request.spec.device_class_name;
-        if chosen[..index].iter().any(|it| same_class(&it)) {
+            |other: &&&Request| other.spec.device_class_name == request.spec.device_class_name;
+        if chosen[..index].iter().any(|other| same_class(&other)) {
             continue;
         }
         let names: Vec<_> = chosen
             .iter()
             .filter(same_class)
-            .map(|it| it.name.clone())
+            .map(|other| other.name.clone())
             .collect();
         let of_class = request
             .class
             .spec
             .iter()
-            .flat_map(|it| &it.config)
+            .flat_map(|class_spec| &class_spec.config)
             .flatten();
-        all.extend(of_class.map(|it| DeviceAllocationConfiguration {
+        all.extend(of_class.map(|config| DeviceAllocationConfiguration {
             source: "FromClass".to_owned(),
             requests: Some(names.clone()),
-            opaque: it.opaque.clone(),
+            opaque: config.opaque.clone(),
         }));
     }
     let of_claim = spec(&wanted.claim)
         .into_iter()
-        .flat_map(|it| &it.config)
+        .flat_map(|devices| &devices.config)
         .flatten();
     let applying = of_claim.filter(|config| {
         config.requests.is_none()
             || chosen
                 .iter()
-                .any(|it| it.is_among(config.requests.as_ref()))
+                .any(|request| request.is_among(config.requests.as_ref()))
     });
-    all.extend(applying.map(|it| DeviceAllocationConfiguration {
+    all.extend(applying.map(|config| DeviceAllocationConfiguration {
         source: "FromClaim".to_owned(),
-        requests: it.requests.clone(),
-        opaque: it.opaque.clone(),
+        requests: config.requests.clone(),
+        opaque: config.opaque.clone(),
     }));
     all
 }
@@ -108,11 +109,11 @@ fn node_selector(picks: &[&Pick], node: &str) -> Option<NodeSelector> {
             }];
             break;
         }
-        // Validation allows one term.
+        // Validation allows only one term, so the requirements can be merged.
         for term in offer
             .node_selector()
             .iter()
-            .flat_map(|it| &it.node_selector_terms)
+            .flat_map(|selector| &selector.node_selector_terms)
         {
             add_new(&mut fields, &term.match_fields);
             add_new(&mut expressions, &term.match_expressions);

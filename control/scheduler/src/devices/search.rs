@@ -1,6 +1,15 @@
 //! Chooses devices for a pod's claims on one node: a depth-first search, in the order in which drivers publish them.
 //!
-//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps beside the attempt's time limit.
+//! A *candidate* is a device that is available on the node. A *pick* assigns a candidate to a request, and is undone
+//! when a later request cannot be satisfied:
+//!
+//! ```text
+//! request a (any GPU) picks gpu-0; request b (only gpu-0) finds none
+//! backtrack: a picks gpu-1, and b picks gpu-0
+//! ```
+//!
+//! The problem is NP-hard and a tenant writes the input, so the search has a limit of steps beside the attempt's time
+//! limit.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -19,28 +28,28 @@ use crate::volumes::Location;
 
 mod candidate;
 
-/// A step is about one look at one device.
+/// The search's budgets. A step is roughly one check of one device.
 const STEPS_PER_NODE: usize = 200_000;
 const STEPS_PER_POD: usize = 2_000_000;
-/// The fewest nodes that an attempt searches.
+/// The number of nodes that an attempt searches at least before its budget runs out.
 pub const NODES_PER_ATTEMPT: usize = STEPS_PER_POD / STEPS_PER_NODE;
 const NO_DEVICES: &str = "cannot allocate all claims";
 
-/// Why there is no allocation.
+/// Why a search found no allocation.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Stop {
-    /// On this node.
+    /// The claims cannot be satisfied on this node.
     Unfit(String),
     /// A selector failed. The pod is not scheduled anywhere, so that the mistake is noticed.
     Error(String),
 }
 
-/// What the searches for one pod share.
+/// The budgets and the cache that the searches for one pod share across nodes.
 #[derive(Debug, Default)]
 pub struct Effort {
     steps: usize,
     selectors: Budget,
-    /// Whether selectors match, by the addresses of the request and of the device.
+    /// Caches whether a request's selectors match a device, by the addresses of both.
     matches: HashMap<(usize, usize), bool>,
 }
 
@@ -57,15 +66,15 @@ impl Effort {
 #[derive(Clone, Debug)]
 pub struct Pick {
     pub claim: usize,
-    /// The request, and which of its alternatives.
+    /// The index of the request in its claim, and the index of the chosen alternative.
     pub request: (usize, usize),
     pub offer: Arc<Offer>,
-    /// Empty unless the device is shared.
+    /// The capacity that the pick consumes. Empty unless the device is shared.
     pub consumed: BTreeMap<String, Quantity>,
 }
 
 #[derive(Clone, Copy)]
-struct At<'a> {
+struct RequestRef<'a> {
     claim: usize,
     index: (usize, usize),
     request: &'a Request,
@@ -76,7 +85,7 @@ struct Candidate<'a> {
     /// An index into the search's pools.
     pool: usize,
     used: Option<&'a Use>,
-    /// Indices of its picks.
+    /// The indexes of the picks that use this device.
     picks: Vec<usize>,
 }
 
@@ -85,12 +94,12 @@ struct Search<'a> {
     rules: &'a [Arc<DeviceTaintRule>],
     usage: &'a Usage,
     effort: &'a mut Effort,
-    /// Of `effort.steps`.
+    /// The value of `effort.steps` at which the search on this node is aborted.
     limit: usize,
     pools: Vec<(&'a PoolId, &'a Pool)>,
     candidates: Vec<Candidate<'a>>,
     picks: Vec<Pick>,
-    /// What is left of each pool's counters; filled at first use.
+    /// The remaining amounts of each pool's counters, computed on first use.
     counters: HashMap<usize, Vec<i128>>,
     /// The attributes of the picked devices, by claim and constraint.
     constrained: HashMap<(usize, usize), Vec<&'a DeviceAttribute>>,
@@ -143,13 +152,17 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Pools with binding conditions come last: their devices take time to become ready.
+    /// Collects the node's candidates. Pools with binding conditions come last, since their devices take time to become
+    /// ready.
     fn gather(&mut self, node: Location<'_>) -> Result<(), Stop> {
         let mut slow = Vec::new();
         for index in 0..self.pools.len() {
             let pool = self.pools[index].1;
             self.step(1 + pool.offers.len() / 4)?;
-            let here = pool.offers.iter().filter(|it| it.is_available_on(node));
+            let here = pool
+                .offers
+                .iter()
+                .filter(|offer| offer.is_available_on(node));
             let here = here.map(|offer| Candidate {
                 offer,
                 pool: index,
@@ -159,7 +172,7 @@ impl<'a> Search<'a> {
             let here: Vec<_> = here.collect();
             match here
                 .iter()
-                .any(|it| it.offer.device().binding_conditions.is_some())
+                .any(|candidate| candidate.offer.device().binding_conditions.is_some())
             {
                 true => slow.extend(here),
                 false => self.candidates.extend(here),
@@ -169,15 +182,22 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// A count that spares the search every combination of too few devices.
+    /// Whether there can be enough free devices. This quick count avoids trying every combination of too few.
     fn has_enough(&self) -> bool {
-        let ordinary = |it: &Arc<ClaimRequests>| it.fewest(|request| !request.admin_access);
-        let free = self.candidates.iter().filter(|it| it.used.is_none());
+        let ordinary = |claim: &Arc<ClaimRequests>| claim.fewest(|request| !request.admin_access);
+        let free = self
+            .candidates
+            .iter()
+            .filter(|candidate| candidate.used.is_none());
         free.count() >= self.claims.iter().map(ordinary).sum()
-            || self.candidates.iter().any(|it| it.offer.is_shared())
+            || self
+                .candidates
+                .iter()
+                .any(|candidate| candidate.offer.is_shared())
     }
 
-    /// First checks each request alone, for the same reason.
+    /// Runs the search. It first checks that each request can be satisfied alone, which avoids most hopeless
+    /// backtracking.
     fn run(&mut self) -> Result<bool, Stop> {
         let claims = self.claims;
         for (claim, wanted) in claims.iter().enumerate() {
@@ -203,11 +223,15 @@ impl<'a> Search<'a> {
         if index == wanted.requests.len() {
             return self.satisfy(claim + 1, 0);
         }
-        let picked = self.picks.iter().rev().take_while(|it| it.claim == claim);
+        let picked = self
+            .picks
+            .iter()
+            .rev()
+            .take_while(|pick| pick.claim == claim);
         let room = MAX_DEVICES - picked.count();
         for at in alternatives(self.claims, claim, index) {
             let found = match at.request.count {
-                Some(count) => count <= room && self.some(at, count, 0)?,
+                Some(count) => count <= room && self.pick_count(at, count, 0)?,
                 None => self.all(at, room)?,
             };
             if found {
@@ -220,7 +244,7 @@ impl<'a> Search<'a> {
     /// Extends `found` to `count` usable candidates, from `next` on.
     fn fill(
         &mut self,
-        at: At<'a>,
+        at: RequestRef<'a>,
         found: &mut VecDeque<usize>,
         count: usize,
         next: &mut usize,
@@ -235,8 +259,14 @@ impl<'a> Search<'a> {
         Ok(found.len() == count)
     }
 
-    /// Picks `count` more devices in rising order, since their order does not matter.
-    fn some(&mut self, at: At<'a>, count: usize, mut next: usize) -> Result<bool, Stop> {
+    /// Picks `count` more devices, and then satisfies the later requests. It tries them only in ascending order, since
+    /// their order does not matter.
+    fn pick_count(
+        &mut self,
+        at: RequestRef<'a>,
+        count: usize,
+        mut next: usize,
+    ) -> Result<bool, Stop> {
         if count == 0 {
             return self.satisfy(at.claim, at.index.0 + 1);
         }
@@ -245,7 +275,7 @@ impl<'a> Search<'a> {
             && let Some(first) = usable.pop_front()
         {
             self.pick(at, first);
-            if self.some(at, count - 1, first + 1)? {
+            if self.pick_count(at, count - 1, first + 1)? {
                 return Ok(true);
             }
             self.unpick(at, first);
@@ -253,9 +283,11 @@ impl<'a> Search<'a> {
         Ok(false)
     }
 
-    fn all(&mut self, at: At<'a>, room: usize) -> Result<bool, Stop> {
+    fn all(&mut self, at: RequestRef<'a>, room: usize) -> Result<bool, Stop> {
         let wanted = &self.claims[at.claim];
-        if let Some(((driver, name), pool)) = self.pools.iter().find(|it| it.1.fault.is_some()) {
+        if let Some(((driver, name), pool)) =
+            self.pools.iter().find(|entry| entry.1.fault.is_some())
+        {
             let state = match pool.fault {
                 Some(Fault::Incomplete) => "being updated",
                 _ => "invalid",
@@ -301,9 +333,9 @@ fn alternatives(
     claims: &[Arc<ClaimRequests>],
     claim: usize,
     index: usize,
-) -> impl Iterator<Item = At<'_>> {
+) -> impl Iterator<Item = RequestRef<'_>> {
     let choices = claims[claim].requests[index].iter().enumerate();
-    choices.map(move |(choice, request)| At {
+    choices.map(move |(choice, request)| RequestRef {
         claim,
         index: (index, choice),
         request,

@@ -122,7 +122,7 @@ fn allocate(
         labels: [("rack".to_owned(), node.to_owned())].into(),
         ..NodeView::default()
     };
-    demand.judge(node.location(), &node.allocatable, inventory)?;
+    demand.evaluate(node.location(), &node.allocatable, inventory)?;
     Ok(demand.grants(&node.name).unwrap())
 }
 

@@ -1,4 +1,5 @@
-//! Which devices are allocated. Uses are counted, so an allocation may be added both as reserved and as stored.
+//! Tracks which devices are allocated. Uses are reference-counted, so an allocation may be added both when it
+//! is decided and when it is stored.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,9 +27,9 @@ impl DeviceId {
 
 #[derive(Clone, Debug, Default)]
 pub struct Use {
-    /// Uses by share ID; `None` has the whole device.
+    /// The reference count of each share ID. `None` is an exclusive allocation of the whole device.
     shares: HashMap<Option<String>, usize>,
-    /// In billionths, by capacity.
+    /// The consumed amount of each capacity, in billionths.
     consumed: BTreeMap<String, i128>,
 }
 
@@ -68,7 +69,7 @@ impl Usage {
         }
     }
 
-    /// True if a device or a share became free.
+    /// Removes one use of an allocation. Returns true if a device or a share became free.
     pub fn remove(&mut self, allocation: &AllocationResult) -> bool {
         let mut freed = false;
         for (id, result) in counted(allocation) {
@@ -92,12 +93,17 @@ impl Usage {
     }
 }
 
-/// Admin access leaves a device available.
+/// The allocation's results that occupy a device. Admin access leaves a device available.
 fn counted(
     allocation: &AllocationResult,
 ) -> impl Iterator<Item = (DeviceId, &DeviceRequestAllocationResult)> {
     let ordinary = results(allocation).iter();
     ordinary
-        .filter(|it| it.admin_access != Some(true))
-        .map(|it| (DeviceId::new(&it.driver, &it.pool, &it.device), it))
+        .filter(|result| result.admin_access != Some(true))
+        .map(|result| {
+            (
+                DeviceId::new(&result.driver, &result.pool, &result.device),
+                result,
+            )
+        })
 }

@@ -47,7 +47,8 @@ pub struct StepExecutor {
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub turns: Arc<claims::Turns>,
-    /// For the steps of pods that are neither small nor large. Namespaces take turns.
+    /// Limits the concurrent steps of pods that are neither small nor large, with a fair share for
+    /// each namespace.
     pub medium: Arc<FairSemaphore<String>>,
 }
 
@@ -104,11 +105,11 @@ impl StepExecutor {
             }
             Work::Note(event) => {
                 self.emit(*event);
-                Outcome::Told(Ok(()))
+                Outcome::Reported(Ok(()))
             }
-            Work::Tell(event, status) => {
+            Work::Report(event, status) => {
                 self.emit(*event);
-                Outcome::Told(self.write_all(status).await)
+                Outcome::Reported(self.write_all(status).await)
             }
             Work::Preempt {
                 node,
@@ -155,13 +156,14 @@ impl StepExecutor {
         };
         let result = self.write(action).await.map(drop);
         if result.as_ref().is_err_and(|error| error.code == 504) {
-            // The pod keeps its place on the node for as long as the binding may be committed.
+            // The pod stays assumed on its node for as long as the binding may still be committed.
             self.store.await_undecided_writes().await;
         }
         result
     }
 
-    /// An extender that reports success without binding must not hold the pod's room forever.
+    /// Waits until the store shows the binding. An extender that reports success without binding
+    /// must not keep the pod assumed for ever.
     async fn until_bound(&self, pod: &Pod) -> Result<(), ApiError> {
         let stored = || {
             self.store
@@ -201,7 +203,7 @@ impl StepExecutor {
             self.write(action).await?;
         }
         for victim in victims {
-            // Its status may have changed since the decision.
+            // Read the victim again, since its status may have changed since the decision.
             let stored = self.store.snapshot().by_uid(victim.uid());
             let Some(victim) = stored.and_then(|entry| entry.decode::<Pod>().ok()) else {
                 continue;
@@ -226,7 +228,8 @@ impl StepExecutor {
         Ok(())
     }
 
-    /// Writes in order until one is refused, then waits until this replica shows the writes.
+    /// Performs the writes in order and stops at the first error. After a success, it waits until
+    /// this replica shows them.
     async fn write_all(&self, actions: Vec<Action>) -> Result<(), ApiError> {
         let mut newest = Revision(0);
         for action in actions {
@@ -259,7 +262,7 @@ impl StepExecutor {
     }
 
     pub fn emit(&self, record: EventRecord) {
-        // Events are best effort: when too many wait, this one is dropped.
+        // Events are best effort, so this one is dropped if the queue is full.
         if self.events.try_send(record).is_err() {
             tracing::debug!("an event was dropped");
         }

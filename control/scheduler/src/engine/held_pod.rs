@@ -9,15 +9,15 @@ use k8s_openapi::api::core::v1::Pod;
 #[derive(Clone)]
 pub struct HeldPod {
     pub entry: Arc<Entry>,
-    /// `None` for a pod that is not small.
+    /// The decoded pod, which is kept only if it is small.
     decoded: Option<Arc<Pod>>,
 }
 
-/// An ordinary pod takes a third of this.
+/// The largest decoded size of a small pod. An ordinary pod takes a third of this.
 const MAX_KEPT: usize = 128 << 10;
 
 impl HeldPod {
-    /// The held pod and its decoded form. `None` if it does not exist or cannot be decoded.
+    /// Returns the held pod and its decoded form, or `None` if it does not exist or cannot be decoded.
     pub fn get(snapshot: &Snapshot, name: &ObjectName) -> Option<(Self, Arc<Pod>)> {
         let entry = snapshot.entry(&Pod::resource_type().key(&name.namespace, &name.name))?;
         let pod = entry.decode::<Pod>().ok()?;
@@ -38,7 +38,7 @@ impl HeldPod {
     }
 
     pub fn decode(&self) -> Arc<Pod> {
-        // The entry has been decoded before.
+        // Decoding cannot fail here, because it has succeeded before.
         let again = || caravel_host::blocking(|| self.entry.decode().unwrap_or_default());
         self.decoded.clone().unwrap_or_else(again)
     }

@@ -1,6 +1,9 @@
-//! Unschedulable pods with the plugins that refused them, so that a change wakes only the pods it can help.
+//! Decides which unschedulable pods a change requeues, like upstream's queueing hints.
 //!
-//! Upstream: queueing hints.
+//! An unschedulable pod is *parked* with the plugins that rejected it. Each plugin has a *hint*, which says
+//! whether a change can help such a pod. Pods with the same plugins and the same inputs to their hints form
+//! a *class*, so a change of a bound pod is checked once for each class. For example, when a pod is
+//! deleted, 1,000 replicas that lack CPU are requeued after one check.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
@@ -14,10 +17,12 @@ use crate::decide::Refusal;
 use crate::plugins::hint_input::HintInput;
 use crate::plugins::{PLUGINS, Plugin};
 
-/// A pod with more terms is woken without checking them, since only an attempt is charged to its namespace.
+/// A pod with more affinity terms and spread constraints is requeued without checking its hints. Only
+/// attempts are charged to its namespace, so hints must stay cheap.
 const HINTED_TERMS: usize = 64;
 
-/// The plugins that refused a pod, with their inputs. It is `None` beyond [`HINTED_TERMS`].
+/// The plugins that rejected a pod, with the inputs of their hints. It is `None` for a pod beyond
+/// [`HINTED_TERMS`].
 type Class = Option<Vec<(&'static str, HintInput)>>;
 type Classes = HashMap<Class, BTreeSet<ObjectName>>;
 
@@ -28,7 +33,10 @@ struct Refused {
 
 impl Refused {
     fn is_hinted(&self) -> bool {
-        self.pod.pods.near.len() + self.pod.pods.far.len() + self.pod.spread.len() <= HINTED_TERMS
+        self.pod.pods.required_affinity.len()
+            + self.pod.pods.required_anti_affinity.len()
+            + self.pod.spread.len()
+            <= HINTED_TERMS
     }
 
     fn class(&self) -> Class {
@@ -53,7 +61,8 @@ impl Refused {
 #[derive(Default)]
 pub struct Parked {
     pods: HashMap<ObjectName, Refused>,
-    /// Pods that the arrival of another can help. Kept apart, since arrivals are the most frequent change.
+    /// The pods with required affinity or spread constraints, which another pod's arrival can help. They
+    /// are kept apart, since arrivals are the most frequent change.
     dependent: Classes,
     others: Classes,
 }
@@ -79,7 +88,7 @@ impl Parked {
     }
 
     fn classes_of(&mut self, pod: &PodView) -> &mut Classes {
-        if pod.pods.near.is_empty() && pod.spread.is_empty() {
+        if pod.pods.required_affinity.is_empty() && pod.spread.is_empty() {
             &mut self.others
         } else {
             &mut self.dependent
@@ -108,7 +117,7 @@ impl Parked {
         names
     }
 
-    /// Takes out the pods that the change can help.
+    /// Removes and returns the pods that the change can help.
     pub fn helped(&mut self, change: Change<'_>, cluster: &Cluster) -> Vec<ObjectName> {
         let Change::Pod {
             node,
@@ -140,7 +149,7 @@ impl Parked {
     }
 }
 
-/// Changes that matter whichever plugin refused the pod.
+/// Whether a change requeues the pod regardless of which plugin rejected it.
 fn always_helps(pod: &PodView, change: Change<'_>, cluster: &Cluster) -> bool {
     match change {
         Change::NodeAdded(node) => pod

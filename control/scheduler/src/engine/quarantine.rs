@@ -1,4 +1,5 @@
-//! Hides pods on which the scheduler has panicked from it, with back-off. Pure: the caller passes the time.
+//! Quarantines the pods on which the scheduler has panicked: their changes are hidden from it until a back-off expires.
+//! Pure: the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,13 +11,13 @@ use caravel_store::{Entry, Snapshot};
 use tokio::time::Instant;
 
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(300));
-/// Each panic costs a rebuild of the scheduler's state. With several offenders, all pending pods of their namespace wait this long
-/// after each, so that they cannot starve other namespaces.
+/// Each panic costs a rebuild of the scheduler's state. If a namespace has several such pods, all its pending pods wait
+/// this long after each panic, so that it cannot starve other namespaces.
 const NAMESPACE_PAUSE: Duration = Duration::from_secs(5);
 
 #[derive(Default)]
 pub struct Quarantine {
-    /// By uid.
+    /// The pods that have caused a panic, by UID.
     offenders: BTreeMap<String, Offender>,
     paused_namespaces: BTreeMap<String, Instant>,
     held: BTreeMap<ObjectName, Arc<Entry>>,
@@ -53,7 +54,7 @@ impl Quarantine {
                 .insert(namespace.clone(), now + NAMESPACE_PAUSE);
         }
         let is_bound = is_bound(pod);
-        // Hiding a bound pod frees its resources, so that takes a second panic.
+        // Hiding a bound pod would free its resources, so it is quarantined only after a second panic.
         let is_spared = is_bound && earlier.is_none();
         let mut backoff = earlier.map_or(BACKOFF, |earlier| earlier.backoff);
         let until = if is_spared {
@@ -93,12 +94,12 @@ impl Quarantine {
         true
     }
 
-    /// When a held pod's back-off ends.
+    /// The time at which the first held pod's back-off expires.
     pub fn next_due(&self) -> Option<Instant> {
         self.next_due
     }
 
-    /// Takes all held pods. [`Self::holds`] takes those back whose back-off goes on.
+    /// Returns all held pods, to be processed again. [`Self::holds`] takes back those whose back-off has not expired.
     pub fn release(&mut self) -> Vec<Arc<Entry>> {
         self.next_due = None;
         std::mem::take(&mut self.held).into_values().collect()

@@ -1,8 +1,14 @@
-//! The scheduling queue: active pods by priority, their namespace's share and age, failed pods in back-off, and
-//! unschedulable pods until the cluster changes. Pure: the caller passes the time.
+//! The scheduling queue. Pure: the caller passes the time.
 //!
-//! Upstream: `pkg/scheduler/backend/queue`. Back-off doubles from 1 s to 10 s, and unschedulable
-//! pods are retried after 5 minutes.
+//! ```text
+//! active --take--> in flight --error--> back-off --delay--> active
+//!                      |
+//!                      +--no node--> unschedulable --cluster change--> back-off or active
+//! ```
+//!
+//! Active pods are ordered by priority, their namespace's share of time, and age. Back-off doubles from 1 s to
+//! 10 s, and an unschedulable pod is retried after 5 minutes even without a change. Upstream:
+//! `pkg/scheduler/backend/queue`.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -12,15 +18,15 @@ use caravel_api::ObjectName;
 use jiff::Timestamp;
 use tokio::time::Instant;
 
-use crate::engine::ready::{Ready, Turn};
+use crate::engine::ready::{Ready, SortKey};
 
-const HOPELESS_AT_MOST: Duration = Duration::from_secs(300);
+const UNSCHEDULABLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The queues' names in metrics.
 pub const ACTIVE: &str = "active";
 pub const BACKOFF: &str = "backoff";
 pub const UNSCHEDULABLE: &str = "unschedulable";
-/// The event with which a pod returns from an attempt.
+/// The event label in metrics for a pod that is requeued after a failed attempt.
 pub const ATTEMPT_FAILURE: &str = "ScheduleAttemptFailure";
 
 /// The number of pods by the queue that they entered and the event that moved them.
@@ -30,22 +36,22 @@ pub type Arrivals = BTreeMap<[&'static str; 2], u64>;
 #[derive(Debug)]
 enum QueueState {
     Ready,
-    /// Until then.
+    /// In back-off until this time.
     BackingOff(Instant),
-    /// Since then.
-    Hopeless(Instant),
-    /// Taken, not yet answered for.
+    /// Unschedulable since this time.
+    Unschedulable(Instant),
+    /// In flight: taken for an attempt that has no result yet.
     Taken,
 }
 
 #[derive(Debug)]
 struct Waiting {
-    turn: Turn,
-    standing: QueueState,
+    sort_key: SortKey,
+    state: QueueState,
     attempts: u32,
-    /// Do extenders take part in its scheduling?
+    /// Whether extenders take part in its scheduling.
     extended: bool,
-    /// When it was last tried and failed.
+    /// The time of its last failed attempt.
     failed: Option<Instant>,
 }
 
@@ -55,7 +61,7 @@ pub struct Queue {
     back_off: BackOff,
     ready: Ready,
     backing_off: BTreeSet<(Instant, ObjectName)>,
-    hopeless: BTreeSet<(Instant, ObjectName)>,
+    unschedulable: BTreeSet<(Instant, ObjectName)>,
     ready_count: usize,
     arrivals: Arrivals,
 }
@@ -68,7 +74,7 @@ impl Queue {
         }
     }
 
-    /// A pod appeared, or changed in a way that may help it.
+    /// Queues a new pod, or requeues one whose own fields have changed.
     pub fn add(
         &mut self,
         name: &ObjectName,
@@ -77,11 +83,15 @@ impl Queue {
         extended: bool,
         now: Instant,
     ) {
-        let age = created.max(self.waiting.get(name).and_then(|waiting| waiting.turn.1));
-        let turn = (Reverse(priority), age, name.clone());
+        let age = created.max(
+            self.waiting
+                .get(name)
+                .and_then(|waiting| waiting.sort_key.1),
+        );
+        let sort_key = (Reverse(priority), age, name.clone());
         let (attempts, event) = match self.waiting.get(name) {
             Some(Waiting {
-                standing: QueueState::Taken,
+                state: QueueState::Taken,
                 ..
             }) => return,
             Some(waiting) => (waiting.attempts, "UnschedulablePodUpdate"),
@@ -92,8 +102,8 @@ impl Queue {
         self.waiting.insert(
             name.clone(),
             Waiting {
-                turn,
-                standing: QueueState::Taken,
+                sort_key,
+                state: QueueState::Taken,
                 attempts,
                 extended,
                 failed,
@@ -121,12 +131,12 @@ impl Queue {
         self.waiting.is_empty()
     }
 
-    /// Of the active, back-off and unschedulable queues.
+    /// The lengths of the active, back-off and unschedulable queues.
     pub fn lengths(&self) -> [usize; 3] {
         [
             self.ready_count,
             self.backing_off.len(),
-            self.hopeless.len(),
+            self.unschedulable.len(),
         ]
     }
 
@@ -138,31 +148,32 @@ impl Queue {
         *self.arrivals.entry([queue, event]).or_default() += 1;
     }
 
-    /// The next pod. It is answered for by [`Queue::failed`], [`Queue::hopeless`] or [`Queue::remove`].
+    /// Takes the next active pod, skipping those that need extenders unless `extended_too`. The caller reports
+    /// the result with [`Queue::failed`], [`Queue::unschedulable`] or [`Queue::remove`].
     pub fn take(&mut self, extended_too: bool) -> Option<ObjectName> {
         let name = self.ready.take(extended_too)?;
         self.ready_count -= 1;
         let waiting = self.waiting.get_mut(&name)?;
-        waiting.standing = QueueState::Taken;
+        waiting.state = QueueState::Taken;
         waiting.attempts += 1;
         Some(name)
     }
 
-    /// An attempt of a pod in `namespace` has ended.
+    /// Charges the duration of an attempt to the pod's namespace.
     pub fn charge(&mut self, namespace: &str, took: Duration, now: Instant) {
         self.ready.charge(namespace, took, now);
     }
 
-    /// From now on, the pod that was taken queues as if it had been created at this time.
+    /// Moves a pod in flight behind newer pods: from now on it queues as if it had been created at `to`.
     pub fn demote(&mut self, name: &ObjectName, to: Timestamp) {
         if let Some(waiting) = self.waiting.get_mut(name)
-            && matches!(waiting.standing, QueueState::Taken)
+            && matches!(waiting.state, QueueState::Taken)
         {
-            waiting.turn.1 = Some(to);
+            waiting.sort_key.1 = Some(to);
         }
     }
 
-    /// What was tried failed by itself: try again after a while.
+    /// Requeues a pod whose attempt failed with an error, after its back-off.
     pub fn failed(&mut self, name: &ObjectName, now: Instant) {
         let Some(waiting) = self.waiting.get_mut(name) else {
             return;
@@ -172,31 +183,31 @@ impl Queue {
         self.ready_or_back_off(name, ATTEMPT_FAILURE, now);
     }
 
-    /// There is no node for it: wait for a change.
-    pub fn hopeless(&mut self, name: &ObjectName, now: Instant) {
+    /// Records that no node is feasible for the pod. It then waits for a change in the cluster.
+    pub fn unschedulable(&mut self, name: &ObjectName, now: Instant) {
         self.leave(name);
         let Some(waiting) = self.waiting.get_mut(name) else {
             return;
         };
         waiting.failed = Some(now);
-        waiting.standing = QueueState::Hopeless(now);
-        self.hopeless.insert((now, name.clone()));
+        waiting.state = QueueState::Unschedulable(now);
+        self.unschedulable.insert((now, name.clone()));
         self.count(UNSCHEDULABLE, ATTEMPT_FAILURE);
     }
 
-    /// Something changed that may help this pod, if it is hopeless.
+    /// Requeues the pod if it is unschedulable, after a change that may help it.
     pub fn wake(&mut self, name: &ObjectName, event: &'static str, now: Instant) {
         if self
             .waiting
             .get(name)
-            .is_some_and(|waiting| matches!(waiting.standing, QueueState::Hopeless(_)))
+            .is_some_and(|waiting| matches!(waiting.state, QueueState::Unschedulable(_)))
         {
             self.leave(name);
             self.ready_or_back_off(name, event, now);
         }
     }
 
-    /// Lets those go whose time has come.
+    /// Requeues the pods whose back-off or unschedulable timeout has expired, and resumes paused namespaces.
     pub fn flush(&mut self, now: Instant) {
         self.ready.resume(now);
         while let Some((until, name)) = self
@@ -209,24 +220,24 @@ impl Queue {
             self.make_ready(&name, "BackoffComplete");
         }
         while let Some((_, name)) = self
-            .hopeless
+            .unschedulable
             .first()
             .cloned()
-            .filter(|(since, _)| *since + HOPELESS_AT_MOST <= now)
+            .filter(|(since, _)| *since + UNSCHEDULABLE_TIMEOUT <= now)
         {
             self.leave(&name);
             self.ready_or_back_off(&name, "UnschedulableTimeout", now);
         }
     }
 
-    /// When [`Queue::flush`] will next find something.
+    /// The next time at which [`Queue::flush`] has something to do.
     pub fn next_due(&self) -> Option<Instant> {
         let back_off = self.backing_off.first().map(|(until, _)| *until);
-        let hopeless = self
-            .hopeless
+        let unschedulable = self
+            .unschedulable
             .first()
-            .map(|(since, _)| *since + HOPELESS_AT_MOST);
-        [back_off, hopeless, self.ready.next_resume()]
+            .map(|(since, _)| *since + UNSCHEDULABLE_TIMEOUT);
+        [back_off, unschedulable, self.ready.next_resume()]
             .into_iter()
             .flatten()
             .min()
@@ -241,7 +252,7 @@ impl Queue {
             .map(|failed| failed + self.back_off.after(waiting.attempts));
         match until.filter(|until| *until > now) {
             Some(until) => {
-                waiting.standing = QueueState::BackingOff(until);
+                waiting.state = QueueState::BackingOff(until);
                 self.backing_off.insert((until, name.clone()));
                 self.count(BACKOFF, event);
             }
@@ -251,8 +262,8 @@ impl Queue {
 
     fn make_ready(&mut self, name: &ObjectName, event: &'static str) {
         if let Some(waiting) = self.waiting.get_mut(name) {
-            waiting.standing = QueueState::Ready;
-            self.ready.insert(&waiting.turn, waiting.extended);
+            waiting.state = QueueState::Ready;
+            self.ready.insert(&waiting.sort_key, waiting.extended);
             self.ready_count += 1;
             self.count(ACTIVE, event);
         }
@@ -262,16 +273,16 @@ impl Queue {
         let Some(waiting) = self.waiting.get(name) else {
             return;
         };
-        match &waiting.standing {
+        match &waiting.state {
             QueueState::Ready => {
-                self.ready.remove(&waiting.turn, waiting.extended);
+                self.ready.remove(&waiting.sort_key, waiting.extended);
                 self.ready_count -= 1;
             }
             QueueState::BackingOff(until) => {
                 self.backing_off.remove(&(*until, name.clone()));
             }
-            QueueState::Hopeless(since) => {
-                self.hopeless.remove(&(*since, name.clone()));
+            QueueState::Unschedulable(since) => {
+                self.unschedulable.remove(&(*since, name.clone()));
             }
             QueueState::Taken => {}
         }
@@ -338,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn the_failed_come_back_by_time_and_the_hopeless_by_change() {
+    fn failed_pods_return_after_back_off_and_unschedulable_ones_after_a_change() {
         let mut queue = Queue::default();
         let now = Instant::now();
         let at = |seconds| now + Duration::from_secs(seconds);
@@ -347,19 +358,19 @@ mod tests {
         }
         assert_eq!(drain(&mut queue), "failed hopeless");
         queue.failed(&name("failed"), now);
-        queue.hopeless(&name("hopeless"), now);
+        queue.unschedulable(&name("hopeless"), now);
         assert_eq!(drain(&mut queue), "");
         assert_eq!(queue.next_due(), Some(at(1)));
         queue.flush(at(1));
         assert_eq!(drain(&mut queue), "failed");
         queue.wake(&name("hopeless"), "NodeAdd", at(2));
         assert_eq!(drain(&mut queue), "hopeless", "its back-off is over");
-        queue.hopeless(&name("hopeless"), at(2));
+        queue.unschedulable(&name("hopeless"), at(2));
         queue.wake(&name("hopeless"), "NodeAdd", at(2));
         assert_eq!(drain(&mut queue), "", "it backs off first");
         queue.flush(at(4));
         assert_eq!(drain(&mut queue), "hopeless");
-        queue.hopeless(&name("hopeless"), at(4));
+        queue.unschedulable(&name("hopeless"), at(4));
         queue.flush(at(303));
         assert_eq!(drain(&mut queue), "");
         queue.flush(at(304));
@@ -367,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_in_hand_is_not_given_twice() {
+    fn a_pod_in_flight_is_not_taken_twice() {
         let mut queue = Queue::default();
         let now = Instant::now();
         queue.add(&name("a"), 0, None, false, now);

@@ -1,7 +1,10 @@
-//! The active pods, and each namespace's share of the scheduler's time. Pure: the caller passes the time.
+//! The active queue, which shares the scheduler's time fairly between namespaces. Pure: the caller passes the time.
 //!
-//! Higher priority goes first, as upstream. Within a priority, the namespace that has used the least time goes first, and within a
-//! namespace the oldest pod. Any tenant may use any PriorityClass, so a namespace can get only [`LEAD`] ahead of one that waits.
+//! Higher priority goes first, as upstream. Within a priority, the namespace that has used the least time goes first,
+//! and within a namespace the oldest pod. So a namespace with one pending pod does not wait behind another's backlog of
+//! thousands.
+//!
+//! Any tenant may use any PriorityClass, so a namespace can get only [`LEAD`] ahead of one that waits.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -12,54 +15,57 @@ use jiff::Timestamp;
 use tokio::time::Instant;
 
 const LEAD: Duration = Duration::from_secs(1);
-/// An attempt cannot be interrupted for another pod. So a namespace pauses after a longer one, which leaves the scheduler mostly
-/// free for pods that have yet to arrive. A debug build is several times slower.
+/// An attempt cannot be interrupted for another pod. So a namespace is paused after an attempt that is longer than
+/// this, which leaves the scheduler mostly free for pods that have yet to arrive. A debug build is several times
+/// slower.
 const LONG_ATTEMPT: Duration =
     Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 100 });
 const PAUSE_FACTOR: u32 = 4;
 const LONGEST_PAUSE: Duration = Duration::from_secs(8);
 
-/// Higher priority first, then older, then by name.
-pub type Turn = (Reverse<i32>, Option<Timestamp>, ObjectName);
+/// A pod's sort key: higher priority first, then older, then by name.
+pub type SortKey = (Reverse<i32>, Option<Timestamp>, ObjectName);
 
 #[derive(Debug, Default)]
 struct Namespace {
-    /// Without and with extenders.
-    pods: [BTreeSet<Turn>; 2],
+    /// Its active pods: those without extenders, and those with them.
+    pods: [BTreeSet<SortKey>; 2],
     used: Duration,
     is_paused: bool,
 }
 
-/// The first pod of each namespace that is not paused, with the namespace's time, in both orders.
+/// The first pod of each namespace that is not paused, sorted by priority and by the namespace's used time. There is
+/// one lane for pods without extenders, and one for pods with them.
 #[derive(Debug, Default)]
 struct Lane {
-    by_priority: BTreeSet<(Reverse<i32>, Duration, Turn)>,
-    by_time: BTreeSet<(Duration, Turn)>,
+    by_priority: BTreeSet<(Reverse<i32>, Duration, SortKey)>,
+    by_time: BTreeSet<(Duration, SortKey)>,
 }
 
 #[derive(Debug, Default)]
 pub struct Ready {
     namespaces: HashMap<String, Namespace>,
     lanes: [Lane; 2],
-    /// The least time of a waiting namespace. No namespace starts below it, so none saves up time while it has no pods.
+    /// The least time that a waiting namespace has used. No namespace starts below it, so none saves up time while it
+    /// has no pods.
     floor: Duration,
-    /// Namespaces without pods, which are remembered until the floor reaches their time.
+    /// Namespaces without pods, which are remembered until the floor reaches their used time.
     idle: BTreeSet<(Duration, String)>,
     paused: BTreeSet<(Instant, String)>,
 }
 
 impl Ready {
-    pub fn insert(&mut self, turn: &Turn, extended: bool) {
+    pub fn insert(&mut self, sort_key: &SortKey, extended: bool) {
         let floor = self.floor;
-        self.update(&turn.2.namespace, |namespace| {
+        self.update(&sort_key.2.namespace, |namespace| {
             namespace.used = namespace.used.max(floor);
-            namespace.pods[usize::from(extended)].insert(turn.clone());
+            namespace.pods[usize::from(extended)].insert(sort_key.clone());
         });
     }
 
-    pub fn remove(&mut self, turn: &Turn, extended: bool) {
-        self.update(&turn.2.namespace, |namespace| {
-            namespace.pods[usize::from(extended)].remove(turn);
+    pub fn remove(&mut self, sort_key: &SortKey, extended: bool) {
+        self.update(&sort_key.2.namespace, |namespace| {
+            namespace.pods[usize::from(extended)].remove(sort_key);
         });
     }
 
@@ -76,19 +82,19 @@ impl Ready {
         let (Some(((_, used, highest), highest_lane)), Some(((floor, least), least_lane))) =
             (highest.min(), least.min())
         else {
-            // Nobody waits, so nobody is ahead.
+            // No pod is waiting, so the used times can be forgotten.
             self.forget_idle(Duration::MAX);
             return None;
         };
-        let (turn, extended) = if *used > *floor + LEAD {
+        let (sort_key, extended) = if *used > *floor + LEAD {
             (least.clone(), least_lane)
         } else {
             (highest.clone(), highest_lane)
         };
         self.floor = self.floor.max(*floor);
         self.forget_idle(self.floor);
-        self.remove(&turn, extended);
-        Some(turn.2)
+        self.remove(&sort_key, extended);
+        Some(sort_key.2)
     }
 
     pub fn charge(&mut self, name: &str, took: Duration, now: Instant) {
@@ -126,7 +132,7 @@ impl Ready {
         }
     }
 
-    /// Changes a namespace, and its entries in the lanes or among the idle.
+    /// Applies `change` to a namespace, and updates its entries in the lanes or in `idle`.
     fn update(&mut self, name: &str, change: impl FnOnce(&mut Namespace)) {
         let namespace = self.namespaces.entry(name.to_owned()).or_default();
         self.idle.remove(&(namespace.used, name.to_owned()));

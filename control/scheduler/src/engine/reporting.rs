@@ -53,7 +53,8 @@ pub fn preempted(victim: &Pod, by: &Pod, node: &str) -> EventRecord {
     )
 }
 
-/// The pod as one for which there is no node; `None` where it says so already.
+/// Returns the pod with the condition `PodScheduled=False` and its nominated node, or `None` if its
+/// status already says so.
 pub fn unscheduled(
     pod: &Pod,
     reason: &str,
@@ -61,28 +62,28 @@ pub fn unscheduled(
     nominated: Option<&str>,
     now: Timestamp,
 ) -> Option<Pod> {
-    let mut told = pod.clone();
-    set(&mut told, "PodScheduled", "False", reason, message, now);
-    told.status.get_or_insert_default().nominated_node_name = nominated.map(str::to_owned);
-    (told != *pod).then_some(told)
+    let mut updated = pod.clone();
+    set(&mut updated, "PodScheduled", "False", reason, message, now);
+    updated.status.get_or_insert_default().nominated_node_name = nominated.map(str::to_owned);
+    (updated != *pod).then_some(updated)
 }
 
-/// The pod as one that has to go.
+/// Returns a preemption victim with the condition `DisruptionTarget`.
 pub fn disrupted(pod: &Pod, by: &Pod, now: Timestamp) -> Pod {
-    let mut told = pod.clone();
+    let mut updated = pod.clone();
     let message = &format!(
         "{}: preempting to accommodate a higher priority pod",
         scheduler_of(by)
     );
     set(
-        &mut told,
+        &mut updated,
         "DisruptionTarget",
         "True",
         "PreemptionByScheduler",
         message,
         now,
     );
-    told
+    updated
 }
 
 fn set(pod: &mut Pod, type_: &str, status: &str, reason: &str, message: &str, now: Timestamp) {
@@ -124,12 +125,15 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_condition_is_told_once() {
+    fn an_unchanged_condition_is_not_written_again() {
         let pod: Pod = serde_json::from_value(json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "p", "namespace": "ns"}})).unwrap();
         let at = |second| Timestamp::from_second(second).unwrap();
-        let told = unscheduled(&pod, UNSCHEDULABLE, "why", None, at(1)).unwrap();
-        assert_eq!(unscheduled(&told, UNSCHEDULABLE, "why", None, at(2)), None);
-        let again = unscheduled(&told, UNSCHEDULABLE, "another why", None, at(2)).unwrap();
+        let updated = unscheduled(&pod, UNSCHEDULABLE, "why", None, at(1)).unwrap();
+        assert_eq!(
+            unscheduled(&updated, UNSCHEDULABLE, "why", None, at(2)),
+            None
+        );
+        let again = unscheduled(&updated, UNSCHEDULABLE, "another why", None, at(2)).unwrap();
         let condition = &again.status.as_ref().unwrap().conditions.as_ref().unwrap()[0];
         assert_eq!(
             condition.last_transition_time,

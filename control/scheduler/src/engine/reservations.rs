@@ -13,9 +13,9 @@ use crate::engine::held_pod::HeldPod;
 pub struct Reservation {
     pub pod: HeldPod,
     pub node: String,
-    /// Volumes that were promised to its claims.
+    /// The PersistentVolumes that were chosen for its claims.
     pub volumes: Vec<String>,
-    /// Is it written what the claims are to get?
+    /// Whether the writes that bind its volumes, or select their node, have succeeded.
     written: bool,
     until: Instant,
 }
@@ -48,7 +48,7 @@ impl Reservations {
         }
     }
 
-    /// Was the volume promised to another pod's claim, and does nothing show it yet?
+    /// Whether the volume was chosen for a pod's claim, which the store may not show yet.
     pub fn is_promised(&self, volume: &str) -> bool {
         self.0
             .values()
@@ -63,7 +63,7 @@ impl Reservations {
         self.0.remove(name)
     }
 
-    /// Those that wait for volumes.
+    /// The pods whose writes have succeeded, and which now wait for their claims to be bound.
     pub fn waiting(&self) -> Vec<ObjectName> {
         let written = self.0.iter().filter(|(_, reservation)| reservation.written);
         written.map(|(name, _)| name.clone()).collect()

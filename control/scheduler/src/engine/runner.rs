@@ -32,13 +32,13 @@ use crate::scheduler::Scheduler;
 
 /// Steps in flight for pods that are neither small nor large.
 const MEDIUM_STEPS: usize = 16;
-/// Pods looked at before changes are looked at again.
-const IN_A_ROW: usize = 128;
-const IN_A_ROW_AT_MOST: Duration = Duration::from_millis(10);
+/// The most steps that a round starts, and its longest duration, before watch events are processed again.
+const MAX_ROUND_STEPS: usize = 128;
+const MAX_ROUND_DURATION: Duration = Duration::from_millis(10);
 /// Under sustained load, changes and finished writes are collected for this long.
 const INTERVAL: Duration = Duration::from_millis(4);
-const WATCH_AGAIN: Duration = Duration::from_millis(200);
-/// How long other pods' writes may finish after a panic.
+const WATCH_RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// How long other pods' writes may take to finish after a panic.
 const FINISH_WRITES: Duration = Duration::from_secs(1);
 
 /// The inputs of the scheduler.
@@ -51,7 +51,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// Schedules for one leadership. It returns only if one of its loops has failed.
+    /// Runs the scheduler for one term of leadership. It returns only if one of its loops has failed.
     pub async fn run(self, epoch: Epoch) -> TaskEnded {
         let mut tasks = Tasks::default();
         let as_scheduler = Arc::new(AsScheduler(self.executor.clone()));
@@ -90,7 +90,8 @@ async fn schedule(context: StepExecutor) {
         let mut writes = JoinSet::new();
         let scheduling = until_watch_expires(&context, &mut scheduler, &mut writes);
         let result = AssertUnwindSafe(scheduling).catch_unwind().await;
-        // An abandoned allocation could be committed after the next snapshot, and its devices be chosen again.
+        // Wait for the claim writes in flight. An abandoned allocation could be committed after the next snapshot, and
+        // its devices be chosen again.
         let mut left = scheduler.claim_writes();
         while left > 0
             && let Some(ended) = writes.join_next().await
@@ -121,7 +122,7 @@ async fn until_watch_expires(
         Ok(watches) => watches,
         Err(error) => {
             tracing::debug!(?error, "the scheduler cannot watch yet");
-            return sleep(WATCH_AGAIN).await;
+            return sleep(WATCH_RETRY_PAUSE).await;
         }
     };
     context.metrics.progress.record_run();
@@ -162,7 +163,8 @@ fn retry_quarantined(context: &StepExecutor, scheduler: &mut Scheduler) {
     }
 }
 
-/// Everything there is, and what changes after it. Nodes first: pods are placed on them.
+/// Loads the current objects, and opens the watches for later changes. Nodes come before pods, which are placed on
+/// them.
 async fn begin(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -216,7 +218,8 @@ async fn begin(
     Ok(watches)
 }
 
-/// Waits on an async worker, and leaves it once for each round: tenants choose how long attempts and changes take.
+/// The main loop. It waits on an async worker, but runs each round as blocking work, because tenants control how long
+/// attempts and changes take.
 async fn work(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -228,7 +231,7 @@ async fn work(
     let (mut change, mut wrote) = (None, None);
     loop {
         let idle = caravel_host::blocking(|| {
-            // An outcome that was taken must not be lost to an expired watch.
+            // Process a received outcome first, so that it is not lost if a watch has expired.
             if let Some(result) = wrote.take() {
                 ended(context, scheduler, &mut window, result);
             }
@@ -272,7 +275,7 @@ fn changes_labels(event: &Event) -> bool {
     before != Some(&event.entry.meta.labels)
 }
 
-/// Takes in `first`, and whatever else has changed already.
+/// Processes `first`, and every other event that the watches already have.
 fn catch_up(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -285,7 +288,7 @@ fn catch_up(
             changes.push((*source, event));
         }
     }
-    // Taken last, so that it shows every change.
+    // The snapshot is taken last, so that it includes every change above.
     let snapshot = context.store.snapshot();
     let now = Instant::now();
     let mut relabelled = false;
@@ -305,7 +308,7 @@ fn catch_up(
     Ok(())
 }
 
-/// Attempts some pods. True when the queue is empty.
+/// Runs attempts and starts their steps, up to the limits of one round. Returns true if no pod is ready.
 fn schedule_some(
     context: &StepExecutor,
     scheduler: &mut Scheduler,
@@ -313,9 +316,9 @@ fn schedule_some(
     window: &mut Window<Id>,
 ) -> bool {
     let snapshot = context.store.snapshot();
-    let until = Instant::now() + IN_A_ROW_AT_MOST;
+    let until = Instant::now() + MAX_ROUND_DURATION;
     let mut steps = 0;
-    while steps < IN_A_ROW && !window.is_full(Instant::now()) {
+    while steps < MAX_ROUND_STEPS && !window.is_full(Instant::now()) {
         let began = Instant::now();
         if let Some(step) = scheduler.next_step() {
             let pod = step.pod.clone();
@@ -343,7 +346,7 @@ fn ended(
     window.finish(&wrote.as_ref().map_or_else(JoinError::id, |(id, _)| *id));
     match wrote {
         Ok((_, (pod, outcome))) => scheduler.on_pod(pod.name(), |scheduler| {
-            // Only a rebuild frees all that a step without an outcome holds.
+            // A step that panicked has no outcome, and only a rebuild frees all that it holds.
             let outcome = outcome.unwrap_or_else(|panic| resume_unwind(panic));
             scheduler.ended(&pod, outcome, &context.store.snapshot(), Instant::now());
         }),

@@ -1,4 +1,5 @@
-//! The steps that the scheduler passes to its executor, and their outcomes.
+//! The steps that the scheduler passes to its executor, and their outcomes. A step is the I/O that
+//! follows a decision about one pod.
 
 use std::collections::BTreeSet;
 
@@ -17,31 +18,31 @@ pub struct Step {
 
 pub enum Work {
     Bind(String),
-    /// The pod has a node, but its claims need these writes first.
+    /// The pod has a node, but its PersistentVolumeClaims need these writes first.
     Reserve(Vec<Action>),
-    /// The pod has a node and its volumes; its ResourceClaims are to be allocated and reserved.
+    /// The pod has a node and its volumes. Allocates and reserves its ResourceClaims.
     Claim(Grants),
-    /// Gives up claims, after which the pod is tried again.
+    /// Releases ResourceClaims, after which the pod is retried.
     Release(Vec<Action>),
     Note(Box<EventRecord>),
-    /// There is no node: the event, and the pod's new status if it changed.
-    Tell(Box<EventRecord>, Vec<Action>),
+    /// Reports a failed attempt: emits the Event, and writes the pod's status if it changed.
+    Report(Box<EventRecord>, Vec<Action>),
     /// Writes the nomination, and only then deletes the victims.
     Preempt {
         node: String,
         message: String,
         victims: Vec<HeldPod>,
     },
-    /// Has the extenders filter and score these nodes.
+    /// Calls the extenders to filter and score these nodes.
     Rank(Vec<String>),
-    /// Has the extenders review a preemption; with the message of the refusal.
+    /// Calls the extenders to review a preemption. The string explains why no node was feasible.
     Review(Proposal, String),
 }
 
 pub enum Outcome {
     Bound(Result<(), ApiError>),
     Reserved(Result<(), ApiError>),
-    Told(Result<(), ApiError>),
+    Reported(Result<(), ApiError>),
     Claimed(Claimed),
     Released,
     Preempted,
@@ -51,8 +52,8 @@ pub enum Outcome {
 
 pub struct Claimed {
     pub grants: Grants,
-    /// The claims at this revision show whatever was written.
+    /// A revision at which the claims include every write of this step.
     pub revision: Revision,
-    /// The names of the pod's claims.
+    /// The names of the pod's claims, or why they were not written.
     pub result: Result<BTreeSet<String>, String>,
 }

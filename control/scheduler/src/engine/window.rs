@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Recent writes at once. The store puts those that wait together into one flush.
+/// The limit on recent writes in flight. The store batches concurrent writes into one flush.
 const RECENT: usize = 128;
-/// All writes at once, stalled ones included.
+/// The limit on all writes in flight, including stalled ones.
 const TOTAL: usize = 8192;
 const STALLED_AFTER: Duration = Duration::from_millis(500);
 
 pub(crate) struct Window<Id> {
-    /// Oldest first.
+    /// The most recently started writes, oldest first.
     recent: VecDeque<(Id, Instant)>,
     total: usize,
 }
@@ -31,7 +31,8 @@ impl<Id: PartialEq> Window<Id> {
         self.total >= TOTAL || self.opens_at().is_some_and(|at| now < at)
     }
 
-    /// When there is room for another write even if none finishes, while only the recent writes prevent it.
+    /// If only the limit on recent writes can block another one, returns when the oldest of them counts as stalled and
+    /// stops blocking.
     pub fn opens_at(&self) -> Option<Instant> {
         let (_, oldest) = self.recent.front()?;
         (self.recent.len() >= RECENT && self.total < TOTAL).then(|| *oldest + STALLED_AFTER)

@@ -1,10 +1,11 @@
-//! One call to an extender. Answers are read as Go reads them: names in any case, `null` for anything empty.
+//! One HTTP call to an extender. Responses are read as Go reads them: field names are case-insensitive, and
+//! `null` is an empty value.
 
 use serde_json::Value;
 
-/// An answer may repeat every node that was sent.
+/// The maximum size of a response, which may repeat every node that was sent.
 const MAX_ANSWER: usize = 64 << 20;
-/// Characters of an extender's own text that reach conditions and events.
+/// The most characters of an extender's own text that appear in conditions and Events.
 const MAX_TEXT: usize = 256;
 
 pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Result<Value, String> {
@@ -24,10 +25,10 @@ pub async fn post(client: &reqwest::Client, url: &str, arguments: Value) -> Resu
             return Err(format!("the response is longer than {MAX_ANSWER} bytes"));
         }
     }
-    let answer = serde_json::from_slice(&bytes)
+    let reply = serde_json::from_slice(&bytes)
         .map_err(|error| format!("the response is not JSON: {error}"))?;
-    match text(&answer, "Error") {
-        "" => Ok(answer),
+    match text(&reply, "Error") {
+        "" => Ok(reply),
         error => Err(shortened(error)),
     }
 }

@@ -1,4 +1,4 @@
-//! For each filter: what a person can do about a node that it refuses.
+//! The advice of `explain-pending` for each filter: what a user can do about a node that it rejects.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,8 @@ pub fn taints(pod: &PodView, node: &NodeView) -> Vec<String> {
         .collect()
 }
 
-/// Taints that report a node's condition are not to be tolerated: the pod would be bound and never run.
+/// Never suggests tolerating a taint that reports a node's condition, because the pod would be bound
+/// and never run.
 fn for_taint(name: &str, taint: &Taint) -> String {
     match taint.key.strip_prefix("node.kubernetes.io/") {
         Some("unschedulable") => format!("kubectl uncordon {name}"),
@@ -106,7 +107,7 @@ pub fn resources(pod: &PodView, node: &NodeView) -> Vec<String> {
 pub fn claims(pod: &PodView, _: &NodeView) -> Vec<String> {
     vec![format!(
         "delete the other pod that uses {}",
-        pod.volumes.alone.join(" or ")
+        pod.volumes.exclusive_claims.join(" or ")
     )]
 }
 
@@ -163,14 +164,18 @@ pub fn affinity(pod: &PodView, node: &NodeView) -> Vec<String> {
     }
     if let Some(term) = pod
         .pods
-        .near
+        .required_affinity
         .iter()
         .find(|term| !node.labels.contains_key(&term.topology_key))
     {
         return vec![format!("label the node with {}", term.topology_key)];
     }
-    let near = pod.pods.near.iter().map(|term| ("a", term));
-    let far = pod.pods.far.iter().map(|term| ("no", term));
+    let near = pod.pods.required_affinity.iter().map(|term| ("a", term));
+    let far = pod
+        .pods
+        .required_anti_affinity
+        .iter()
+        .map(|term| ("no", term));
     let mut advice: Vec<_> = near.chain(far).map(|(how_many, term)| {
         let (selector, key) = (&term.selector, &term.topology_key);
         format!("have {how_many} pod with {selector} in this node's {key}, or make the rule preferred")

@@ -1,6 +1,7 @@
-//! Scores a node by how full it would be: the emptier the better, unless the profile has another strategy.
+//! The score of `NodeResourcesFit`: prefers the node that would be emptiest, unless the profile has another
+//! strategy.
 //!
-//! Upstream: `noderesources/resource_allocation.go`; pods that ask for nothing count as asking for a little.
+//! Containers without requests count with default ones. Upstream: `noderesources/resource_allocation.go`.
 
 use super::{MAX_SCORE, Score};
 use crate::cache::cluster::{Cluster, NodeView};

@@ -1,6 +1,7 @@
-//! Nodes on which cpu and memory are used in like proportion are better.
+//! `NodeResourcesBalancedAllocation`: prefers nodes on which CPU and memory would be equally
+//! utilized.
 //!
-//! Upstream: `noderesources/balanced_allocation.go`; a pod that asks for nothing has no preference.
+//! A pod without requests has no preference. Upstream: `noderesources/balanced_allocation.go`.
 
 use super::{MAX_SCORE, Score};
 use crate::cache::cluster::{Cluster, NodeView};
@@ -21,7 +22,7 @@ pub fn score<'a>(pod: &'a PodView, _: &'a Cluster, _: &[&'a NodeView]) -> Option
             node.requested.memory + pod.requests.memory,
             node.allocatable.memory,
         );
-        // With two values the standard deviation is half of what lies between them.
+        // The standard deviation of two values is half of their difference.
         let deviation = match (cpu, memory) {
             (Some(cpu), Some(memory)) => (cpu - memory).abs() / 2.0,
             _ => 0.0,

@@ -1,18 +1,19 @@
-//! A pod goes only where its ResourceClaims are allocated, or can be.
+//! `DynamicResources`: accepts only nodes on which the pod's ResourceClaims are allocated, or can
+//! be.
 
 use super::{Filter, Score, Verdict};
 use crate::cache::cluster::{Change, Cluster, NodeView};
 use crate::cache::pod::PodView;
 
-/// Preemption does not free devices, as upstream.
+/// Every rejection is unresolvable, because preemption does not free devices, as upstream.
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     let demand = pod.devices.demand.as_ref()?;
     Some(Box::new(|node| {
-        match demand.judge(node.location(), &node.allocatable, &cluster.devices) {
+        match demand.evaluate(node.location(), &node.allocatable, &cluster.devices) {
             Ok(()) => Verdict::Fits,
             Err(reason) => Verdict::Unfit {
                 reasons: vec![reason.into()],
-                helpless: true,
+                unresolvable: true,
             },
         }
     }))

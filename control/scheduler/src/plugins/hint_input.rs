@@ -7,17 +7,17 @@ use crate::cache::pod::PodView;
 use crate::cache::pod_info::HostPort;
 use crate::cache::resources::Amounts;
 
-/// All that a plugin's hint reads of an unschedulable pod when a bound pod changes.
+/// Everything that a plugin's queueing hint reads from an unschedulable pod when a bound pod changes.
 #[derive(PartialEq, Eq, Hash)]
 pub enum HintInput {
     Nothing,
     Ports(Vec<HostPort>),
-    /// Each with whether devices can provide it.
+    /// Each requested resource, its amount, and whether a DeviceClass can provide it.
     Resources(Vec<(String, i64, bool)>),
-    /// The namespace, and the selectors of the hard rules.
+    /// The pod's namespace, and the selectors of its `DoNotSchedule` constraints.
     Spread(String, Vec<Selector>),
     Affinity(Group),
-    /// The pod is equivalent to no other.
+    /// The hint depends on the pod's identity, so the pod is in a group of its own.
     Pod(ObjectName),
 }
 

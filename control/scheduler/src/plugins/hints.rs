@@ -1,4 +1,5 @@
-//! For each filter: can this change help a pod that it refused? A wrong yes costs one attempt, a wrong no five minutes.
+//! Queueing hints: for each filter, whether a change can help a pod that it rejected. A false positive costs one
+//! attempt, and a false negative delays the pod by five minutes.
 
 use crate::cache::cluster::Change;
 use crate::cache::pod::PodView;
@@ -76,7 +77,8 @@ pub fn affinity(pod: &PodView, change: Change<'_>) -> bool {
             let wanted = |other| pod.wants(other);
             let conflicts =
                 |other: Option<&PodInfo>| other.map_or(0, |other| pod.conflicts(other).count());
-            // When the last wanted pod leaves, this one may be the first of its group.
+            // Removing the last matching pod helps too, because a pod that matches its own affinity may then go
+            // anywhere.
             before.is_some_and(wanted) != after.is_some_and(wanted)
                 || conflicts(after) < conflicts(before)
         }

@@ -1,4 +1,5 @@
-//! Pods are kept near to, and far from, other pods: by their own rules, and by the rules of pods that are there.
+//! `InterPodAffinity`: filters and scores nodes by the pod's affinity and anti-affinity terms, and by those of
+//! the pods that are already placed.
 //!
 //! Upstream: `interpodaffinity/{filtering,scoring}.go`.
 
@@ -10,7 +11,7 @@ use crate::cache::cluster::{Cluster, NodeView};
 use crate::cache::groups::Group;
 use crate::cache::pod::PodView;
 
-/// Sums by topology key and topology value.
+/// Weighted counts of pods, by topology key and topology value.
 #[derive(Default)]
 struct TopologyCounts<'a>(BTreeMap<&'a str, HashMap<&'a str, i64>>);
 
@@ -37,7 +38,7 @@ impl<'a> TopologyCounts<'a> {
         sum.copied().unwrap_or(0)
     }
 
-    /// Over all places that the node is in.
+    /// Sums the counts of all topology domains that the node is in.
     fn around(&self, node: &NodeView) -> i64 {
         self.0.keys().map(|key| self.get(key, node)).sum()
     }
@@ -53,7 +54,7 @@ fn selected<'a>(term: &PodTerm, cluster: &'a Cluster) -> impl Iterator<Item = (&
     })
 }
 
-/// How many of the keys are labels of the node.
+/// Counts the keys that are labels of the node.
 fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
     keys.filter(|key| node.labels.contains_key(*key)).count() as i64
 }
@@ -61,17 +62,22 @@ fn present<'a>(node: &NodeView, keys: impl Iterator<Item = &'a str>) -> i64 {
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
     let [mut wanted, mut unwanted, mut repelled] = <[TopologyCounts<'a>; 3]>::default();
     for (group, nodes) in cluster.with_terms_for(pod) {
-        for term in group.rules.far.iter().filter(|term| pod.matches(term)) {
+        for term in group
+            .rules
+            .required_anti_affinity
+            .iter()
+            .filter(|term| pod.matches(term))
+        {
             repelled.add(term, 1, nodes.clone());
         }
     }
-    for term in pod.deadline.limit(&pod.pods.far) {
+    for term in pod.deadline.limit(&pod.pods.required_anti_affinity) {
         unwanted.add(term, 1, selected(term, cluster));
     }
-    let near = &pod.pods.near;
+    let near = &pod.pods.required_affinity;
     for term in pod.deadline.limit(near) {
         if !wanted.0.contains_key(term.topology_key.as_str()) {
-            // A pod is wanted only where it satisfies every rule at once.
+            // A pod counts only if it matches all required affinity terms.
             wanted.add(
                 term,
                 1,
@@ -84,20 +90,22 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     let anywhere: i64 = wanted.0.values().flat_map(HashMap::values).sum();
     let wants_itself = pod.wants(pod);
     Some(Box::new(move |node| {
-        // Nominated pods may never come, so they satisfy no affinity.
+        // Subtract the preemption victims. Nominated pods may never arrive, so they satisfy no affinity.
         let gone = node.gone.iter().filter(|other| pod.wants(other)).count() as i64;
-        // The first of a group that wants to be near each other may go anywhere.
+        // A pod that matches its own affinity may go to any node while no other pod matches it.
         let first = wants_itself && anywhere == gone * wanted.0.len() as i64;
         let satisfied =
             |key: &&str| node.labels.contains_key(*key) && (first || wanted.get(key, node) > gone);
         if !wanted.0.keys().all(satisfied) {
-            return Verdict::never("node(s) didn't match pod affinity rules");
+            return Verdict::unresolvable("node(s) didn't match pod affinity rules");
         }
         if unwanted.around(node) + node.correction(|other| present(node, pod.avoids(other))) > 0 {
-            return Verdict::crowded("node(s) didn't match pod anti-affinity rules");
+            return Verdict::unschedulable("node(s) didn't match pod anti-affinity rules");
         }
         if repelled.around(node) + node.correction(|other| present(node, other.avoids(pod))) > 0 {
-            return Verdict::crowded("node(s) didn't satisfy existing pods anti-affinity rules");
+            return Verdict::unschedulable(
+                "node(s) didn't satisfy existing pods anti-affinity rules",
+            );
         }
         Verdict::Fits
     }))
@@ -119,7 +127,7 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
             .map(|(weight, term)| (*weight, term));
         let required = group
             .rules
-            .near
+            .required_affinity
             .iter()
             .map(|term| (pod.args.hard_affinity_weight, term));
         for (weight, term) in preferred
@@ -135,7 +143,7 @@ pub fn score<'a>(pod: &'a PodView, cluster: &'a Cluster, _: &[&'a NodeView]) -> 
     Some(Box::new(move |node| places.around(node)))
 }
 
-/// The lowest becomes 0, the highest 100.
+/// Scales the scores so that the lowest becomes 0 and the highest 100.
 pub fn normalise(scores: &mut [i64]) {
     let (min, max) = (
         scores.iter().copied().min().unwrap_or(0),

@@ -1,4 +1,5 @@
-//! A pod goes only to nodes that its nodeSelector and required node affinity allow, and rather to those it prefers.
+//! `NodeAffinity`: filters nodes by `nodeSelector` and required node affinity, and scores them by preferred node
+//! affinity.
 
 use super::{Filter, Score, Verdict};
 use crate::cache::cluster::{Cluster, NodeView};
@@ -11,11 +12,11 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     }
     Some(Box::new(|node| {
         if !added.allow(&node.name, &node.labels) {
-            Verdict::never("node(s) didn't match scheduler-enforced node affinity")
+            Verdict::unresolvable("node(s) didn't match scheduler-enforced node affinity")
         } else if pod.nodes.allow(&node.name, &node.labels) {
             Verdict::Fits
         } else {
-            Verdict::never("node(s) didn't match Pod's node affinity/selector")
+            Verdict::unresolvable("node(s) didn't match Pod's node affinity/selector")
         }
     }))
 }

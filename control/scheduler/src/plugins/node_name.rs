@@ -1,4 +1,4 @@
-//! A pod that names its node goes there only.
+//! `NodeName`: a pod with `spec.nodeName` fits only on that node.
 
 use super::{Filter, Verdict};
 use crate::cache::cluster::Cluster;
@@ -10,7 +10,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
         if node.name == wanted {
             Verdict::Fits
         } else {
-            Verdict::never("node(s) didn't match the requested node name")
+            Verdict::unresolvable("node(s) didn't match the requested node name")
         }
     }))
 }

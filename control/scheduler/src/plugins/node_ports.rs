@@ -1,4 +1,4 @@
-//! A port of a node is given to one pod only.
+//! `NodePorts`: rejects nodes on which one of the pod's host ports is in use.
 
 use super::{Filter, Verdict};
 use crate::cache::cluster::Cluster;
@@ -14,7 +14,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
             .iter()
             .any(|wanted| node.ports.iter().any(|taken| wanted.conflicts(taken)))
         {
-            Verdict::crowded("node(s) didn't have free ports for the requested pod ports")
+            Verdict::unschedulable("node(s) didn't have free ports for the requested pod ports")
         } else {
             Verdict::Fits
         }

@@ -1,4 +1,5 @@
-//! What pods on a node ask for together is not more than the node has.
+//! The filter of `NodeResourcesFit`: the requests of a node's pods must not exceed its allocatable
+//! resources.
 
 use std::borrow::Cow;
 
@@ -15,7 +16,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
         }
         for (name, wanted) in needs
             .iter()
-            .filter(|it| !pod.devices.provide(it.0, &node.allocatable))
+            .filter(|need| !pod.devices.provide(need.0, &node.allocatable))
         {
             lack.check(
                 name,
@@ -32,8 +33,8 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
 #[derive(Default)]
 struct InsufficientResources {
     reasons: Vec<Cow<'static, str>>,
-    /// More is asked for than the whole node has.
-    helpless: bool,
+    /// Whether the pod requests more than the whole node has, so that preemption cannot help.
+    unresolvable: bool,
 }
 
 impl InsufficientResources {
@@ -44,7 +45,7 @@ impl InsufficientResources {
                 "memory" => Cow::Borrowed("Insufficient memory"),
                 _ => Cow::Owned(format!("Insufficient {name}")),
             });
-            self.helpless |= wanted > has;
+            self.unresolvable |= wanted > has;
         }
     }
 
@@ -54,7 +55,7 @@ impl InsufficientResources {
         } else {
             Verdict::Unfit {
                 reasons: self.reasons,
-                helpless: self.helpless,
+                unresolvable: self.unresolvable,
             }
         }
     }

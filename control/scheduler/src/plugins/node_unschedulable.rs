@@ -1,4 +1,5 @@
-//! A pod does not go to a node that was cordoned, unless it tolerates the taint that cordoning sets.
+//! `NodeUnschedulable`: rejects cordoned nodes, unless the pod tolerates the taint that cordoning
+//! sets.
 
 use caravel_pod::placement::is_tolerated;
 use k8s_openapi::api::core::v1::Taint;
@@ -16,7 +17,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     let tolerated = is_tolerated(&taint, &pod.tolerations);
     Some(Box::new(move |node| {
         if node.unschedulable && !tolerated {
-            Verdict::never("node(s) were unschedulable")
+            Verdict::unresolvable("node(s) were unschedulable")
         } else {
             Verdict::Fits
         }

@@ -1,5 +1,5 @@
-//! A pod goes only to nodes whose NoSchedule and NoExecute taints it tolerates, and rather to those with few
-//! PreferNoSchedule taints that it does not.
+//! `TaintToleration`: rejects nodes with a NoSchedule or NoExecute taint that the pod does not tolerate, and
+//! prefers nodes with few untolerated PreferNoSchedule taints.
 
 use caravel_pod::placement::is_tolerated;
 use k8s_openapi::api::core::v1::Taint;
@@ -11,7 +11,7 @@ use crate::cache::pod::PodView;
 pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
     Some(Box::new(|node| match node.untolerated(pod).next() {
         None => Verdict::Fits,
-        Some(_) => Verdict::never("node(s) had untolerated taint(s)"),
+        Some(_) => Verdict::unresolvable("node(s) had untolerated taint(s)"),
     }))
 }
 

@@ -1,5 +1,5 @@
-//! Pods are spread over the places that a label of nodes names: by the pod's own rules, or, when it has none, over
-//! nodes and zones together with the pods that do the same work.
+//! `PodTopologySpread`: spreads pods over topology domains by their `topologySpreadConstraints`. A pod without any
+//! is spread over nodes and zones, together with the pods of its Services and controller.
 //!
 //! Upstream: `podtopologyspread/{filtering,scoring}.go`, with the system's default constraints.
 
@@ -12,10 +12,11 @@ use crate::cache::pod::PodView;
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
 const ZONE: &str = "topology.kubernetes.io/zone";
-/// The score of a node that is not judged.
-const NONE: i64 = -1;
+/// The score of a node that is ignored, because it lacks a topology label.
+const IGNORED: i64 = -1;
 
-/// Where the pods are that count for a rule. As upstream, an empty selector counts none.
+/// Returns the nodes of the pods that a constraint counts, with their numbers. As upstream, an empty selector
+/// counts none.
 fn peers<'a>(
     rule: &SpreadRule,
     pod: &PodView,
@@ -29,7 +30,7 @@ fn peers<'a>(
     })
 }
 
-/// Does a rule count this node at all?
+/// Whether a constraint counts this node, given its `nodeAffinityPolicy` and `nodeTaintsPolicy`.
 fn counts(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
     (!rule.honor_affinity || pod.nodes.allow(&node.name, &node.labels))
         && (!rule.honor_taints || node.untolerated(pod).next().is_none())
@@ -38,9 +39,9 @@ fn counts(rule: &SpreadRule, pod: &PodView, node: &NodeView) -> bool {
 struct Domains<'a> {
     rule: &'a SpreadRule,
     pods: HashMap<&'a str, i64>,
-    /// The two lowest counts.
+    /// The two lowest numbers of matching pods in any domain.
     fewest: [i64; 2],
-    mine: i64,
+    self_match: i64,
 }
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
@@ -81,13 +82,13 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             rule,
             pods,
             fewest,
-            mine: i64::from(rule.selector.matches(&pod.labels)),
+            self_match: i64::from(rule.selector.matches(&pod.labels)),
         });
     }
     Some(Box::new(move |node| {
         for domain in &domains {
             let Some(place) = node.labels.get(&domain.rule.key) else {
-                return Verdict::never(
+                return Verdict::unresolvable(
                     "node(s) didn't match pod topology spread constraints (missing required label)",
                 );
             };
@@ -95,8 +96,10 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
             let elsewhere = domain.fewest[usize::from(there == domain.fewest[0])];
             let there =
                 there + node.correction(|other| pod.spreads_with(domain.rule, other).into());
-            if there + domain.mine - elsewhere.min(there) > domain.rule.max_skew {
-                return Verdict::crowded("node(s) didn't match pod topology spread constraints");
+            if there + domain.self_match - elsewhere.min(there) > domain.rule.max_skew {
+                return Verdict::unschedulable(
+                    "node(s) didn't match pod topology spread constraints",
+                );
             }
         }
         Verdict::Fits
@@ -121,7 +124,8 @@ pub fn score<'a>(
     if rules.is_empty() {
         return None;
     }
-    // The pod's own rules judge only nodes that have all labels; the system's judge by what there is.
+    // The pod's own constraints score only nodes that have all their topology labels. The default ones use
+    // whichever labels a node has.
     let judged = move |rules: &[SpreadRule], node: &NodeView| {
         !own || rules.iter().all(|rule| node.labels.contains_key(&rule.key))
     };
@@ -149,7 +153,7 @@ pub fn score<'a>(
     }
     Some(Box::new(move |node| {
         if !judged(&rules, node) {
-            return NONE;
+            return IGNORED;
         }
         let mut score = 0.0;
         for (rule, weight, pods) in &prepared {
@@ -163,7 +167,7 @@ pub fn score<'a>(
     }))
 }
 
-/// The system's rules, for pods of a service or an owner.
+/// The system's default constraints, for a pod of a Service or a controller.
 fn defaults(pod: &PodView) -> Vec<SpreadRule> {
     let Some(selector) = &pod.peers else {
         return Vec::new();
@@ -182,13 +186,13 @@ fn defaults(pod: &PodView) -> Vec<SpreadRule> {
         .collect()
 }
 
-/// Fewer is better; a node that is not judged gets nothing.
+/// Scales the scores so that fewer matching pods give a higher one. An ignored node gets 0.
 pub fn normalise(scores: &mut [i64]) {
-    let judged = || scores.iter().copied().filter(|score| *score != NONE);
+    let judged = || scores.iter().copied().filter(|score| *score != IGNORED);
     let (min, max) = (judged().min().unwrap_or(0), judged().max().unwrap_or(0));
     for score in scores {
         *score = match *score {
-            NONE => 0,
+            IGNORED => 0,
             _ if max == 0 => MAX_SCORE,
             some => MAX_SCORE * (max + min - some) / max,
         };

@@ -1,4 +1,4 @@
-//! A pod goes only where its claims' volumes can be reached, or be had.
+//! `VolumeBinding`: accepts only nodes that can reach the pod's bound volumes, and can bind or provision the others.
 
 use caravel_controllers::storage::local_path::Fit;
 
@@ -22,14 +22,16 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
         }
         Verdict::Unfit {
             reasons: reasons.into_iter().map(Into::into).collect(),
-            helpless: true,
+            unresolvable: true,
         }
     }))
 }
 
-/// The best fit of new local-path volumes among the nodes that can take the pod. `None` if no node is to be refused for it.
+/// Returns the best fit of the pod's new local-path volumes among the otherwise feasible nodes. The filter rejects
+/// nodes with a worse fit. `None` if no node is to be rejected for it.
 ///
-/// A volume never moves, so room for it outranks every score. But a pod whose volume fits nowhere still runs, if its class allows that.
+/// A volume never moves, so space for it outranks every score. But a pod whose volume fits nowhere still runs, if its
+/// class allows that.
 fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
     if !pod.volumes.need_space() {
         return None;
@@ -42,8 +44,10 @@ fn best_fit(pod: &PodView, cluster: &Cluster) -> Option<Fit> {
     if nodes.first()?.0 == nodes.last()?.0 {
         return None;
     }
-    let others = PLUGINS.iter().filter(|it| it.name != "VolumeBinding");
-    let filters = Vec::from_iter(others.filter_map(|it| it.filter?(pod, cluster)));
+    let others = PLUGINS
+        .iter()
+        .filter(|plugin| plugin.name != "VolumeBinding");
+    let filters = Vec::from_iter(others.filter_map(|plugin| plugin.filter?(pod, cluster)));
     let feasible = nodes.into_iter().find(|(_, node)| {
         pod.volumes.refusals(node.location()).is_empty()
             && filters.iter().all(|filter| filter(node) == Verdict::Fits)

@@ -1,4 +1,4 @@
-//! A node gets no more CSI volumes than their driver can attach to it.
+//! `NodeVolumeLimits`: rejects nodes that would exceed a CSI driver's limit of attached volumes.
 
 use caravel_api::ObjectName;
 
@@ -15,7 +15,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
         });
         match limits.allow(&node.name, claims) {
             true => Verdict::Fits,
-            false => Verdict::crowded("node(s) exceed max volume count"),
+            false => Verdict::unschedulable("node(s) exceed max volume count"),
         }
     }))
 }
@@ -23,7 +23,7 @@ pub fn filter<'a>(pod: &'a PodView, _: &'a Cluster) -> Option<Filter<'a>> {
 pub fn helps(_: &PodView, change: Change<'_>) -> bool {
     match change {
         Change::Pod { before, after, .. } => {
-            after.is_none() && before.is_some_and(|it| it.uses(None))
+            after.is_none() && before.is_some_and(|pod| pod.uses(None))
         }
         Change::Storage(claim) => claim.is_none(),
         _ => false,

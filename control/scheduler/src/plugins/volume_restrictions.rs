@@ -1,4 +1,5 @@
-//! A claim that only one pod may have (`ReadWriteOncePod`) is not given to another.
+//! `VolumeRestrictions`: rejects every node while another pod uses one of the pod's
+//! `ReadWriteOncePod` claims.
 
 use super::{Filter, Verdict};
 use crate::cache::cluster::Cluster;
@@ -9,7 +10,7 @@ const IN_USE: &str =
     "node has pod using PersistentVolumeClaim with the same name and ReadWriteOncePod access mode";
 
 pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> {
-    if pod.volumes.alone.is_empty() {
+    if pod.volumes.exclusive_claims.is_empty() {
         return None;
     }
     let uses = |other: &PodInfo| i64::from(pod.shares_exclusive_claim(other));
@@ -17,7 +18,7 @@ pub fn filter<'a>(pod: &'a PodView, cluster: &'a Cluster) -> Option<Filter<'a>> 
     let users: i64 = placed.map(|other| uses(other)).sum();
     Some(Box::new(move |node| {
         if users + node.correction(uses) > 0 {
-            Verdict::crowded(IN_USE)
+            Verdict::unschedulable(IN_USE)
         } else {
             Verdict::Fits
         }

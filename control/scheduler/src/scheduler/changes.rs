@@ -1,4 +1,4 @@
-//! Takes in the store's changes, and wakes the pods that they can help.
+//! Applies watch events to the scheduler's state, and requeues the unschedulable pods that they can help.
 
 use std::sync::Arc;
 
@@ -20,12 +20,12 @@ use crate::cache::pod::{self, PodView};
 use crate::cache::pod_info::PodInfo;
 
 impl Scheduler {
-    /// A claim, a volume or a class changed.
+    /// Handles a change of a PersistentVolumeClaim, a PersistentVolume, a StorageClass or a CSI object.
     pub fn storage_changed(&mut self, entry: &Arc<Entry>, snapshot: &Snapshot, now: Instant) {
         let claims = PersistentVolumeClaim::resource_type().prefix(None);
         let claim = claims.contains(&entry.key).then(|| entry.key.object());
         self.wake(Change::Storage(claim.as_ref()), now);
-        // A volume with a `claimRef` concerns only that claim's pods and the pod that it was promised to.
+        // A volume with a `claimRef` concerns only that claim's pods and the pod that it was chosen for.
         let is_volume = PersistentVolume::resource_type()
             .prefix(None)
             .contains(&entry.key);
@@ -51,7 +51,7 @@ impl Scheduler {
             let reservation = self.reservations.get(&name).filter(|_| is_volume);
             if is_used || reservation.is_some_and(|held| held.volumes.contains(&entry.meta.name)) {
                 self.on_pod(name.clone(), |scheduler| {
-                    scheduler.look_at_volumes(&name, snapshot, now)
+                    scheduler.check_volumes(&name, snapshot, now)
                 });
             }
         }
@@ -88,7 +88,7 @@ impl Scheduler {
         }
     }
 
-    /// A namespace was created or relabelled.
+    /// Resolves the pods' namespace selectors again, after a namespace was created or relabelled.
     pub fn namespaces_changed(&mut self, snapshot: &Snapshot, now: Instant) {
         let pods: Vec<_> = self.selecting_namespaces.values().cloned().collect();
         for pod in pods {
@@ -121,7 +121,7 @@ impl Scheduler {
                 return self.bound(&name, info, now);
             }
             if self.awaits_another_scheduler(entry) {
-                return self.waits_no_more(&name, now);
+                return self.remove_pending(&name, now);
             }
         }
         let pod = match (!deleted).then(|| entry.decode::<Pod>()) {
@@ -129,7 +129,7 @@ impl Scheduler {
             Some(Ok(pod)) if !is_terminal(&pod) => pod,
             _ => {
                 self.place(&name, now, |cluster| cluster.remove_pod(&name));
-                return self.waits_no_more(&name, now);
+                return self.remove_pending(&name, now);
             }
         };
         let mut view = PodView::read(&pod);
@@ -143,16 +143,16 @@ impl Scheduler {
             return self.bound(&name, view.info, now);
         }
         if view.terminating || self.config.profile(&pod).is_none() {
-            return self.waits_no_more(&name, now);
+            return self.remove_pending(&name, now);
         }
-        // It changes when its gates are removed or its claims are generated.
+        // A gated pod is updated again when its gates are removed or its claims are generated.
         if !pod::needs_node(&pod) || claims::awaits_claims(&pod) {
             self.tracker.gated.insert(name.clone());
-            return self.waits_no_more(&name, now);
+            return self.remove_pending(&name, now);
         }
         match (self.waiting.get(&name), pod::nominated_node(&pod)) {
             (Some(old), _) if **old == view => return,
-            // An earlier leader's nomination. From here on the status follows this scheduler's memory.
+            // Adopt an earlier leader's nomination. From here on, the pod's status follows this scheduler's cache.
             (None, Some(node)) => self.cluster.nominate(&view, node),
             _ => {}
         }
@@ -163,8 +163,9 @@ impl Scheduler {
         self.waiting.insert(name, Box::new(view));
     }
 
-    /// The pod after its binding or a change of its status or labels, without decoding it. In its first generation, its spec has not
-    /// changed and it is not being resized.
+    /// Updates a placed pod's cached fields after its binding or a change of its status or labels, without decoding it.
+    /// Returns `None` if it must be decoded. In its first generation, a pod's spec has not changed and it is not being
+    /// resized.
     fn placed_as_before(&self, name: &ObjectName, entry: &Entry) -> Option<PodInfo> {
         let meta = &entry.meta;
         let before = self.cluster.placed(name)?;
@@ -181,7 +182,7 @@ impl Scheduler {
         Some(info)
     }
 
-    /// False if in doubt.
+    /// Whether an unbound pod belongs to another scheduler, judged without decoding it. False if in doubt.
     fn awaits_another_scheduler(&self, entry: &Entry) -> bool {
         if entry.meta.node.is_some() || mentions::word(entry, pod::SCHEDULER) {
             return false;
@@ -199,10 +200,10 @@ impl Scheduler {
     fn bound(&mut self, name: &ObjectName, info: PodInfo, now: Instant) {
         self.tracker.bound(name);
         self.place(name, now, |cluster| cluster.set_pod(info));
-        self.waits_no_more(name, now);
+        self.remove_pending(name, now);
     }
 
-    fn waits_no_more(&mut self, name: &ObjectName, now: Instant) {
+    fn remove_pending(&mut self, name: &ObjectName, now: Instant) {
         if self.waiting.remove(name).is_some() {
             self.queue.remove(name);
             self.tracker.forget(name);
@@ -212,7 +213,7 @@ impl Scheduler {
         }
     }
 
-    /// Frees the room, the volumes and the devices held for a pod that is not bound.
+    /// Frees the node's resources, the volumes and the devices that are held for a pod that is not bound.
     pub(super) fn release(&mut self, name: &ObjectName, now: Instant) {
         if self
             .reservations
@@ -238,7 +239,7 @@ impl Scheduler {
         }
     }
 
-    /// Changes one pod's place in the cluster.
+    /// Applies `change` to the cache, and requeues the pods that this pod's arrival, update or removal can help.
     pub(super) fn place(
         &mut self,
         name: &ObjectName,

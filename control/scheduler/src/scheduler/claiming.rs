@@ -1,6 +1,8 @@
-//! A pod's ResourceClaims from the decision to the binding: devices are held, the claims written, and binding conditions awaited.
+//! Tracks a pod's ResourceClaims from the decision to the binding: holds the devices, writes the claims, and waits for
+//! their binding conditions.
 //!
-//! A chosen device counts as allocated from the decision until the store shows the outcome of the write, so it is never chosen twice.
+//! A chosen device counts as allocated from the decision until the watch shows the outcome of the write, so it is never
+//! chosen twice.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -28,13 +30,13 @@ use crate::explain::explain;
 
 #[derive(Default)]
 pub struct Claiming {
-    /// Decided, for pods that still wait for their volumes.
+    /// The chosen devices of pods that still wait for their volumes.
     decided: HashMap<ObjectName, Grants>,
     /// Claims whose allocation is decided and not yet stored.
     pending: HashSet<ObjectName>,
-    /// Allocations that were written, until the watch reaches their revision.
+    /// Allocations that were written, by revision. Their devices are held until the watch reaches it.
     written: BTreeMap<Revision, Vec<Grants>>,
-    /// The newest change of a claim that the watch has reported.
+    /// The newest revision of a claim that the watch has reported.
     watched: Revision,
     /// The number of pods whose claims are being written.
     writing: usize,
@@ -56,7 +58,7 @@ impl Claiming {
     }
 
     pub fn next_due(&self) -> Option<Instant> {
-        self.unready.values().map(|it| it.until).min()
+        self.unready.values().map(|unready| unready.until).min()
     }
 }
 
@@ -65,7 +67,7 @@ impl Scheduler {
         self.claiming.writing
     }
 
-    /// A claim, a slice, a class or a taint rule changed.
+    /// Handles a change of a ResourceClaim, a ResourceSlice, a DeviceClass or a DeviceTaintRule.
     pub fn devices_changed(
         &mut self,
         entry: &Arc<Entry>,
@@ -109,8 +111,9 @@ impl Scheduler {
         self.claiming.watched = self.claiming.watched.max(entry.revision);
         self.drop_watched(now);
         let unready = self.claiming.unready.iter();
-        let concerned = unready
-            .filter(|(pod, it)| pod.namespace == name.namespace && it.claims.contains(&name.name));
+        let concerned = unready.filter(|(pod, unready)| {
+            pod.namespace == name.namespace && unready.claims.contains(&name.name)
+        });
         for pod in concerned.map(|(pod, _)| pod.clone()).collect::<Vec<_>>() {
             self.check_conditions(&pod, snapshot, now);
         }
@@ -124,7 +127,12 @@ impl Scheduler {
 
     /// Holds the devices that the pod gets on its node.
     pub(super) fn hold_devices(&mut self, view: &PodView, node: &str) {
-        let Some(grants) = view.devices.demand.as_ref().and_then(|it| it.grants(node)) else {
+        let Some(grants) = view
+            .devices
+            .demand
+            .as_ref()
+            .and_then(|demand| demand.grants(node))
+        else {
             return;
         };
         for allocation in grants.new_allocations() {
@@ -134,7 +142,8 @@ impl Scheduler {
         self.claiming.decided.insert(view.name.clone(), grants);
     }
 
-    /// The step that follows when a pod has its volumes.
+    /// Returns the step that follows once a pod has its volumes: writing its ResourceClaims if it has any, and
+    /// otherwise binding it.
     pub(super) fn bind(&mut self, pod: &Pod, node: String) -> Work {
         let grants = self.claiming.decided.remove(&name_of(pod));
         if grants.is_none() && claims::extended_name(pod).is_none() {
@@ -147,7 +156,8 @@ impl Scheduler {
         }))
     }
 
-    /// The pod will not be bound as decided. Devices that are being written stay held until the write ends.
+    /// Releases the devices of a pod that will not be bound as decided. Those that are being written stay held until
+    /// the write finishes.
     pub(super) fn release_devices(&mut self, name: &ObjectName, now: Instant) {
         self.claiming.unready.remove(name);
         if let Some(grants) = self.claiming.decided.remove(name) {
@@ -167,7 +177,7 @@ impl Scheduler {
         let usage = &mut self.cluster.devices.usage;
         if grants
             .new_allocations()
-            .filter(|it| usage.remove(it))
+            .filter(|allocation| usage.remove(allocation))
             .count()
             > 0
         {
@@ -175,7 +185,7 @@ impl Scheduler {
         }
     }
 
-    /// From here on the stored claims account for these devices.
+    /// Stops holding the devices whose writes the watch has reported. The stored claims account for them from now on.
     fn drop_watched(&mut self, now: Instant) {
         while let Some(first) = self.claiming.written.first_entry()
             && *first.key() <= self.claiming.watched
@@ -218,7 +228,7 @@ impl Scheduler {
         let timeout = self
             .config
             .profile(&pod.decode())
-            .map(|it| it.args.binding_timeout);
+            .map(|profile| profile.args.binding_timeout);
         let unready = Unready {
             pod: pod.clone(),
             node: node.clone(),
@@ -229,7 +239,7 @@ impl Scheduler {
         self.claiming.unready.insert(name.clone(), unready);
         self.check_conditions(&name, snapshot, now);
         if self.claiming.unready.contains_key(&name) {
-            self.ask(
+            self.push_step(
                 pod,
                 Work::Note(Box::new(reporting::awaits_devices(&pod.decode(), &node))),
             );
@@ -246,7 +256,7 @@ impl Scheduler {
             let stored = stored
                 .ok()
                 .flatten()
-                .filter(|it| claims::is_reserved_for(it, unready.pod.uid()));
+                .filter(|stored| claims::is_reserved_for(stored, unready.pod.uid()));
             let stored =
                 stored.ok_or_else(|| format!("claim {claim} is no longer reserved for the pod"))?;
             binding::awaited(&stored, unready.timeout, time::now())
@@ -255,7 +265,7 @@ impl Scheduler {
             .collect::<Result<Vec<_>, _>>()
             .map(|all| all.into_iter().flatten().min())
         {
-            Ok(None) => self.ask(&unready.pod, Work::Bind(unready.node)),
+            Ok(None) => self.push_step(&unready.pod, Work::Bind(unready.node)),
             Ok(Some(left)) => {
                 unready.until = now + left;
                 self.claiming.unready.insert(name.clone(), unready);
@@ -265,20 +275,25 @@ impl Scheduler {
     }
 
     pub(super) fn end_overdue_bindings(&mut self, now: Instant) {
-        let late = self.claiming.unready.values().filter(|it| it.until <= now);
-        for pod in late.map(|it| it.pod.clone()).collect::<Vec<_>>() {
+        let late = self
+            .claiming
+            .unready
+            .values()
+            .filter(|unready| unready.until <= now);
+        for pod in late.map(|unready| unready.pod.clone()).collect::<Vec<_>>() {
             self.fail(&pod, &pre_bind("device binding timeout"), now);
         }
     }
 
-    /// Deletes the claim for extended resources that an earlier attempt has left. True if there is one.
+    /// Deletes the claim for extended resources that an earlier attempt has left. Returns true if there is one.
     pub(super) fn discard_leftovers(&mut self, pod: &HeldPod, snapshot: &Snapshot) -> bool {
         let all = ResourceClaim::resource_type().prefix(None);
         let owned = snapshot.owned_by(pod.uid());
-        let owned = owned
-            .filter(|it| all.contains(&it.key) && it.meta.namespace == pod.entry.meta.namespace);
+        let owned = owned.filter(|entry| {
+            all.contains(&entry.key) && entry.meta.namespace == pod.entry.meta.namespace
+        });
         let mut actions = Vec::new();
-        for claim in owned.filter_map(|it| it.decode::<ResourceClaim>().ok()) {
+        for claim in owned.filter_map(|entry| entry.decode::<ResourceClaim>().ok()) {
             if made_for(&claim) == Some(pod.uid()) {
                 actions.extend(withdraw(&claim, pod.uid()));
                 let exists = claim.metadata.deletion_timestamp.is_none();
@@ -287,28 +302,34 @@ impl Scheduler {
         }
         let found = !actions.is_empty();
         if found {
-            self.ask(pod, Work::Release(actions));
+            self.push_step(pod, Work::Release(actions));
         }
         found
     }
 
-    /// PostFilter: gives up the allocations that keep the pod off nodes. True if there is one.
+    /// PostFilter: releases the allocations that make nodes infeasible for the pod. Returns true if there is one.
     pub(super) fn deallocate(&mut self, pod: &HeldPod, view: &PodView, refusal: &Refusal) -> bool {
-        let claims = view.devices.demand.iter().flat_map(|it| it.unavailable());
-        let actions: Vec<_> = claims.filter_map(|it| withdraw(&it, &view.uid)).collect();
+        let claims = view
+            .devices
+            .demand
+            .iter()
+            .flat_map(|demand| demand.unavailable());
+        let actions: Vec<_> = claims
+            .filter_map(|claim| withdraw(&claim, &view.uid))
+            .collect();
         let found = !actions.is_empty();
         if found {
             let message = format!(
                 "{} deallocation of ResourceClaim completed",
                 explain(refusal, "")
             );
-            self.tell(pod, reporting::UNSCHEDULABLE, &message);
-            self.ask(pod, Work::Release(actions));
+            self.report(pod, reporting::UNSCHEDULABLE, &message);
+            self.push_step(pod, Work::Release(actions));
         }
         found
     }
 
-    /// A selector fails the same way until a claim, a class or a slice changes.
+    /// Parks a pod whose CEL selector failed. It would fail in the same way until a claim, a class or a slice changes.
     pub(super) fn selector_failed(
         &mut self,
         pod: &HeldPod,
@@ -316,12 +337,12 @@ impl Scheduler {
         error: &str,
         now: Instant,
     ) {
-        self.tell(
+        self.report(
             pod,
             reporting::ERROR,
             &format!("running {PLUGIN:?} filter plugin: {error}"),
         );
-        self.queue.hopeless(&view.name, now);
+        self.queue.unschedulable(&view.name, now);
         self.parked.add(view, &Refusal::default());
     }
 }
@@ -330,8 +351,8 @@ fn new_claims(grants: &Grants) -> impl Iterator<Item = ObjectName> {
     let new = grants
         .claims
         .iter()
-        .filter(|it| it.is_new && it.claim.metadata.name.is_some());
-    new.map(|it| name_of(&*it.claim))
+        .filter(|grant| grant.is_new && grant.claim.metadata.name.is_some());
+    new.map(|grant| name_of(&*grant.claim))
 }
 
 fn pre_bind(why: &str) -> String {

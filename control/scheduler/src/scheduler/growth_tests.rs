@@ -1,4 +1,4 @@
-//! The entries that scheduling a pod reads do not grow with the objects that have nothing to do with it.
+//! Checks that the number of entries read to schedule a pod does not grow with unrelated objects.
 
 use std::time::Duration;
 

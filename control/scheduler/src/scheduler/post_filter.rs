@@ -65,13 +65,14 @@ impl Scheduler {
                     let uids = victims.pods.iter().map(|pod| pod.uid.clone()).collect();
                     (victims.node, (uids, victims.violations))
                 });
-                self.ask(pod, Work::Review(proposal.collect(), explain(refusal, "")));
+                self.push_step(pod, Work::Review(proposal.collect(), explain(refusal, "")));
             }
             Ok(found) => self.preempt(pod, found, explain(refusal, ""), snapshot, now),
             Err(_) if view.deadline.has_passed() => self.fail(pod, TIMED_OUT, now),
             Err(why) => {
-                self.tell(pod, UNSCHEDULABLE, &explain(refusal, &why));
-                // No event says when an extender would answer otherwise.
+                self.report(pod, UNSCHEDULABLE, &explain(refusal, &why));
+                // No event announces that an extender would now accept a node, so the pod is retried after its
+                // back-off.
                 if refusal
                     .verdicts
                     .values()
@@ -79,13 +80,14 @@ impl Scheduler {
                 {
                     return self.retry(&view.name, now);
                 }
-                self.queue.hopeless(&view.name, now);
+                self.queue.unschedulable(&view.name, now);
                 self.parked.add(view, refusal);
             }
         }
     }
 
-    /// Goes on with what the extenders left. A node is dropped if a victim is not on it, or not of lower priority.
+    /// Continues a preemption with the candidates that the extenders accepted. A node is dropped if a victim is
+    /// not on it, or not of lower priority.
     pub(super) fn reviewed(
         &mut self,
         pod: &HeldPod,
@@ -116,7 +118,8 @@ impl Scheduler {
         self.preempt(pod, found.collect(), message, snapshot, now);
     }
 
-    /// The pod stays out of the queue until the deletions are written, so that it cannot choose victims twice.
+    /// Nominates the pod for the cheapest candidate, and preempts its victims. The pod stays out of the queue
+    /// until the deletions are written, so that it cannot choose victims twice.
     fn preempt(
         &mut self,
         pod: &HeldPod,
@@ -130,7 +133,7 @@ impl Scheduler {
         let (Some(view), Some(Victims { node, mut pods, .. })) =
             (self.waiting.get(&name).cloned(), cheapest(found))
         else {
-            self.tell(
+            self.report(
                 pod,
                 UNSCHEDULABLE,
                 &format!("{message} preemption: the extenders accepted no victims."),
@@ -162,7 +165,7 @@ impl Scheduler {
         };
         let victims = pods.iter().filter_map(stored).collect();
         self.evicting.insert(view.info.uid, pods);
-        self.ask(
+        self.push_step(
             pod,
             Work::Preempt {
                 node,
@@ -172,14 +175,15 @@ impl Scheduler {
         );
     }
 
-    /// Are pods still terminating on the nominated node, and can that node still take this one?
+    /// Whether pods of lower priority are still terminating on the nominated node, and that node can still become
+    /// feasible.
     fn waits_for_victims(&self, view: &PodView, refusal: &Refusal) -> bool {
         let node = self.cluster.nomination(&view.name);
         let node = node.filter(|node| {
             refusal
                 .verdicts
                 .get(*node)
-                .is_some_and(|unfit| !unfit.helpless)
+                .is_some_and(|unfit| !unfit.unresolvable)
         });
         let mut placed = node
             .and_then(|node| self.cluster.node(node))

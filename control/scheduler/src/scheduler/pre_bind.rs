@@ -1,4 +1,4 @@
-//! PreBind: a pod that has its node is bound once its claims are bound.
+//! PreBind: a pod that has been assigned a node is bound once its PersistentVolumeClaims are.
 
 use caravel_api::{ApiError, ObjectName};
 use caravel_store::Snapshot;
@@ -9,7 +9,7 @@ use crate::engine::reservations::Reservation;
 use crate::volumes;
 
 impl Scheduler {
-    /// What a pod's claims are to get was written, or not.
+    /// Handles the result of the writes that bind a pod's volumes or select their node.
     pub(super) fn reserved(
         &mut self,
         name: &ObjectName,
@@ -21,7 +21,7 @@ impl Scheduler {
             _ if self.reservations.get(name).is_none() => {}
             Ok(()) => {
                 self.reservations.written(name);
-                self.look_at_volumes(name, snapshot, now);
+                self.check_volumes(name, snapshot, now);
             }
             // The decision was based on stale objects.
             Err(error) if error.is_conflict() || error.is_not_found() => self.retry(name, now),
@@ -29,7 +29,7 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn look_at_volumes(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
+    pub(super) fn check_volumes(&mut self, name: &ObjectName, snapshot: &Snapshot, now: Instant) {
         let Some(reservation) = self.reservations.get(name) else {
             return;
         };
@@ -42,14 +42,14 @@ impl Scheduler {
             Some(Ok(())) => {
                 if let Some(Reservation { pod, node, .. }) = self.reservations.end(name) {
                     let work = self.bind(&pod.decode(), node);
-                    self.ask(&pod, work);
+                    self.push_step(&pod, work);
                 }
             }
             Some(Err(why)) => self.give_up(name, &why, now),
         }
     }
 
-    /// The pod does not get its volumes on this node: it is tried again.
+    /// Fails the attempt because the pod cannot get its volumes on this node. The pod is retried.
     pub(super) fn give_up(&mut self, name: &ObjectName, why: &str, now: Instant) {
         if let Some(pod) = self.reservations.get(name).map(|held| held.pod.clone()) {
             let message =

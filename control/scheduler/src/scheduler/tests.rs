@@ -1,4 +1,4 @@
-//! Objects in, steps out, on a clock of the test's own. No step is carried out.
+//! Objects in, steps out, on a clock that the test controls. No step is executed.
 
 use std::time::Duration;
 
@@ -72,7 +72,7 @@ impl Rig {
         }
     }
 
-    /// What the scheduler does once every back-off is over.
+    /// Returns the steps that the scheduler produces once every back-off has expired.
     fn steps(&mut self) -> String {
         self.now += Duration::from_secs(10);
         self.scheduler.flush(self.now);
@@ -434,7 +434,7 @@ async fn metrics_follow_the_attempts_and_the_queues() {
 
 #[tokio::test]
 async fn a_bound_pod_of_the_first_generation_is_followed_without_its_spec() {
-    // The first script changes a spec behind the generation's back, which shows that it is not read.
+    // The first script changes a spec without raising its generation, which shows that the spec is not read.
     let scripts = "
         node a 2
         pod db 2 generation: 1

@@ -1,4 +1,5 @@
-//! Whether one device can be added to the picks so far, and what picking it uses up.
+//! Checks whether a device can be added to the search's picks, and accounts for what picking it
+//! consumes.
 
 use std::ptr;
 
@@ -7,26 +8,28 @@ use caravel_controllers::devices::taints;
 use caravel_controllers::engine::action::name_of;
 use k8s_openapi::api::resource::v1::DeviceAttribute;
 
-use super::{At, Pick, Search, Stop};
+use super::{Pick, RequestRef, Search, Stop};
 use crate::devices::capacity::{amount, consumption};
 
 impl<'a> Search<'a> {
-    /// Is it not taken by another claim or by an earlier pick?
-    pub(super) fn is_free(&self, at: At<'a>, index: usize) -> bool {
-        let it = &self.candidates[index];
-        match (at.request.admin_access, it.offer.is_shared()) {
+    /// Whether the device is available to this request: not taken by another claim or by an earlier
+    /// pick.
+    pub(super) fn is_free(&self, at: RequestRef<'a>, index: usize) -> bool {
+        let candidate = &self.candidates[index];
+        match (at.request.admin_access, candidate.offer.is_shared()) {
             (true, true) => true,
-            (true, false) => it
+            (true, false) => candidate
                 .picks
                 .last()
                 .is_none_or(|pick| self.picks[*pick].claim != at.claim),
-            (false, true) => it.used.is_none_or(|used| !used.is_exclusive()),
-            (false, false) => it.used.is_none() && it.picks.is_empty(),
+            (false, true) => candidate.used.is_none_or(|used| !used.is_exclusive()),
+            (false, false) => candidate.used.is_none() && candidate.picks.is_empty(),
         }
     }
 
-    /// Is it the kind of device that is requested?
-    pub(super) fn matches(&mut self, at: At<'a>, index: usize) -> Result<bool, Stop> {
+    /// Whether the device matches the request's selectors and capacity requirements. The result is
+    /// cached.
+    pub(super) fn matches(&mut self, at: RequestRef<'a>, index: usize) -> Result<bool, Stop> {
         let offer = self.candidates[index].offer;
         let key = (
             ptr::from_ref(at.request).addr(),
@@ -42,15 +45,15 @@ impl<'a> Search<'a> {
         Ok(matches)
     }
 
-    fn is_selected(&mut self, at: At<'a>, index: usize) -> Result<bool, Stop> {
+    fn is_selected(&mut self, at: RequestRef<'a>, index: usize) -> Result<bool, Stop> {
         let (offer, class) = (self.candidates[index].offer, &at.request.class);
-        let of_class = class.spec.as_ref().and_then(|it| it.selectors.as_ref());
+        let of_class = class.spec.as_ref().and_then(|spec| spec.selectors.as_ref());
         for (selectors, is_class) in [
             (of_class, true),
             (at.request.spec.selectors.as_ref(), false),
         ] {
             for (number, selector) in selectors.into_iter().flatten().enumerate() {
-                let expression = selector.cel.as_ref().map_or("", |it| &it.expression);
+                let expression = selector.cel.as_ref().map_or("", |cel| &cel.expression);
                 let matches =
                     device::matches(expression, offer.variable(), &mut self.effort.selectors);
                 let matches = matches.map_err(|why| {
@@ -68,17 +71,19 @@ impl<'a> Search<'a> {
         Ok(true)
     }
 
-    /// Do its taints, the claim's constraints, its capacity and its counters allow it?
-    pub(super) fn fits(&mut self, at: At<'a>, index: usize) -> Result<bool, Stop> {
-        let it = &self.candidates[index];
-        let capacities = it
+    /// Whether the device's taints, capacity and counters, and the claim's constraints, allow
+    /// picking it.
+    pub(super) fn fits(&mut self, at: RequestRef<'a>, index: usize) -> Result<bool, Stop> {
+        let candidate = &self.candidates[index];
+        let capacities = candidate
             .offer
             .device()
             .capacity
             .as_ref()
-            .filter(|_| it.offer.is_shared());
-        let capacities = capacities.map_or(0, |all| all.len() * (1 + it.picks.len()));
-        let checks = at.request.constraints.len() + it.offer.consumes.len() + self.rules.len();
+            .filter(|_| candidate.offer.is_shared());
+        let capacities = capacities.map_or(0, |all| all.len() * (1 + candidate.picks.len()));
+        let checks =
+            at.request.constraints.len() + candidate.offer.consumes.len() + self.rules.len();
         self.step(capacities + checks / 2)?;
         Ok(self.is_tolerated(at, index)
             && self.meets_constraints(at, index)
@@ -86,30 +91,34 @@ impl<'a> Search<'a> {
             && self.has_counters(index)?)
     }
 
-    fn is_tolerated(&self, at: At<'a>, index: usize) -> bool {
+    fn is_tolerated(&self, at: RequestRef<'a>, index: usize) -> bool {
         let offer = self.candidates[index].offer;
         let tolerations = at.request.spec.tolerations.as_deref().unwrap_or_default();
         let id = (&*offer.id.driver, &*offer.id.pool, &*offer.id.device);
         taints::of_device(id, Some(offer.device()), self.rules)
             .filter(|taint| matches!(&*taint.effect, "NoSchedule" | "NoExecute"))
-            .all(|taint| tolerations.iter().any(|it| taints::tolerates(it, taint)))
+            .all(|taint| {
+                tolerations
+                    .iter()
+                    .any(|toleration| taints::tolerates(toleration, taint))
+            })
     }
 
     fn attribute(
         &self,
-        at: At<'a>,
+        at: RequestRef<'a>,
         constraint: usize,
         index: usize,
     ) -> Option<&'a DeviceAttribute> {
-        let it = &self.claims[at.claim].constraints()[constraint];
-        let name = it
+        let rule = &self.claims[at.claim].constraints()[constraint];
+        let name = rule
             .match_attribute
             .as_ref()
-            .or(it.distinct_attribute.as_ref())?;
+            .or(rule.distinct_attribute.as_ref())?;
         self.candidates[index].offer.attribute(name)
     }
 
-    fn meets_constraints(&self, at: At<'a>, index: usize) -> bool {
+    fn meets_constraints(&self, at: RequestRef<'a>, index: usize) -> bool {
         at.request.constraints.iter().all(|&constraint| {
             let Some(value) = self.attribute(at, constraint, index) else {
                 return false;
@@ -123,32 +132,40 @@ impl<'a> Search<'a> {
         })
     }
 
-    fn has_capacity(&self, at: At<'a>, index: usize) -> bool {
-        let it = &self.candidates[index];
-        if !it.offer.is_shared() || at.request.admin_access {
+    fn has_capacity(&self, at: RequestRef<'a>, index: usize) -> bool {
+        let candidate = &self.candidates[index];
+        if !candidate.offer.is_shared() || at.request.admin_access {
             return true;
         }
-        let Some(wanted) = consumption(at.request.spec.capacity.as_ref(), it.offer.device()) else {
+        let Some(wanted) = consumption(at.request.spec.capacity.as_ref(), candidate.offer.device())
+        else {
             return false;
         };
-        it.offer
+        candidate
+            .offer
             .device()
             .capacity
             .iter()
             .flatten()
             .all(|(name, capacity)| {
-                let picked = it.picks.iter().map(|pick| &self.picks[*pick].consumed);
+                let picked = candidate
+                    .picks
+                    .iter()
+                    .map(|pick| &self.picks[*pick].consumed);
                 let amounts = picked.chain([&wanted]).filter_map(|all| all.get(name));
-                let used = it.used.map_or(0, |used| used.consumed(name));
-                let sum = amounts.fold(used, |sum, it| sum.saturating_add(it.nanos()));
+                let used = candidate.used.map_or(0, |used| used.consumed(name));
+                let sum = amounts.fold(used, |sum, quantity| sum.saturating_add(quantity.nanos()));
                 sum <= amount(&capacity.value).nanos()
             })
     }
 
-    /// A device consumes its counters once, however many claims have it.
+    /// Whether picking the device consumes its counters. It consumes them only once, however many
+    /// claims share it.
     fn charges_counters(&self, index: usize) -> bool {
-        let it = &self.candidates[index];
-        !it.offer.consumes.is_empty() && it.used.is_none() && it.picks.is_empty()
+        let candidate = &self.candidates[index];
+        !candidate.offer.consumes.is_empty()
+            && candidate.used.is_none()
+            && candidate.picks.is_empty()
     }
 
     fn has_counters(&mut self, index: usize) -> Result<bool, Stop> {
@@ -161,13 +178,13 @@ impl<'a> Search<'a> {
             self.step(pool.offers.len() + pool.counters.len() / 16)?;
         }
         let left = self.counters.entry(number).or_insert_with(|| {
-            // Devices of other nodes count too.
+            // Allocated devices of other nodes consume the pool's counters too.
             let allocated = pool
                 .offers
                 .iter()
-                .filter(|it| self.usage.of(&it.id).is_some());
+                .filter(|offer| self.usage.of(&offer.id).is_some());
             let mut left = pool.counters.clone();
-            for &(counter, consumed) in allocated.flat_map(|it| &it.consumes) {
+            for &(counter, consumed) in allocated.flat_map(|offer| &offer.consumes) {
                 left[counter] = left[counter].saturating_sub(consumed);
             }
             left
@@ -179,18 +196,18 @@ impl<'a> Search<'a> {
     }
 
     fn charge_counters(&mut self, index: usize, sign: i128) {
-        let it = &self.candidates[index];
+        let candidate = &self.candidates[index];
         if self.charges_counters(index)
-            && let Some(left) = self.counters.get_mut(&it.pool)
+            && let Some(left) = self.counters.get_mut(&candidate.pool)
         {
-            for &(counter, consumed) in &it.offer.consumes {
+            for &(counter, consumed) in &candidate.offer.consumes {
                 left[counter] = left[counter].saturating_sub(consumed.saturating_mul(sign));
             }
         }
     }
 
-    /// Only for a candidate that fits.
-    pub(super) fn pick(&mut self, at: At<'a>, index: usize) {
+    /// Picks a candidate. The caller has checked that it fits.
+    pub(super) fn pick(&mut self, at: RequestRef<'a>, index: usize) {
         self.charge_counters(index, 1);
         for &constraint in &at.request.constraints {
             let value = self.attribute(at, constraint, index);
@@ -211,8 +228,8 @@ impl<'a> Search<'a> {
         });
     }
 
-    /// Takes back the last pick.
-    pub(super) fn unpick(&mut self, at: At<'a>, index: usize) {
+    /// Undoes the last pick.
+    pub(super) fn unpick(&mut self, at: RequestRef<'a>, index: usize) {
         self.picks.pop();
         self.candidates[index].picks.pop();
         for &constraint in &at.request.constraints {

@@ -18,12 +18,14 @@ use crate::cache::pod::{needs_node, uid_of};
 use crate::devices::grant::Grants;
 use crate::engine::step::Claimed;
 
-/// Writes to one object, of which all but two are conflicts.
+/// The most writes to one object. Two are needed without conflicts, and the rest are retries.
 const WRITES: u32 = 12;
-/// After a time-out. A leader that commits nothing for that long has been replaced, and its writes are fenced.
+/// The most retries, a second apart, of a write that timed out. A leader that commits nothing for that long has been
+/// replaced, and its writes are fenced.
 const SETTLING_WRITES: u32 = 120;
 
-/// Pods that share a claim take turns, or all but one of each round of writes would conflict.
+/// A lock for each ResourceClaim. Pods that share a claim write it one at a time, or all but one of their writes would
+/// conflict.
 #[derive(Default)]
 pub struct Turns(parking_lot::Mutex<HashMap<ObjectName, Weak<Mutex<()>>>>);
 
@@ -31,7 +33,7 @@ impl Turns {
     async fn take(&self, claim: &ObjectName) -> OwnedMutexGuard<()> {
         let turn = {
             let mut all = self.0.lock();
-            all.retain(|_, it| it.strong_count() > 0);
+            all.retain(|_, lock| lock.strong_count() > 0);
             let turn = all.get(claim).and_then(Weak::upgrade).unwrap_or_default();
             all.insert(claim.clone(), Arc::downgrade(&turn));
             turn
@@ -51,7 +53,8 @@ impl StepExecutor {
         }
     }
 
-    /// `seen` becomes the newest revision of the claims.
+    /// Allocates and reserves each of the pod's claims, and returns their names. `seen` is raised to the newest
+    /// revision of those claims.
     async fn grant(
         &self,
         pod: &Pod,
@@ -76,7 +79,7 @@ impl StepExecutor {
                 *seen = entry.revision.max(*seen);
                 let stored = entry
                     .decode::<ResourceClaim>()
-                    .map_err(|it| it.to_string())?;
+                    .map_err(|error| error.to_string())?;
                 waiting(pod, snapshot)?;
                 grant.next_write(&stored, pod)
             };
@@ -107,7 +110,7 @@ impl StepExecutor {
         Ok(created.name)
     }
 
-    /// Writes what `next` asks for until it asks for nothing.
+    /// Performs the writes that `next` returns until it returns `None`. Conflicts are retried.
     async fn converge(
         &self,
         name: &ObjectName,
@@ -143,7 +146,8 @@ impl StepExecutor {
         Ok(())
     }
 
-    /// A write that timed out may yet be committed. Only another at the same revision that reaches the store settles that.
+    /// Writes `action`, and repeats it after a timeout. A write that timed out may still be committed, and only another
+    /// one at the same revision that reaches the store settles that.
     async fn write_until_decided(&self, action: Action) -> Result<Revision, ApiError> {
         let mut result = self.write(action.clone()).await;
         if !result.as_ref().is_err_and(is_undecided) {
@@ -154,7 +158,7 @@ impl StepExecutor {
             result = self.write(action.clone()).await;
             let is_decided = !result
                 .as_ref()
-                .is_err_and(|it| ![404, 409].contains(&it.code));
+                .is_err_and(|error| ![404, 409].contains(&error.code));
             if is_decided && self.store.fresh_snapshot().await.is_ok() {
                 break;
             }
@@ -163,13 +167,13 @@ impl StepExecutor {
     }
 }
 
-/// The pod as it is stored, if it still needs a node.
+/// Returns the stored pod, or an error if it no longer needs a node.
 fn waiting(pod: &Pod, snapshot: &Snapshot) -> Result<Arc<Pod>, String> {
     let stored = snapshot
         .by_uid(uid_of(pod))
-        .and_then(|it| it.decode::<Pod>().ok());
+        .and_then(|entry| entry.decode::<Pod>().ok());
     stored
-        .filter(|it| needs_node(it))
+        .filter(|pod| needs_node(pod))
         .ok_or_else(|| "the pod no longer waits for a node".to_owned())
 }
 

@@ -135,7 +135,7 @@ async fn pods_that_do_not_fit_together_are_not_bound_together() {
 }
 
 #[tokio::test]
-async fn one_that_matters_more_makes_another_go() {
+async fn a_pod_of_higher_priority_preempts_another() {
     let lab = Lab::start().await;
     lab.node("n", "1").await;
     lab.pod("low", "1", 1).await;
@@ -157,7 +157,8 @@ async fn one_that_matters_more_makes_another_go() {
     lab.stop().await;
 }
 
-/// Three pods whose claims wait for them: one volume is there already, for node b; the others are made where the pod goes.
+/// Three pods with `WaitForFirstConsumer` claims. One volume already exists on node b, and the others are provisioned
+/// on their pod's node.
 #[tokio::test]
 async fn pods_and_volumes_come_together() {
     static CONTROLLERS: [Controller; 2] = [storage::claim::CONTROLLER, storage::volume::CONTROLLER];
@@ -210,7 +211,7 @@ async fn pods_and_volumes_come_together() {
     })
     .await;
     for name in names {
-        // The volume first, then the pod, and both in one place.
+        // The volume is bound before the pod, and both are on the same node.
         let (claim, node) = (claim(name), lab.value(name)["spec"]["nodeName"].clone());
         assert_eq!(claim["status"]["phase"], "Bound", "{name}");
         let volume = claim["spec"]["volumeName"].as_str().unwrap();
