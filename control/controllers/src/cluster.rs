@@ -1,7 +1,9 @@
 //! The cluster's state as controllers may read it: by name, owner, index or view.
 //!
-//! There is no way to list a large kind, so the work of a reconcile follows the objects that it concerns. A controller declares an
-//! [`Index`] or a [`View`] beside the code that reads it.
+//! There is no way to list a kind that can have many objects, so the cost of a reconcile depends only on the objects
+//! that it concerns. An [`Index`] finds objects by *terms*, strings that are computed from each object. A [`View`] is a
+//! value that the store derives from all objects of a kind, and keeps up to date. A controller declares either beside
+//! the code that reads it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -11,7 +13,8 @@ use caravel_store::{Entry, Index, Snapshot, Undecodable, View};
 use k8s_openapi::api::{apps, core, flowcontrol, networking, resource, storage};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration;
 
-/// A kind of which a cluster, or a namespace, has a handful however many workloads and nodes there are.
+/// A kind that may be listed, because a cluster or a namespace has only a few, however many workloads and nodes there
+/// are.
 pub trait Small: Kind {}
 
 impl Small for apiregistration::v1::APIService {}
@@ -24,7 +27,7 @@ impl Small for resource::v1::DeviceClass {}
 impl Small for resource::v1::DeviceTaintRule {}
 impl Small for storage::v1::StorageClass {}
 
-/// The state at one revision.
+/// A snapshot of the cluster at one revision.
 #[derive(Clone, Debug)]
 pub struct Cluster(Snapshot);
 
@@ -52,12 +55,13 @@ impl Cluster {
         self.0.get(name)
     }
 
-    /// Of any kind and namespace. For owners, use [`crate::query::ownership`].
+    /// Finds an object of any kind and namespace by its UID. For owners, use [`crate::query::ownership`].
     pub fn by_uid(&self, uid: &str) -> Option<Arc<Entry>> {
         self.0.by_uid(uid)
     }
 
-    /// Of any kind and namespace. For an owner that exists, use [`crate::query::ownership`].
+    /// The objects of any kind and namespace that refer to this owner UID. If the owner exists, use
+    /// [`crate::query::ownership`].
     pub fn owned_by(&self, uid: &str) -> impl Iterator<Item = &Arc<Entry>> + use<'_> {
         self.0.owned_by(uid)
     }
@@ -86,7 +90,8 @@ impl Cluster {
         self.0.lookup_range(index, terms)
     }
 
-    /// As [`Cluster::lookup`], for a kind that is known only at run time. A `name` always comes with the same `terms`.
+    /// As [`Cluster::lookup`], for a kind that is known only at run time. `name` identifies the index, so it must
+    /// always be passed with the same `terms`.
     pub fn search<'a, F>(
         &'a self,
         resource_type: &ResourceType,
@@ -159,7 +164,7 @@ impl Cluster {
         decoded(self.0.list(&K::resource_type().prefix(namespace)))
     }
 
-    /// The names of all `K` in a namespace, for the wake after a change of the namespace itself.
+    /// The names of all `K` in a namespace. It is only for waking them after a change to the Namespace itself.
     pub(crate) fn names_to_wake<K: Kind>(&self, namespace: &str) -> Vec<ObjectName> {
         let entries = self.0.list(&K::resource_type().prefix(Some(namespace)));
         entries.map(|entry| entry.key.object()).collect()
@@ -174,7 +179,8 @@ impl Cluster {
     }
 }
 
-/// Only custom groups, which have a dot: the index stays small.
+/// The `group/kind` of each owner. Only groups with a dot, as custom groups have, are included, so that the index stays
+/// small.
 fn owner_kinds(entry: &Arc<Entry>) -> Vec<String> {
     let owners = entry.meta.owners.iter();
     owners
@@ -184,7 +190,8 @@ fn owner_kinds(entry: &Arc<Entry>) -> Vec<String> {
         .collect()
 }
 
-/// Skips what cannot be decoded, so that one bad object does not stop the reconcile of its neighbours.
+/// Decodes entries, and skips those that cannot be decoded, so that one bad object does not stop the reconcile of
+/// others.
 pub fn decoded<'a, K: Kind, I: IntoIterator<Item = &'a Arc<Entry>>>(
     entries: I,
 ) -> impl Iterator<Item = Arc<K>> + use<'a, K, I> {

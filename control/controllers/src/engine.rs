@@ -1,4 +1,17 @@
-//! The machinery that all controllers share: work queues, wakes, plans and their execution, and Events.
+//! The machinery that all controllers share.
+//!
+//! - A *key* is the namespace and name that a controller reconciles, usually those of one object.
+//! - A *wake* maps a changed object to the keys to reconcile, as an informer's event handler does in client-go.
+//! - A *plan* is the result of one reconcile: a list of *actions* (writes), and an optional time to reconcile again.
+//! - The *executor* applies an action through the API server. An action that fails is *refused*.
+//! - The *outcomes* of a plan, above all its refusals, are passed to the next reconcile of the same key.
+//!
+//! ```text
+//! pod web-x is deleted
+//!   -> wakes:      its ReplicaSet's key, default/web, is added to that controller's queue
+//!   -> reconciler: reconcile(snapshot, default/web) returns the plan [create pod web-*, update status]
+//!   -> execution:  the executor applies both, and the key stays busy until a snapshot contains them
+//! ```
 
 pub mod action;
 pub mod controller;

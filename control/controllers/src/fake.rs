@@ -1,7 +1,7 @@
-//! An executor over a memory store, precise enough to be trusted by tests: names are generated, uids and preconditions
-//! hold, stale updates conflict, status and spec are written apart, finalizers delay a deletion.
+//! An executor for tests, which writes to an in-memory store. Like the API server, it generates names, checks UIDs and
+//! preconditions, refuses stale updates, writes status and spec separately, and lets finalizers delay a deletion.
 //!
-//! Knows no admission and no validation; those belong to the API server.
+//! It has no admission and no validation.
 
 use async_trait::async_trait;
 use caravel_api::{ApiError, Encoded, Key, ObjectName, ResourceType, Revision, generate, time};
@@ -15,9 +15,9 @@ use crate::engine::executor::{Applied, Executor};
 
 pub struct FakeExecutor {
     store: Store,
-    /// Every action's line, in order.
+    /// Every action that was attempted, in order, as it is displayed.
     pub log: Mutex<Vec<String>>,
-    /// Actions whose line begins so are refused with this error.
+    /// A prefix and an error: actions whose displayed text starts with the prefix are refused with the error.
     pub refuse: Mutex<Option<(String, ApiError)>>,
 }
 
@@ -30,7 +30,7 @@ impl FakeExecutor {
         }
     }
 
-    /// Stores an object as it is given (a test's setting).
+    /// Stores an object exactly as it is given, to set up a test.
     pub async fn put(&self, object: &Value) -> Result<Revision, ApiError> {
         let (api_version, kind) = (
             object["apiVersion"].as_str().unwrap_or_default(),
@@ -103,7 +103,7 @@ impl FakeExecutor {
             _ => Expect::At(entry.revision),
         };
         if status_only {
-            // As the real verbs: annotations travel with a status.
+            // As in the API server, a status update also writes annotations.
             let (status, annotations) = (
                 object["status"].take(),
                 object["metadata"]["annotations"].take(),
@@ -120,7 +120,7 @@ impl FakeExecutor {
             if object["spec"] != old["spec"] && entry.meta.generation > 0 {
                 object["metadata"]["generation"] = (entry.meta.generation + 1).into();
             }
-            if entry.meta.is_terminating() && is_free(&object) {
+            if entry.meta.is_terminating() && has_no_finalizers(&object) {
                 let change = Change::Delete { key, expect };
                 return Ok(Applied {
                     revision: self.commit(change, resource_type, &name.name).await?,
@@ -177,7 +177,7 @@ impl FakeExecutor {
                 other => *other = json!([finalizer]),
             }
         }
-        let change = if is_free(&object) {
+        let change = if has_no_finalizers(&object) {
             Change::Delete {
                 key,
                 expect: Expect::At(entry.revision),
@@ -216,8 +216,8 @@ fn drop_null_status(object: &mut Value) {
     }
 }
 
-/// Does nothing hold the object back from going?
-fn is_free(object: &Value) -> bool {
+/// Whether the object has no finalizer that delays its deletion.
+fn has_no_finalizers(object: &Value) -> bool {
     let empty = |list: &Value| list.as_array().is_none_or(Vec::is_empty);
     empty(&object["metadata"]["finalizers"])
         && (object["kind"] != "Namespace" || empty(&object["spec"]["finalizers"]))

@@ -1,4 +1,5 @@
-//! Controllers beside others: admission refuses some of their writes for good, and users edit the same objects.
+//! Tests controllers under interference: admission permanently refuses some of their writes, and users edit the same
+//! objects.
 
 use caravel_api::{ApiError, KeyRange};
 use serde_json::Value;

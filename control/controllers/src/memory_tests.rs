@@ -1,4 +1,5 @@
-//! A reconcile's memory does not follow the size of its dependents, and large objects are reconciled one at a time.
+//! Tests that a reconcile's memory does not grow with the size of its dependents, and that large objects are reconciled
+//! one at a time.
 #![allow(unsafe_code)]
 
 use std::alloc::{GlobalAlloc, Layout, System};

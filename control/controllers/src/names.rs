@@ -7,7 +7,8 @@ pub const MAX_LABEL: usize = 63;
 /// The longest name of most kinds.
 pub const MAX_NAME: usize = 253;
 
-/// The start of a DNS subdomain, in at most `max` bytes. It is a valid subdomain if a letter, or `-` and a letter, follows it.
+/// Cuts a DNS subdomain to at most `max` bytes. The result is valid again once a letter, or `-` and a letter, is
+/// appended.
 pub fn prefix(name: &str, max: usize) -> &str {
     name[..name.floor_char_boundary(max)].trim_end_matches('.')
 }

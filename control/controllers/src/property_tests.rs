@@ -1,4 +1,4 @@
-//! What must hold for any objects, tried by seed.
+//! Properties that must hold for any objects, tested with seeded random inputs.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -16,7 +16,7 @@ async fn garbage_is_exactly_what_has_no_living_or_unknowable_owner() {
         let mut random = StdRng::seed_from_u64(seed);
         let (mut objects, mut expected) = (Vec::new(), Vec::new());
         for number in 0..OBJECTS {
-            // Half of the uids belong to nobody; circles come about by themselves.
+            // Half of the UIDs belong to no object. Ownership cycles arise by chance.
             let owners: Vec<(usize, bool)> = (0..random.random_range(0..3))
                 .map(|_| (random.random_range(0..2 * OBJECTS), random.random_bool(0.8)))
                 .collect();

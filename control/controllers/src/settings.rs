@@ -1,4 +1,4 @@
-//! What controllers are told about the cluster when they start. Defaults are upstream's.
+//! The cluster's configuration, which controllers receive when they start. The defaults are upstream's.
 
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
@@ -19,58 +19,59 @@ use ipnet::{IpNet, Ipv4Net};
 pub struct Settings {
     /// PEM of the cluster CA, published as `kube-root-ca.crt` in each namespace.
     pub root_ca: String,
-    /// Signs service accounts' tokens; without it Secrets for them stay empty.
+    /// Signs service account tokens. Without it, token Secrets stay empty.
     pub signer: Option<Signer>,
-    /// The signer's key, if it was ever rotated. Tokens of other keys are then replaced.
+    /// The ID of the signer's key, if the key was ever rotated. Tokens that other keys signed are then replaced.
     pub token_key_id: Option<String>,
     /// Without it, CertificateSigningRequests are neither approved nor signed.
     pub issuer: Option<Arc<dyn Issuer>>,
-    /// What nodes' pod CIDRs are cut from.
+    /// The ranges from which the nodes' pod CIDRs are allocated.
     pub cluster_cidr: Cidrs,
     /// Prefix length of one node's IPv4 pod CIDR. Its IPv6 one is a /64.
     pub node_mask: u8,
-    /// A node whose Lease is older is not heard of any more (`--node-monitor-grace-period`).
+    /// A node that has not renewed its Lease for this long is unreachable (`--node-monitor-grace-period`).
     pub node_grace_seconds: i64,
-    /// How often to look at a node that is heard of (`--node-monitor-period`).
+    /// How often a reachable node is checked (`--node-monitor-period`).
     pub node_period_seconds: i64,
     /// Terminated pods above this number are deleted; 0 keeps all (`--terminated-pod-gc-threshold`).
     pub terminated_pod_threshold: usize,
-    /// Events live this long (`--event-ttl`).
+    /// How long Events are kept (`--event-ttl`).
     pub event_ttl_seconds: i64,
-    /// The API's own Service, and the servers behind it; not kept where none is named.
+    /// The `kubernetes` Service and the servers behind it. If it is `None`, that Service is not maintained.
     pub api: Option<ApiService>,
-    /// Whether the built-in Ingress controller has its class (no `--disable ingress`).
+    /// Whether the built-in Ingress controller is enabled (no `--disable ingress`).
     pub ingress: bool,
-    /// The nodes that serve it (`--ingress-node-selector`).
+    /// The nodes that serve Ingresses (`--ingress-node-selector`).
     pub ingress_nodes: Selector,
     /// Whether the servers have an ACME account (`--acme-directory`).
     pub acme: bool,
     /// `None` with `--disable load-balancer`.
     pub load_balancer: Option<LoadBalancer>,
-    /// The group versions that are served and not stored: the metrics APIs.
+    /// The group versions that the API server serves without storing objects: the metrics APIs.
     pub answered: Vec<(&'static str, &'static str)>,
-    /// Where the length of queues is told.
+    /// The metrics of the work queues.
     pub queues: QueueMetrics,
     pub metrics: Arc<Metrics>,
-    /// The pods that scaling in spares. It affects only which pods are deleted, so it wakes no controller.
+    /// The pods that a scale-down deletes last. This affects only which pods are deleted, so a change wakes no
+    /// controller.
     pub busy_pods: Arc<BusyPods>,
 }
 
-/// What the built-in load balancer may give out.
+/// The addresses and ports that the built-in load balancer may allocate.
 #[derive(Clone, Debug)]
 pub struct LoadBalancer {
-    /// Without a pool of a Service's family, it gets the nodes' addresses.
+    /// The address pools. A Service gets the nodes' addresses if no pool has its IP family.
     pub pools: Vec<Pool>,
-    /// Never taken from a pool, like the addresses of nodes and servers.
+    /// The API's address. Like the addresses of nodes and servers, it is never allocated from a pool.
     pub api_address: Option<IpAddr>,
-    /// Never taken on the nodes' addresses, with what uses each.
+    /// The ports that no Service gets on the nodes' addresses, each with a description of what uses it.
     pub reserved_ports: Vec<(Port, &'static str)>,
     pub node_ports: RangeInclusive<u16>,
 }
 
 impl Settings {
-    /// How far back it must be known when something was seen.
-    pub(crate) fn sight(&self) -> Duration {
+    /// How far back the leader must remember when it first saw each revision: the longest node timeout, plus a margin.
+    pub(crate) fn observation_window(&self) -> Duration {
         let longest = self
             .node_grace_seconds
             .max(caravel_pod::fencing::MAX_SECONDS.into());

@@ -1,4 +1,4 @@
-//! What one tenant's objects must not do to the controllers: make a plan large, or affect another namespace.
+//! Tests that one tenant's objects cannot make a plan large, or affect another namespace.
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;

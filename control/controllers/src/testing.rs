@@ -50,7 +50,7 @@ pub fn decide(controller: &Controller, cluster: &Snapshot, key: &str, settings: 
     decide_after(0, &Outcomes::default(), controller, cluster, key, settings)
 }
 
-/// As [`decide`], so many seconds after everything in the cluster was first seen.
+/// As [`decide`], `seconds` after all objects in the cluster were first seen.
 fn decide_after(
     seconds: i64,
     last: &Outcomes,
@@ -94,7 +94,7 @@ pub async fn plan(controller: &Controller, key: &str, objects: &[impl AsRef<str>
     plan_after(0, controller, key, objects).await
 }
 
-/// As [`plan`], so many seconds after the objects were first seen.
+/// As [`plan`], `seconds` after the objects were first seen.
 pub async fn plan_after(
     seconds: i64,
     controller: &Controller,
@@ -115,7 +115,7 @@ pub async fn plan_after(
     .to_string()
 }
 
-/// As [`plan`], so many seconds after the same was decided first, in the same cluster.
+/// As [`plan`], for a second reconcile of the same cluster, `seconds` after the first.
 pub async fn plan_waited(
     seconds: u64,
     controller: &Controller,

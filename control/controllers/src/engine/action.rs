@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::engine::events::EventRecord;
 use crate::engine::payload::Payload;
 
-/// What becomes of the dependents of a deleted object.
+/// The propagation policy of a deletion, which decides what happens to the object's dependents.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Propagation {
     Background,
@@ -25,19 +25,19 @@ pub enum Propagation {
     Orphan,
 }
 
-/// How an object is to be deleted.
+/// The preconditions and options of a deletion, as in `DeleteOptions`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Deletion {
-    /// Delete only the object that has this uid; empty: whichever has the name.
+    /// The UID that the object must have. If it is empty, any object with the name is deleted.
     pub uid: Uid,
     pub grace_seconds: Option<i64>,
     pub propagation: Option<Propagation>,
-    /// Delete only at this revision.
+    /// The revision (`resourceVersion`) that the object must have.
     pub revision: Option<Revision>,
 }
 
-/// Which event (reason and message) tells how an action ended. `{name}` in `done` is the object's name, `{error}` in
-/// `failed` the refusal; an empty reason tells nothing.
+/// The Events that report an action's success (`done`) or failure (`failed`), each as a reason and a message. `{name}`
+/// in `done` is replaced by the object's name, and `{error}` in `failed` by the error. An empty reason emits no Event.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Note {
     pub about: ObjectReference,
@@ -45,19 +45,20 @@ pub struct Note {
     pub failed: (&'static str, String),
 }
 
+/// A cleanup of the objects that extension API servers store.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Operation {
-    /// Deletes what they hold in a namespace; refused while anything remains.
+    /// Deletes their objects in a namespace. It is refused while any remain.
     Empty { namespace: String },
-    /// Takes an owner off its dependents there; refused unless all were reached.
+    /// Removes an owner reference from their objects. It is refused unless all servers were reached.
     Orphan { owner: Uid },
-    /// Deletes what has no owner any more.
+    /// Deletes their objects whose owners no longer exist.
     Collect,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
-    /// `object` has metadata.name or metadata.generateName.
+    /// `object` has `metadata.name` or `metadata.generateName`.
     Create {
         resource_type: ResourceTypeRef,
         namespace: String,
@@ -88,51 +89,52 @@ pub enum Action {
         resource_type: ResourceTypeRef,
         name: ObjectName,
     },
-    /// Work on the objects of extension servers, which no snapshot shows.
+    /// A cleanup of the objects of extension API servers, which snapshots do not contain.
     Extensions(Operation),
-    /// Takes finalizers out of a namespace's spec (`namespaces/<name>/finalize`).
+    /// Removes finalizers from a namespace's spec (`namespaces/<name>/finalize`).
     Finalize { namespace: String, object: Value },
-    /// `uid`: only the pod that was looked at.
+    /// Binds a pod to a node. `uid` is a precondition, so that a newer pod with the same name is not bound.
     Bind {
         pod: ObjectName,
         uid: Uid,
         node: NodeName,
     },
-    /// Has a node make a directory, and creates the volume that lies in it. Until then `spec.local.path` is only its name.
-    /// For a stored volume, resizes it.
+    /// Creates a directory on a node, and then the local PersistentVolume for it. In `volume`, `spec.local.path` is
+    /// only the directory's name. If the PersistentVolume already exists, it is resized.
     Provision { node: NodeName, volume: Value },
-    /// Has a node remove such a directory, if it is there.
+    /// Removes a provisioned directory from a node, if it exists.
     Discard { node: NodeName, path: String },
-    /// Has a node create or delete a volume's directory on a shared file system. Refused as a conflict while that is in progress.
+    /// Has a node create (if `exists`) or delete a volume's directory on a shared file system. The action is refused
+    /// with a conflict while that is in progress.
     SharedDirectory {
         node: NodeName,
         volume: Box<PersistentVolumeSpec>,
         exists: bool,
     },
-    /// A create or an update that is built when its turn comes.
+    /// A create or an update whose object is built only when its batch is executed.
     Deferred(Deferred),
     /// Actions on which the rest of the plan does not depend, so their refusal does not stop it. See [`Plan::isolate`].
     Isolated(Vec<Action>),
-    /// Never reaches a hand: the recorder turns it into writes of Events.
+    /// Records an Event. This action goes to the event recorder, and never to the executor.
     Emit(EventRecord),
 }
 
-/// Which neighbours in a plan an action is sent together with.
+/// Consecutive actions of a plan that have the same `Batching` are sent concurrently, unless it is `Alone`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Batching {
-    /// In batches of 1, 2, 4, ... that stop at the first refusal.
+    /// Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal.
     Create,
     Delete,
-    /// There may be hundreds in a plan, and none depends on another.
+    /// A plan may have hundreds of pod updates, and none depends on another.
     PodUpdate,
     Alone,
 }
 
-/// An action that is built when its turn comes; `deferred` has the constructors.
+/// An action that is built only when its batch is executed. The module `deferred` has the constructors.
 #[derive(Clone)]
 pub struct Deferred {
     pub(crate) batching: Batching,
-    /// It is built only during a turn for large objects.
+    /// Whether the object is large, so that it may be built only during a large-object turn (ADR 96).
     pub(crate) is_large: bool,
     pub(crate) build: Arc<dyn Fn() -> Action + Send + Sync>,
 }
@@ -189,7 +191,7 @@ impl Action {
         }
     }
 
-    /// Deletes exactly this object, by its uid, with the kind's own propagation.
+    /// Deletes this object, with its UID as a precondition and its kind's default propagation policy.
     pub fn delete<K: Kind>(object: &K) -> Self {
         let uid = Uid::from(object.metadata().uid());
         Action::Delete {
@@ -210,6 +212,7 @@ impl Action {
         }
     }
 
+    /// Attaches the Events that report the result of a create or a delete. Other actions are left unchanged.
     pub fn noted(mut self, with: Note) -> Self {
         if let Action::Create { note, .. } | Action::Delete { note, .. } = &mut self {
             *note = Some(with);
@@ -218,7 +221,7 @@ impl Action {
     }
 }
 
-/// The actions in their order, with isolated ones in place of their group.
+/// Replaces each [`Action::Isolated`] by the actions in it, and keeps their order.
 pub fn flattened(actions: impl IntoIterator<Item = Action>) -> Vec<Action> {
     let mut flat = Vec::new();
     for action in actions {
@@ -230,7 +233,7 @@ pub fn flattened(actions: impl IntoIterator<Item = Action>) -> Vec<Action> {
     flat
 }
 
-/// An object as it goes to the API, `apiVersion` and `kind` included.
+/// Encodes an object as JSON, including `apiVersion` and `kind`.
 fn value<K: Kind>(object: &K) -> Value {
     caravel_codec::to_value(object)
 }
@@ -240,7 +243,7 @@ pub fn name_of<K: Kind>(object: &K) -> ObjectName {
     ObjectName::new(metadata.namespace().to_owned(), metadata.name().to_owned())
 }
 
-/// A reference to `object`, as events and notes carry it.
+/// A reference to `object`, for an Event's `involvedObject`.
 pub fn reference<K: Kind>(object: &K) -> ObjectReference {
     let metadata = object.metadata();
     ObjectReference {
@@ -332,18 +335,20 @@ impl fmt::Display for Action {
     }
 }
 
-/// What is to be done, in order, and when to look again even if nothing changes.
+/// The result of a reconcile: the writes to apply, in order, and when to reconcile again even if nothing changes.
 ///
-/// Consecutive creates are carried out in batches of 1, 2, 4, ... and end at the first batch in which one fails
-/// (upstream's slow start); consecutive deletes go together, and so do updates of pods. An action that fails ends the plan, unless it is
-/// [isolated](Plan::isolate).
+/// Consecutive creates are sent in batches of 1, 2, 4, ... and stop after the first batch in which one fails
+/// (upstream's slow start). Consecutive deletes are sent concurrently, and so are updates of pods. A refused action
+/// stops the plan, unless it is [isolated](Plan::isolate).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Plan {
     pub actions: Vec<Action>,
     pub again_at: Option<Timestamp>,
-    /// What the next look is to know of attempts, by a name of the controller's choice.
+    /// Attempt counters for the controller's own back-off, under names that it chooses. The next reconcile of the key
+    /// receives them in [`crate::Outcomes::tried`].
     pub tried: BTreeMap<String, Attempts>,
-    /// What it waits for. The next decision on the same key is told for how long already ([`crate::Outcomes::waited`]).
+    /// Names for the conditions that this plan waits for. The next reconcile of the key learns how long each has been
+    /// awaited from [`crate::Outcomes::waited`].
     pub waits: BTreeSet<String>,
 }
 
@@ -378,11 +383,12 @@ impl Plan {
         }
     }
 
-    /// Adds actions on which no other one depends.
+    /// Adds actions that are independent of each other and of the rest of the plan, so that a refusal stops nothing
+    /// else.
     pub fn isolate_each(&mut self, actions: impl IntoIterator<Item = Action>) {
         let mut rest = actions.into_iter().peekable();
         while let Some(first) = rest.next() {
-            // All actions of such a batch are attempted anyway.
+            // A batch of deletes or pod updates continues after a refusal anyway, so it can stay one group.
             let batching = first.batching();
             let is_batch = matches!(batching, Batching::Delete | Batching::PodUpdate);
             let others =
@@ -391,8 +397,8 @@ impl Plan {
         }
     }
 
-    /// Adds the status of a plan's owner. It is last, so that it delays nothing, unless the previous plan was refused: then it is
-    /// first, because it reports the refusal.
+    /// Adds the status update of the reconciled object. It normally comes last, so that it delays nothing. After a
+    /// refusal it comes first, because it reports that refusal, which may happen again and stop this plan too.
     pub fn report(&mut self, status: Action, after_refusal: bool) {
         if after_refusal {
             self.actions.insert(0, Action::Isolated(vec![status]));
@@ -401,7 +407,7 @@ impl Plan {
         }
     }
 
-    /// Looks again at `at`, or sooner if that was wanted already.
+    /// Requeues the key at `at`, unless an earlier time is already set.
     pub fn again(&mut self, at: Timestamp) {
         self.again_at = Some(self.again_at.map_or(at, |before| before.min(at)));
     }

@@ -11,20 +11,22 @@ use crate::engine::action::Plan;
 use crate::engine::outcomes::Outcomes;
 use crate::settings::Settings;
 
-/// What a decision may know besides the cluster's state.
+/// The inputs of a reconcile besides the cluster's state.
 pub struct ReconcileContext<'a> {
-    /// What became of the previous plan for the same key.
+    /// The outcomes of the previous plan for the same key.
     pub last: &'a Outcomes,
-    /// Whole seconds.
+    /// The current time, in whole seconds.
     pub now: Timestamp,
     pub settings: &'a Settings,
-    /// Since when this server leads. What happened before was not watched: grace periods begin here at the earliest.
+    /// When this server became the leader. It observed nothing before then, so no grace period starts earlier.
     pub since: Timestamp,
-    /// When this server, leading, first saw what a revision brought. By no clock but its own, which may be wrong all the time.
+    /// Returns when this leader first saw a revision. It uses only this server's clock, so it can be compared with
+    /// `now` even if that clock is wrong.
     pub seen: &'a dyn Fn(Revision) -> Timestamp,
 }
 
-/// An object that changed, as a wake sees it: before and after, in the newest state.
+/// A change to one object, which is the input of a [`Wake`]. `cluster` is the newest state, and may contain later
+/// changes.
 pub struct Changed<'a> {
     pub entry: &'a Arc<Entry>,
     pub previous: Option<&'a Arc<Entry>>,
@@ -45,7 +47,8 @@ impl Changed<'_> {
     }
 }
 
-/// Which keys to look at when an object of a kind changes. An empty `kind` is every kind.
+/// An event handler: it maps a change to an object of one kind to the keys to reconcile. If `kind` returns `None`, it
+/// handles every kind.
 pub struct Wake {
     pub kind: fn() -> Option<&'static caravel_api::ResourceType>,
     pub keys: fn(&Changed<'_>) -> Vec<ObjectName>,
@@ -53,7 +56,8 @@ pub struct Wake {
 }
 
 impl Wake {
-    /// Skips this wake while the cluster has no `K`. For keys that name a `K`, whose own creation wakes it.
+    /// Skips this wake while the cluster has no `K`. Use it if the keys name a `K`, whose creation wakes the controller
+    /// anyway.
     pub const fn if_any<K: Kind>(self) -> Wake {
         Wake {
             needs: || Some(K::resource_type()),
@@ -84,12 +88,13 @@ pub const fn on_any(keys: fn(&Changed<'_>) -> Vec<ObjectName>) -> Wake {
     }
 }
 
-/// The changed object itself.
+/// Returns the key of the changed object itself.
 pub fn itself(changed: &Changed<'_>) -> Vec<ObjectName> {
     vec![changed.name()]
 }
 
-/// The changed object's controller of kind `K`, now and before. As upstream, the reference may have any `apiVersion`.
+/// Returns the keys of the changed object's current and previous controller of kind `K`. As in upstream, the owner
+/// reference may have any `apiVersion`.
 pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut owners = Vec::new();
     for meta in [
@@ -112,12 +117,12 @@ pub fn its_controller<K: Kind>(changed: &Changed<'_>) -> Vec<ObjectName> {
     owners
 }
 
-/// One controller.
+/// A controller's definition. The engine gives each controller a work queue and a loop of its own.
 pub struct Controller {
     pub name: &'static str,
-    /// The service account of kube-system under which it writes, and the `source` of its events.
+    /// The service account in kube-system that the controller writes as. It is also the `source` of its Events.
     pub identity: &'static str,
-    /// Keys worked on at the same time.
+    /// The number of keys that are processed concurrently. The queue may add spare workers.
     pub workers: usize,
     pub wakes: &'static [Wake],
     pub reconcile: fn(&Cluster, &ObjectName, &ReconcileContext<'_>) -> Result<Plan, Undecodable>,

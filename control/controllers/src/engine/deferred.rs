@@ -12,7 +12,8 @@ use k8s_openapi::api::core::v1::{Pod, PodStatus};
 
 use crate::engine::action::{Action, Batching, Deferred};
 
-/// The most objects that one plan creates, adopts or releases. Upstream's `BurstReplicas`.
+/// The maximum number of objects that one plan creates, adopts or releases. Upstream's
+/// `BurstReplicas`.
 pub const BURST: usize = 500;
 
 fn update_batching<K: Kind>() -> Batching {
@@ -24,12 +25,13 @@ fn update_batching<K: Kind>() -> Batching {
 }
 
 impl Action {
-    /// A create. `build` should share its template with the plan's other creates, through an `Arc`.
+    /// A deferred create. `build` should share its template with the plan's other creates, through
+    /// an `Arc`.
     pub fn create_later(build: impl Fn() -> Action + Send + Sync + 'static) -> Self {
         Self::deferred(Batching::Create, build)
     }
 
-    /// An update of `object`, with `change` applied to a copy.
+    /// A deferred update of `object`, with `change` applied to a copy.
     pub fn update_later<K: Kind>(
         object: Arc<K>,
         change: impl Fn(&mut K) + Send + Sync + 'static,
@@ -49,7 +51,7 @@ impl Action {
         Self::write_stored(entry, update_batching::<K>(), change, Action::update)
     }
 
-    /// An update of a pod's status, whose plan does not keep the pod decoded.
+    /// A deferred update of a pod's status. The plan does not keep the pod decoded.
     pub fn update_stored_status(pod: Arc<Entry>, status: Option<PodStatus>) -> Self {
         let change = move |pod: &mut Pod| pod.status.clone_from(&status);
         Self::write_stored(pod, Batching::Alone, change, Action::update_status)
@@ -100,7 +102,7 @@ impl Action {
         })
     }
 
-    /// The action with its object in it.
+    /// Builds a deferred action. Any other action is returned unchanged.
     #[must_use]
     pub fn built(self) -> Self {
         match self {

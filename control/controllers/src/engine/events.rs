@@ -19,19 +19,19 @@ const AGGREGATE_FROM: usize = 10;
 const AGGREGATE_SECONDS: i64 = 600;
 const SPAM_BURST: f64 = 25.0;
 const SPAM_PER_SECOND: f64 = 1.0 / 300.0;
-/// Keys remembered of each sort; the oldest are forgotten.
-const REMEMBERED: usize = 4096;
+/// The capacity of each of the correlator's maps. The oldest keys are evicted.
+const MAX_KEYS: usize = 4096;
 
-/// Something worth telling about an object.
+/// An event as a component reports it, before it is correlated and written as an Event object.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EventRecord {
     pub about: ObjectReference,
     pub warning: bool,
     pub reason: String,
     pub message: String,
-    /// `deployment-controller`
+    /// The reporting component, such as `deployment-controller`.
     pub component: String,
-    /// The node that tells, empty on a server.
+    /// The name of the reporting node. It is empty for a server's events.
     pub host: String,
 }
 
@@ -68,7 +68,7 @@ impl EventRecord {
         if self.warning { "Warning" } else { "Normal" }
     }
 
-    /// Who reports, and about what.
+    /// The reporter and the involved object, which together are the spam filter's key.
     fn source_and_object(&self) -> impl Hash {
         let about = &self.about;
         let object = [
@@ -92,17 +92,18 @@ impl fmt::Display for EventRecord {
     }
 }
 
-/// What to write for a record.
+/// The write that a record results in.
 #[derive(Clone, Debug, PartialEq)]
 pub enum EventWrite {
     /// A new Event.
     New(Box<Event>),
-    /// The Event of this name again: set its count, message and last time (create it when it is gone).
+    /// A repeat of the Event with this name: update its count, message and last timestamp, or create it if it is gone.
     Again { name: ObjectName, event: Box<Event> },
-    /// Dropped: too much about one object.
+    /// The spam filter dropped the record.
     Spam,
 }
 
+/// The spam filter's token bucket. `filled` is the time of its last refill.
 #[derive(Debug)]
 struct Bucket {
     tokens: f64,
@@ -138,7 +139,8 @@ struct Messages {
 }
 
 impl Messages {
-    /// Returns whether this message is one too many.
+    /// Records a message. Returns whether it is new and exceeds the limit of distinct messages, and so must be
+    /// combined.
     fn add(&mut self, hash: u64, now: Timestamp) -> bool {
         if now.as_second() - self.last_second > AGGREGATE_SECONDS {
             self.hashes.fill(None);
@@ -159,7 +161,7 @@ pub struct Correlator {
     buckets: BoundedMap<Bucket>,
     similar: BoundedMap<Messages>,
     seen: BoundedMap<RecordedEvent>,
-    /// The maps hold only keyed hashes, for which nobody can choose a collision.
+    /// The maps store only hashes. They are randomly keyed, so that a user cannot cause a collision.
     hasher: RandomState,
 }
 
@@ -183,7 +185,7 @@ impl<V> BoundedMap<V> {
     fn entry(&mut self, key: u64, new: impl FnOnce() -> V) -> &mut V {
         if !self.values.contains_key(&key) {
             self.order.push_back(key);
-            if self.order.len() > REMEMBERED
+            if self.order.len() > MAX_KEYS
                 && let Some(oldest) = self.order.pop_front()
             {
                 self.values.remove(&oldest);
@@ -296,7 +298,7 @@ mod tests {
         EventRecord::normal(about, "c", "R", message)
     }
 
-    fn told(correlator: &mut Correlator, message: &str, second: i64) -> String {
+    fn correlated(correlator: &mut Correlator, message: &str, second: i64) -> String {
         match correlator.correlate(
             &record(message),
             Timestamp::from_second(second).unwrap(),
@@ -315,24 +317,24 @@ mod tests {
     #[test]
     fn the_same_again_is_counted_and_many_alike_are_combined() {
         let mut correlator = Correlator::default();
-        assert_eq!(told(&mut correlator, "a", 1), "new a");
-        assert_eq!(told(&mut correlator, "a", 2), "again n/p.1 x2 a");
+        assert_eq!(correlated(&mut correlator, "a", 1), "new a");
+        assert_eq!(correlated(&mut correlator, "a", 2), "again n/p.1 x2 a");
         for at in 0..8 {
             assert_eq!(
-                told(&mut correlator, &format!("m{at}"), 10 + at),
+                correlated(&mut correlator, &format!("m{at}"), 10 + at),
                 format!("new m{at}")
             );
         }
         assert_eq!(
-            told(&mut correlator, "x", 30),
+            correlated(&mut correlator, "x", 30),
             "new (combined from similar events): x"
         );
         assert_eq!(
-            told(&mut correlator, "y", 31),
+            correlated(&mut correlator, "y", 31),
             "again n/p.1e x2 (combined from similar events): y"
         );
         assert_eq!(
-            told(&mut correlator, "z", 2000),
+            correlated(&mut correlator, "z", 2000),
             "new z",
             "ten minutes later"
         );
@@ -362,15 +364,15 @@ mod tests {
     fn spam_is_dropped_until_time_passes() {
         let mut correlator = Correlator::default();
         for _ in 0..25 {
-            assert_ne!(told(&mut correlator, "a", 1), "spam");
+            assert_ne!(correlated(&mut correlator, "a", 1), "spam");
         }
-        assert_eq!(told(&mut correlator, "a", 2), "spam");
+        assert_eq!(correlated(&mut correlator, "a", 2), "spam");
         let warning = EventRecord {
             warning: true,
             ..record("a")
         };
         let now = Timestamp::from_second(2).unwrap();
         assert_ne!(correlator.correlate(&warning, now, 2), EventWrite::Spam);
-        assert_eq!(told(&mut correlator, "a", 302), "again n/p.1 x27 a");
+        assert_eq!(correlated(&mut correlator, "a", 302), "again n/p.1 x27 a");
     }
 }

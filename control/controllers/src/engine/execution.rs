@@ -1,8 +1,12 @@
 //! Executes a plan, and records which actions were refused.
 //!
-//! Creates go in batches of 1, 2, 4, ... that end with the first refusal (upstream's `slowStartBatch`), so that a quota refuses one pod and
-//! not five hundred. Deletes are sent together, and so are updates of pods. Nothing is retried here: the key is reconciled again. Deferred
-//! actions are built one batch at a time, and a batch is also limited in bytes.
+//! Creates are sent in batches of 1, 2, 4, ... that stop at the first refusal (upstream's `slowStartBatch`), so that a
+//! quota refuses one pod and not five hundred. Deletes are sent concurrently, and so are updates of pods. Nothing is
+//! retried here: the key is reconciled again. Deferred actions are built one batch at a time, and a batch is also
+//! limited in bytes.
+//!
+//! A *turn* is a permit to hold large objects in memory (ADR 96). Few exist, so a plan that holds one has a deadline,
+//! at which it stops and leaves its remaining work to the next reconcile.
 
 use std::time::Duration;
 
@@ -17,33 +21,35 @@ use crate::engine::events::EventRecord;
 use crate::engine::executor::{Applied, Executor};
 use crate::engine::outcomes::{Attempt, Outcomes, Verb};
 
-/// Deletes, and updates of pods, that go together.
-const TOGETHER: usize = 32;
-const CREATES: usize = 128;
-/// The most actions in a batch during a turn for large objects.
-const LARGE_TOGETHER: usize = 4;
+/// The batch size of deletes and of pod updates.
+const BATCH_SIZE: usize = 32;
+const MAX_CREATE_BATCH: usize = 128;
+/// The maximum batch size during a large-object turn.
+const LARGE_BATCH_SIZE: usize = 4;
 /// A batch is closed once its objects take this much memory.
 const BATCH_BYTES: usize = 2 << 20;
-/// Longer than a webhook may take, so that its failure policy applies and its error is reported.
+/// The timeout of one write. It is longer than a webhook's, so that the webhook's failure policy applies and its error
+/// is reported.
 const DEADLINE: Duration = Duration::from_secs(65);
 
-/// What came of a plan.
+/// The result of executing a plan.
 #[derive(Debug, Default)]
 pub struct Done {
     pub outcomes: Outcomes,
-    /// The newest revision written; look again only at or after it.
+    /// The newest revision that was written. The next reconcile needs a snapshot that is at least this new.
     pub revision: Revision,
     /// The outcome of a write is unknown: the next reconcile must wait for it.
     pub unknown: bool,
-    /// An object to update was deleted meanwhile, and the plan ended there. This is no refusal.
+    /// The plan stopped because an object to update had been deleted. This does not count as a refusal.
     pub vanished: bool,
-    /// The plan's turn ended before it did. This is no refusal either.
+    /// The plan stopped because its turn expired. This does not count as a refusal.
     pub is_interrupted: bool,
     turn_ends: Option<Instant>,
 }
 
 impl Done {
-    /// A plan ends early only after a write, and only before actions of which it can have hundreds.
+    /// Whether the plan must stop before `next` because its turn has expired. It stops only after a write, so that it
+    /// makes progress, and only before an action of which it can have hundreds.
     fn must_yield(&self, next: &Action) -> bool {
         self.revision > Revision(0)
             && matches!(next, Action::Deferred(_) | Action::Delete { .. })
@@ -51,6 +57,7 @@ impl Done {
     }
 }
 
+/// Applies plans for one controller, under the leader's epoch.
 pub struct Execution<'a> {
     pub executor: &'a dyn Executor,
     pub epoch: Epoch,
@@ -59,7 +66,7 @@ pub struct Execution<'a> {
 }
 
 impl Execution<'_> {
-    /// `turn_ends` is for a plan that others wait for.
+    /// Executes a plan. `turn_ends` is the deadline of the large-object turn that the caller holds, if any.
     pub async fn plan(&self, actions: Vec<Action>, turn_ends: Option<Instant>) -> Done {
         let done = Done {
             turn_ends,
@@ -68,8 +75,9 @@ impl Execution<'_> {
         self.resume(done, actions).await
     }
 
-    /// Executes a plan with large objects. Its leading groups of ordinary objects do not wait for the turn, so that one large pod
-    /// does not delay the failover of a node's other pods. `turn` yields the guard to hold, and the turn's end.
+    /// Executes a plan with large objects. The isolated groups at its start run at once if they have no large object,
+    /// so that one large pod does not delay the failover of a node's other pods. The rest waits for `turn`, which
+    /// yields the guard to hold and the turn's deadline.
     pub async fn plan_in_turn<T>(
         &self,
         mut actions: Vec<Action>,
@@ -77,7 +85,7 @@ impl Execution<'_> {
     ) -> Done {
         let isolated = actions
             .iter()
-            .take_while(|it| matches!(it, Action::Isolated(_)))
+            .take_while(|action| matches!(action, Action::Isolated(_)))
             .count();
         let ordinary = actions
             .extract_if(..isolated, |group| !group.is_large())
@@ -91,6 +99,8 @@ impl Execution<'_> {
         self.resume(done, actions).await
     }
 
+    /// Applies actions, and adds their results to `done`. A refusal stops the plan unless it is inside an isolated
+    /// group.
     async fn resume(&self, mut done: Done, actions: Vec<Action>) -> Done {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
@@ -111,7 +121,7 @@ impl Execution<'_> {
         done
     }
 
-    /// Stops at the first refusal. Returns whether all were done.
+    /// Applies actions in order, and stops at the first refusal. Returns whether all were applied.
     async fn sequence(&self, actions: Vec<Action>, done: &mut Done) -> bool {
         let mut rest = actions.into_iter().peekable();
         while let Some(action) = rest.next() {
@@ -129,9 +139,10 @@ impl Execution<'_> {
         true
     }
 
+    /// Applies actions of one [`Batching`] in concurrent batches. Returns whether all were applied.
     async fn together(&self, actions: Vec<Action>, done: &mut Done) -> bool {
-        let slow = actions[0].batching() == Batching::Create;
-        let mut size = if slow { 1 } else { TOGETHER };
+        let is_slow_start = actions[0].batching() == Batching::Create;
+        let mut size = if is_slow_start { 1 } else { BATCH_SIZE };
         let mut rest = actions.into_iter();
         let mut all_done = true;
         loop {
@@ -143,8 +154,8 @@ impl Execution<'_> {
                 return false;
             }
             let batch = if done.turn_ends.is_some() {
-                // A deletion decodes its object too.
-                caravel_host::blocking(|| batch(&mut rest, size.min(LARGE_TOGETHER)))
+                // Building a batch may block, even one of deletes: a deletion decodes its object too.
+                caravel_host::blocking(|| batch(&mut rest, size.min(LARGE_BATCH_SIZE)))
             } else {
                 batch(&mut rest, size)
             };
@@ -165,15 +176,16 @@ impl Execution<'_> {
                     }
                 }
             }
-            if !all_done && (slow || done.unknown) {
+            if !all_done && (is_slow_start || done.unknown) {
                 return all_done;
             }
-            if slow {
-                size = (size * 2).min(CREATES);
+            if is_slow_start {
+                size = (size * 2).min(MAX_CREATE_BATCH);
             }
         }
     }
 
+    /// Applies one action, and emits the Event of its [`Note`]. Returns `Ok(None)` if nothing was written.
     async fn one(&self, mut action: Action) -> Result<Option<Applied>, (Attempt, ApiError)> {
         let note = match action {
             Action::Emit(record) => {
@@ -204,17 +216,17 @@ impl Execution<'_> {
         match result {
             Ok(applied) => {
                 if let Some(note) = note {
-                    self.emit(tell(&note, self.identity, Ok(&applied.name)));
+                    self.emit(event_for(&note, self.identity, Ok(&applied.name)));
                 }
                 Ok(Some(applied))
             }
             // The rest of the plan may rely on this update.
             Err(error) if is_lone_update && error.is_not_found() => Err((attempt, error)),
-            // Gone already is what was wanted, or concerns no other action.
+            // The object is already gone. That was the goal of a delete, and affects no other action otherwise.
             Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
                 if let Some(note) = note {
-                    self.emit(tell(&note, self.identity, Err(&error)));
+                    self.emit(event_for(&note, self.identity, Err(&error)));
                 }
                 if error.is_conflict() {
                     tracing::debug!(controller = self.identity, action = line, %error, "decided on an old state");
@@ -255,7 +267,7 @@ fn batch(rest: &mut impl Iterator<Item = Action>, size: usize) -> Vec<Action> {
     batch
 }
 
-fn tell(note: &Note, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
+fn event_for(note: &Note, component: &str, result: Result<&str, &ApiError>) -> EventRecord {
     match result {
         Ok(name) => EventRecord::normal(
             note.about.clone(),
@@ -344,7 +356,7 @@ mod tests {
             let mut heard: Vec<String> = std::iter::from_fn(|| records.try_recv().ok())
                 .map(|record| record.to_string().replace("forbidden: ", ""))
                 .collect();
-            // What is made together is told in any order.
+            // Concurrent creates emit their Events in any order.
             heard.sort();
             assert_eq!(heard, told);
         }

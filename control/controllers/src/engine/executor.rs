@@ -10,10 +10,10 @@ use caravel_store::Epoch;
 
 use crate::engine::action::Action;
 
-/// An action that was carried out.
+/// The result of a successful action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// Wait for this revision before looking again.
+    /// The revision of the write. The next reconcile of the key waits for it.
     pub revision: Revision,
     /// The object's name, which the server may have generated.
     pub name: String,
@@ -21,7 +21,8 @@ pub struct Applied {
 
 #[async_trait]
 pub trait Executor: Send + Sync + 'static {
-    /// `identity` is a service account of kube-system: `replicaset-controller`. Never called with [`Action::Emit`].
+    /// Applies `action` as `identity`, a service account in kube-system such as `replicaset-controller`. It is never
+    /// called with [`Action::Emit`].
     async fn apply(
         &self,
         epoch: Epoch,

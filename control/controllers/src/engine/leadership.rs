@@ -1,4 +1,4 @@
-//! What all controllers share during one leadership.
+//! The state that all controllers share for as long as this server is the leader.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,10 +22,11 @@ use crate::engine::outcomes::Outcomes;
 use crate::engine::revision_clock::RevisionClock;
 use crate::settings::Settings;
 
-/// How often to check whether nodes can write at all, and whether the clock was set.
+/// How often to check whether the store accepts writes, and whether the system clock has jumped.
 const TICK: Duration = Duration::from_secs(1);
 /// A reconcile that takes this long marks its namespace as slow.
 const SLOW: Duration = Duration::from_millis(50);
+/// How long a namespace stays marked as slow.
 const SLOW_FOR: Duration = Duration::from_secs(10);
 
 pub(super) struct Leadership {
@@ -34,26 +35,30 @@ pub(super) struct Leadership {
     pub settings: Settings,
     pub epoch: Epoch,
     pub since: Timestamp,
-    pub sightings: RevisionClock,
+    pub observations: RevisionClock,
     pub offload: Offload,
-    /// Until when each namespace counts as slow.
+    /// When each namespace stops being marked as slow. Until then, its keys do not join the batches of other
+    /// namespaces.
     pub slow: Mutex<BTreeMap<String, Instant>>,
     pub events: mpsc::Sender<EventRecord>,
-    /// Signals that the clock was set, which moves every time that a key waits for.
+    /// Signals that the system clock has jumped, which invalidates the delays of all requeued keys.
     pub clock_set: watch::Sender<()>,
 }
 
 impl Leadership {
-    /// No node is silent while none can write: without a majority, or with full disks. Afterwards each has its whole time again.
+    /// Keeps the revision clock current, and detects jumps of the system clock.
+    ///
+    /// Nodes cannot renew their Leases without a quorum or with full disks, so that time does not count against them.
+    /// Each node gets a full grace period afterwards.
     pub async fn watch_clocks(self: Arc<Self>) {
         loop {
             // Read before the clock, so that no revision counts as seen before it existed.
             let revision = self.store.snapshot().revision();
             let now = Instant::now();
             if self.store.takes_writes() {
-                self.sightings.note(revision, now);
+                self.observations.note(revision, now);
             } else {
-                self.sightings.forgive(now);
+                self.observations.forgive(now);
             }
             self.slow.lock().retain(|_, until| *until > now);
             let before = clock::Reading::new(clock::system());
@@ -64,7 +69,7 @@ impl Leadership {
         }
     }
 
-    /// Reconciles a key. `None` if that fails or panics.
+    /// Reconciles a key. Returns `None` if the reconcile fails or panics.
     pub fn decide(
         &self,
         controller: &Controller,
@@ -73,14 +78,14 @@ impl Leadership {
         last: &Outcomes,
     ) -> Option<Plan> {
         let (at, now) = (Instant::now(), time::now());
-        self.sightings.note(cluster.revision(), at);
+        self.observations.note(cluster.revision(), at);
         let context = ReconcileContext {
             last,
             now,
             settings: &self.settings,
             since: self.since,
             seen: &|revision| {
-                let age = self.sightings.age(revision, at).as_secs();
+                let age = self.observations.age(revision, at).as_secs();
                 time::after(now, -i64::try_from(age).unwrap_or(i64::MAX))
             },
         };

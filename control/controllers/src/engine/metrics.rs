@@ -1,4 +1,5 @@
-//! The stable series of kube-controller-manager. Reconciles are pure, so these are derived from plans and from successful writes.
+//! The stable metrics of kube-controller-manager. Reconciles are pure, so the metrics are derived from plans and from
+//! successful writes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,7 +19,8 @@ use crate::engine::action::{Action, Batching};
 use crate::engine::executor::{Applied, Executor};
 use crate::engine::progress::Progress;
 
-/// Nodes choose their own zone labels. Evictions in further zones count as in no zone.
+/// Limits the values of the `zone` label, since nodes choose their own zones. Evictions in further zones are counted
+/// with an empty label.
 const MAX_ZONES: usize = 256;
 
 #[derive(Debug)]
@@ -123,10 +125,13 @@ fn completion_mode(job: &Job) -> &'static str {
 
 fn final_condition(status: &JobStatus) -> Option<&JobCondition> {
     let mut conditions = status.conditions.iter().flatten();
-    conditions.find(|it| it.status == "True" && (it.type_ == "Complete" || it.type_ == "Failed"))
+    conditions.find(|condition| {
+        condition.status == "True" && (condition.type_ == "Complete" || condition.type_ == "Failed")
+    })
 }
 
-/// Whoever may write a Job's status can choose the reason, so only the controller's own are label values.
+/// Returns the reason if it is one that the Job controller sets, and otherwise an empty string. Anyone who may write a
+/// Job's status can choose the reason, and must not be able to add label values.
 fn known_reason(condition: &JobCondition) -> &'static str {
     let known = [
         "BackoffLimitExceeded",
@@ -152,7 +157,7 @@ fn is_evicting(node: &Node) -> bool {
     taints.any(|taint| taint.effect == "NoExecute" && keys.contains(&taint.key.as_str()))
 }
 
-/// What a write adds to counters if it succeeds.
+/// The amounts that a write adds to counters if it succeeds.
 type Increments = Vec<(IntCounter, u64)>;
 
 impl Metrics {
@@ -164,7 +169,8 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    /// An update succeeds only at the revision that it was decided on, so the stored object is the one that it replaces.
+    /// Compares the action's object with the stored one. An update succeeds only at the revision that it was decided
+    /// on, so the stored object is the one that it replaces.
     fn increments(&self, store: &Store, action: &Action) -> Option<Increments> {
         match action {
             Action::UpdateStatus {
@@ -228,7 +234,7 @@ impl Metrics {
     }
 }
 
-/// The time for which a CronJob creates a Job.
+/// If the action creates a CronJob's Job, returns the time for which that Job was scheduled.
 fn scheduled_time(action: &Action) -> Option<Timestamp> {
     match action {
         Action::Create {
@@ -246,7 +252,7 @@ fn scheduled_time(action: &Action) -> Option<Timestamp> {
     }
 }
 
-/// Counts the writes that another executor applies.
+/// Wraps an executor, and updates the metrics after each successful write.
 pub(crate) struct MeteredExecutor {
     pub inner: Arc<dyn Executor>,
     pub store: Store,

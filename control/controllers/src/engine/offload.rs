@@ -1,4 +1,5 @@
-//! Runs reconciles and wakes off the async workers, since users choose how large their objects are.
+//! Runs reconciles and wakes on blocking threads. Users choose how large their objects are, so this work could
+//! otherwise stall the async workers.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -12,7 +13,8 @@ const MIN_THREADS: usize = 4;
 #[derive(Debug)]
 pub(crate) struct Panicked;
 
-/// Limits how many blocking threads are busy, so that controllers do not crowd out the API server. Namespaces take turns.
+/// Limits how many blocking threads are busy, so that controllers do not crowd out the API server. Waiting namespaces
+/// are served round-robin.
 pub(crate) struct Offload(FairSemaphore<String>);
 
 impl Offload {
@@ -21,7 +23,8 @@ impl Offload {
         Offload(FairSemaphore::new(workers.max(MIN_THREADS)))
     }
 
-    /// On a single-threaded runtime it runs in place, which keeps seeded tests deterministic.
+    /// Runs `work` on a blocking thread. On a single-threaded runtime it runs in place, which keeps seeded tests
+    /// deterministic.
     pub async fn run<T: Send + 'static>(
         &self,
         namespace: &str,

@@ -30,7 +30,8 @@ pub enum Verb {
 #[derive(Clone, Debug, PartialEq)]
 pub struct Attempt {
     pub verb: Verb,
-    /// For the verbs that apply to any kind. The name is empty where the server was to generate it.
+    /// The target, for the verbs that apply to any kind. The name is empty for a create with
+    /// `generateName`.
     pub object: Option<(ResourceTypeRef, ObjectName)>,
 }
 
@@ -95,12 +96,16 @@ impl Attempt {
     }
 }
 
-/// What became of the previous plan, and what it asked to remember. Empty after a change of leader.
+/// The refusals of a key's previous plan, and the state that the plan carries over. They are kept
+/// in memory, and so are empty after a change of leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Outcomes {
+    /// The actions that failed, each with its error.
     pub refused: Vec<(Attempt, ApiError)>,
+    /// The previous plan's `tried`.
     pub tried: BTreeMap<String, Attempts>,
-    /// How long each thing has been waited for without a break, by the monotonic clock.
+    /// For each name in the previous plan's `waits`, how long it has been awaited without a break,
+    /// by the monotonic clock.
     pub waited: BTreeMap<String, Duration>,
 }
 

@@ -1,10 +1,11 @@
-//! Limits how often a loop runs under sustained load, so that each round has many changes to share its thread switches.
+//! Limits how often a loop iterates under sustained load, so that each round handles many changes for the cost of its
+//! thread switches.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
 
-/// Rounds that follow each other without delay after a quiet time. A small rollout needs fewer.
+/// The number of rounds that may run without delay after an idle period. A small rollout needs fewer.
 const BURST: u32 = 64;
 
 /// A token bucket that gains one round in each interval.
@@ -21,7 +22,7 @@ impl Pacer {
         }
     }
 
-    /// Called after each round. Waits for one interval at most.
+    /// Takes a token after a round. If there is none, waits for at most one interval.
     pub async fn pause(&mut self) {
         let now = Instant::now();
         self.full_at = self.full_at.max(now) + self.interval;

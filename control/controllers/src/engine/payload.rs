@@ -56,7 +56,7 @@ impl Payload {
         }
     }
 
-    /// Its estimated memory.
+    /// Estimates the bytes of memory that the decoded object takes.
     pub(crate) fn size(&self) -> usize {
         let json = match self {
             Payload::Typed(object) => object.to_vec(),

@@ -1,4 +1,5 @@
-//! Shows whether the leader's loops run and whether they have contained a panic. The server survives such a panic, but an upgrade must not.
+//! Records whether the leader's loops have run, and whether they have caught a panic. The server survives such a panic,
+//! but an upgrade must treat it as a failure.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 

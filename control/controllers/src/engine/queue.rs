@@ -1,9 +1,22 @@
-//! The work queue: keys are deduplicated, never reconciled concurrently, and retried with
-//! exponential back-off.
+//! The work queue: keys are deduplicated, never reconciled concurrently, and retried with exponential back-off.
 //!
-//! Pure: the caller passes the time. Follows client-go's rate-limiting work queue (5 ms, doubled at
-//! each failure), with a lower maximum. Its size is bounded by the number of objects. Namespaces
-//! are served round-robin, so a backlog in one does not delay the others.
+//! - A key is *waiting* from when it is added until a worker takes it.
+//! - It is then *busy* until [`Queue::done`]. After a second, it also counts as *stalled*.
+//! - A busy key that is added again is *dirty*, and waits again as soon as it is done.
+//! - A *delayed* key is added at a later time, for a retry or because its plan set a timer.
+//!
+//! ```text
+//! add(a), add(a)     a is waiting, once
+//! take() -> a        a is busy
+//! add(a)             a is busy and dirty; take() does not return it
+//! done(a, success)   a is waiting again
+//! take() -> a
+//! done(a, failure)   a is delayed by 5 ms, and by 10 ms if that retry fails too
+//! ```
+//!
+//! The queue is pure: the caller passes the time. It follows client-go's rate-limiting work queue, with a lower maximum
+//! delay. Its size is bounded by the number of objects. Namespaces are served round-robin, so a backlog in one does not
+//! delay the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
@@ -18,30 +31,36 @@ const FIRST_DELAY: Duration = Duration::from_millis(5);
 const LONGEST_DELAY: Duration = Duration::from_secs(60);
 /// A key that is busy for this long is stalled, typically on a slow admission webhook.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
+/// The maximum number of spare workers that stalled keys add.
 const MAX_STALLED: usize = 512;
 
 #[derive(Debug, Default)]
 pub struct Queue {
-    /// By namespace; no list is empty.
+    /// The waiting keys of each namespace, oldest first. No list is empty.
     ready: BTreeMap<String, VecDeque<ObjectName>>,
-    /// The namespaces in `ready`, the next one first.
+    /// The namespaces in `ready`, in the order in which they will be served.
     turns: VecDeque<String>,
-    /// What is in `ready`.
+    /// All keys in `ready`, for deduplication.
     waiting: BTreeSet<ObjectName>,
     busy: BTreeSet<ObjectName>,
     /// When each busy key that is not stalled yet was first seen by [`Queue::note_stalls`].
     started: BTreeMap<ObjectName, Instant>,
     stalled: BTreeSet<ObjectName>,
-    /// Busy ones that were added again meanwhile.
+    /// The busy keys that were added again since they were taken.
     dirty: BTreeSet<ObjectName>,
+    /// When each delayed key is due.
     delays: BTreeMap<ObjectName, Instant>,
+    /// The entries of `delays`, ordered by time.
     due: BTreeSet<(Instant, ObjectName)>,
+    /// The number of consecutive failures of each key, which determines its back-off.
     failures: BTreeMap<ObjectName, u32>,
-    /// Since they were last counted.
+    /// The number of calls to `add` since the metrics were last published.
     adds: u64,
+    /// The number of failures since the metrics were last published.
     retries: u64,
-    /// For metrics: the time that the caller passed last, and since when each key has been waiting or busy.
+    /// The time that the caller passed last. Only the metrics use it.
     now: Option<Instant>,
+    /// When each key began to wait, or became busy. Only the metrics use it.
     since: BTreeMap<ObjectName, Instant>,
     last_wait: Duration,
 }
@@ -61,22 +80,23 @@ impl Queue {
         }
     }
 
-    /// The next key, which is busy until [`Queue::done`]; none while `workers` keys are busy.
+    /// Takes the next key, which is then busy until [`Queue::done`].
     ///
-    /// A namespace with no busy key may then use one of as many spare workers, so that another's slow keys do not hold it up.
-    /// Each stalled key adds another spare.
-    /// A controller with one worker relies on running serially and has no spare.
+    /// Once `workers` keys are busy, only a namespace without a busy key gets a worker, so that another namespace's
+    /// slow keys do not hold it up. There are `workers` spare workers for this, plus one for each stalled key. A
+    /// controller with one worker relies on running serially, and has no spare.
     pub fn take(&mut self, workers: usize) -> Option<ObjectName> {
         self.take_if(workers, |_| true)
     }
 
-    /// As [`Queue::take`], if `accepts` holds for the namespace whose turn it is.
+    /// As [`Queue::take`], but returns `None` unless `accepts` holds for the next key's namespace.
     pub fn take_if(
         &mut self,
         workers: usize,
         accepts: impl FnOnce(&str) -> bool,
     ) -> Option<ObjectName> {
-        // Cluster-scoped keys, such as Namespaces, are not one tenant's: a stalled one does not count.
+        // Cluster-scoped keys, such as Namespaces, belong to different tenants, so a stalled one must not block the
+        // rest.
         let counts = |key: &&ObjectName| !(key.namespace.is_empty() && self.stalled.contains(*key));
         let is_idle = |namespace: &String| {
             self.busy
@@ -110,12 +130,12 @@ impl Queue {
         Some(key)
     }
 
-    /// How long the key that was taken last had waited.
+    /// How long the most recently taken key had waited.
     pub fn last_wait(&self) -> Duration {
         self.last_wait
     }
 
-    /// A key was worked on: with success (and a wish to be looked at again), or not.
+    /// Finishes a busy key. A failure is retried with back-off. `again` is the time at which its plan wants a requeue.
     pub fn done(&mut self, key: &ObjectName, success: bool, again: Option<Instant>, now: Instant) {
         self.now = Some(now);
         self.since.remove(key);
@@ -130,13 +150,15 @@ impl Queue {
         } else {
             let failures = self.failures.entry(key.clone()).or_default();
             let delay = Backoff::new(FIRST_DELAY, LONGEST_DELAY).delay(*failures + 1);
-            // Only a retry counts. Otherwise a burst of events would reach the longest delay within milliseconds.
+            // Only a failed retry lengthens the back-off. Otherwise a burst of events would reach the longest delay
+            // within milliseconds.
             if !self.delays.contains_key(key) {
                 *failures += 1;
             }
             self.retries += 1;
             self.later(key, now + delay);
-            // The plan's timer does not depend on the refused write. One that has passed would defeat the back-off.
+            // The plan's timer still applies after a refusal, unless it has already expired: that would defeat the
+            // back-off.
             if let Some(at) = again.filter(|at| *at > now) {
                 self.later(key, at);
             }
@@ -146,7 +168,7 @@ impl Queue {
         }
     }
 
-    /// Restarts the key's back-off.
+    /// Resets the key's back-off.
     pub fn forget(&mut self, key: &ObjectName) {
         self.failures.remove(key);
     }
@@ -163,7 +185,8 @@ impl Queue {
         self.due.insert((at, key.clone()));
     }
 
-    /// Notes which busy keys are stalled. Returns when to call this again, if keys wait for a worker.
+    /// Marks the keys that have been busy for too long as stalled. If keys are waiting for a worker, returns when to
+    /// call this again.
     pub fn note_stalls(&mut self, now: Instant) -> Option<Instant> {
         for key in self.busy.difference(&self.stalled) {
             if !self.started.contains_key(key) {
@@ -186,7 +209,7 @@ impl Queue {
         next.filter(|_| !self.waiting.is_empty())
     }
 
-    /// Adds every key whose time has come.
+    /// Adds every delayed key that is due.
     pub fn wake(&mut self, now: Instant) {
         self.now = Some(now);
         while self.due.first().is_some_and(|(at, _)| *at <= now)
@@ -197,14 +220,14 @@ impl Queue {
         }
     }
 
-    /// Ends every delay.
+    /// Adds every delayed key, whether or not it is due.
     pub fn wake_all(&mut self) {
         if let Some((last, _)) = self.due.last() {
             self.wake(*last);
         }
     }
 
-    /// Tells how much there is to do.
+    /// Publishes the queue's depth, its counts of adds and retries, and the ages of the busy keys.
     pub fn tell(&mut self, metric: &QueueMetric) {
         let (adds, retries) = (mem::take(&mut self.adds), mem::take(&mut self.retries));
         metric.tell(self.waiting.len(), adds, retries);

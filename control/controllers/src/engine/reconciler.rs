@@ -1,7 +1,18 @@
-//! One controller's loop. A batch reconciles keys one after another on a blocking thread, and only a plan with writes gets a task.
+//! One controller's loop, which takes keys from its queue, reconciles them and executes their plans.
 //!
-//! A key stays busy until its own writes are visible. A batch that overruns its time takes no further key, and another starts beside it.
-//! A reconcile and its plan hold several copies of their object, so those of a large one first wait for a turn (ADR 96).
+//! - A *batch* reconciles keys one after another on a blocking thread. A batch that overruns its time takes no further
+//!   key, and another batch starts beside it.
+//! - A plan with writes is executed in a task of its own. Its key stays busy until those writes are visible in a
+//!   snapshot, so that the next reconcile does not repeat them.
+//! - A *turn* is a permit to hold large objects in memory (ADR 96). A reconcile and its plan hold several copies of
+//!   their object, so the key of a large object leaves its batch and waits for a turn.
+//!
+//! ```text
+//! a batch takes a, b and c
+//!   a: the plan is empty     -> done at once
+//!   b: the plan has writes   -> a task applies them, waits until they are visible, and then b is done
+//!   c: the object is large   -> a task waits for a turn, and reconciles c then
+//! ```
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -29,22 +40,23 @@ use crate::engine::outcomes::Outcomes;
 use crate::engine::queue::Queue;
 use crate::engine::wakes::Inbox;
 
-/// How long to wait until this replica shows what it wrote.
-const SHOWN_WITHIN: Duration = Duration::from_secs(10);
-/// The delay after a plan that ended at a deleted object. Not zero, since a webhook can answer 404 for ever.
+/// How long to wait for a plan's writes to appear in this replica's snapshot.
+const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The requeue delay after a plan that stopped at a deleted object. It is not zero, since a webhook can return 404 for
+/// ever.
 const REPLAN_AFTER: Duration = Duration::from_secs(1);
 const BATCH_KEYS: usize = 256;
 const BATCH_TIME: Duration = Duration::from_millis(10);
-/// After this, a plan with large objects gives its turn to the next, and its key is reconciled again.
+/// How long a plan may hold a large-object turn. It then stops, and its key is reconciled again.
 const TURN: Duration = Duration::from_secs(1);
 /// How often the ages of running reconciles are published.
 const REFRESH: Duration = Duration::from_secs(1);
 
-/// What is remembered of a key between two decisions on it.
+/// The state that is kept for a key from one reconcile to the next.
 #[derive(Default)]
 struct Last {
     outcomes: Outcomes,
-    /// Since when each thing is waited for.
+    /// When the wait began, for each name in the last plan's `waits`.
     since: BTreeMap<String, Instant>,
 }
 
@@ -71,11 +83,12 @@ struct Taken {
     began: Instant,
 }
 
+/// A reconciled key and its plan, which has not been executed yet.
 struct Planned {
     taken: Taken,
     plan: Plan,
     again: Option<Instant>,
-    /// The revision that it was decided on.
+    /// The revision of the snapshot that was reconciled.
     revision: Revision,
     job_sync: Option<[&'static str; 2]>,
     turn: Option<Turn>,
@@ -85,9 +98,9 @@ struct Planned {
 struct State {
     queue: Queue,
     last: BTreeMap<ObjectName, Last>,
-    /// Plans that wait for a task. Their keys are busy, which bounds them.
+    /// The plans for which the loop has yet to spawn a task. Their keys are busy, which bounds their number.
     planned: Vec<Planned>,
-    /// Keys of large objects that wait for a task. They are busy too.
+    /// The keys of large objects for which the loop has yet to spawn a task. They are busy too.
     large: Vec<Taken>,
 }
 
@@ -112,7 +125,7 @@ impl Reconciler {
         let mut batches = JoinSet::new();
         let mut writes = JoinSet::new();
         let mut clock_set = self.leader.clock_set.subscribe();
-        // Until then, waiting keys are left to the newest batch.
+        // No further batch starts before this time, because the newest one still takes the waiting keys.
         let mut next_batch = Instant::now();
         loop {
             let now = Instant::now();
@@ -132,7 +145,8 @@ impl Reconciler {
                 }
                 state.queue.wake(now);
                 state.queue.tell(&self.metric);
-                // A batch that is stuck on one key must not hold back its earlier plans and timers.
+                // Poll while a batch runs: if it is stuck on one key, the plans and timers of its earlier keys must
+                // still be handled.
                 let check = if next_batch > now {
                     next_batch
                 } else {
@@ -175,7 +189,8 @@ impl Reconciler {
         Some(Taken { key, last, began })
     }
 
-    /// Writes are not part of the round: waiting for webhooks or a quorum is no stall.
+    /// Runs a batch on a blocking thread. The supervisor watches `_round` for stalls. It excludes the writes, because
+    /// waiting for webhooks or a quorum is not a stall.
     async fn offload_batch(self: Arc<Self>, first: Taken, _round: Busy) {
         let leader = self.leader.clone();
         let namespace = first.key.namespace.clone();
@@ -183,11 +198,13 @@ impl Reconciler {
             .offload
             .run(&namespace, move || self.batch(first))
             .await;
-        // Panics of reconciles are caught. Any other would leave a key busy for ever, so the controllers restart.
+        // Panics in reconciles are caught. Any other panic would leave a key busy for ever, so it restarts the
+        // controllers.
         assert!(ended.is_ok(), "a batch of reconciles panicked");
     }
 
-    /// Runs in the turn of the first key's namespace. A slow namespace waits for a turn of its own.
+    /// Reconciles `first`, and then further keys until the batch's time is up. The thread was granted to the first
+    /// key's namespace, so a key of another namespace may join only if that namespace is not marked as slow.
     fn batch(&self, first: Taken) {
         let until = Instant::now() + BATCH_TIME;
         let own = first.key.namespace.clone();
@@ -211,6 +228,7 @@ impl Reconciler {
         assert!(ended.is_ok(), "a reconcile panicked outside its controller");
     }
 
+    /// Reconciles one key on the newest snapshot, and queues its plan for execution.
     fn reconcile(&self, taken: Taken, turn: Option<Turn>) {
         let Taken { key, last, began } = &taken;
         let cluster = Cluster::from(self.leader.store.snapshot());
@@ -241,7 +259,7 @@ impl Reconciler {
         }
     }
 
-    /// A panic fails only the plan's key, which is retried with back-off.
+    /// Executes a plan. A panic fails only the plan's key, which is retried with back-off.
     async fn execute(self: Arc<Self>, mut planned: Planned) {
         let actions = std::mem::take(&mut planned.plan.actions);
         let writing = self.write(actions, planned.turn.take(), &planned.taken.key.namespace);
@@ -250,12 +268,13 @@ impl Reconciler {
         }
         tracing::error!(controller = self.controller.name, key = %planned.taken.key, "executing a plan panicked; this is a bug");
         self.leader.settings.metrics.progress.record_panic();
-        // The next decision must see what was written.
+        // The next reconcile must see whatever was written before the panic.
         self.leader.store.await_undecided_writes().await;
         planned.taken.last = Last::default();
         self.release(planned.taken, false, None);
     }
 
+    /// Executes a plan's actions, and waits until this replica shows their results.
     async fn write(&self, actions: Vec<Action>, turn: Option<Turn>, namespace: &str) -> Done {
         let leader = &self.leader;
         let execution = Execution {
@@ -276,16 +295,17 @@ impl Reconciler {
         };
         drop(turn);
         if done.unknown {
-            // What may have happened must be seen before the next decision.
+            // A write that timed out may still be committed, and the next reconcile must see it.
             leader.store.await_undecided_writes().await;
         }
         let _ = leader
             .store
-            .at_least(done.revision, Instant::now() + SHOWN_WITHIN)
+            .at_least(done.revision, Instant::now() + VISIBILITY_TIMEOUT)
             .await;
         done
     }
 
+    /// Stores an executed plan's outcomes for the key's next reconcile, and releases the key.
     fn finish(&self, planned: Planned, done: Done) {
         let Planned {
             mut taken,
@@ -303,7 +323,8 @@ impl Reconciler {
                 .metrics
                 .job_synced(labels, success, taken.began.elapsed());
         }
-        // It wrote something before it lost a race. A key with many objects may do so often, and is not failing.
+        // The plan made progress before it hit a conflict. That is common for a key with many objects, so its back-off
+        // is reset.
         if done.revision > revision && refused.iter().all(|(_, error)| error.is_conflict()) {
             self.state.lock().queue.forget(&taken.key);
         }
@@ -323,6 +344,7 @@ impl Reconciler {
         self.release(taken, success, again.into_iter().chain(replan).min());
     }
 
+    /// Reports to the queue that the key is no longer busy.
     fn release(&self, Taken { key, last, began }: Taken, success: bool, again: Option<Instant>) {
         self.metric.worked(began.elapsed());
         self.leader.settings.metrics.progress.record_run();
@@ -334,6 +356,7 @@ impl Reconciler {
     }
 }
 
+/// Converts a wall-clock time to a monotonic one. A time in the past becomes now.
 fn instant(at: Timestamp) -> Instant {
     let wait = at.as_millisecond() - clock::now().as_millisecond();
     Instant::now() + Duration::from_millis(u64::try_from(wait).unwrap_or_default())

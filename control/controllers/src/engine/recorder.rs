@@ -19,11 +19,11 @@ use crate::engine::action::{Action, name_of};
 use crate::engine::events::{Correlator, EventRecord, EventWrite};
 use crate::engine::executor::Executor;
 
-/// Records that wait to be written, in the channel and for each namespace; more are dropped.
+/// The number of records that may wait in the channel, and in each namespace's queue. Further records are dropped.
 pub const WAITING: usize = 1024;
-/// Namespaces with a write in flight.
+/// The maximum number of namespaces with a write in flight.
 const NAMESPACES: usize = 64;
-/// Records of one namespace that are written together, and so share a Raft entry.
+/// The maximum number of a namespace's records that are written concurrently, and so share a Raft entry.
 const BATCH: usize = 16;
 
 /// Starts a recorder as one of `tasks`.
@@ -37,13 +37,14 @@ pub fn start(
     let recording = record(store.clone(), executor, epoch, records);
     tasks.spawn("events", async {
         recording.await;
-        // The loop that held the sender has ended, and its failure is the one to report.
+        // The loop that held the sender has failed. Never finish, so that its failure is the one that is reported.
         std::future::pending::<()>().await;
     });
     events
 }
 
-/// Writes records until all senders are gone: one batch at a time in each namespace, so that a slow webhook delays no other.
+/// Writes records until all senders are dropped. Each namespace has its own queue and writes one batch at a time, so
+/// that a slow webhook delays no other namespace.
 async fn record(
     store: Store,
     executor: Arc<dyn Executor>,
@@ -88,12 +89,12 @@ async fn record(
 #[derive(Default)]
 struct Batcher {
     correlator: Correlator,
-    /// Rises with each record, even if the clock does not.
+    /// The suffix for the name of a new Event. It increases with each record, even if the clock does not.
     nonce: u64,
 }
 
 impl Batcher {
-    /// The Events to write. One that occurs several times is written once, with its last count.
+    /// Returns the Events to write. An Event that occurs several times is written once, with its last count.
     fn correlate(&mut self, records: impl Iterator<Item = EventRecord>) -> Vec<Event> {
         let mut events: Vec<Event> = Vec::new();
         let nanoseconds = caravel_host::clock::machine_now().as_nanosecond();
@@ -130,6 +131,7 @@ async fn write(store: &Store, executor: &dyn Executor, epoch: Epoch, event: Even
     }
 }
 
+/// An update of the stored Event for a repeat, and otherwise a create.
 fn action(store: &Store, name: &ObjectName, event: Event) -> Action {
     if event.count > Some(1)
         && let Ok(Some(old)) = store.snapshot().get::<Event>(name)

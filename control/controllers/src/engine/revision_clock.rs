@@ -2,6 +2,14 @@
 //!
 //! Clocks differ between machines and may jump, so a node's silence is measured from here and not from the times that it writes. Upstream's
 //! node lifecycle controller likewise counts from when it saw a Lease change.
+//!
+//! An *observation* is the newest revision that was seen during one second. A revision's age counts from the end of the
+//! first observation that includes it, so it is never overestimated.
+//!
+//! ```text
+//! observations:   revision 100 at 0 s, revision 107 at 1 s, revision 120 at 2 s
+//! ages at 10 s:   revision 90: 10 s, revision 105: 9 s, revision 121: 0 s (not seen yet)
+//! ```
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,12 +18,13 @@ use caravel_api::Revision;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Revisions seen within this time are one sighting.
-const TOGETHER: Duration = Duration::from_secs(1);
-/// A server that did not look for so long was asleep, and may have missed what others had to say.
-const ASLEEP: Duration = Duration::from_secs(5);
+/// Revisions that are seen within this time are merged into one observation.
+const RESOLUTION: Duration = Duration::from_secs(1);
+/// After a longer gap between two calls of `note`, this server was paused and may have missed heartbeats. All ages are
+/// then reset.
+const MAX_GAP: Duration = Duration::from_secs(5);
 
-/// A revision, and when it was first and last observed.
+/// The newest revision of a short interval, and the times of the interval's first and last new revision.
 #[derive(Clone, Copy)]
 struct Observation {
     revision: Revision,
@@ -23,7 +32,7 @@ struct Observation {
     last: Instant,
 }
 
-/// Reaches as far back as its user asks, one sighting a second.
+/// Keeps about one observation for each second of the last `keep`.
 pub(crate) struct RevisionClock {
     keep: Duration,
     known: Mutex<Observations>,
@@ -31,15 +40,15 @@ pub(crate) struct RevisionClock {
 
 #[derive(Default)]
 struct Observations {
-    sightings: VecDeque<Observation>,
-    looked: Option<Instant>,
+    observations: VecDeque<Observation>,
+    last_noted: Option<Instant>,
 }
 
 impl Observations {
     fn forgive(&mut self, now: Instant) {
-        let newest = self.sightings.back().copied();
-        self.sightings.clear();
-        self.sightings.extend(newest.map(|newest| Observation {
+        let newest = self.observations.back().copied();
+        self.observations.clear();
+        self.observations.extend(newest.map(|newest| Observation {
             first: now,
             last: now,
             ..newest
@@ -48,7 +57,7 @@ impl Observations {
 }
 
 impl RevisionClock {
-    /// Tells ages up to `keep`; what is older is at least as old as that.
+    /// Ages up to `keep` are measured. An older revision is reported as at least that old.
     pub fn new(keep: Duration) -> Self {
         RevisionClock {
             keep,
@@ -56,24 +65,25 @@ impl RevisionClock {
         }
     }
 
-    /// Nobody could write until now, so nobody was silent: everything counts as seen just now.
+    /// Resets all ages to zero. It is called while the store accepts no writes, so that this time counts against no
+    /// node.
     pub fn forgive(&self, now: Instant) {
         let mut known = self.known.lock();
-        known.looked = Some(now);
+        known.last_noted = Some(now);
         known.forgive(now);
     }
 
-    /// All up to `revision` is known now. To be called each second or more often.
+    /// Records that all revisions up to `revision` have been seen by `now`. Call it at least once a second.
     pub fn note(&self, revision: Revision, now: Instant) {
         let mut known = self.known.lock();
-        let looked = known.looked.replace(now);
-        if looked.is_some_and(|looked| now.duration_since(looked) > ASLEEP) {
+        let last_noted = known.last_noted.replace(now);
+        if last_noted.is_some_and(|last_noted| now.duration_since(last_noted) > MAX_GAP) {
             known.forgive(now);
         }
-        let known = &mut known.sightings;
+        let known = &mut known.observations;
         match known.back_mut() {
             Some(newest) if newest.revision >= revision => return,
-            Some(newest) if now.duration_since(newest.first) < TOGETHER => {
+            Some(newest) if now.duration_since(newest.first) < RESOLUTION => {
                 (newest.revision, newest.last) = (revision, now);
             }
             Some(_) | None => known.push_back(Observation {
@@ -82,7 +92,7 @@ impl RevisionClock {
                 last: now,
             }),
         }
-        // The oldest that stays is older than what is asked for.
+        // Retain one observation that is older than `keep`, so that older revisions still get a sufficient age.
         while known
             .get(1)
             .is_some_and(|next| now.duration_since(next.last) > self.keep)
@@ -91,9 +101,9 @@ impl RevisionClock {
         }
     }
 
-    /// How long ago `revision` was seen first; never more than it is, and zero if it was not.
+    /// How long ago `revision` was first seen, or zero if it has not been. The result is never too large.
     pub fn age(&self, revision: Revision, now: Instant) -> Duration {
-        let known = &self.known.lock().sightings;
+        let known = &self.known.lock().observations;
         let first = known.partition_point(|sighting| sighting.revision < revision);
         known
             .get(first)
@@ -111,7 +121,7 @@ mod tests {
         let at = |tenths: u64| begun + Duration::from_millis(100 * tenths);
         let seen = RevisionClock::new(Duration::from_secs(40));
         assert_eq!(seen.age(Revision(1), begun), Duration::ZERO);
-        // Revision 100 is there at the start; then one comes each tenth of a second.
+        // The store starts at revision 100, and gains a revision every tenth of a second.
         for tenth in 0..1000 {
             seen.note(Revision(100 + tenth), at(tenth));
         }
@@ -123,7 +133,7 @@ mod tests {
                 "{revision}: {age}"
             );
         }
-        assert!(seen.known.lock().sightings.len() <= 43);
+        assert!(seen.known.lock().observations.len() <= 43);
     }
 
     #[test]
@@ -140,7 +150,7 @@ mod tests {
         assert_eq!(age(33), 2);
         seen.note(Revision(4), at(35));
         assert_eq!(age(35), 4);
-        // Asleep until then.
+        // The server was paused until then.
         seen.note(Revision(4), at(95));
         assert_eq!(age(96), 1);
     }

@@ -20,7 +20,8 @@ use crate::engine::revision_clock::RevisionClock;
 use crate::engine::wakes::Wakes;
 use crate::settings::Settings;
 
-/// Runs every controller for one leadership. It returns only if one of its loops has failed.
+/// Runs every controller for as long as this server is the leader. Returns only if one of the loops
+/// has failed.
 pub async fn run(
     store: Store,
     executor: Arc<dyn Executor>,
@@ -30,7 +31,7 @@ pub async fn run(
     run_controllers(CONTROLLERS, store, executor, settings, epoch).await
 }
 
-/// As [`run`], with another list of controllers (a test's).
+/// As [`run`], with a given list of controllers, for tests.
 pub async fn run_controllers(
     controllers: &'static [Controller],
     store: Store,
@@ -54,7 +55,7 @@ pub async fn run_controllers(
             store: store.clone(),
             metrics: settings.metrics.clone(),
         }),
-        sightings: RevisionClock::new(settings.sight()),
+        observations: RevisionClock::new(settings.observation_window()),
         settings,
         epoch,
         since: time::now(),
@@ -71,7 +72,7 @@ pub async fn run_controllers(
             Reconciler::new(controller, leader.clone()).run(inbox),
         );
     }
-    let seen = move |revision| leader.sightings.note(revision, Instant::now());
+    let seen = move |revision| leader.observations.note(revision, Instant::now());
     tasks.spawn("wakes", wakes.follow(store, seen));
     tasks.first_end().await
 }

@@ -1,4 +1,5 @@
-//! One watch of the whole state for all controllers: each change is turned into the keys that it concerns.
+//! Watches the whole store once for all controllers. Each change is passed to the wakes (event handlers) for its kind,
+//! and the keys that they return go to their controllers' inboxes.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,14 +16,15 @@ use crate::engine::controller::{Changed, Controller, Wake};
 use crate::engine::offload::Offload;
 use crate::engine::pacer::Pacer;
 
-/// Events handled in one trip to a blocking thread.
+/// The maximum number of watch events that one call on a blocking thread handles.
 const BATCH: usize = 256;
 /// Under sustained load, changes are collected for this long.
 const INTERVAL: Duration = Duration::from_millis(10);
 /// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
 
-/// The keys that one controller has not taken yet. Each stands there once, so the number of objects bounds it.
+/// The woken keys that a controller's loop has not collected yet. It is a set, so the number of objects bounds its
+/// size.
 #[derive(Default)]
 pub(crate) struct Inbox {
     keys: Mutex<BTreeSet<ObjectName>>,
@@ -36,7 +38,7 @@ impl Inbox {
     }
 }
 
-/// By the key prefix of a kind; under the empty one stand those that want every kind.
+/// The wakes of all controllers, by the key prefix of their kind. The wakes for every kind are under the empty prefix.
 #[derive(Default)]
 pub(crate) struct Wakes(HashMap<String, Vec<(&'static Wake, Arc<Inbox>)>>);
 
@@ -53,7 +55,8 @@ impl Wakes {
         inbox
     }
 
-    /// Never returns. After a watch that fell behind, everything counts as changed. `seen` is told each new revision.
+    /// Dispatches changes for ever. At the start, and whenever the watch has fallen behind, every object counts as
+    /// changed. `seen` is called with each new revision.
     pub async fn follow(self, store: Store, seen: impl Fn(Revision)) {
         let wakes = Arc::new(self);
         let offload = Offload::new();
@@ -86,7 +89,8 @@ impl Wakes {
                     }
                 }
             };
-            // Side by side: in a large cluster, the watch would expire during the pass over everything.
+            // Run both concurrently: in a large cluster, the watch would otherwise expire during the pass over all
+            // objects.
             let _ = tokio::join!(biased; everything, changes);
         }
     }
@@ -116,7 +120,8 @@ impl Wakes {
         }));
     }
 
-    /// The changes share one cluster state. Each wake hands over its keys once for all of them.
+    /// Runs the wakes for changes that share one cluster state. Each wake locks its inbox once for all changes of a
+    /// kind.
     fn dispatch<'a>(&self, changes: impl Iterator<Item = Changed<'a>>) {
         let mut by_kind = BTreeMap::<&str, Vec<Changed<'a>>>::new();
         for changed in changes {

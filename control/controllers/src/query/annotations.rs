@@ -1,13 +1,13 @@
 //! The annotations that controllers read from their dependents, which [outlines](super::outline) therefore keep.
 
-/// When a Job was due, on the Job.
+/// On a CronJob's Job, the time for which it was scheduled.
 pub const DUE: &str = "batch.kubernetes.io/cronjob-scheduled-timestamp";
 
-/// Annotation and label.
+/// On a pod of an indexed Job, its completion index. It is both an annotation and a label.
 pub const INDEX: &str = "batch.kubernetes.io/job-completion-index";
 pub const FAILURES: &str = "batch.kubernetes.io/job-index-failure-count";
 pub const IGNORED_FAILURES: &str = "batch.kubernetes.io/job-index-ignored-failure-count";
-/// On a pod that its Job stopped because it was not needed.
+/// On a pod that its Job deleted because it was not needed, and that therefore does not count as a failure.
 pub const DISMISSED: &str = "caravel.io/job-dismissed";
 
 pub const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";

@@ -6,7 +6,8 @@ use k8s_openapi::api::core::v1::Namespace;
 use crate::cluster::Cluster;
 use crate::engine::controller::{Changed, Wake, on};
 
-/// The namespace exists and is not terminating. A controller of a namespaced kind that reads this needs [`on_activity`].
+/// Whether the namespace exists and is not terminating. A controller of a namespaced kind that calls this needs the
+/// wake [`on_activity`].
 pub fn is_active(cluster: &Cluster, namespace: &str) -> bool {
     cluster
         .entry(&Namespace::resource_type().key("", namespace))

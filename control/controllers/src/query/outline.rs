@@ -1,6 +1,8 @@
-//! Outlines: objects without the fields whose size their author chooses, for code that holds many objects at once (ADR 96).
+//! Outlines: copies of objects that omit the fields that can be arbitrarily large, such as containers and templates.
+//! They are for code that holds many objects at once (ADR 96).
 //!
-//! A decoded pod can take 250 times its JSON. Its outline takes about what the datastore quota counts for it.
+//! A decoded pod can take 250 times the memory of its JSON. Its outline takes about as much as the datastore quota
+//! counts for it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -22,7 +24,8 @@ pub trait Outlined: Kind {
     fn outline(&self) -> Self;
 }
 
-/// It dereferences to the reduced object, which must never be written: use [`Outline::update`].
+/// An object's outline. It dereferences to the reduced object, which must never be written back: use
+/// [`Outline::update`].
 #[derive(Debug)]
 pub struct Outline<K> {
     object: Arc<K>,
@@ -40,7 +43,7 @@ impl<K: Outlined> Outline<K> {
 
     /// The object with all its fields. Hold only a few at a time.
     pub fn whole(&self) -> Arc<K> {
-        // The entry has been decoded before.
+        // Decoding cannot fail, because the outline was built from this entry.
         let decoded = self.entry.as_ref().and_then(|entry| entry.decode().ok());
         decoded.unwrap_or_else(|| self.object.clone())
     }
@@ -59,7 +62,7 @@ impl<K: Outlined> Outline<K> {
     }
 }
 
-/// Skips what cannot be decoded, as [`crate::cluster::decoded`] does.
+/// Returns the entries' outlines. Like [`crate::cluster::decoded`], it skips entries that cannot be decoded.
 pub fn outlines<'a, K: Outlined, I: IntoIterator<Item = &'a Arc<Entry>>>(
     entries: I,
 ) -> impl Iterator<Item = Outline<K>> + use<'a, K, I> {

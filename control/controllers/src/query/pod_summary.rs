@@ -1,6 +1,8 @@
-//! The fields of a pod that ReplicaSets, Services and node health read again whenever a sibling changes.
+//! The few fields of a pod that the ReplicaSet, Service and node health controllers read again whenever a related pod
+//! changes.
 //!
-//! A summary stays with its entry, so each revision is decoded for them once, however small the cache of typed objects is.
+//! A summary is cached on its store entry, so each revision of a pod is decoded once for them, however small the cache
+//! of typed objects is.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -1,7 +1,16 @@
-//! The reverse of a label query: which Services, ReplicaSets or PodDisruptionBudgets select an object with these labels?
+//! The reverse of a label query: finds the Services, ReplicaSets or PodDisruptionBudgets that select an object.
 //!
-//! Selectors are kept in a trie of the labels that they require, so a search follows only those branches that the object's own
-//! labels allow. A label that all selectors share costs nothing.
+//! Selectors are kept in a trie. A selector's *path* is its namespace, followed by the labels that it requires, in
+//! sorted order. A search follows only the branches for labels that the object has, so a label that all selectors share
+//! costs nothing.
+//!
+//! ```text
+//! shop -> app=db                   Service db
+//!      -> app=web                  Service web
+//!                 -> track=canary  Service canary
+//!
+//! A pod with only app=web visits shop and shop -> app=web, and finds the Service web.
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::marker::PhantomData;
@@ -23,7 +32,7 @@ pub trait Selects: Kind {
     fn selector(&self) -> Selector;
 }
 
-/// A workload's selector. It selects nothing if it is invalid or empty: validation admits neither.
+/// A workload's selector. An invalid or empty one, which validation refuses, selects nothing.
 fn of_workload(selector: Option<&LabelSelector>) -> Selector {
     let parsed = Selector::from_label_selector(selector).ok();
     parsed
@@ -79,7 +88,7 @@ impl SelectorTrie {
         }
     }
 
-    /// `selector` is the one that was inserted.
+    /// Removes a name. `selector` must be the one that it was inserted with.
     pub fn remove(&mut self, name: &ObjectName, selector: &Selector) {
         for path in paths(&name.namespace, selector) {
             self.0.remove(&(path, name.name.clone()));
@@ -109,7 +118,7 @@ impl SelectorTrie {
         names.into_iter().map(named).collect()
     }
 
-    /// The children of `path` that are among `terms`. Both are sorted, and each skips ahead in the other.
+    /// The children of `path` that are among `terms`. Both are sorted, so the search skips ahead in each in turn.
     fn branches(&self, path: &[String], terms: &BTreeSet<String>) -> Vec<Vec<String>> {
         let mut branches = Vec::new();
         let mut next = terms.first();
@@ -129,7 +138,8 @@ impl SelectorTrie {
     }
 }
 
-/// Where a selector is in the trie: its namespace, then the labels that it requires. Without any, under each value of one `in`.
+/// The paths of a selector in the trie: its namespace, then the labels that it requires. A selector that requires no
+/// single label has one path for each value of its first `in` expression.
 fn paths(namespace: &str, selector: &Selector) -> Vec<Vec<String>> {
     if *selector == Selector::nothing() {
         return Vec::new();

@@ -13,7 +13,7 @@ use crate::engine::controller::Changed;
 pub trait Summary: PartialEq + Send + Sync + Sized + 'static {
     type Kind: Kind;
 
-    /// `None` for an object that does not matter.
+    /// Summarizes an object. Returns `None` for one that the controller ignores.
     fn of(object: &Self::Kind) -> Option<Self>;
 
     fn has_changed(changed: &Changed<'_>) -> bool {

@@ -26,7 +26,7 @@ const MAX_ROUNDS: usize = 25;
 /// A timer that is further away than this is no substitute for a wake.
 const SOON_SECONDS: i64 = 60;
 
-/// A controller's place in `CONTROLLERS`, and one of its keys.
+/// A controller's index in `CONTROLLERS`, and one of its keys.
 type Item = (usize, ObjectName);
 
 pub struct Harness {
@@ -35,10 +35,10 @@ pub struct Harness {
     pub settings: Settings,
     /// Seconds since the start.
     elapsed: i64,
-    /// The state whose changes have been through the wakes.
+    /// The snapshot up to which changes have been passed to the wakes.
     dispatched: Snapshot,
     woken: BTreeSet<Item>,
-    /// Every key that was ever reconciled, and whether the runner would come back to it soon by itself: for a timer or a retry.
+    /// Every key that was ever reconciled, and whether a timer or a retry would requeue it soon.
     requeued: BTreeMap<Item, bool>,
     /// Whether the keys of a round are all planned on one snapshot, as concurrent workers may.
     pub races: bool,
@@ -161,7 +161,7 @@ impl Harness {
         self.executor.put(object).await.unwrap();
     }
 
-    /// As a client can: an object is deleted before it is created again.
+    /// Deletes an object and creates it again, as a client would have to.
     pub async fn restore(&mut self, object: &Value) {
         self.delete(&key_of(object)).await;
         self.dispatch();
@@ -170,7 +170,7 @@ impl Harness {
 
     pub async fn edit(&self, key: &Key, change: impl FnOnce(&mut Value)) {
         if let Some(mut object) = self.stored(key) {
-            // Those that could not be decoded have a string there.
+            // An object that a test made undecodable has a string as its status.
             if object["status"].is_string() {
                 object["status"] = serde_json::json!({});
             }
@@ -229,7 +229,7 @@ impl Harness {
         }
     }
 
-    /// The writes that keys would plan to which nothing is going to bring the runner back. Those keys are then woken.
+    /// The writes that are due for keys that no wake, timer or retry would reconcile. Those keys are then woken.
     pub fn plans_without_a_wake(&mut self) -> Vec<(&'static str, String)> {
         let cluster = Cluster::from(self.store.snapshot());
         let mut plans = Vec::new();

@@ -1,4 +1,4 @@
-//! Batches, with controllers that exist only here.
+//! Tests batches of reconciles, with controllers that are defined here.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, Ordering};

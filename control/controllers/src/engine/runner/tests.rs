@@ -30,8 +30,9 @@ spec:
   template: {metadata: {labels: {app: web}}, spec: {containers: [{name: c, image: v1}]}}
 ";
 
-/// Runs every pod at once, and ends those that are deleted.
-async fn make_believe_node(store: Store, executor: Arc<FakeExecutor>) {
+/// Acts as a kubelet: it reports every pod as running at once, and removes those that are
+/// terminating.
+async fn fake_kubelet(store: Store, executor: Arc<FakeExecutor>) {
     let mut revisions = store.revisions();
     let epoch = store.leadership().borrow().expect("a memory store leads");
     loop {
@@ -90,7 +91,7 @@ fn settled(snapshot: &Snapshot) -> bool {
 }
 
 #[tokio::test]
-async fn a_deployment_lives_rolls_and_goes_with_its_namespace() {
+async fn a_deployment_starts_rolls_out_and_is_deleted_with_its_namespace() {
     let (store, executor) = cluster(&[OBJECTS]).await;
     let epoch = store.leadership().borrow().unwrap();
     let settings = Settings {
@@ -99,7 +100,7 @@ async fn a_deployment_lives_rolls_and_goes_with_its_namespace() {
     };
     let controllers =
         caravel_host::spawn(super::run(store.clone(), executor.clone(), settings, epoch));
-    let node = caravel_host::spawn(make_believe_node(store.clone(), executor.clone()));
+    let node = caravel_host::spawn(fake_kubelet(store.clone(), executor.clone()));
 
     eventually(&store, "three pods run", |snapshot| {
         images(snapshot) == ["v1", "v1", "v1"] && settled(snapshot)
@@ -189,7 +190,7 @@ async fn a_deployment_lives_rolls_and_goes_with_its_namespace() {
 }
 
 #[tokio::test]
-async fn a_refused_pod_is_told_of_and_tried_again() {
+async fn a_refused_pod_is_reported_and_retried() {
     let (store, executor) = cluster(&[OBJECTS]).await;
     *executor.refuse.lock() = Some((
         "create pod".to_owned(),
