@@ -1,4 +1,5 @@
-//! Controllers of what keeps pods running, and what they share.
+//! The controllers of Deployments, ReplicaSets, ReplicationControllers, DaemonSets and
+//! StatefulSets, and their shared code.
 
 pub mod adoption;
 pub mod backoff;

@@ -1,7 +1,7 @@
-//! Adoption and release: a workload takes the objects that its selector matches and nobody controls, and releases those that it no
-//! longer matches.
+//! Adoption and release: a workload adopts the objects that its selector matches and that have no controller, and
+//! releases those that it no longer matches.
 //!
-//! Follows `pkg/controller/controller_ref_manager.go`. Never touches what another controller owns.
+//! Follows `pkg/controller/controller_ref_manager.go`. It never changes an object that has another controller.
 
 use std::sync::Arc;
 
@@ -17,10 +17,11 @@ use crate::query::outline::{Outline, Outlined, outlines};
 use crate::query::ownership::OwnerId;
 use crate::query::selectors::{Selects, selecting};
 
-/// What an owner has, and what must first be done about the rest.
+/// The objects that an owner controls and selects, and the adoptions and releases that are due.
 pub struct Claimed<K> {
     pub mine: Vec<Outline<K>>,
-    /// Adoptions and releases. The plan is these alone when there are any; the next reconcile sees their result.
+    /// Adoptions and releases. If there are any, the plan consists of only these, and the next reconcile sees their
+    /// result.
     pub actions: Vec<Action>,
 }
 
@@ -45,7 +46,8 @@ pub fn controller_reference<O: Kind>(owner: &O) -> OwnerReference {
     }
 }
 
-/// The wake of an owner kind `O` on a kind that it controls: the object's controller, or those who may adopt it.
+/// A wake for owners of kind `O`. Returns the changed object's controller, or the owners that may adopt it if it has
+/// none.
 pub fn controller_or_adopters<O: Selects>(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut owners = its_controller::<O>(changed);
     if !changed.deleted && changed.meta().controller().is_none() {
@@ -86,7 +88,8 @@ pub fn candidate_entries<'a, K: Kind>(
     entries
 }
 
-/// `adoptable` says which of the ownerless ones may be taken.
+/// Sorts `candidates` into those that `owner` keeps, adopts and releases. An orphan is adopted only if it is
+/// `adoptable`.
 pub fn claim<K: Outlined, O: Kind>(
     candidates: impl IntoIterator<Item = Outline<K>>,
     owner: &O,
@@ -96,7 +99,7 @@ pub fn claim<K: Outlined, O: Kind>(
     claim_held(candidates, owner, selector, adoptable, None)
 }
 
-/// As [`claim`], for an owner whose objects carry a finalizer: they get it and lose it with the owner.
+/// As [`claim`], but adoption also adds `finalizer` to an object, and release removes it.
 pub fn claim_held<K: Outlined, O: Kind>(
     candidates: impl IntoIterator<Item = Outline<K>>,
     owner: &O,
@@ -105,7 +108,7 @@ pub fn claim_held<K: Outlined, O: Kind>(
     finalizer: Option<&'static str>,
 ) -> Claimed<K> {
     let uid = owner.metadata().uid();
-    let owner_lives = owner.metadata().deletion_timestamp.is_none();
+    let owner_is_active = owner.metadata().deletion_timestamp.is_none();
     let mut claimed = Claimed {
         mine: Vec::new(),
         actions: Vec::new(),
@@ -120,7 +123,7 @@ pub fn claim_held<K: Outlined, O: Kind>(
         match controller_of(metadata) {
             Some(controller) if controller.uid != uid => {}
             Some(_) if matches => claimed.mine.push(object),
-            Some(_) if owner_lives => {
+            Some(_) if owner_is_active => {
                 let uid = uid.to_owned();
                 claimed.actions.push(object.update(move |released| {
                     let metadata = released.metadata_mut();
@@ -133,7 +136,7 @@ pub fn claim_held<K: Outlined, O: Kind>(
                 }));
             }
             None if matches
-                && owner_lives
+                && owner_is_active
                 && metadata.deletion_timestamp.is_none()
                 && adoptable(&object) =>
             {

@@ -17,7 +17,7 @@ pub struct Backoff {
     longest_seconds: i64,
 }
 
-/// As long as `CrashLoopBackOff`.
+/// The limit is the same as that of `CrashLoopBackOff`.
 pub const REPLICAS: Backoff = Backoff {
     longest_seconds: 300,
 };
@@ -31,7 +31,8 @@ impl Backoff {
         time::after(now, -2 * self.longest_seconds)
     }
 
-    /// The attempts that the next plan starts with. Those in the future are from before the clock was set back.
+    /// The recent attempts, which the next plan carries over. An attempt in the future is dropped: the clock was set
+    /// back since.
     pub fn recall(self, context: &ReconcileContext<'_>) -> BTreeMap<String, Attempts> {
         let mut tried = context.last.tried.clone();
         tried
@@ -39,7 +40,8 @@ impl Backoff {
         tried
     }
 
-    /// Counts a replacement under `key` if one is due, and otherwise schedules the next reconcile.
+    /// Returns whether a pod may be replaced now. If so, counts the attempt under `key`. Otherwise, requeues at the end
+    /// of the back-off.
     pub fn try_replace(self, plan: &mut Plan, key: &str, now: Timestamp) -> bool {
         let mut times = 1;
         if let Some(tried) = plan.tried.get(key).copied() {
@@ -80,7 +82,8 @@ mod tests {
 
     #[tokio::test]
     async fn only_the_replacement_of_a_failed_replacement_waits() {
-        // Of two replicas, one is missing and one has failed. The fifth replacement and that pod are so many seconds old.
+        // Of two replicas, one is missing and one has failed. `replaced` and `age` are the seconds since the fifth
+        // replacement and since that pod's creation.
         for (story, replaced, age, metadata, created) in [
             ("failed again", 10, 10, "", 1),
             ("waited for long enough", 16, 16, "", 2),

@@ -1,7 +1,7 @@
 //! Keeps a pod of a DaemonSet on each node that should have one.
 //!
-//! Follows `pkg/controller/daemon`: the pods are pinned by node affinity and placed by the scheduler; templates are rolled out
-//! node by node, and remembered as ControllerRevisions.
+//! Follows `pkg/controller/daemon`. Each pod is pinned to its node by node affinity, and bound by the scheduler.
+//! Templates are rolled out node by node, and recorded as ControllerRevisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -44,10 +44,10 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IDENTITY: &str = "daemonset-controller";
-/// Pods created or deleted by one plan.
+/// The maximum number of pods that one plan creates, and that it deletes.
 const BURST: usize = 250;
 
-/// All of them, when a node comes or goes or is another one to those who place pods.
+/// Wakes every DaemonSet when a node is added or removed, or its labels or taints change.
 fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
     let place = |entry: &Arc<caravel_store::Entry>| {
         let node = entry.decode::<Node>().ok()?;
@@ -62,18 +62,18 @@ fn all_sets(changed: &Changed<'_>) -> Vec<ObjectName> {
     sets.map(|set| name_of(&*set)).collect()
 }
 
-/// A node, whether the set's pods should be there, and those that are.
+/// A node, whether it should run a pod of the DaemonSet, and the pods that it has.
 pub struct NodePods<'a> {
     pub node: String,
     pub fitness: Fitness,
-    /// The oldest first.
+    /// Bound pods come first, and among them the oldest.
     pub pods: Vec<Member<'a>>,
 }
 
-/// A DaemonSet with its nodes, as one look finds them.
+/// A DaemonSet with its nodes and pods, as one reconcile sees them.
 pub struct Daemon<'a> {
     pub set: &'a DaemonSet,
-    /// By which pods of the present template are known.
+    /// The `controller-revision-hash` of pods that have the current template.
     pub hash: String,
     pub places: Vec<NodePods<'a>>,
     pub now: jiff::Timestamp,
@@ -154,13 +154,13 @@ fn reconcile(
         places,
         now: context.now,
     };
-    let mut moves = manage::decide(&daemon, &mut plan);
-    moves.delete.extend(strays);
-    // One thing at a time: pods that come and go are awaited before others are replaced.
-    if moves.is_empty() && is_rolling(&set) {
-        moves = rollout::decide(&daemon);
+    let mut changes = manage::decide(&daemon, &mut plan);
+    changes.delete.extend(strays);
+    // A rollout continues only when no pod has to be created or deleted for another reason.
+    if changes.is_empty() && is_rolling(&set) {
+        changes = rollout::decide(&daemon);
     }
-    carry_out(&daemon, moves, &mut plan);
+    add_pod_actions(&daemon, changes, &mut plan);
     plan.isolate(expired(&daemon, &revisions, &mine));
     requeue_when_available(&daemon, &mut plan);
     let status = status(&daemon);
@@ -181,7 +181,8 @@ fn with_status(set: &DaemonSet, status: DaemonSetStatus) -> Action {
     Action::update_status(&set)
 }
 
-/// Every node with the set's pods there; and pods that wait for a node that is gone, which nobody else would remove.
+/// Groups the set's pods by node. Also returns the unscheduled pods whose node no longer exists, which nothing else
+/// would delete.
 fn places<'a>(
     cluster: &Cluster,
     set: &DaemonSet,
@@ -189,7 +190,7 @@ fn places<'a>(
 ) -> (Vec<NodePods<'a>>, Vec<Member<'a>>) {
     let rules = nodes::Rules::of(set);
     let mut by_node: BTreeMap<String, Vec<Member<'a>>> = BTreeMap::new();
-    // One that has ended and is deleted is only waited for by its finalizers.
+    // A terminated pod that is being deleted only waits for its finalizers, and is ignored.
     let is_over = |pod: &Member<'_>| pod.summary.is_terminal && pod.is_terminating();
     for pod in mine.iter().filter(|pod| !is_over(pod)) {
         let pinned = || target(&*pod.decode()?).map(str::to_owned);
@@ -203,7 +204,7 @@ fn places<'a>(
         let mut pods = by_node.remove(name.as_str()).unwrap_or_default();
         pods.sort_by_cached_key(|pod| {
             let created = pod.entry.meta.created;
-            // Of two pods from the same second, the one that serves stays.
+            // Of two pods that were created in the same second, the ready one is kept.
             let tie = (!pod.summary.is_ready, pod.entry.meta.name.clone());
             (pod.node().is_none(), created, tie)
         });
@@ -218,7 +219,7 @@ fn places<'a>(
     (places, strays.collect())
 }
 
-fn carry_out(daemon: &Daemon<'_>, moves: PodChanges<'_>, plan: &mut Plan) {
+fn add_pod_actions(daemon: &Daemon<'_>, changes: PodChanges<'_>, plan: &mut Plan) {
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(daemon.set),
         done: (done.0, done.1.to_owned()),
@@ -233,25 +234,25 @@ fn carry_out(daemon: &Daemon<'_>, moves: PodChanges<'_>, plan: &mut Plan) {
         ("FailedDelete", "Error deleting: {error}"),
     );
     let shared = Arc::new((daemon.set.clone(), daemon.hash.clone(), created));
-    let create = moves.create.into_iter().take(BURST).map(|node| {
+    let create = changes.create.into_iter().take(BURST).map(|node| {
         let shared = shared.clone();
         Action::create_later(move || {
             let (set, hash, note) = &*shared;
             Action::create(&nodes::pod(set, hash, &node)).noted(note.clone())
         })
     });
-    let delete = moves
+    let delete = changes
         .delete
         .into_iter()
         .take(BURST)
         .filter_map(Member::decode);
     let delete = delete.map(|pod| Action::delete(&*pod).noted(deleted.clone()));
-    // A quota may have room only once the misplaced pods are gone.
+    // Delete first: a quota may admit the new pods only once the misplaced ones are gone.
     plan.isolate(delete);
     plan.isolate(create);
 }
 
-/// Old revisions that no pod has any more.
+/// Deletes the revisions beyond the history limit that no pod uses.
 fn expired(daemon: &Daemon<'_>, revisions: &Revisions, mine: &[Member<'_>]) -> Vec<Action> {
     let hash =
         |labels: &Option<BTreeMap<String, String>>| labels.as_ref()?.get(revision::HASH).cloned();
@@ -312,7 +313,7 @@ fn status(daemon: &Daemon<'_>) -> DaemonSetStatus {
     status
 }
 
-fn tell(daemon: &Daemon<'_>, warning: bool, reason: &str, message: String) -> Action {
+fn event(daemon: &Daemon<'_>, warning: bool, reason: &str, message: String) -> Action {
     Action::Emit(EventRecord {
         warning,
         ..EventRecord::normal(reference(daemon.set), IDENTITY, reason, message)

@@ -1,4 +1,4 @@
-//! A workload's pod as its metadata and its summary. It is decoded only when the workload acts on it.
+//! A workload's pod, represented by its metadata and its summary. It is decoded only when the workload acts on it.
 
 use std::sync::Arc;
 
@@ -18,7 +18,8 @@ pub struct Member<'a> {
 }
 
 impl<'a> Member<'a> {
-    /// The decodable pods that `owner` keeps, and those that it might adopt or release, in key order.
+    /// Returns the pods that `owner` keeps, and those that it might adopt or release, each in key order. Undecodable
+    /// pods are skipped.
     pub fn all(
         cluster: &'a Cluster,
         owner: OwnerId<'a>,

@@ -1,3 +1,3 @@
-//! What a pod's status says.
+//! Helpers that read a pod's status.
 
 pub use caravel_pod::status::*;

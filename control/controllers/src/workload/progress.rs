@@ -1,4 +1,4 @@
-//! How far a rollout is: a Deployment's status and its conditions Available, Progressing and ReplicaFailure.
+//! Computes a Deployment's status and its conditions Available, Progressing and ReplicaFailure.
 //!
 //! Follows `pkg/controller/deployment/progress.go` and `sync.go`, in reasons and messages.
 
@@ -56,7 +56,7 @@ fn remove(status: &mut DeploymentStatus, kind: &str) {
         .filter(|conditions| !conditions.is_empty());
 }
 
-/// Sets a condition; nothing changes while status and reason stay.
+/// Sets a condition, unless the existing one has the same status and reason.
 pub fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
     let kind = condition.type_.clone().unwrap_or_default();
     if let Some(old) = find(status, &kind) {
@@ -71,7 +71,7 @@ pub fn set(status: &mut DeploymentStatus, mut condition: DeploymentCondition) {
     status.conditions.get_or_insert_default().push(condition);
 }
 
-/// Notes pause and resumption as a condition. Says whether that changed anything.
+/// Records a pause or a resumption in the Progressing condition. Returns whether the condition changed.
 pub fn pause(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> bool {
     let reason =
         find(&rollout.status, "Progressing").and_then(|condition| condition.reason.as_deref());
@@ -97,7 +97,8 @@ fn counted(count: i32) -> Option<i32> {
     Some(count).filter(|count| *count != 0)
 }
 
-/// The status by the sets' statuses, with the conditions decided so far.
+/// Computes the status from those of the ReplicaSets. It keeps the conditions that were set so far, and updates
+/// Available.
 fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> DeploymentStatus {
     let sum = |of: &dyn Fn(&k8s_openapi::api::apps::v1::ReplicaSet) -> i32| {
         rollout.sets.iter().map(|set| of(&set.object)).sum::<i32>()
@@ -149,7 +150,7 @@ fn calculate(rollout: &Rollout<'_>, context: &ReconcileContext<'_>) -> Deploymen
     status
 }
 
-/// Does the status say that the rollout of the present generation is over?
+/// Whether the status shows that the rollout of the current generation is complete.
 pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
     let wanted = counted(scaling::wanted(deployment));
     (
@@ -160,6 +161,7 @@ pub fn is_complete(deployment: &Deployment, status: &DeploymentStatus) -> bool {
         && status.observed_generation >= deployment.metadata.generation
 }
 
+/// Whether the rollout has made progress between two statuses.
 fn advanced(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
     let number = |field: Option<i32>| field.unwrap_or(0);
     let outdated =
@@ -170,7 +172,7 @@ fn advanced(old: &DeploymentStatus, new: &DeploymentStatus) -> bool {
         || new.available_replicas > old.available_replicas
 }
 
-/// When the rollout has taken too long, unless it moves.
+/// When the rollout exceeds its progress deadline, unless it makes progress before.
 fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timestamp> {
     let seconds = deployment
         .spec
@@ -182,13 +184,13 @@ fn deadline(deployment: &Deployment, status: &DeploymentStatus) -> Option<Timest
     Some(time::after(since, i64::from(seconds)))
 }
 
-/// Writes the status where it differs (upstream's `syncDeploymentStatus`).
+/// Recomputes the status, and plans an update if it has changed (upstream's `syncDeploymentStatus`).
 pub fn plain(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>) -> Plan {
     rollout.status = calculate(rollout, context);
     write(rollout)
 }
 
-/// Writes `rollout.status` where it differs from the Deployment's.
+/// Plans an update if `rollout.status` differs from the stored status.
 pub fn write(rollout: &Rollout<'_>) -> Plan {
     if rollout.deployment.status.as_ref() == Some(&rollout.status) {
         return Plan::nothing();
@@ -219,7 +221,7 @@ pub fn note_found_set(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>)
     }
 }
 
-/// Says why a Recreate rollout has not begun, which also starts its deadline.
+/// Reports that a Recreate rollout waits for a pod on an unreachable node. This also starts the progress deadline.
 pub fn note_unreachable(rollout: &mut Rollout<'_>, pod: &Meta, context: &ReconcileContext<'_>) {
     let current = find(&rollout.status, "Progressing");
     if current.is_some_and(|current| current.reason.as_deref() == Some(TIMED_OUT)) {
@@ -242,7 +244,7 @@ pub fn note_unreachable(rollout: &mut Rollout<'_>, pod: &Meta, context: &Reconci
     );
 }
 
-/// The status at the end of a step of a rollout (upstream's `syncRolloutStatus`).
+/// Updates the status and its conditions after a step of a rollout (upstream's `syncRolloutStatus`).
 pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan: &mut Plan) {
     let deployment = rollout.deployment;
     let old = deployment.status.clone().unwrap_or_default();
@@ -304,7 +306,7 @@ pub fn conclude(rollout: &mut Rollout<'_>, context: &ReconcileContext<'_>, plan:
     plan.actions.extend(write(rollout).actions);
 }
 
-/// What the new set, or else any other, cannot create.
+/// The ReplicaFailure condition of the new ReplicaSet, or else of any other.
 fn failure(rollout: &Rollout<'_>) -> Option<DeploymentCondition> {
     let sets = rollout
         .new_set()

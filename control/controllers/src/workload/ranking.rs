@@ -1,8 +1,9 @@
-//! Which pods go first when there are too many.
+//! Ranks pods for deletion in a scale-down.
 //!
-//! Follows `ActivePodsWithRanks` in `pkg/controller/controller_utils.go`: unassigned, pending, not ready, cheap,
-//! doubled up on a node, ready or created lately (on a logarithmic scale), often restarted. Unlike upstream, idle pods
-//! go before busy ones of the same cost.
+//! Follows `ActivePodsWithRanks` in `pkg/controller/controller_utils.go`. In order of precedence, a pod is deleted
+//! earlier if it is unscheduled, is pending, is not ready, has a lower deletion cost, shares its node with more related
+//! pods, became ready more recently, has restarted more often, or is newer. Times are compared on a logarithmic scale.
+//! Unlike upstream, idle pods are deleted before busy ones with the same deletion cost.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -98,7 +99,7 @@ fn key(pod: &Pod, activity: Activity, on_its_node: usize, now: Timestamp) -> Key
     )
 }
 
-/// log2 of the seconds since: pods of about the same age are alike.
+/// The binary logarithm of the seconds from `since` to `now`, so that pods of a similar age rank equally.
 fn magnitude(since: Timestamp, now: Timestamp) -> u32 {
     u64::try_from(now.as_second() - since.as_second())
         .ok()
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn the_least_useful_pod_goes_first() {
+    fn the_least_useful_pod_is_deleted_first() {
         let pods = [
             pod("old", "n1", "Running", 1000, 0, 0),
             pod("recent", "n1", "Running", 99_000, 0, 0),

@@ -1,4 +1,4 @@
-//! Keeps a ReplicaSet's pods at the number it asks for. Never touches a pod that it does not own.
+//! Keeps a ReplicaSet's number of pods at `spec.replicas`. It never changes a pod that another controller owns.
 //!
 //! Follows `pkg/controller/replicaset/replica_set.go`: adoption and release, at most 500 pods at a time, slow start,
 //! deletion by rank, the condition ReplicaFailure.
@@ -67,8 +67,8 @@ fn reconcile(
     })
 }
 
-/// Keeps the pods of `owner` as `set` asks; the two are one, or say the same. `write` tells how a status is written, if it
-/// is another one.
+/// Reconciles the pods of `owner`. `set` is the owner itself, or the ReplicaSet that is equivalent to a
+/// ReplicationController. `write` returns the action that stores a status, or `None` if the status is unchanged.
 pub fn keep<O: Kind>(
     cluster: &Cluster,
     owner: &O,
@@ -121,7 +121,7 @@ fn scale<O: Kind>(
         done: ("SuccessfulCreate", "Created pod: {name}".to_owned()),
         failed: ("FailedCreate", "Error creating: {error}".to_owned()),
     };
-    // A namespace on its way out refuses every pod.
+    // A terminating namespace refuses every new pod.
     let room = if is_active(cluster, set.metadata.namespace()) {
         wanted
             .saturating_sub(stranded(cluster, set, mine))
@@ -161,7 +161,8 @@ fn named_node(set: &ReplicaSet) -> Option<&str> {
         .as_deref()
 }
 
-/// The terminating pods on an unreachable node that the template names. Replacements would be evicted from it too, and pile up.
+/// Counts the terminating pods on the template's `nodeName`, if that node is unreachable. They are not replaced,
+/// because the replacements would be evicted from it too, and pile up.
 fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
     let node = named_node(set);
     if !node.is_some_and(|node| is_unreachable(cluster, node)) {
@@ -172,7 +173,8 @@ fn stranded(cluster: &Cluster, set: &ReplicaSet, mine: &[Member<'_>]) -> usize {
         .count()
 }
 
-/// How many pods are not replaced yet, because they were created since the last replacement and have already terminated.
+/// Counts the pods whose replacement waits for the back-off: those that were created since the last replacement and
+/// have already terminated.
 fn backing_off(mine: &[Member<'_>], context: &ReconcileContext<'_>, plan: &mut Plan) -> usize {
     const KEY: &str = "pods";
     let horizon = backoff::REPLICAS.horizon(context.now);
@@ -256,7 +258,8 @@ fn status(
     new
 }
 
-/// The condition ReplicaFailure, as the last plan's refusals have it; kept as it is while the reason stays.
+/// Sets or removes the condition ReplicaFailure according to the last plan's refusals. It is left unchanged while its
+/// reason stays the same.
 fn failure(
     old: &ReplicaSetStatus,
     creating: bool,

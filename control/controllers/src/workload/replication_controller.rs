@@ -1,6 +1,7 @@
-//! Keeps a ReplicationController's pods at the number it asks for, as a ReplicaSet's are.
+//! Keeps a ReplicationController's number of pods at `spec.replicas`.
 //!
-//! Follows `pkg/controller/replication`, which does so too.
+//! As in `pkg/controller/replication`, the object is converted to a ReplicaSet and reconciled by
+//! that controller's code.
 
 use caravel_api::ObjectName;
 use caravel_store::Undecodable;
@@ -52,7 +53,7 @@ fn reconcile(
     })
 }
 
-/// The ReplicaSet that asks for the same.
+/// Converts a ReplicationController to the equivalent ReplicaSet.
 fn as_set(controller: &ReplicationController) -> ReplicaSet {
     let spec = controller.spec.clone().unwrap_or_default();
     let status = controller.status.clone().unwrap_or_default();
@@ -112,7 +113,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn pods_are_made_and_adopted() {
+    async fn pods_are_created_and_adopted() {
         let controller = "
 {apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}
 ---

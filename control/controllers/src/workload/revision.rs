@@ -1,7 +1,7 @@
-//! What a workload's template was: ControllerRevisions, by which DaemonSets and StatefulSets roll out and back.
+//! Keeps the history of a DaemonSet's or StatefulSet's pod template as ControllerRevisions, for rollouts and rollbacks.
 //!
-//! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds a patch that restores the template,
-//! as `kubectl rollout undo` sends it. Templates are compared; a hash is only ever a name.
+//! Follows `pkg/controller/history` and `pkg/controller/daemon/update.go`. A revision holds the patch that `kubectl
+//! rollout undo` sends to restore the template. Revisions are matched by comparing templates; the hash only names them.
 
 use caravel_api::{Kind, ObjectMetaExt, Selector};
 use k8s_openapi::api::apps::v1::ControllerRevision;
@@ -16,40 +16,40 @@ use crate::names;
 use crate::query::outline::Outline;
 use crate::workload::{adoption, history};
 
-/// The label by which a pod tells its revision.
+/// The pod label that identifies the pod's revision.
 pub const HASH: &str = "controller-revision-hash";
 
 /// A workload's revisions.
 pub struct Revisions {
-    /// The one that holds the present template.
+    /// The revision of the workload's current template.
     pub current: Outline<ControllerRevision>,
     /// All others, oldest first.
     pub old: Vec<Outline<ControllerRevision>>,
 }
 
-/// What must be done before the rest can be decided.
+/// The result of [`sync`].
 pub enum SetChange {
-    /// These writes; then look again.
+    /// These writes must be applied first. The next reconcile continues.
     First(Vec<Action>),
-    /// The name of the new revision is taken by another one: count a collision in the workload's status.
+    /// Another revision has the new one's name. The caller must increment `collisionCount` in the workload's status.
     Collision,
-    /// The present template has its revision, the newest of all.
+    /// The current template has a revision, and that has the highest number.
     Ready(Revisions),
 }
 
-/// What a workload is to have a revision of.
+/// Describes the revision that a workload should have.
 pub struct RevisionSpec<'a> {
     pub selector: &'a Selector,
     pub template: &'a PodTemplateSpec,
-    /// As the workload's status counts them.
+    /// The workload's `status.collisionCount`.
     pub collisions: Option<i32>,
-    /// The label of a revision that holds its hash; each kind of workload has its own.
+    /// The revision's label that holds its hash. Each kind of workload uses a different one.
     pub label: &'static str,
-    /// The longest name of a revision. A StatefulSet's pods have that name in a label.
+    /// The maximum length of a revision's name. A StatefulSet's pods have that name as a label value.
     pub max_name: usize,
 }
 
-/// Finds the revisions of `owner`, and makes, renumbers or adopts them where that is due.
+/// Finds the revisions of `owner`, and creates, renumbers or adopts them as needed.
 pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) -> SetChange {
     let metadata = owner.metadata();
     let namespace = metadata.namespace();
@@ -60,12 +60,12 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
     }
     let mut all = claimed.mine;
     all.sort_by_key(|revision| (number(revision), revision.metadata.name.clone()));
-    // Should several hold it, the newest is the one.
+    // If several revisions have the template, the newest is used.
     let patch = patch(wanted.template);
     let current = all
         .iter()
         .rposition(|revision| revision.whole().data.0 == patch);
-    // Another version may have encoded the same template differently.
+    // Another release may have encoded the same template differently.
     let is_equivalent = |revision: &Outline<ControllerRevision>| {
         template(&revision.whole()).as_ref() == Some(wanted.template)
     };
@@ -136,7 +136,7 @@ fn name(owner: &str, hash: &str, max: usize) -> String {
     format!("{base}-{hash}")
 }
 
-/// Deletes the oldest revisions beyond `limit`, but none that `is_live`: that a pod still has.
+/// Deletes the oldest revisions beyond `limit`, except those for which `is_live` holds because a pod still uses them.
 pub fn expire(
     old: &[Outline<ControllerRevision>],
     limit: Option<i32>,

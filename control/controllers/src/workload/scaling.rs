@@ -1,4 +1,4 @@
-//! How many pods each of a Deployment's sets should have: the arithmetic of rolling updates.
+//! Computes the replicas of each of a Deployment's ReplicaSets, during a rolling update and after scaling.
 //!
 //! Follows `pkg/controller/deployment/{rolling,recreate,sync}.go` and `util/deployment_util.go`.
 
@@ -39,7 +39,7 @@ fn staying_available(set: &ReplicaSet) -> i32 {
     }
 }
 
-/// Pods that the set has, as it last said.
+/// The set's `status.replicas`.
 pub fn actual(set: &ReplicaSet) -> i32 {
     set.status.as_ref().map_or(0, |status| status.replicas)
 }
@@ -54,7 +54,7 @@ pub fn is_rolling(deployment: &Deployment) -> bool {
         == "RollingUpdate"
 }
 
-/// So many pods of `total`; a quarter where nothing is said.
+/// Resolves a number or a percentage of `total`. The default is 25%.
 pub fn resolve(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
     let percent = match value {
         Some(IntOrString::Int(number)) => return (*number).max(0),
@@ -70,7 +70,8 @@ pub fn resolve(value: Option<&IntOrString>, total: i32, round_up: bool) -> i32 {
     i32::try_from(number).unwrap_or(i32::MAX).max(0)
 }
 
-/// (maxSurge, maxUnavailable) in pods; never both zero.
+/// Returns `maxSurge` and `maxUnavailable` as numbers of pods, which are never both zero (upstream's
+/// `ResolveFenceposts`).
 pub fn fenceposts(deployment: &Deployment) -> (i32, i32) {
     let rolling = deployment
         .spec
@@ -124,12 +125,13 @@ pub fn new_set_replicas(deployment: &Deployment, total: i32, current: i32) -> i3
     }
 }
 
-/// One step of a rolling update: the new set up, or else old ones down. Says whether anything was scaled.
+/// Takes one step of a rolling update: scales the new set up, or else old sets down. Returns whether anything was
+/// scaled.
 pub fn roll(rollout: &mut Rollout<'_>) -> bool {
     scale_new(rollout) || scale_old_down(rollout)
 }
 
-/// The new set to what it may have; for Recreate all at once.
+/// Scales the new set as far as `maxSurge` allows, or to its full size for Recreate. Returns whether it was scaled.
 pub fn scale_new(rollout: &mut Rollout<'_>) -> bool {
     let total = rollout.total();
     let wanted = wanted(rollout.deployment);
@@ -160,7 +162,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     if most <= 0 {
         return false;
     }
-    // First what is unhealthy: it costs nothing.
+    // First remove unavailable replicas, which does not reduce availability.
     let mut down = 0;
     for at in &old {
         let set = &rollout.sets[*at].object;
@@ -174,7 +176,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
             down += by;
         }
     }
-    // Then what the rest can do without.
+    // Then remove available replicas, as far as `maxUnavailable` allows.
     let mut spare = rollout
         .sets
         .iter()
@@ -197,7 +199,7 @@ fn scale_old_down(rollout: &mut Rollout<'_>) -> bool {
     scaled
 }
 
-/// All old sets to nothing (Recreate, and after a rollout has ended).
+/// Scales all old sets to zero, for Recreate and after a completed rollout. Returns whether any was scaled.
 pub fn stop_old(rollout: &mut Rollout<'_>) -> bool {
     let mut scaled = false;
     for at in rollout.old_by_age() {
@@ -206,7 +208,8 @@ pub fn stop_old(rollout: &mut Rollout<'_>) -> bool {
     scaled
 }
 
-/// Follows a change of `spec.replicas`: the one active set gets all, several share in proportion.
+/// Applies a change of `spec.replicas`. A single active set gets all replicas; several are scaled in proportion to
+/// their sizes.
 pub fn scale(rollout: &mut Rollout<'_>) {
     let deployment = rollout.deployment;
     let wanted = wanted(deployment);
@@ -224,7 +227,8 @@ pub fn scale(rollout: &mut Rollout<'_>) {
         {
             rollout.scale(at, wanted);
         } else {
-            // Otherwise the Deployment would count as scaling for ever, even if the size is right.
+            // Update the set's annotations even if its size is right. Otherwise the Deployment would count as scaling
+            // for ever.
             rollout.rescale(at, wanted);
         }
         return;
@@ -278,6 +282,7 @@ pub fn scale(rollout: &mut Rollout<'_>) {
     }
 }
 
+/// Whether the set alone has all of the Deployment's replicas, and they are available (upstream's `IsSaturated`).
 fn is_saturated(deployment: &Deployment, set: &ReplicaSet) -> bool {
     let wanted = wanted(deployment);
     replicas(set) == wanted
@@ -286,6 +291,7 @@ fn is_saturated(deployment: &Deployment, set: &ReplicaSet) -> bool {
         && history::number(set, history::DESIRED) == Some(wanted)
 }
 
+/// The set's share of `to_add`, limited to what remains after `added` (upstream's `GetReplicaSetProportion`).
 fn proportion(set: &ReplicaSet, deployment: &Deployment, to_add: i32, added: i32) -> i32 {
     if replicas(set) == 0 || to_add == added {
         return 0;
@@ -298,6 +304,7 @@ fn proportion(set: &ReplicaSet, deployment: &Deployment, to_add: i32, added: i32
     }
 }
 
+/// The change in the set's size that keeps its share of the Deployment's maximum size.
 fn fraction(set: &ReplicaSet, deployment: &Deployment) -> i32 {
     let wanted = wanted(deployment);
     if wanted == 0 {

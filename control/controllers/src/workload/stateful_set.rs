@@ -51,10 +51,10 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IDENTITY: &str = "statefulset-controller";
-/// By which a revision tells its hash.
+/// The label of a ControllerRevision that holds its hash.
 const HASH: &str = "controller.kubernetes.io/hash";
 
-/// Sets by the names of their claims, without the ordinal.
+/// Indexes StatefulSets by the names of their claims without the ordinal: `<template>-<set>`.
 static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
     let name = set.metadata.name();
     let templates = set.spec.volume_claim_templates.iter().flatten();
@@ -64,7 +64,7 @@ static BY_CLAIM_PREFIX: Index<StatefulSet> = Index::new(|set| {
         .collect()
 });
 
-/// The sets that a claim was made for: only its name tells.
+/// Wakes the sets that a claim may belong to. A claim need not have an owner, so they are found by its name.
 fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let prefix = meta.name.rsplit_once('-').map_or("", |(prefix, _)| prefix);
@@ -74,16 +74,16 @@ fn its_set(changed: &Changed<'_>) -> Vec<ObjectName> {
     sets.map(|set| set.key.object()).collect()
 }
 
-/// A StatefulSet and its pods, as one look finds them.
+/// A StatefulSet and its pods, as one reconcile sees them.
 struct Stateful<'a> {
     cluster: &'a Cluster,
     set: &'a StatefulSet,
     /// The same set, for deferred actions.
     shared: Arc<StatefulSet>,
     spec: &'a StatefulSetSpec,
-    /// What pods below the partition are made from.
+    /// The revision in `status.currentRevision`, from which pods below the partition are created.
     current: Outline<ControllerRevision>,
-    /// What the template says now.
+    /// The revision of `spec.template`.
     update: Outline<ControllerRevision>,
     pods: BTreeMap<i64, Outline<Pod>>,
     /// The highest ordinal in range whose pod has the current revision and is not terminating.
@@ -92,19 +92,20 @@ struct Stateful<'a> {
 }
 
 impl Stateful<'_> {
-    /// The numbers that are to have a pod.
+    /// The ordinals that should have a pod.
     fn range(&self) -> Range<i64> {
         let start = self.spec.ordinals.as_ref();
         let start = i64::from(start.and_then(|ordinals| ordinals.start).unwrap_or(0));
         start..start + i64::from(self.spec.replicas.unwrap_or(1).max(0))
     }
 
-    /// One pod after the other, each when the one before is available?
+    /// Whether the pod management policy is `OrderedReady`, under which each pod waits until the previous one is
+    /// available.
     fn is_ordered(&self) -> bool {
         self.spec.pod_management_policy.as_deref() != Some("Parallel")
     }
 
-    /// `None`: pods are only replaced when somebody deletes them.
+    /// The parameters of the rolling update, or `None` for the strategy `OnDelete`.
     fn rolling(&self) -> Option<RollingUpdateStatefulSetStrategy> {
         let strategy = self.spec.update_strategy.clone().unwrap_or_default();
         let rolls = strategy.type_.as_deref() != Some("OnDelete");
@@ -117,17 +118,17 @@ impl Stateful<'_> {
             && pods::available_at(pod, seconds).is_some_and(|at| at <= self.now)
     }
 
-    /// Does it serve, and go on to?
-    fn is_well(&self, pod: &Pod) -> bool {
-        !is_going(pod) && self.is_available(pod)
+    /// Whether the pod is available and not terminating.
+    fn is_healthy(&self, pod: &Pod) -> bool {
+        !is_terminating(pod) && self.is_available(pod)
     }
 }
 
-fn is_going(pod: &Pod) -> bool {
+fn is_terminating(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_some()
 }
 
-/// The name of the revision that a pod was made from.
+/// The name of the revision that a pod was created from.
 fn revision_of(pod: &Pod) -> &str {
     let labels = pod.metadata.labels.as_ref();
     labels
@@ -135,7 +136,7 @@ fn revision_of(pod: &Pod) -> &str {
         .map_or("", String::as_str)
 }
 
-fn is_of(pod: &Pod, revision: &ControllerRevision) -> bool {
+fn has_revision(pod: &Pod, revision: &ControllerRevision) -> bool {
     revision.metadata.name.as_deref() == Some(revision_of(pod))
 }
 
@@ -158,7 +159,8 @@ fn reconcile(
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
-    let ends = set.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
+    let is_deleting =
+        set.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
     let before = set.status.clone().unwrap_or_default();
     let wanted = RevisionSpec {
         selector: &selector,
@@ -173,7 +175,7 @@ fn reconcile(
     } = match revision::sync(cluster, &*set, &wanted) {
         SetChange::Ready(revisions) => revisions,
         // The revisions may be deleted before the pods. The status needs only their names.
-        _ if ends => Revisions {
+        _ if is_deleting => Revisions {
             current: placeholder(before.update_revision.clone()),
             old: vec![placeholder(before.current_revision.clone())],
         },
@@ -208,15 +210,15 @@ fn reconcile(
     stateful.highest_current = stateful
         .pods
         .range(stateful.range())
-        .rfind(|(_, pod)| !is_going(pod) && is_of(pod, &stateful.current))
+        .rfind(|(_, pod)| !is_terminating(pod) && has_revision(pod, &stateful.current))
         .map(|(ordinal, _)| *ordinal);
     let mut plan = Plan::nothing();
     plan.tried = backoff::REPLICAS.recall(context);
-    if !ends {
+    if !is_deleting {
         plan.isolate(adoption::claim(misnamed, &*set, &Selector::nothing(), |_| false).actions);
         plan.isolate(history(&stateful, &old));
     }
-    if !ends && manage::decide(&stateful, &mut plan)? {
+    if !is_deleting && manage::decide(&stateful, &mut plan)? {
         rollout::decide(&stateful, &mut plan);
     }
     let status = status::decide(&stateful, &mut plan);
@@ -235,11 +237,14 @@ fn placeholder(name: Option<String>) -> Outline<ControllerRevision> {
     revision.into()
 }
 
-/// Forgets the oldest revisions that neither the set nor a pod has, beyond what the set wants to remember.
+/// Deletes the oldest revisions that neither the set nor a pod uses, beyond `revisionHistoryLimit`.
 fn history(stateful: &Stateful<'_>, old: &[Outline<ControllerRevision>]) -> Vec<Action> {
     let is_live = |revision: &ControllerRevision| {
         revision.metadata.name == stateful.current.metadata.name
-            || stateful.pods.values().any(|pod| is_of(pod, revision))
+            || stateful
+                .pods
+                .values()
+                .any(|pod| has_revision(pod, revision))
     };
     let dead: Vec<_> = old.iter().filter(|old| !is_live(old)).cloned().collect();
     match stateful.spec.revision_history_limit {

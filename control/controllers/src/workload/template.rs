@@ -1,4 +1,4 @@
-//! A pod as the template of its workload describes it.
+//! Builds a pod from its workload's template.
 //!
 //! Follows `GetPodFromTemplate` of `pkg/controller/controller_utils.go`.
 
@@ -8,11 +8,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::workload::adoption;
 
-/// A new pod that `owner` controls, to be named after it.
+/// Builds a pod that `owner` controls, with the owner's name as `generateName`.
 pub fn pod<O: Kind>(owner: &O, template: &PodTemplateSpec) -> Pod {
     let metadata = owner.metadata();
     let name = metadata.name();
-    // A name that may not be followed by '-' is followed by nothing.
+    // Omit the dash if it would make the name invalid.
     let base = if names::dns_subdomain(&format!("{name}-a")).is_empty() {
         format!("{name}-")
     } else {

@@ -1,37 +1,38 @@
-//! One pod on each node that should have one, none elsewhere, and no failed ones.
+//! Decides which pods to create and delete so that each eligible node has one, no other node has any, and none has
+//! terminated.
 //!
 //! Follows `podsShouldBeOnNode` of `pkg/controller/daemon/daemon_controller.go`.
 
 use super::rollout::surges;
-use super::{Daemon, NodePods, PodChanges, tell};
+use super::{Daemon, NodePods, PodChanges, event};
 use crate::engine::action::Plan;
 use crate::workload::member::Member;
 use crate::workload::{backoff, pods};
 
 pub fn decide<'a>(daemon: &Daemon<'a>, plan: &mut Plan) -> PodChanges<'a> {
-    let mut moves = PodChanges::default();
+    let mut changes = PodChanges::default();
     for place in &daemon.places {
         if place.pods.is_empty() {
             if place.fitness.wanted {
-                moves.create.push(place.node.clone());
+                changes.create.push(place.node.clone());
             }
         } else if place.fitness.tolerated {
             let Remaining {
                 running,
                 is_backing_off,
-            } = clear(daemon, place, &mut moves, plan);
-            // Upstream creates one during the back-off too, so its failed pods pile up and take hours to go.
+            } = delete_terminated(daemon, place, &mut changes, plan);
+            // Upstream creates a pod during the back-off too, so its failed pods pile up and take hours to delete.
             if surges(daemon.set) && running.is_empty() && place.fitness.wanted && !is_backing_off {
-                moves.create.push(place.node.clone());
+                changes.create.push(place.node.clone());
             }
-            prune(daemon, running, &mut moves);
+            delete_duplicates(daemon, running, &mut changes);
         } else {
             let doomed = place.pods.iter();
             let doomed = doomed.filter(|pod| !pod.is_terminating());
-            moves.delete.extend(doomed.copied());
+            changes.delete.extend(doomed.copied());
         }
     }
-    moves
+    changes
 }
 
 struct Remaining<'a> {
@@ -40,11 +41,11 @@ struct Remaining<'a> {
     is_backing_off: bool,
 }
 
-/// Deletes a node's finished pods, the failed ones after a back-off.
-fn clear<'a>(
+/// Deletes a node's terminated pods, the failed ones after a back-off. Returns the pods that remain.
+fn delete_terminated<'a>(
     daemon: &Daemon<'_>,
     place: &NodePods<'a>,
-    moves: &mut PodChanges<'a>,
+    changes: &mut PodChanges<'a>,
     plan: &mut Plan,
 ) -> Remaining<'a> {
     let (mut running, mut is_backing_off) = (Vec::new(), false);
@@ -63,7 +64,7 @@ fn clear<'a>(
         );
         match pods::phase(&finished) {
             "Failed" => {
-                // A new template may be the remedy.
+                // A pod with an old template is replaced without back-off, since the new template may fix the failure.
                 if daemon.is_new(pod)
                     && !backoff::DAEMONS.try_replace(plan, &place.node, daemon.now)
                 {
@@ -71,13 +72,13 @@ fn clear<'a>(
                     continue;
                 }
                 let message = format!("Found failed {which}, will try to kill it");
-                plan.push(tell(daemon, true, "FailedDaemonPod", message));
-                moves.delete.push(*pod);
+                plan.push(event(daemon, true, "FailedDaemonPod", message));
+                changes.delete.push(*pod);
             }
             _ => {
                 let message = format!("Found succeeded {which}, will try to delete it");
-                plan.push(tell(daemon, false, "SucceededDaemonPod", message));
-                moves.delete.push(*pod);
+                plan.push(event(daemon, false, "SucceededDaemonPod", message));
+                changes.delete.push(*pod);
             }
         }
     }
@@ -87,20 +88,26 @@ fn clear<'a>(
     }
 }
 
-/// Of several pods on a node the oldest stays. With a surge, a new one may stand beside it until it is available.
-fn prune<'a>(daemon: &Daemon<'_>, mut running: Vec<Member<'a>>, moves: &mut PodChanges<'a>) {
+/// Keeps only the oldest of a node's pods. With `maxSurge`, an old and a new pod may coexist until the new one is
+/// available.
+fn delete_duplicates<'a>(
+    daemon: &Daemon<'_>,
+    mut running: Vec<Member<'a>>,
+    changes: &mut PodChanges<'a>,
+) {
     if !surges(daemon.set) {
-        moves.delete.extend(running.into_iter().skip(1));
+        changes.delete.extend(running.into_iter().skip(1));
         return;
     }
-    // Upstream goes by age alone, which deletes the serving pod if the leader's clock was set back between the two.
+    // Upstream sorts by age alone, which deletes the ready pod if the leader's clock was set back between the two
+    // creations.
     running.sort_by_key(|pod| !pod.summary.is_ready);
     let (new, old): (Vec<_>, Vec<_>) = running.into_iter().partition(|pod| daemon.is_new(pod));
     if let (Some(new), Some(old)) = (new.first(), old.first())
         && (!old.summary.is_ready || daemon.is_available(new))
     {
-        moves.delete.push(*old);
+        changes.delete.push(*old);
     }
     let surplus = new.into_iter().skip(1).chain(old.into_iter().skip(1));
-    moves.delete.extend(surplus);
+    changes.delete.extend(surplus);
 }

@@ -1,4 +1,4 @@
-//! Which nodes a DaemonSet's pods belong on, and how a pod is made for one.
+//! Decides which nodes should run a DaemonSet's pod, and builds the pod for a node.
 //!
 //! Follows `NodeShouldRunDaemonPod` of `pkg/controller/daemon` and `pkg/controller/daemon/util/daemonset_util.go`.
 
@@ -18,7 +18,7 @@ use crate::workload::{revision, template};
 const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 const NODE_NAME: &str = "metadata.name";
 
-/// Daemons stay where others would not: taint and effect.
+/// The taints that every DaemonSet pod tolerates, as key and effect.
 const TOLERATED: &[(&str, &str)] = &[
     ("node.kubernetes.io/not-ready", "NoExecute"),
     ("node.kubernetes.io/unreachable", "NoExecute"),
@@ -27,7 +27,7 @@ const TOLERATED: &[(&str, &str)] = &[
     ("node.kubernetes.io/pid-pressure", "NoSchedule"),
     ("node.kubernetes.io/unschedulable", "NoSchedule"),
 ];
-/// With the node's own network there is no waiting for another one.
+/// A pod with `hostNetwork` also tolerates this taint, since it does not need the pod network.
 const TOLERATED_ON_HOST: (&str, &str) = ("node.kubernetes.io/network-unavailable", "NoSchedule");
 
 /// Every node, reduced to its labels and taints: each DaemonSet reads them all, and whole Nodes would overflow the decode cache.
@@ -54,18 +54,19 @@ impl View for Placements {
     }
 }
 
-/// What a DaemonSet's template asks of nodes, worked out once.
+/// The node name, node selector, affinity and tolerations of a DaemonSet's template, parsed once for all nodes.
 pub struct Rules {
     node: Option<String>,
     rules: NodeRules,
     tolerations: Vec<Toleration>,
 }
 
+/// Whether a node should run a DaemonSet's pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fitness {
-    /// A pod belongs here.
+    /// The node should run a pod (upstream's `shouldRun`).
     pub wanted: bool,
-    /// One that is here may stay.
+    /// A pod that is already on the node may stay (upstream's `shouldContinueRunning`).
     pub tolerated: bool,
 }
 
@@ -108,6 +109,7 @@ impl Rules {
     }
 }
 
+/// Adds the tolerations that every DaemonSet pod gets.
 fn tolerate(spec: &mut PodSpec) {
     let on_host = (spec.host_network == Some(true)).then_some(TOLERATED_ON_HOST);
     let tolerations = spec.tolerations.get_or_insert_default();
@@ -118,7 +120,7 @@ fn tolerate(spec: &mut PodSpec) {
             effect: Some(effect.to_owned()),
             ..Toleration::default()
         };
-        // In place of one for some seconds.
+        // This replaces a toleration of the same taint, which may be limited by `tolerationSeconds`.
         let same = |other: &&mut Toleration| {
             (&other.key, &other.operator, &other.effect) == (&all.key, &all.operator, &all.effect)
         };
@@ -129,7 +131,7 @@ fn tolerate(spec: &mut PodSpec) {
     }
 }
 
-/// The node that a pod is on, or was made for.
+/// The node that a pod is bound to, or else the one that its node affinity pins it to.
 pub fn target(pod: &Pod) -> Option<&str> {
     let spec = pod.spec.as_ref()?;
     if let Some(node) = spec.node_name.as_deref().filter(|node| !node.is_empty()) {
@@ -145,7 +147,7 @@ pub fn target(pod: &Pod) -> Option<&str> {
     named.values.as_ref()?.first().map(String::as_str)
 }
 
-/// A new pod for a node. The scheduler binds it, when there is room.
+/// Builds the pod for a node. The scheduler binds it once it fits there.
 pub fn pod(set: &DaemonSet, hash: &str, node: &str) -> Pod {
     let mut pod = template::pod(set, &set.spec.template);
     let labels = pod.metadata.labels.get_or_insert_default();
@@ -158,7 +160,7 @@ pub fn pod(set: &DaemonSet, hash: &str, node: &str) -> Pod {
     tolerate(spec);
     let affinity = spec.affinity.get_or_insert_default();
     let affinity = affinity.node_affinity.get_or_insert_default();
-    // The node was chosen by whatever stood here.
+    // The template's own required affinity can be replaced, because it was evaluated when the node was chosen.
     affinity.required_during_scheduling_ignored_during_execution = Some(NodeSelector {
         node_selector_terms: vec![NodeSelectorTerm {
             match_fields: Some(vec![NodeSelectorRequirement {

@@ -23,13 +23,14 @@ fn unavailable(set: &DaemonSet, nodes: usize) -> usize {
     share(unavailable.unwrap_or(&IntOrString::Int(1)), nodes)
 }
 
-/// Both are rounded up: some pod must be replaced first.
+/// Resolves a number or a percentage of `nodes`. Both limits are rounded up, so that a rollout can
+/// always start.
 fn share(value: &IntOrString, nodes: usize) -> usize {
     let nodes = i32::try_from(nodes).unwrap_or(i32::MAX);
     usize::try_from(resolve(Some(value), nodes, true)).unwrap_or(0)
 }
 
-/// Does a new pod come before the old one goes?
+/// Whether a rollout creates a node's new pod before it deletes the old one.
 pub fn surges(set: &DaemonSet) -> bool {
     is_rolling(set) && surge(set, 100) > 0
 }
@@ -39,11 +40,11 @@ pub fn decide<'a>(daemon: &Daemon<'a>) -> PodChanges<'a> {
     let wanted = wanted.count();
     match surge(daemon.set, wanted) {
         0 => replace(daemon, unavailable(daemon.set, wanted).max(wanted.min(1))),
-        surge => replace_after(daemon, surge, wanted),
+        surge => replace_with_surge(daemon, surge, wanted),
     }
 }
 
-/// The new and the old pod of a node, of those that are not going.
+/// A node's new pod and its old pod, ignoring terminating ones.
 fn pair<'a, 'p>(
     daemon: &Daemon<'_>,
     place: &'p NodePods<'a>,
@@ -53,25 +54,25 @@ fn pair<'a, 'p>(
     (new, staying.find(|pod| !daemon.is_new(pod)))
 }
 
-/// Deletes old pods; new ones come where there is none.
+/// Rolls out without a surge: deletes old pods, which a later reconcile replaces.
 fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
-    let (mut lacking, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
+    let (mut unavailable_nodes, mut broken, mut candidates) = (0, Vec::new(), Vec::new());
     let concerned = |place: &&NodePods<'_>| place.fitness.wanted || !place.pods.is_empty();
     for place in daemon.places.iter().filter(concerned) {
         match pair(daemon, place) {
             (None, Some(old)) if daemon.is_available(old) => candidates.push(*old),
-            // It serves nobody: to replace it costs nothing.
+            // The old pod is unavailable anyway, so it is replaced regardless of the limit.
             (None, Some(old)) => {
                 broken.push(*old);
-                lacking += 1;
+                unavailable_nodes += 1;
             }
-            (Some(new), None) => lacking += usize::from(!daemon.is_available(new)),
-            _ => lacking += 1,
+            (Some(new), None) => unavailable_nodes += usize::from(!daemon.is_available(new)),
+            _ => unavailable_nodes += 1,
         }
     }
     let more = candidates
         .into_iter()
-        .take(max_unavailable.saturating_sub(lacking));
+        .take(max_unavailable.saturating_sub(unavailable_nodes));
     PodChanges {
         delete: broken.into_iter().chain(more).collect(),
         create: Vec::new(),
@@ -79,8 +80,8 @@ fn replace<'a>(daemon: &Daemon<'a>, max_unavailable: usize) -> PodChanges<'a> {
 }
 
 /// Creates new pods beside old ones, and deletes an old one when the new one is available.
-fn replace_after<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) -> PodChanges<'a> {
-    let mut moves = PodChanges::default();
+fn replace_with_surge<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) -> PodChanges<'a> {
+    let mut changes = PodChanges::default();
     let (mut surging, mut available) = (0, 0);
     let (mut candidates, mut misplaced) = (Vec::new(), Vec::new());
     for place in &daemon.places {
@@ -89,22 +90,23 @@ fn replace_after<'a>(daemon: &Daemon<'a>, max_surge: usize, wanted: usize) -> Po
         available += usize::from(serves);
         match (new, old) {
             (_, None) => {}
-            (Some(new), Some(old)) if daemon.is_available(new) => moves.delete.push(*old),
+            (Some(new), Some(old)) if daemon.is_available(new) => changes.delete.push(*old),
             (Some(_), Some(_)) => surging += 1,
             (None, Some(old)) => match (place.fitness.wanted, serves) {
                 (true, true) => candidates.push(place.node.clone()),
-                (true, false) => moves.create.push(place.node.clone()),
+                (true, false) => changes.create.push(place.node.clone()),
                 (false, true) => misplaced.push(*old),
-                (false, false) => moves.delete.push(*old),
+                (false, false) => changes.delete.push(*old),
             },
         }
     }
     let more = candidates
         .into_iter()
         .take(max_surge.saturating_sub(surging));
-    moves.create.extend(more);
-    // Where a pod may stay but belongs no more, it serves until enough others do.
+    changes.create.extend(more);
+    // An available pod on a node that should no longer run one is deleted only when enough others
+    // are available.
     let spare = available.saturating_sub(wanted);
-    moves.delete.extend(misplaced.into_iter().take(spare));
-    moves
+    changes.delete.extend(misplaced.into_iter().take(spare));
+    changes
 }

@@ -1,4 +1,4 @@
-//! What becomes of the pods on each node, and a rollout that keeps its limits.
+//! Tests which pods are created and deleted on each node, and that a rollout keeps its limits.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ spec:
     )
 }
 
-/// The revision that [`set`] without more has; its hash is `now`.
+/// The ControllerRevision of a [`set`] with no additional fields. Its hash is `now`.
 fn revision(image: &str) -> String {
     format!(
         "
@@ -136,7 +136,7 @@ fn all_pods(cluster: &Snapshot) -> Vec<std::sync::Arc<Pod>> {
         .collect()
 }
 
-/// Rolls a new template out over pods that become ready when they like, by a controller that is killed anywhere.
+/// Pods become ready at random times during the rollout, and the controller is interrupted at random points.
 #[tokio::test]
 async fn a_rollout_keeps_its_limits() {
     for seed in 0..30 {

@@ -1,7 +1,8 @@
-//! The claims of a StatefulSet's pods: made before the pod, kept or deleted as the set's retention policy says.
+//! Creates the PersistentVolumeClaims of a StatefulSet's pods before the pods, and applies the set's retention policy
+//! to them.
 //!
-//! Follows `pkg/controller/statefulset/stateful_pod_control.go`. Whoever is to take a claim along owns it; the garbage collector
-//! does the rest.
+//! Follows `pkg/controller/statefulset/stateful_pod_control.go`. A claim that is to be deleted with the set or with a
+//! pod gets an owner reference to it, and the garbage collector deletes the claim.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ use crate::engine::events::EventRecord;
 use crate::query::ownership::OwnerId;
 use crate::workload::adoption;
 
-/// Names of templates, and of the claims that a pod has of them.
+/// The name of each claim template, with the name of this pod's claim for it.
 pub fn names(set: &StatefulSet, ordinal: i64) -> Vec<(&str, String)> {
     let pod = member::name(set, ordinal);
     let templates = set.spec.volume_claim_templates.iter().flatten();
@@ -25,17 +26,17 @@ pub fn names(set: &StatefulSet, ordinal: i64) -> Vec<(&str, String)> {
     named.map(|name| (name, format!("{name}-{pod}"))).collect()
 }
 
-/// How far a pod's claims are.
+/// The state of a pod's claims.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Claims {
     Ready,
-    /// They are being made now.
+    /// Some are missing, and the plan creates them.
     Coming,
-    /// One goes with a pod that was here before: the next pod waits for a new one.
+    /// One is being deleted, or will be deleted with a previous pod. The next pod must wait for a new claim.
     Going,
 }
 
-/// Creates the missing claims of a pod, at most `room` of them.
+/// Creates at most `room` of a pod's missing claims, and subtracts their number from `room`.
 pub fn prepare(
     stateful: &Stateful<'_>,
     ordinal: i64,
@@ -116,7 +117,7 @@ fn get(
         .get(&ObjectName::new(namespace.unwrap_or_default(), name))
 }
 
-/// A claim of the set's template at this position.
+/// Builds a claim from the set's template with the index `template`.
 fn new(
     set: &StatefulSet,
     template: usize,
@@ -146,11 +147,11 @@ fn new(
     }
 }
 
-/// What claims go with.
+/// The set's `persistentVolumeClaimRetentionPolicy`.
 struct Deletes {
-    /// With the set.
+    /// `whenDeleted` is `Delete`: claims are deleted with the set.
     deleted: bool,
-    /// With a pod that the set no longer wants.
+    /// `whenScaled` is `Delete`: claims are deleted with a pod that a scale-down removes.
     scaled: bool,
 }
 
@@ -176,7 +177,7 @@ impl ClaimOwner {
         }
     }
 
-    /// Without a uid, if there is no such pod.
+    /// The pod with this ordinal. The reference has an empty UID if the pod does not exist.
     fn pod(stateful: &Stateful<'_>, ordinal: i64) -> Self {
         let reference = match stateful.pods.get(&ordinal) {
             Some(pod) => adoption::controller_reference(&**pod),
@@ -207,7 +208,7 @@ fn refers(claim: &PersistentVolumeClaim, who: &ClaimOwner) -> bool {
     owners.any(|owner| who.is(owner))
 }
 
-/// Who takes the claims of this pod along.
+/// The owner that the retention policy requires for this pod's claims, if any.
 fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<ClaimOwner> {
     let deletes = deletes(stateful);
     if deletes.scaled && !stateful.range().contains(&ordinal) {
@@ -217,7 +218,7 @@ fn owner(stateful: &Stateful<'_>, ordinal: i64) -> Option<ClaimOwner> {
     }
 }
 
-/// Gives the claims of a pod the owner that they should have.
+/// Updates the owner references of a pod's claims to match the retention policy.
 pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<(), Undecodable> {
     let wanted = owner(stateful, ordinal).map(|who| who.reference);
     let ours = [
@@ -231,19 +232,20 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
             continue;
         };
         let owners = found.metadata.owner_references.clone().unwrap_or_default();
-        // One of the same name that lived before, or a stranger in charge: what becomes of the claim is not ours to say.
-        let is_strange = |owner: &OwnerReference| match ours.iter().find(|who| who.is(owner)) {
+        // The policy does not apply to a claim that has another controller, or whose owner is an earlier set or pod of
+        // the same name.
+        let is_foreign = |owner: &OwnerReference| match ours.iter().find(|who| who.is(owner)) {
             Some(who) => who.reference.uid != owner.uid,
             None => owner.controller == Some(true),
         };
-        let conflicts = !keeps && owners.iter().any(is_strange);
+        let conflicts = !keeps && owners.iter().any(is_foreign);
         if conflicts {
             let message = format!(
                 "PersistentVolumeClaim {name} has a conflicting OwnerReference that acts as a manging controller, the retention policy is ignored for this claim"
             );
             plan.push(warning(stateful, "ConflictingController", message));
             // Without our reference, a claim whose other owner is gone would be collected.
-            let is_stale = |owner| is_strange(owner) && ours.iter().any(|who| who.is(owner));
+            let is_stale = |owner| is_foreign(owner) && ours.iter().any(|who| who.is(owner));
             if owners.iter().any(is_stale) {
                 continue;
             }
@@ -270,7 +272,8 @@ pub fn retain(stateful: &Stateful<'_>, ordinal: i64, plan: &mut Plan) -> Result<
     Ok(())
 }
 
-/// Takes the set off its claims once they are to be retained, also off those whose pod is gone or unwell. True if there were any.
+/// Removes the set's owner reference from its claims if `whenDeleted` is `Retain`, even from those whose pod is missing
+/// or unhealthy. Returns whether it planned any update.
 pub fn release(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     if deletes(stateful).deleted {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! Has the pods that a StatefulSet asks for, one after the other or all at once, and takes away what is too much.
+//! Creates a StatefulSet's missing pods and deletes its surplus ones, in order or in parallel.
 //!
 //! Follows `processReplica` and `processCondemned` of `pkg/controller/statefulset/stateful_set_control.go`.
 
@@ -8,12 +8,12 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::Pod;
 
 use super::claims::{self, Claims};
-use super::{Stateful, is_going, is_of, member, recovery};
+use super::{Stateful, has_revision, is_terminating, member, recovery};
 use crate::engine::action::{Action, Note, Plan, reference};
 use crate::engine::deferred::BURST;
 use crate::workload::{backoff, pods};
 
-/// Can an update go on after this?
+/// Plans the creations and deletions. Returns whether a rolling update may proceed after them.
 pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     Ok(
         !claims::release(stateful, plan)?
@@ -22,9 +22,11 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecoda
     )
 }
 
+/// Creates or replaces the pods whose ordinals are in range. Returns whether the reconcile may continue with the
+/// surplus pods.
 fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     let ordered = stateful.is_ordered();
-    // Pods and claims that this plan may still create or wait for.
+    // The number of pods and claims that this plan may still create or wait for.
     let mut room = BURST;
     for ordinal in stateful.range() {
         if room == 0 {
@@ -46,9 +48,9 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             continue;
         };
         if pods::is_terminal(pod) {
-            // A new template may be the remedy.
-            let is_outdated = !is_of(pod, member::revision_for(stateful, ordinal));
-            if !is_going(pod)
+            // A pod with an old template is replaced without back-off, since the new template may fix the failure.
+            let is_outdated = !has_revision(pod, member::revision_for(stateful, ordinal));
+            if !is_terminating(pod)
                 && (is_outdated
                     || backoff::REPLICAS.try_replace(plan, pod.metadata.name(), stateful.now))
             {
@@ -59,11 +61,11 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
             }
             continue;
         }
-        if pods::phase(pod) == "Pending" && !is_going(pod) {
+        if pods::phase(pod) == "Pending" && !is_terminating(pod) {
             claims::prepare(stateful, ordinal, &mut room, plan)?;
         }
         claims::retain(stateful, ordinal, plan)?;
-        if ordered && !stateful.is_well(pod) {
+        if ordered && !stateful.is_healthy(pod) {
             if recovery::is_stuck(stateful, ordinal, pod) {
                 plan.push(delete(stateful, pod));
             }
@@ -74,7 +76,7 @@ fn replicas(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodabl
     Ok(true)
 }
 
-/// Pods whose number the set no longer wants go, the highest first.
+/// Deletes the pods whose ordinals are out of range, the highest first. Returns whether a rolling update may proceed.
 fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodable> {
     let range = stateful.range();
     let condemned = stateful.pods.iter().rev();
@@ -82,22 +84,22 @@ fn condemned(stateful: &Stateful<'_>, plan: &mut Plan) -> Result<bool, Undecodab
     for (ordinal, _) in condemned.clone() {
         claims::retain(stateful, *ordinal, plan)?;
     }
-    // In order, all others are well by now; one that is not may go, so that it holds up nothing.
-    // A finished pod never becomes ready, so it neither waits nor is waited for.
-    let mut unwell = condemned
+    // With `OrderedReady`, all pods in range are healthy by now. The lowest unhealthy condemned pod may be deleted, so
+    // that it blocks nothing. A terminated pod never becomes ready, so it neither waits nor is waited for.
+    let mut unhealthy = condemned
         .clone()
-        .filter(|(_, pod)| !stateful.is_well(pod) && !pods::is_terminal(pod));
-    let first_unwell = unwell.next_back().map(|(ordinal, _)| *ordinal);
+        .filter(|(_, pod)| !stateful.is_healthy(pod) && !pods::is_terminal(pod));
+    let first_unhealthy = unhealthy.next_back().map(|(ordinal, _)| *ordinal);
     for (ordinal, pod) in condemned {
         let ordered = stateful.is_ordered();
-        if is_going(pod) {
+        if is_terminating(pod) {
             if ordered {
                 return Ok(false);
             }
             continue;
         }
         let may_recover = !stateful.is_available(pod) && !pods::is_terminal(pod);
-        if ordered && may_recover && first_unwell != Some(*ordinal) {
+        if ordered && may_recover && first_unhealthy != Some(*ordinal) {
             return Ok(false);
         }
         plan.push(delete(stateful, pod));

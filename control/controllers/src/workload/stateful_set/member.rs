@@ -1,4 +1,4 @@
-//! Who a StatefulSet's pods are: their numbers and names, and what makes them different from the template.
+//! The identity of a StatefulSet's pods: their ordinals and names, and the fields that are added to the template.
 //!
 //! Follows `newVersionedStatefulSetPod`, `updateIdentity` and `updateStorage` of `pkg/controller/statefulset`.
 
@@ -28,7 +28,7 @@ fn host_name(pod: &str) -> String {
     format!("{set}-{ordinal}")
 }
 
-/// The number of the pod that has this name; `None` if it is none of the set's.
+/// The ordinal in a pod's name, or `None` if the name does not belong to this set.
 pub fn ordinal(set: &StatefulSet, pod: &str) -> Option<i64> {
     let number = pod.rsplit_once('-')?.1.parse::<u32>().ok()?;
     let ordinal = i64::from(number);
@@ -36,7 +36,7 @@ pub fn ordinal(set: &StatefulSet, pod: &str) -> Option<i64> {
     (pod == name(set, ordinal)).then_some(ordinal)
 }
 
-/// The revision that a new pod of this number is made from.
+/// The revision that a new pod with this ordinal is created from.
 pub fn revision_for<'a>(
     stateful: &'a Stateful<'_>,
     ordinal: i64,
@@ -47,8 +47,8 @@ pub fn revision_for<'a>(
         Some(rolling) => {
             ordinal < stateful.range().start + i64::from(rolling.partition.unwrap_or(0))
         }
-        // Without a partition, the update goes as far as it has come. Upstream reads that from `status.currentReplicas`,
-        // which here may still count the pod that was just deleted.
+        // Without a partition, a pod keeps the current revision until the rollout reaches it. Upstream derives the
+        // rollout's position from `status.currentReplicas`, which here may still count the pod that was just deleted.
         None => stateful.rolling().is_some() && Some(ordinal) < stateful.highest_current,
     };
     if keeps_current {
@@ -58,7 +58,7 @@ pub fn revision_for<'a>(
     }
 }
 
-/// A new pod.
+/// Builds the pod for an ordinal from a revision's template.
 pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Pod {
     let template = revision::template(revision);
     let template = template.as_ref().unwrap_or(&set.spec.template);
@@ -89,7 +89,7 @@ pub fn pod(set: &StatefulSet, revision: &ControllerRevision, ordinal: i64) -> Po
     pod
 }
 
-/// The labels by which a pod tells who it is.
+/// The labels that hold a pod's name and ordinal.
 fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
     BTreeMap::from([
         (NAME.to_owned(), host_name(name)),
@@ -97,7 +97,7 @@ fn identity(name: &str, ordinal: i64) -> BTreeMap<String, String> {
     ])
 }
 
-/// The update that gives a pod the labels of its identity, if it lacks one: adopted pods do.
+/// Returns an update that adds the identity labels if the pod lacks any, as an adopted pod does.
 pub fn identify(pod: &Outline<Pod>, ordinal: i64) -> Option<Action> {
     let wanted = identity(pod.metadata.name(), ordinal);
     let label = |key: &String| pod.metadata.labels.as_ref()?.get(key);

@@ -6,7 +6,7 @@
 use caravel_api::time;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{Stateful, is_going, is_of};
+use super::{Stateful, has_revision, is_terminating};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
@@ -20,32 +20,36 @@ pub fn is_stuck(stateful: &Stateful<'_>, ordinal: i64, pod: &Pod) -> bool {
     };
     let range = stateful.range();
     let partition = range.start + i64::from(rolling.partition.unwrap_or(0));
-    if ordinal < partition || is_going(pod) || pods::is_ready(pod) || is_of(pod, &stateful.update) {
+    if ordinal < partition
+        || is_terminating(pod)
+        || pods::is_ready(pod)
+        || has_revision(pod, &stateful.update)
+    {
         return false;
     }
     let mut higher = stateful
         .pods
         .range(ordinal + 1..range.end)
         .map(|(_, pod)| pod);
-    let is_updated = |pod: &Pod| is_of(pod, &stateful.update);
-    if is_of(pod, &stateful.current) {
+    let is_updated = |pod: &Pod| has_revision(pod, &stateful.update);
+    if has_revision(pod, &stateful.current) {
         // This template has worked, or it is the set's first. The pod must be the next in the rollout's order.
-        cannot_start(pod) && higher.all(|pod| is_updated(pod) && stateful.is_well(pod))
+        cannot_start(pod) && higher.all(|pod| is_updated(pod) && stateful.is_healthy(pod))
     } else {
         // Its rollout was abandoned. The newest template must not be failing elsewhere, unless it is the proven one.
-        is_rollback(stateful) || higher.all(|pod| !is_updated(pod) || stateful.is_well(pod))
+        is_rollback(stateful) || higher.all(|pod| !is_updated(pod) || stateful.is_healthy(pod))
     }
 }
 
-/// Those of a `Parallel` set's outdated, unavailable pods that are replaced beyond `maxUnavailable`. A ready one still serves, and one
-/// that may recover is worth more than a template that is failing.
+/// Selects the outdated, unavailable pods of a `Parallel` set that are replaced regardless of `maxUnavailable`. A ready
+/// pod is kept because it still serves. While the new template is failing, a pod that may recover is kept too.
 pub fn replaceable<'a>(
     stateful: &Stateful<'_>,
     mut unavailable: Vec<&'a Outline<Pod>>,
 ) -> Vec<&'a Outline<Pod>> {
     let mut members = stateful.pods.range(stateful.range());
     let is_failing = !is_rollback(stateful)
-        && members.any(|(_, pod)| is_of(pod, &stateful.update) && !stateful.is_well(pod));
+        && members.any(|(_, pod)| has_revision(pod, &stateful.update) && !stateful.is_healthy(pod));
     unavailable.retain(|pod| !pods::is_ready(pod) && (!is_failing || cannot_start(pod)));
     unavailable
 }
@@ -54,7 +58,7 @@ fn is_rollback(stateful: &Stateful<'_>) -> bool {
     stateful.current.metadata.name == stateful.update.metadata.name
 }
 
-/// It is pending, crash looping, or has never been ready.
+/// Whether the pod is pending, is crash looping, or has never been ready.
 fn cannot_start(pod: &Pod) -> bool {
     let Some(status) = &pod.status else {
         return true;

@@ -1,11 +1,11 @@
-//! What a StatefulSet's status says of its pods.
+//! Computes a StatefulSet's status from its pods.
 //!
 //! Follows `updateStatus` and `completeRollingUpdate` of `pkg/controller/statefulset`.
 
 use k8s_openapi::api::apps::v1::{StatefulSet, StatefulSetStatus};
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{Stateful, is_going, is_of};
+use super::{Stateful, has_revision, is_terminating};
 use crate::engine::action::{Action, Plan};
 use crate::query::outline::Outline;
 use crate::workload::pods;
@@ -28,19 +28,21 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {
     let before = stateful.set.status.clone().unwrap_or_default();
     let mut status = StatefulSetStatus {
         replicas: count(&|_| true),
-        ready_replicas: some(count(&is_ready)),
+        ready_replicas: non_zero(count(&is_ready)),
         available_replicas: Some(count(&|pod| stateful.is_available(pod))),
-        current_replicas: some(count(&|pod| {
-            !is_going(pod) && is_of(pod, &stateful.current)
+        current_replicas: non_zero(count(&|pod| {
+            !is_terminating(pod) && has_revision(pod, &stateful.current)
         })),
-        updated_replicas: some(count(&|pod| !is_going(pod) && is_of(pod, &stateful.update))),
+        updated_replicas: non_zero(count(&|pod| {
+            !is_terminating(pod) && has_revision(pod, &stateful.update)
+        })),
         current_revision: stateful.current.metadata.name.clone(),
         update_revision: stateful.update.metadata.name.clone(),
         observed_generation: stateful.set.metadata.generation,
         collision_count: Some(before.collision_count.unwrap_or(0)),
         conditions: before.conditions,
     };
-    let all = some(status.replicas);
+    let all = non_zero(status.replicas);
     let complete = status.updated_replicas == all
         && status.ready_replicas == all
         && status.replicas == stateful.spec.replicas.unwrap_or(1);
@@ -51,8 +53,8 @@ pub fn decide(stateful: &Stateful<'_>, plan: &mut Plan) -> StatefulSetStatus {
     status
 }
 
-/// As upstream writes it: nothing for none.
-fn some(count: i32) -> Option<i32> {
+/// Omits a count of zero, as upstream does.
+fn non_zero(count: i32) -> Option<i32> {
     (count != 0).then_some(count)
 }
 

@@ -1,4 +1,4 @@
-//! Tables of plans; and that no name ever has two processes, whatever users, nodes and old decisions do meanwhile.
+//! Tests plans with tables, and that no pod name ever has two processes, whatever users, nodes and stale reconciles do.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ data: {{spec: {{template: {{$patch: replace, metadata: {{labels: {{app: s}}, fin
     )
 }
 
-/// A pod that is (`+`) or is not (`-`) ready, is pending (`?`), is going (`~`) or has failed (`!`).
+/// A pod that is ready (`+`), not ready (`-`), pending (`?`), terminating (`~`) or failed (`!`).
 fn pod(ordinal: i64, revision: &str, state: char) -> String {
     let phase = match state {
         '!' => "Failed",
@@ -76,7 +76,7 @@ status: {{phase: {phase}, conditions: [{{type: Ready, status: '{ready}', lastTra
 }
 
 #[tokio::test]
-async fn what_becomes_of_the_pods() {
+async fn pods_are_created_and_deleted_by_the_policy() {
     let three = "replicas: 3";
     let parallel = "replicas: 3\n  podManagementPolicy: Parallel";
     let new = |states: &str| -> Vec<(i64, &'static str, char)> {
@@ -255,7 +255,7 @@ async fn what_becomes_of_the_pods() {
 }
 
 #[tokio::test]
-async fn claims_come_first_and_go_as_wanted() {
+async fn claims_are_created_first_and_follow_the_retention_policy() {
     let with = |policy: &str, replicas: i64| {
         set(&format!(
             "replicas: {replicas}\n  persistentVolumeClaimRetentionPolicy: {policy}\n  volumeClaimTemplates: [{{metadata: {{name: d}}, spec: {{}}}}]"
@@ -333,7 +333,7 @@ async fn claims_come_first_and_go_as_wanted() {
     }
 }
 
-/// A set, its users, and nodes whose processes take their time to end.
+/// A simulation of a set, its users, and nodes whose processes are slow to exit.
 struct World {
     store: Store,
     executor: Arc<FakeExecutor>,
@@ -388,7 +388,7 @@ impl World {
         self.apply(Action::update(&set)).await;
     }
 
-    /// Starts a process, or ends that of a pod that goes.
+    /// Starts a pod's process, or stops that of a terminating pod.
     async fn node(&mut self) {
         let pods = self.pods();
         if pods.is_empty() {
@@ -422,7 +422,8 @@ impl World {
         self.apply(Action::update_status(&pod)).await;
     }
 
-    /// One decision on one of the latest states, carried out until something is refused or the controller dies.
+    /// Reconciles one of the recent snapshots, and applies the plan until an action is refused or the controller
+    /// crashes.
     async fn controller(&mut self, oldest: usize) {
         let back = self
             .random
@@ -436,7 +437,7 @@ impl World {
         }
     }
 
-    /// Has the set all it asks for, and nothing else?
+    /// Whether the set has exactly the pods that its spec requires.
     fn is_done(&self) -> bool {
         let (set, pods) = (self.set(), self.pods());
         let spec = &set.spec;
