@@ -1,4 +1,4 @@
-//! Controllers of work that ends: Jobs, what starts them by the clock, and what clears them away.
+//! The controllers of Jobs and CronJobs, and those that clean up after Jobs.
 
 pub mod cron_job;
 pub mod job;

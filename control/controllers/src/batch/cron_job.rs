@@ -1,7 +1,7 @@
-//! Starts Jobs by the clock, and keeps some of those that have ended.
+//! The CronJob controller: starts Jobs on a schedule, and keeps a limited history of finished ones.
 //!
-//! Follows `pkg/controller/cronjob`. A Job is named after the minute it was due: no other server starts it again. When a run
-//! was missed, the last one that was due is made up for, unless `startingDeadlineSeconds` have passed.
+//! Follows `pkg/controller/cronjob`. A Job is named after its scheduled minute, so a new leader cannot start it again.
+//! After missed runs, only the latest is started, and only within `startingDeadlineSeconds`.
 
 use std::collections::BTreeSet;
 
@@ -39,12 +39,13 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IDENTITY: &str = "cronjob-controller";
-/// More missed runs than these are told of.
+/// This many missed runs cause a `TooManyMissedTimes` warning.
 const MISSED_MANY: i64 = 100;
-/// A time that is further ahead than these seconds means that a clock was or is wrong. Upstream runs nothing until then.
-const FUTURE: i64 = 86_400;
+/// A stored time that is more than this many seconds ahead means that a clock was or is wrong. Upstream runs nothing
+/// until that time.
+const MAX_FUTURE_SECONDS: i64 = 86_400;
 
-/// A CronJob, its Jobs, and what is decided so far.
+/// A CronJob, its Jobs, and the status and plan that this reconcile builds.
 struct Cron<'a> {
     object: &'a CronJob,
     jobs: Vec<Outline<Job>>,
@@ -78,17 +79,17 @@ fn reconcile(
             job.metadata.name.clone(),
         )
     });
-    cron.notice();
+    cron.sync_status();
     cron.clean_up();
-    let leaves =
+    let is_deleting =
         object.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
-    if !leaves && object.spec.suspend != Some(true) {
+    if !is_deleting && object.spec.suspend != Some(true) {
         cron.start(cluster);
     }
     Ok(cron.finish())
 }
 
-/// Jobs that the CronJob controls, whoever made them.
+/// The Jobs that the CronJob controls, including those that it did not create.
 fn jobs_of(cluster: &Cluster, cron: &CronJob) -> Vec<Outline<Job>> {
     let uid = cron.metadata.uid();
     OwnerId::from(&cron.metadata)
@@ -127,13 +128,13 @@ fn uid(job: &Job) -> &str {
     job.metadata.uid()
 }
 
-/// When this controller meant the Job to run; nothing for one that somebody else made.
+/// The time for which this controller scheduled the Job, or `None` if something else created it.
 fn due(job: &Job) -> Option<Timestamp> {
     job.metadata.annotations.as_ref()?.get(DUE)?.parse().ok()
 }
 
 impl Cron<'_> {
-    fn tell(&mut self, warning: bool, reason: &str, message: String) {
+    fn emit(&mut self, warning: bool, reason: &str, message: String) {
         let about = reference(self.object);
         self.plan.push(Action::Emit(EventRecord {
             warning,
@@ -141,16 +142,17 @@ impl Cron<'_> {
         }));
     }
 
-    /// Of the last run, or else of the creation.
+    /// The time of the last run, or else of the CronJob's creation.
     fn stored_time(&self) -> Timestamp {
         let created = self.object.metadata.creation_timestamp.as_ref();
         let last = self.status.last_schedule_time.as_ref().or(created);
         last.map_or(self.now, |time| time.0)
     }
 
-    /// Runs after this time are due. While the stored time is in the future, only those of the last minute are.
+    /// Runs after this time are due. If the stored time is far in the future, only those of the last minute are.
     fn since(&self) -> Timestamp {
-        let stored = Some(self.stored_time()).filter(|it| *it <= time::after(self.now, FUTURE));
+        let stored = Some(self.stored_time())
+            .filter(|stored| *stored <= time::after(self.now, MAX_FUTURE_SECONDS));
         stored.unwrap_or_else(|| time::after(self.now, -59))
     }
 
@@ -160,11 +162,12 @@ impl Cron<'_> {
         active.filter_map(|listed| listed.uid.clone()).collect()
     }
 
-    /// Brings the status in line with the Jobs that there are.
-    fn notice(&mut self) {
+    /// Updates the status from the Jobs that exist.
+    fn sync_status(&mut self) {
         let (active, mut ended_jobs) = (self.listed(), BTreeSet::new());
-        let future = time::after(self.now, FUTURE);
-        // An interval needs a stored start. A calendar does not, and keeps its time in case the present clock is the wrong one.
+        let future = time::after(self.now, MAX_FUTURE_SECONDS);
+        // `@every` counts from the stored time, so a future one is reset. Other schedules keep it, in case the current
+        // clock is the wrong one.
         if self.object.spec.schedule.contains("@every") && self.stored_time() > future {
             self.status.last_schedule_time = Some(time::time(self.now));
         }
@@ -172,7 +175,8 @@ impl Cron<'_> {
         for job in &jobs {
             let name = job.metadata.name().to_owned();
             let due = due(job).filter(|due| *due <= future);
-            // Said here and not when the Job is created: whoever takes over in between finds it too.
+            // `lastScheduleTime` is derived from the Job, and not set at its creation, so that a change of leader
+            // cannot lose it.
             if let Some(due) = due
                 && self
                     .status
@@ -187,7 +191,7 @@ impl Cron<'_> {
                 Some(ended) if listed => {
                     ended_jobs.insert(uid(job));
                     let message = format!("Saw completed job: {name}, status: {}", ended.type_);
-                    self.tell(false, "SawCompletedJob", message);
+                    self.emit(false, "SawCompletedJob", message);
                 }
                 None if listed || job.metadata.deletion_timestamp.is_some() => {}
                 None if due.is_some() => {
@@ -197,7 +201,7 @@ impl Cron<'_> {
                 None => {
                     let message =
                         format!("Saw a job that the controller did not create or forgot: {name}");
-                    self.tell(true, "UnexpectedJob", message);
+                    self.emit(true, "UnexpectedJob", message);
                 }
                 _ => {}
             }
@@ -225,12 +229,12 @@ impl Cron<'_> {
                     "Active job went missing: {}",
                     listed.name.unwrap_or_default()
                 );
-                self.tell(false, "MissingJob", message);
+                self.emit(false, "MissingJob", message);
             }
         }
     }
 
-    /// Deletes the oldest of the Jobs that have ended, beyond the limits.
+    /// Deletes the oldest finished Jobs beyond the history limits.
     fn clean_up(&mut self) {
         let spec = &self.object.spec;
         for (kind, limit) in [
@@ -272,14 +276,14 @@ impl Cron<'_> {
         })
     }
 
-    /// Starts the Job that is due, if there is one, and has the plan look again when the next one is.
+    /// Starts the Job that is due, if any, and requeues at the next scheduled time.
     fn start(&mut self, cluster: &Cluster) {
         let spec = &self.object.spec;
         let schedule = match Schedule::parse(&spec.schedule) {
             Ok(schedule) => schedule,
             Err(error) => {
                 let message = format!("unparseable schedule: {:?} : {error}", spec.schedule);
-                return self.tell(true, "UnparseableSchedule", message);
+                return self.emit(true, "UnparseableSchedule", message);
             }
         };
         let schedule = match spec
@@ -291,17 +295,17 @@ impl Cron<'_> {
             Some((_, Some(zone))) => Timetable::new(&spec.schedule, schedule, zone),
             Some((name, None)) => {
                 let message = format!("invalid timeZone: {name:?}: unknown time zone {name}");
-                return self.tell(true, "UnknownTimeZone", message);
+                return self.emit(true, "UnknownTimeZone", message);
             }
         };
-        // From the last time that was due: `@every` counts from there, not from this look.
+        // `@every` counts from the last scheduled time, not from this reconcile.
         let last = self.since();
         let last = schedule
             .latest(last, self.now)
             .unwrap_or(last.min(self.now));
         let Some(next) = schedule.next(last) else {
             let message = format!("invalid schedule: {} : it never fires", spec.schedule);
-            return self.tell(true, "InvalidSchedule", message);
+            return self.emit(true, "InvalidSchedule", message);
         };
         self.plan.again(next);
         if let Some(due) = self.due(&schedule) {
@@ -309,7 +313,7 @@ impl Cron<'_> {
         }
     }
 
-    /// The last time that a Job was due and none was started, within the deadline.
+    /// The latest scheduled time for which no Job was started, unless its starting deadline has passed.
     fn due(&mut self, schedule: &Timetable) -> Option<Timestamp> {
         let since = self.since();
         let due = schedule.latest(since, self.now)?;
@@ -317,15 +321,15 @@ impl Cron<'_> {
         if deadline.is_some_and(|seconds| time::after(due, seconds) < self.now) {
             let due = due.strftime("%a, %d %b %Y %H:%M:%S %z");
             let message = format!("Missed scheduled time to start a job: {due}");
-            self.tell(true, "MissSchedule", message);
+            self.emit(true, "MissSchedule", message);
             return None;
         }
-        // About how many: the first interval stands for all.
+        // Estimate the number of missed runs from the length of the first interval.
         let first = schedule.next(since)?;
         let interval = schedule.next(first)?.as_second() - first.as_second();
         if (due.as_second() - first.as_second()) / interval.max(1) >= MISSED_MANY {
             let message = "too many missed start times. Set or decrease .spec.startingDeadlineSeconds or check clock skew";
-            self.tell(true, "TooManyMissedTimes", message.to_owned());
+            self.emit(true, "TooManyMissedTimes", message.to_owned());
         }
         Some(due)
     }
@@ -337,14 +341,14 @@ impl Cron<'_> {
             .entry(&Job::resource_type().key(&name.namespace, &name.name))
             .is_some()
         {
-            // Somebody else's, or started for another second of the same minute.
+            // The Job with this name has another owner, or was started for another second of the same minute.
             return;
         }
         let active = self.status.active.clone().unwrap_or_default();
         match self.object.spec.concurrency_policy.as_deref() {
             Some("Forbid") if !active.is_empty() => {
                 let message = "Not starting job because prior execution is running and concurrency policy is Forbid";
-                return self.tell(false, "JobAlreadyActive", message.to_owned());
+                return self.emit(false, "JobAlreadyActive", message.to_owned());
             }
             Some("Replace") => {
                 let listed = self.listed();
@@ -366,7 +370,7 @@ impl Cron<'_> {
         }));
     }
 
-    /// The Job for a time: no two of one CronJob are due in the same minute.
+    /// Builds the Job for a scheduled time. Its name contains the minute, so a CronJob starts at most one Job a minute.
     fn job(&self, due: Timestamp) -> Job {
         let metadata = &self.object.metadata;
         let template = self.object.spec.job_template.clone();
@@ -401,7 +405,7 @@ impl Cron<'_> {
         if self.object.status.as_ref() != Some(&self.status) {
             let mut object = self.object.clone();
             object.status = Some(self.status);
-            // First of all: what it tells of has happened.
+            // The status comes first, because it describes only what has already happened.
             self.plan.actions.insert(0, Action::update_status(&object));
         }
         self.plan

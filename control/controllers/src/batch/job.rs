@@ -62,7 +62,8 @@ fn selects_its_template(job: &Job) -> bool {
         .matches(labels.unwrap_or(&Default::default()))
 }
 
-/// Whether it is this Job's reconcile, or another manager, that removes the finalizer of a pod that the Job controls.
+/// Whether this Job's reconcile, or its external manager, will remove the finalizer of its pod with these labels. If
+/// not, the controller in `untracked` removes it.
 pub(super) fn tracks(job: &Job, labels: &BTreeMap<String, String>) -> bool {
     if work::is_managed_elsewhere(job) {
         return true;
@@ -88,7 +89,8 @@ fn reconcile(
     }
     let selector = job.selector();
     if !selects_its_template(&job) {
-        // Stored by an earlier release. Each pod that it made would be released, and made again.
+        // An earlier release accepted such a Job. Each pod that it created would be released at once, and created
+        // again.
         let message = "the selector is empty: create the Job again with one".to_owned();
         let event = EventRecord::warning(reference(&*job), IDENTITY, "InvalidSelector", message);
         return Ok(Plan::of(vec![Action::Emit(event)]));
@@ -104,54 +106,57 @@ fn reconcile(
     if !claimed.actions.is_empty() {
         return Ok(Plan::of(claimed.actions));
     }
-    let leaves = job.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
-    let work = Work::new(&job, claimed.mine, leaves, context.now);
+    let is_deleting =
+        job.metadata.deletion_timestamp.is_some() || !is_active(cluster, &key.namespace);
+    let work = Work::new(&job, claimed.mine, is_deleting, context.now);
     Ok(advance(&work, context))
 }
 
-/// One step: what to start and stop, what to count, and whether the Job has come to its end.
+/// Plans one step of a Job: which pods to create and delete, which to count, and whether the Job has finished.
 fn advance(work: &Work<'_>, context: &ReconcileContext<'_>) -> Plan {
     let mut plan = Plan::nothing();
     let tally = Tally::of(work);
     let mut end = completion::reached(work, &tally, &mut plan);
-    let staffing = match &end {
+    let pod_changes = match &end {
         Some(end) => PodChanges::stop(work, end.success),
-        None if work.leaves => PodChanges::default(),
+        None if work.is_deleting => PodChanges::default(),
         None => manage::decide(work, &tally, &mut plan),
     };
-    if end.is_none() && completion::is_complete(work, &tally, staffing.active(work)) {
+    if end.is_none() && completion::is_complete(work, &tally, pod_changes.active(work)) {
         end = Some(End::completed());
     }
     let mut status = tracking::settled(work);
-    let release = tracking::track(&mut status, work, &tally, end.as_ref(), &staffing);
+    let release = tracking::track(&mut status, work, &tally, end.as_ref(), &pod_changes);
     let refused = !context.last.refused.is_empty();
-    staffing.count(work, refused, &mut status);
+    pod_changes.count(work, refused, &mut status);
     let mut events = Vec::new();
     match &end {
         Some(end) => {
-            let over = release.is_empty() && staffing.is_idle() && tracking::is_idle(&status);
-            events.extend(conditions::end(&mut status, end, over, work));
+            let is_finished =
+                release.is_empty() && pod_changes.is_idle() && tracking::is_idle(&status);
+            events.extend(conditions::end(&mut status, end, is_finished, work));
         }
-        None if !work.leaves => events.extend(conditions::suspend(&mut status, work)),
+        None if !work.is_deleting => events.extend(conditions::suspend(&mut status, work)),
         None => {}
     }
-    let told = events.into_iter().map(|(warning, reason, message)| {
+    let emits = events.into_iter().map(|(warning, reason, message)| {
         Action::Emit(EventRecord {
             warning,
             ..EventRecord::normal(reference(work.job), IDENTITY, &reason, message)
         })
     });
 
-    let (stops, starts) = staffing.actions(work);
+    let (stops, starts) = pod_changes.actions(work);
     let mut accounting = Vec::new();
     if work.job.status.as_ref() != Some(&status) {
         accounting.push(with_status(work.job, status));
     }
-    accounting.extend(told);
-    // Only now: what the status does not name yet must keep its finalizer.
+    accounting.extend(emits);
+    // Finalizers are removed after the status is written: a pod must keep its finalizer until the status lists it.
     accounting.extend(release.iter().map(member::release));
     if refused {
-        // This status counts only the changes of pods that have happened, so it depends on none.
+        // After a refusal, the status counts only the creations and deletions that have happened, so it can be written
+        // first.
         plan.isolate(accounting);
         for stop in stops {
             plan.isolate(stop);
@@ -170,7 +175,7 @@ fn with_status(job: &Job, status: JobStatus) -> Action {
     Action::update_status(&job)
 }
 
-/// How the events about the Job's pods read.
+/// The Events for the creation and for the deletion of a pod.
 fn note(job: &Job) -> (Note, Note) {
     let note = |done: (&'static str, &str), failed: (&'static str, &str)| Note {
         about: reference(job),
@@ -189,7 +194,7 @@ fn note(job: &Job) -> (Note, Note) {
     )
 }
 
-/// Those that run or will.
+/// The pods that are neither terminated nor terminating.
 fn active(pods: &[Outline<Pod>]) -> Vec<Outline<Pod>> {
     let active = pods.iter().filter(|pod| pods::is_active(pod));
     active.cloned().collect()

@@ -1,6 +1,7 @@
-//! Deletes Jobs some time after they ended, where they say so (`ttlSecondsAfterFinished`).
+//! Deletes a finished Job once its `ttlSecondsAfterFinished` has expired.
 //!
-//! Follows `pkg/controller/ttlafterfinished`: in the foreground, so that the Job is there until its pods are gone.
+//! Follows `pkg/controller/ttlafterfinished`. The deletion is in the foreground, so the Job remains until its pods are
+//! gone.
 
 use caravel_api::{Kind, ObjectMetaExt, ObjectName, Uid, time};
 use caravel_store::Undecodable;
@@ -48,7 +49,7 @@ fn reconcile(
         how: Deletion {
             uid: Uid::from(job.metadata.uid()),
             propagation: Some(Propagation::Foreground),
-            // The time may have been lengthened meanwhile.
+            // The revision is a precondition, because the TTL may have been extended meanwhile.
             revision: cluster
                 .entry(&Job::resource_type().key(&key.namespace, &key.name))
                 .map(|entry| entry.revision),
@@ -64,7 +65,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn ended_jobs_go_when_their_time_is_up() {
+    async fn finished_jobs_are_deleted_when_their_ttl_expires() {
         for (ttl, kind, expected) in [
             (
                 "ttlSecondsAfterFinished: 30, ",

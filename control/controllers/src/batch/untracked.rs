@@ -1,4 +1,5 @@
-//! Lets go of pods that a Job held and counts no more: it is gone, it gave them up, or it has ended.
+//! Removes the tracking finalizer from pods that no Job will count, because the Job is gone, has released them or has
+//! finished.
 //!
 //! Follows `syncOrphanPod` of `pkg/controller/job/job_controller.go`.
 
@@ -19,17 +20,17 @@ pub const CONTROLLER: Controller = Controller {
     name: "job-orphan-pod",
     identity: "job-controller",
     workers: 2,
-    wakes: &[on::<Pod>(without_job), on::<Job>(of_ended)],
+    wakes: &[on::<Pod>(without_job), on::<Job>(pods_of_finished_job)],
     reconcile,
 };
 
-fn is_held(entry: &Entry) -> bool {
+fn has_finalizer(entry: &Entry) -> bool {
     let mut held = entry.meta.finalizers.iter();
     held.any(|held| held == member::FINALIZER)
 }
 
 fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
-    if changed.deleted || !is_held(changed.entry) {
+    if changed.deleted || !has_finalizer(changed.entry) {
         return Vec::new();
     }
     let has_job = changed.meta().controller().is_some_and(|owner| {
@@ -42,7 +43,7 @@ fn without_job(changed: &Changed<'_>) -> Vec<ObjectName> {
     if has_job { Vec::new() } else { itself(changed) }
 }
 
-fn of_ended(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn pods_of_finished_job(changed: &Changed<'_>) -> Vec<ObjectName> {
     let ended = || {
         let job = changed.entry.decode::<Job>();
         job.is_ok_and(|job| conditions::is_finished(&job))
@@ -51,7 +52,7 @@ fn of_ended(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let pods = OwnerId::of(changed.meta()).entries::<Pod>(changed.cluster);
-    pods.filter(|entry| is_held(entry))
+    pods.filter(|entry| has_finalizer(entry))
         .map(|entry| ObjectName::new(entry.meta.namespace.clone(), entry.meta.name.clone()))
         .collect()
 }
@@ -82,7 +83,7 @@ fn reconcile(
             return Ok(Plan::nothing());
         }
     }
-    if !member::is_held(&pod) {
+    if !member::has_finalizer(&pod) {
         return Ok(Plan::nothing());
     }
     Ok(Plan::of(vec![member::release(&pod)]))
@@ -93,7 +94,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn pods_without_a_job_that_counts_are_let_go() {
+    async fn pods_that_no_job_counts_lose_their_finalizer() {
         let pod = |finalizer: &str, owner: &str| {
             format!(
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p, finalizers: [{finalizer}], ownerReferences: [{owner}]}}, spec: {{containers: []}}}}"
@@ -115,7 +116,7 @@ mod tests {
                 released,
             ),
             (vec![pod(held, owned)], released),
-            // It is deleted in the foreground, and waits for a pod that it does not select.
+            // The Job is being deleted in the foreground, and waits for a pod that it does not select.
             (
                 vec![
                     pod(held, owned),

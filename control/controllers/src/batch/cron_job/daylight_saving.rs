@@ -1,4 +1,4 @@
-//! A schedule across changes of its time zone's offset, by the rules of cron(8).
+//! Evaluates a schedule across daylight saving changes, by the rules of cron(8).
 //!
 //! A job with a fixed time of day (no `*` in minute or hour) runs once when the clocks go back, and right after the change when
 //! they skip its time. Other schedules follow the clock. Upstream follows the clock for all, so such a job runs twice or never.

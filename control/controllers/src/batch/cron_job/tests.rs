@@ -1,10 +1,10 @@
-//! Which Jobs a CronJob starts, ends and forgets.
+//! Tests which Jobs a CronJob starts, replaces and deletes.
 
 use crate::testing::plan;
 
 const NAMESPACE: &str = "{apiVersion: v1, kind: Namespace, metadata: {name: a, uid: a}}";
 
-/// The present of tests is one minute past midnight.
+/// The current time in these tests is one minute past midnight.
 fn cron(spec: &str, status: &str) -> String {
     let or = |member: &str, default: &str| {
         let given = spec.contains(member);

@@ -1,7 +1,7 @@
-//! How long a Job waits before it replaces failed pods: 10 s, 20 s, 40 s, ... up to 10 minutes.
+//! Computes how long a Job waits before it replaces failed pods: 10 s, 20 s, 40 s, ... up to 10 minutes.
 //!
-//! Follows `pkg/controller/job/backoff_utils.go`, but what was is read from the pods that are still there and not from
-//! memory: another server that takes over waits as long.
+//! Follows `pkg/controller/job/backoff_utils.go`, but reads past failures from the remaining pods and not from memory,
+//! so a new leader waits equally long.
 
 use std::time::Duration;
 
@@ -22,7 +22,7 @@ fn until(failures: i32, last: Timestamp) -> Timestamp {
     time::after(last, delay.as_secs().cast_signed())
 }
 
-/// When the Job may start pods again: counts the failures since its last success.
+/// When the Job may create pods again, given the failures since its last success.
 pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
     let ends = |ended: &dyn Fn(&Pod) -> bool| -> Vec<Timestamp> {
         let pods = work.pods.iter().filter(|pod| ended(pod));
@@ -40,7 +40,7 @@ pub fn of_job(work: &Work<'_>) -> Option<Timestamp> {
     ))
 }
 
-/// When the index of this failed pod may have another one.
+/// When this failed pod's index may get a new pod.
 pub fn of_index(failed: &Pod) -> Option<Timestamp> {
     let (_, before) = member::failures(failed);
     member::ended_at(failed).map(|at| until(before.saturating_add(1), at))

@@ -15,6 +15,7 @@ use super::work::Work;
 use crate::engine::action::Plan;
 use crate::workload::pods;
 
+/// A Job's final result, with the reason and message for its conditions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct End {
     pub success: bool,
@@ -38,7 +39,7 @@ impl End {
         }
     }
 
-    /// As many pods succeeded as were asked for.
+    /// The result of a Job that has reached its number of completions.
     pub fn completed() -> Self {
         Self::success(
             "CompletionsReached",
@@ -47,9 +48,9 @@ impl End {
     }
 }
 
-/// What ends the Job whatever still runs. Has the plan look again when the deadline comes.
+/// The Job's result, if it is decided regardless of the pods that still run. Requeues at the Job's deadline.
 pub fn reached(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<End> {
-    said(work)
+    by_existing_condition(work)
         .or_else(|| by_failure_policy(work))
         .or_else(|| by_backoff_limit(work, tally))
         .or_else(|| by_deadline(work, plan))
@@ -57,7 +58,7 @@ pub fn reached(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> Option<End> {
         .or_else(|| by_success_policy(work, tally))
 }
 
-fn said(work: &Work<'_>) -> Option<End> {
+fn by_existing_condition(work: &Work<'_>) -> Option<End> {
     for (kind, success) in [
         (conditions::SUCCESS_CRITERIA_MET, true),
         (conditions::FAILURE_TARGET, false),
@@ -75,7 +76,7 @@ fn said(work: &Work<'_>) -> Option<End> {
 
 fn by_failure_policy(work: &Work<'_>) -> Option<End> {
     let policy = work.spec.pod_failure_policy.as_ref()?;
-    // The exit code of a pod that the Job itself has stopped says nothing about its work.
+    // The exit code of a pod that the Job itself deleted says nothing about its work.
     let mut failed = work
         .pods
         .iter()
@@ -88,7 +89,7 @@ fn by_failure_policy(work: &Work<'_>) -> Option<End> {
 
 fn by_backoff_limit(work: &Work<'_>, tally: &Tally) -> Option<End> {
     let limit = work.spec.backoff_limit.unwrap_or(6);
-    // Where containers are restarted in place, each restart is a failure.
+    // With `restartPolicy: OnFailure`, each restart of a container counts as a failure.
     let restarts: i32 = if restarts_in_place(work) {
         work.pods
             .iter()
@@ -158,7 +159,7 @@ fn by_success_policy(work: &Work<'_>, tally: &Tally) -> Option<End> {
         .map(|message| End::success("SuccessPolicy", message))
 }
 
-/// Is all done? Without a number of completions, the first success decides, when the others have ended too.
+/// Whether enough pods have succeeded and none is active. Without `spec.completions`, one success is enough.
 pub fn is_complete(work: &Work<'_>, tally: &Tally, active: usize) -> bool {
     let enough = match work.spec.completions {
         Some(completions) => tally.succeeded >= completions,

@@ -1,4 +1,4 @@
-//! A Job's conditions, and the events that go with them.
+//! Sets a Job's conditions, and returns the Events that report them.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -9,21 +9,22 @@ use super::work::Work;
 
 pub const COMPLETE: &str = "Complete";
 pub const FAILED: &str = "Failed";
-/// What ends the Job is known, but not all of its pods have ended or are counted.
+/// This and [`FAILURE_TARGET`] are the interim conditions: the result is decided, but not all pods have terminated and
+/// been counted.
 pub const SUCCESS_CRITERIA_MET: &str = "SuccessCriteriaMet";
 pub const FAILURE_TARGET: &str = "FailureTarget";
 const SUSPENDED: &str = "Suspended";
 
-/// Is it a warning, its reason, its message.
+/// An Event about a Job: whether it is a warning, its reason, and its message.
 pub type JobEvent = (bool, String, String);
 
-/// The condition, if the status says that it holds.
+/// The condition of this type, if its status is `True`.
 pub fn find<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
     let mut conditions = status.conditions.iter().flatten();
     conditions.find(|condition| condition.type_ == kind && condition.status == "True")
 }
 
-/// How and when the Job ended.
+/// The Complete or Failed condition of a finished Job.
 pub fn finished(job: &Job) -> Option<&JobCondition> {
     let status = job.status.as_ref()?;
     find(status, COMPLETE).or_else(|| find(status, FAILED))
@@ -33,7 +34,7 @@ pub fn is_finished(job: &Job) -> bool {
     finished(job).is_some()
 }
 
-/// Says whether that changed anything. That what never was is not so tells nothing.
+/// Sets a condition, and returns whether it changed. A false condition is not added if the Job never had it.
 fn set(
     status: &mut JobStatus,
     kind: &str,
@@ -73,16 +74,17 @@ fn set(
     changed
 }
 
-/// Writes down what ends the Job; `over` when nothing of it is left.
-pub fn end(status: &mut JobStatus, end: &End, over: bool, work: &Work<'_>) -> Vec<JobEvent> {
+/// Records the Job's result in the interim condition. If `all_counted`, no pod is left to wait for, and the final
+/// condition is set too.
+pub fn end(status: &mut JobStatus, end: &End, all_counted: bool, work: &Work<'_>) -> Vec<JobEvent> {
     let why = (end.reason.as_str(), end.message.as_str());
-    let (near, final_) = if end.success {
+    let (interim, final_) = if end.success {
         (SUCCESS_CRITERIA_MET, COMPLETE)
     } else {
         (FAILURE_TARGET, FAILED)
     };
-    set(status, near, true, why, work.now);
-    if !over {
+    set(status, interim, true, why, work.now);
+    if !all_counted {
         return Vec::new();
     }
     set(status, final_, true, why, work.now);
@@ -94,19 +96,19 @@ pub fn end(status: &mut JobStatus, end: &End, over: bool, work: &Work<'_>) -> Ve
         return vec![(true, end.reason.clone(), end.message.clone())];
     }
     status.completion_time = Some(time::time(work.now));
-    let mut told = vec![(false, "Completed".to_owned(), "Job completed".to_owned())];
+    let mut events = vec![(false, "Completed".to_owned(), "Job completed".to_owned())];
     let completions = work.spec.completions;
     if completions.is_some_and(|wanted| status.succeeded.unwrap_or(0) > wanted) {
         let message = "Too many succeeded pods running after completion count reached";
-        told.insert(
+        events.insert(
             0,
             (true, "TooManySucceededPods".to_owned(), message.to_owned()),
         );
     }
-    told
+    events
 }
 
-/// Notes that the Job is suspended or goes on; its time begins anew then.
+/// Records a suspension or a resumption. Suspension clears the start time, and resumption sets it to now.
 pub fn suspend(status: &mut JobStatus, work: &Work<'_>) -> Option<JobEvent> {
     let (reason, event, message) = if work.is_suspended() {
         ("JobSuspended", "Suspended", "Job suspended")

@@ -1,4 +1,4 @@
-//! What a Job's podFailurePolicy says of a failed pod.
+//! Evaluates a Job's `podFailurePolicy` for a failed pod.
 //!
 //! Follows `pkg/controller/job/pod_failure_policy.go`: the first rule that matches decides.
 
@@ -10,12 +10,12 @@ use k8s_openapi::api::core::v1::{ContainerStatus, Pod};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Towards the limits.
+    /// The failure counts towards the backoff limits.
     Counts,
     Ignored,
-    /// Its index has failed at once.
+    /// The pod's index fails without a retry.
     FailsIndex,
-    /// The whole Job has, with this message.
+    /// The whole Job fails, with this message.
     FailsJob(String),
 }
 
@@ -35,7 +35,7 @@ pub fn judge(policy: Option<&PodFailurePolicy>, pod: &Pod) -> Verdict {
     Verdict::Counts
 }
 
-/// What made the rule match.
+/// If the rule matches the pod, returns a message that says why.
 fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     let status = pod.status.as_ref()?;
     let namespace = pod.metadata.namespace();
@@ -65,7 +65,7 @@ fn matches(rule: &PodFailurePolicyRule, pod: &Pod) -> Option<String> {
     ))
 }
 
-/// Of a container that has ended, and not well.
+/// The exit code of a container that has terminated with an error.
 fn exit_code(container: &ContainerStatus) -> Option<i32> {
     let ended = container.state.as_ref()?.terminated.as_ref()?;
     Some(ended.exit_code).filter(|code| *code != 0)

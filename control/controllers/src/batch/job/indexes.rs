@@ -1,14 +1,15 @@
-//! Sets of indexes, as intervals: `0,3-5,9` in a Job's status. Small however many there are, if they come in order.
+//! Sets of completion indexes, stored as intervals and written as `0,3-5,9` in a Job's status. A set stays small if its
+//! indexes complete in order.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-/// First and last of each interval, in order; none touches the next.
+/// The first and last index of each interval, sorted. Intervals neither overlap nor are adjacent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Indexes(Vec<(i32, i32)>);
 
 impl Indexes {
-    /// Those below `completions`; what is no index is passed over.
+    /// Parses a list of intervals. Invalid parts, and indexes from `completions` upwards, are ignored.
     pub fn parse(text: &str, completions: i32) -> Self {
         let interval = |part: &str| {
             let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -33,6 +34,7 @@ impl Indexes {
         Indexes(joined)
     }
 
+    /// The union of both sets.
     #[must_use]
     pub fn and(&self, other: &Self) -> Self {
         Self::joined(self.0.iter().chain(&other.0).copied().collect())
@@ -51,12 +53,12 @@ impl Indexes {
         self.0.get(after).is_some_and(|(first, _)| *first <= index)
     }
 
-    /// How many are in both.
+    /// The number of indexes that are in both sets.
     pub fn common(&self, other: &Self) -> i32 {
         self.count() - (self.and(other).count() - other.count())
     }
 
-    /// Indexes below `completions` that are not here, lowest first.
+    /// The indexes below `completions` that are not in the set, lowest first.
     pub fn missing(&self, completions: i32) -> impl Iterator<Item = i32> {
         let starts = self.0.iter().map(|(_, last)| last.saturating_add(1));
         let ends = self.0.iter().map(|(first, _)| *first);

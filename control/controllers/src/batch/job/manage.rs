@@ -24,14 +24,14 @@ pub struct PodChanges {
     stopped: Vec<Outline<Pod>>,
     /// The names of `stopped`.
     names: BTreeSet<Option<String>>,
-    /// The stopped ones are no failures: they are let go before they are deleted.
+    /// Whether the stopped pods do not count as failures. Their finalizers are then removed before they are deleted.
     uncounted: bool,
     /// One entry per new pod.
     started: Vec<Option<Indexed>>,
 }
 
 impl PodChanges {
-    /// The Job is over: whatever still runs is stopped, and counts as failed unless the Job has succeeded.
+    /// Stops all active pods of a Job whose result is decided. They count as failed unless the Job has succeeded.
     pub fn stop(work: &Work<'_>, has_succeeded: bool) -> Self {
         Self::stopping(active(&work.pods), has_succeeded)
     }
@@ -56,12 +56,13 @@ impl PodChanges {
         self.names.contains(&pod.metadata.name)
     }
 
-    /// How many pods will run or wait once this is done.
+    /// The number of active pods after these changes.
     pub fn active(&self, work: &Work<'_>) -> usize {
         active(&work.pods).len() - self.stopped.len() + self.started.len()
     }
 
-    /// Writes down how many pods there will be. After a refusal, a creation or deletion counts only once it has happened.
+    /// Sets `active`, `ready` and `terminating` to their values after these changes. After a refusal, a creation or
+    /// deletion counts only once it has happened.
     pub fn count(&self, work: &Work<'_>, refused: bool, status: &mut JobStatus) {
         if refused {
             return Self::default().count(work, false, status);
@@ -79,8 +80,8 @@ impl PodChanges {
     /// Two independent sequences that stop pods, and the actions that start them.
     pub fn actions(self, work: &Work<'_>) -> ([Vec<Action>; 2], Vec<Action>) {
         let (created, deleted) = note(work.job);
-        let (held, free): (Vec<_>, Vec<_>) =
-            (self.stopped.into_iter()).partition(|pod| self.uncounted && member::is_held(pod));
+        let (held, free): (Vec<_>, Vec<_>) = (self.stopped.into_iter())
+            .partition(|pod| self.uncounted && member::has_finalizer(pod));
         let delete = |pod: &Outline<Pod>| Action::delete(&**pod).noted(deleted.clone());
         let dismissals = held.iter().map(member::dismiss);
         let stops = [
@@ -107,7 +108,7 @@ impl PodChanges {
     }
 }
 
-/// For a Job that goes on. Has the plan look again when a pod may be replaced.
+/// Decides the changes for a Job whose result is not decided yet. Requeues at the end of a back-off.
 pub fn decide(work: &Work<'_>, tally: &Tally, plan: &mut Plan) -> PodChanges {
     let active = active(&work.pods);
     let wanted = if work.is_suspended() {
@@ -151,18 +152,19 @@ fn wanted(work: &Work<'_>, tally: &Tally, active: usize) -> usize {
     let parallelism = work.spec.parallelism.unwrap_or(1);
     let wanted = match work.spec.completions {
         Some(completions) => parallelism.min(completions.saturating_sub(tally.succeeded)),
-        // Each pod knows when all is done: after a success the others only finish.
+        // In a work queue Job, one success means that the work is done. The other pods may finish, and no new one
+        // starts.
         None if tally.succeeded > 0 => return active,
         None => parallelism,
     };
     usize::try_from(wanted).unwrap_or(0)
 }
 
-/// At least so many pods to stop, the least useful first. A pod that cannot count any more, because the Job has dismissed it or
-/// another one has its index, is always among them.
+/// Chooses `at_least` pods to stop, the least useful first. It always includes the pods that cannot count any more,
+/// because the Job has dismissed them or another pod has their index.
 fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Outline<Pod>> {
     let mut ranked = active.to_vec();
-    // Unlike a ReplicaSet, a Job does not spread its pods at the cost of work that is done.
+    // No related pods are passed: unlike a ReplicaSet, a Job does not discard progress to spread its pods over nodes.
     ranking::sort(&mut ranked, &[], work.now);
     let mut taken = BTreeSet::new();
     let mut counts = |pod: &Outline<Pod>| {
@@ -180,7 +182,7 @@ fn surplus(work: &Work<'_>, active: &[Outline<Pod>], at_least: usize) -> Vec<Out
     stopped
 }
 
-/// Indexes without a pod, lowest first.
+/// The unfinished indexes that have no pod, lowest first.
 fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
     let waits = work.waits_for_end();
     let taken = work
@@ -199,7 +201,7 @@ fn pending(work: &Work<'_>, tally: &Tally) -> impl Iterator<Item = i32> {
     missing.into_iter()
 }
 
-/// Each index waits for itself.
+/// Starts the pending indexes of a Job with `backoffLimitPerIndex`, in which each index has its own back-off.
 fn start_indexes(
     work: &Work<'_>,
     tally: &Tally,

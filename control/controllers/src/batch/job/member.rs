@@ -1,4 +1,4 @@
-//! One pod of a Job: what it carries for its Job, when it ended, and how a new one is made.
+//! Builds a Job's pods, and reads and updates their finalizer and annotations.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -11,23 +11,24 @@ use crate::query::annotations::{DISMISSED, FAILURES, IGNORED_FAILURES, INDEX};
 use crate::query::outline::Outline;
 use crate::workload::{pods, template};
 
-/// Keeps a pod until its end is counted.
+/// Prevents a pod's removal until the Job has counted its result.
 pub const FINALIZER: &str = "batch.kubernetes.io/job-tracking";
 const INDEX_VARIABLE: &str = "JOB_COMPLETION_INDEX";
-/// What is left of a name for the server to add to.
+/// The maximum length of `generateName`, which leaves five characters for the random suffix.
 const BASE_MAX: usize = 58;
 
-pub fn is_held(pod: &Pod) -> bool {
+pub fn has_finalizer(pod: &Pod) -> bool {
     let mut held = pod.metadata.finalizers.iter().flatten();
     held.any(|held| held == FINALIZER)
 }
 
-/// Lets the pod go, as far as its Job is concerned.
+/// Removes the Job's finalizer from a pod.
 pub fn release(pod: &Outline<Pod>) -> Action {
     pod.update(remove_finalizer)
 }
 
-/// Lets a pod go that is about to be stopped, and is no failure.
+/// Removes the finalizer from a pod that the Job is about to delete, and marks it so that it does
+/// not count as a failure.
 pub fn dismiss(pod: &Outline<Pod>) -> Action {
     pod.update(|pod| {
         let annotations = pod.metadata.annotations.get_or_insert_default();
@@ -44,7 +45,7 @@ fn remove_finalizer(pod: &mut Pod) {
 
 pub fn is_dismissed(pod: &Pod) -> bool {
     let annotations = pod.metadata.annotations.as_ref();
-    !is_held(pod) && annotations.is_some_and(|all| all.contains_key(DISMISSED))
+    !has_finalizer(pod) && annotations.is_some_and(|all| all.contains_key(DISMISSED))
 }
 
 fn number(pod: &Pod, annotation: &str) -> Option<i32> {
@@ -57,14 +58,15 @@ pub fn index(pod: &Pod) -> Option<i32> {
     number(pod, INDEX)
 }
 
-/// Failures of the pods before this one that had its index: those that count, and all.
+/// The failures of earlier pods with this pod's index: the counted ones, and all including the
+/// ignored ones.
 pub fn failures(pod: &Pod) -> (i32, i32) {
     let counted = number(pod, FAILURES).unwrap_or(0);
     let ignored = number(pod, IGNORED_FAILURES).unwrap_or(0);
     (counted, counted.saturating_add(ignored))
 }
 
-/// When the pod ended, as well as it can be told.
+/// The best available estimate of when the pod terminated.
 pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
     // Sidecars exit last. Other init containers have exited before any container starts.
     let statuses = pod.status.iter().flat_map(|status| {
@@ -93,7 +95,7 @@ pub fn ended_at(pod: &Pod) -> Option<Timestamp> {
         .or_else(created)
 }
 
-/// A new pod of the Job.
+/// Builds a pod of the Job, with the tracking finalizer.
 pub fn new(work: &Work<'_>) -> Pod {
     let mut pod = template::pod(work.job, &work.spec.template);
     let held = pod.metadata.finalizers.get_or_insert_default();
@@ -103,16 +105,16 @@ pub fn new(work: &Work<'_>) -> Pod {
     pod
 }
 
-/// What sets a pod of an indexed Job apart from the Job's other pods.
+/// The values that distinguish a pod of an indexed Job from the Job's other pods.
 #[derive(Clone, Copy)]
 pub struct Indexed {
     index: i32,
-    /// Counted and ignored failures, where each index has a limit of its own.
+    /// The index's counted and ignored failures, if the Job has `backoffLimitPerIndex`.
     failures: Option<(i32, i32)>,
 }
 
 impl Indexed {
-    /// `replaced` is the pod whose failures the new one takes over.
+    /// `replaced` is the failed pod whose failure counts the new pod inherits.
     pub fn new(work: &Work<'_>, index: i32, replaced: Option<&Outline<Pod>>) -> Self {
         let failures = work.limit_per_index().map(|_| inherited(work, replaced));
         Indexed { index, failures }
@@ -137,11 +139,12 @@ pub fn with_index(mut pod: Pod, job: &str, Indexed { index, failures }: Indexed)
     let spec = pod.spec.get_or_insert_default();
     spec.hostname = Some(format!("{job}-{index}"));
     let init = spec.init_containers.iter_mut().flatten();
-    init.chain(&mut spec.containers).for_each(tell_index);
+    init.chain(&mut spec.containers)
+        .for_each(add_index_variable);
     pod
 }
 
-/// Failures of the index so far: counted, and ignored.
+/// The index's counted and ignored failures, including that of `replaced`.
 fn inherited(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
     let Some(replaced) = replaced else {
         return (0, 0);
@@ -154,7 +157,7 @@ fn inherited(work: &Work<'_>, replaced: Option<&Outline<Pod>>) -> (i32, i32) {
     }
 }
 
-fn tell_index(container: &mut Container) {
+fn add_index_variable(container: &mut Container) {
     let variables = container.env.get_or_insert_default();
     if variables.iter().any(|known| known.name == INDEX_VARIABLE) {
         return;

@@ -1,4 +1,4 @@
-//! Has a Job succeeded before all of its indexes have?
+//! Evaluates a Job's `successPolicy`, by which it can succeed before all of its indexes have.
 //!
 //! Follows `pkg/controller/job/success_policy.go`.
 
@@ -6,7 +6,7 @@ use k8s_openapi::api::batch::v1::SuccessPolicy;
 
 use super::indexes::Indexes;
 
-/// Which rule is met, as the Job's condition has it.
+/// If a rule is met, returns the message for the Job's condition.
 pub fn met(policy: &SuccessPolicy, completions: i32, succeeded: &Indexes) -> Option<String> {
     if succeeded.is_empty() {
         return None;

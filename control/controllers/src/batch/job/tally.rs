@@ -1,4 +1,4 @@
-//! How the Job stands: what its status has counted and what its pods add to that.
+//! A Job's total successes and failures: those in its status, plus those of pods that the status does not list yet.
 
 use std::collections::BTreeMap;
 
@@ -15,11 +15,12 @@ use crate::workload::pods;
 pub struct Tally {
     pub succeeded: i32,
     pub failed: i32,
-    /// Indexes that have succeeded; empty for a Job without indexes.
+    /// The indexes that have succeeded. It is empty unless the Job is indexed.
     pub done: Indexes,
-    /// Indexes that have failed for good, where each has a limit of its own.
+    /// The indexes that have failed permanently. It is `None` unless the Job has `backoffLimitPerIndex`.
     pub lost: Option<Indexes>,
-    /// The last failed pod of each index that waits for another one. It is kept until then: the new one takes over its failures.
+    /// The last failed pod of each index that waits for a replacement. It keeps its finalizer until then, because the
+    /// new pod inherits its failure counts.
     pub replaceable: BTreeMap<i32, Outline<Pod>>,
 }
 
@@ -77,7 +78,7 @@ impl Tally {
         tally
     }
 
-    /// Has nothing more to come of this index?
+    /// Whether the index has succeeded or has failed permanently.
     pub fn is_settled(&self, index: i32) -> bool {
         self.done.contains(index) || self.lost.as_ref().is_some_and(|lost| lost.contains(index))
     }
@@ -87,7 +88,7 @@ fn replaceable(work: &Work<'_>, tally: &Tally) -> BTreeMap<i32, Outline<Pod>> {
     let active = work.pods.iter().filter(|pod| pods::is_active(pod));
     let replaced: Indexes = active.filter_map(|pod| work.index(pod)).collect();
     let mut last: BTreeMap<i32, Outline<Pod>> = BTreeMap::new();
-    let held = work.pods.iter().filter(|pod| member::is_held(pod));
+    let held = work.pods.iter().filter(|pod| member::has_finalizer(pod));
     for pod in held.filter(|pod| work.has_failed(pod)) {
         let Some(index) = work
             .index(pod)

@@ -1,4 +1,4 @@
-//! What a Job does next, and that each end of a pod counts once wherever the controller stops.
+//! Tests a Job's plans, and that each terminated pod is counted once wherever the controller is interrupted.
 
 use std::collections::BTreeMap;
 
@@ -32,7 +32,7 @@ status: {{startTime: 2026-01-01T00:00:00Z, {status}}}
     )
 }
 
-/// `more` is more metadata.
+/// `more` holds additional metadata fields.
 fn pod(name: &str, phase: &str, more: &str) -> String {
     let held = if more.contains("finalizers") {
         ""
@@ -241,13 +241,13 @@ async fn a_job_goes_step_by_step() {
     }
 }
 
-/// A Job whose pods end at random, in random order, while its controller is killed between any two of its writes.
+/// A simulation of a Job whose pods terminate at random, while its controller may crash between any two writes.
 struct Story {
     random: StdRng,
     now: Timestamp,
-    /// How each pod ended, by uid.
+    /// The final phase of each pod, by UID.
     ended: BTreeMap<String, &'static str>,
-    /// Does somebody delete pods?
+    /// Whether a user deletes pods.
     meddled: bool,
 }
 
@@ -266,7 +266,7 @@ fn all_pods(cluster: &Snapshot) -> Vec<std::sync::Arc<Pod>> {
 }
 
 impl Story {
-    /// The controller looks and acts, perhaps not to the end.
+    /// Reconciles the Job, and applies all or only the start of the plan.
     async fn control(
         &mut self,
         cluster: &Snapshot,
@@ -302,7 +302,7 @@ impl Story {
         }
     }
 
-    /// Something becomes of one pod.
+    /// Changes one pod at random.
     async fn disturb(
         &mut self,
         cluster: &Snapshot,
@@ -343,7 +343,7 @@ impl Story {
 }
 
 #[tokio::test]
-async fn every_end_counts_once_whatever_happens() {
+async fn every_terminated_pod_counts_once_whatever_happens() {
     for seed in 0..60 {
         let mut story = Story {
             random: StdRng::seed_from_u64(seed),
@@ -415,7 +415,7 @@ async fn every_end_counts_once_whatever_happens() {
         }
         let held = all_pods(&store.snapshot())
             .into_iter()
-            .filter(|pod| super::member::is_held(pod));
+            .filter(|pod| super::member::has_finalizer(pod));
         assert_eq!(held.count(), 0, "seed {seed}: pods are held");
     }
 }

@@ -1,7 +1,14 @@
-//! Counts each pod's end exactly once: first its name goes into the status, then its finalizer, then it is in the counter.
+//! Counts each terminated pod exactly once, in three writes. The leader may change after any of them.
 //!
-//! Follows `trackJobStatusAndRemoveFinalizers` of `pkg/controller/job/job_controller.go`. Every step can be the last one
-//! before another server takes over.
+//! ```text
+//! 1. status: the pod's UID is added to uncountedTerminatedPods   (the pod is now "listed")
+//! 2. pod:    the tracking finalizer is removed
+//! 3. status: the UID is removed, and succeeded or failed is incremented
+//! ```
+//!
+//! A succeeded pod of an indexed Job is recorded in `completedIndexes` instead.
+//!
+//! Follows `trackJobStatusAndRemoveFinalizers` of `pkg/controller/job/job_controller.go`.
 
 use std::collections::BTreeSet;
 
@@ -19,19 +26,19 @@ use super::work::{Work, uncounted};
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// Pods that a status names: some 20 KB.
-const NAMED_MAX: usize = 500;
+/// The maximum number of pods that a status lists, which take about 20 KB.
+const MAX_LISTED: usize = 500;
 
-/// The status with those in its counters that it named and that are held no longer.
+/// Returns the Job's status after step 3: listed pods that have lost their finalizer are moved to the counters.
 pub fn settled(work: &Work<'_>) -> JobStatus {
     let held: BTreeSet<&str> = work
         .pods
         .iter()
-        .filter(|pod| member::is_held(pod))
+        .filter(|pod| member::has_finalizer(pod))
         .filter_map(|pod| pod.metadata.uid.as_deref())
         .collect();
-    let settle = |named: &Option<Vec<String>>, counter: &mut Option<i32>| {
-        let (left, gone): (Vec<String>, Vec<String>) = named
+    let settle = |listed: &Option<Vec<String>>, counter: &mut Option<i32>| {
+        let (left, gone): (Vec<String>, Vec<String>) = listed
             .iter()
             .flatten()
             .cloned()
@@ -41,10 +48,10 @@ pub fn settled(work: &Work<'_>) -> JobStatus {
         Some(left).filter(|left| !left.is_empty())
     };
     let mut status = work.status.clone();
-    let named = uncounted(work.status);
+    let listed = uncounted(work.status);
     let left = UncountedTerminatedPods {
-        succeeded: settle(&named.succeeded, &mut status.succeeded),
-        failed: settle(&named.failed, &mut status.failed),
+        succeeded: settle(&listed.succeeded, &mut status.succeeded),
+        failed: settle(&listed.failed, &mut status.failed),
     };
     status.uncounted_terminated_pods = Some(left);
     if status.start_time.is_none() && !work.is_suspended() {
@@ -53,31 +60,33 @@ pub fn settled(work: &Work<'_>) -> JobStatus {
     status
 }
 
-/// Does the status name no pod that is still to be counted, or to end?
+/// Whether the status shows no pod that is active, terminating or still to be counted.
 pub fn is_idle(status: &JobStatus) -> bool {
-    let named = uncounted(status);
-    named.succeeded.is_none()
-        && named.failed.is_none()
+    let listed = uncounted(status);
+    listed.succeeded.is_none()
+        && listed.failed.is_none()
         && status.terminating.unwrap_or(0) == 0
         && status.active.is_none()
 }
 
-/// Names the pods that have ended, and says which the status, once written, lets go.
+/// Lists terminated pods in `status` (step 1). Returns the pods whose finalizers may be removed once that status is
+/// written.
 pub fn track(
     status: &mut JobStatus,
     work: &Work<'_>,
     tally: &Tally,
     end: Option<&End>,
-    staffing: &PodChanges,
+    pod_changes: &PodChanges,
 ) -> Vec<Outline<Pod>> {
-    let mut named = status.uncounted_terminated_pods.take().unwrap_or_default();
+    let mut listed = status.uncounted_terminated_pods.take().unwrap_or_default();
     let mut done: Vec<i32> = Vec::new();
     let mut released = Vec::new();
-    for pod in work.pods.iter().filter(|pod| member::is_held(pod)) {
-        if !work.is_named(pod) {
+    for pod in work.pods.iter().filter(|pod| member::has_finalizer(pod)) {
+        if !work.is_listed(pod) {
             let length = |list: &Option<Vec<String>>| list.as_ref().map_or(0, Vec::len);
-            let full = done.len() + length(&named.succeeded) + length(&named.failed) >= NAMED_MAX;
-            if full || !may_go(work, tally, end, pod) {
+            let full =
+                done.len() + length(&listed.succeeded) + length(&listed.failed) >= MAX_LISTED;
+            if full || !may_release(work, tally, end, pod) {
                 continue;
             }
             let uid = pod.metadata.uid().to_owned();
@@ -85,18 +94,18 @@ pub fn track(
                 match work.index(pod).filter(|index| tally.done.contains(*index)) {
                     Some(index) => done.push(index),
                     None if work.is_indexed() => {}
-                    None => named.succeeded.get_or_insert_default().push(uid),
+                    None => listed.succeeded.get_or_insert_default().push(uid),
                 }
             } else if is_failure(work, end, pod) && work.is_fresh(pod) {
-                named.failed.get_or_insert_default().push(uid);
+                listed.failed.get_or_insert_default().push(uid);
             }
         }
-        // What is being stopped has changed when this is read: it goes with the next look.
-        if !staffing.stops(pod) {
+        // This plan also deletes the pod, so an update would conflict. The next reconcile removes the finalizer.
+        if !pod_changes.stops(pod) {
             released.push(pod.clone());
         }
     }
-    status.uncounted_terminated_pods = Some(named);
+    status.uncounted_terminated_pods = Some(listed);
     if work.is_indexed() {
         let completions = work.spec.completions.unwrap_or(0);
         let before = work.status.completed_indexes.as_deref().unwrap_or_default();
@@ -108,16 +117,17 @@ pub fn track(
     released
 }
 
-/// May the pod be let go once it is named? Not while it runs, nor while a replacement is to take over its failures.
-fn may_go(work: &Work<'_>, tally: &Tally, end: Option<&End>, pod: &Pod) -> bool {
-    if work.leaves || end.is_some() || pods::phase(pod) == "Succeeded" {
+/// Whether the pod's finalizer may be removed once it is listed. It is kept while the pod runs, and while a replacement
+/// has yet to inherit its failure counts.
+fn may_release(work: &Work<'_>, tally: &Tally, end: Option<&End>, pod: &Pod) -> bool {
+    if work.is_deleting || end.is_some() || pods::phase(pod) == "Succeeded" {
         return true;
     }
     let kept = member::index(pod).and_then(|index| tally.replaceable.get(&index));
     work.has_failed(pod) && kept.is_none_or(|kept| kept.metadata.uid != pod.metadata.uid)
 }
 
-/// Does the pod's end count as a failure? When a Job fails, all that still runs does.
+/// Whether the pod counts as a failure. When a Job fails, so do all of its running pods.
 fn is_failure(work: &Work<'_>, end: Option<&End>, pod: &Pod) -> bool {
     let failed = work.has_failed(pod) || end.is_some_and(|end| !end.success);
     let policy = work.spec.pod_failure_policy.as_ref();

@@ -1,4 +1,4 @@
-//! A Job and its pods, as one look finds them.
+//! A Job and its pods, as one reconcile sees them.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -12,20 +12,21 @@ use super::member;
 use crate::query::outline::Outline;
 use crate::workload::pods;
 
-/// `spec.managedBy` where it means this controller.
-const OURSELVES: &str = "kubernetes.io/job-controller";
+/// The value of `spec.managedBy` that selects this controller.
+const CONTROLLER_NAME: &str = "kubernetes.io/job-controller";
 
+/// The input of a Job's reconcile.
 pub struct Work<'a> {
     pub job: &'a Job,
     pub spec: &'a JobSpec,
     pub status: &'a JobStatus,
-    /// Every pod of the Job that is still there, by index.
+    /// All existing pods of the Job, sorted by completion index.
     pub pods: Vec<Outline<Pod>>,
-    /// The Job or its namespace is being deleted: nothing is started any more, and no pod is held back.
-    pub leaves: bool,
+    /// Whether the Job or its namespace is being deleted. No pod is then created, and all finalizers are removed.
+    pub is_deleting: bool,
     pub now: Timestamp,
-    /// Pods that the status names.
-    named: BTreeSet<&'a str>,
+    /// The UIDs in `status.uncountedTerminatedPods`.
+    listed: BTreeSet<&'a str>,
 }
 
 static NO_SPEC: LazyLock<JobSpec> = LazyLock::new(JobSpec::default);
@@ -38,23 +39,28 @@ static NONE: UncountedTerminatedPods = UncountedTerminatedPods {
 pub fn is_managed_elsewhere(job: &Job) -> bool {
     let spec = job.spec.as_ref();
     spec.and_then(|spec| spec.managed_by.as_deref())
-        .is_some_and(|manager| manager != OURSELVES)
+        .is_some_and(|manager| manager != CONTROLLER_NAME)
 }
 
 impl<'a> Work<'a> {
-    pub fn new(job: &'a Job, mut pods: Vec<Outline<Pod>>, leaves: bool, now: Timestamp) -> Self {
+    pub fn new(
+        job: &'a Job,
+        mut pods: Vec<Outline<Pod>>,
+        is_deleting: bool,
+        now: Timestamp,
+    ) -> Self {
         pods.sort_by_cached_key(|pod| (member::index(pod), pod.metadata.uid.clone()));
         let status = job.status.as_ref().unwrap_or(&NO_STATUS);
         let uncounted = uncounted(status);
-        let named = uncounted.succeeded.iter().chain(&uncounted.failed);
+        let listed = uncounted.succeeded.iter().chain(&uncounted.failed);
         Work {
             job,
             spec: job.spec.as_ref().unwrap_or(&NO_SPEC),
             status,
             pods,
-            leaves,
+            is_deleting,
             now,
-            named: named.flatten().map(String::as_str).collect(),
+            listed: listed.flatten().map(String::as_str).collect(),
         }
     }
 
@@ -66,23 +72,24 @@ impl<'a> Work<'a> {
         self.spec.suspend == Some(true)
     }
 
-    /// Failures that each index of its own may have.
+    /// The `backoffLimitPerIndex` of an indexed Job.
     pub fn limit_per_index(&self) -> Option<i32> {
         self.spec
             .backoff_limit_per_index
             .filter(|_| self.is_indexed())
     }
 
-    /// Is a pod replaced only when it has ended, not as soon as it is deleted?
+    /// Whether a pod is replaced only once it has terminated, and not as soon as it is terminating.
     pub fn waits_for_end(&self) -> bool {
         self.spec.pod_replacement_policy.as_deref() == Some("Failed")
             || self.spec.pod_failure_policy.is_some()
     }
 
-    /// Deleted pods have failed too: they may never come to say so. Those that are deleted with their Job have not.
+    /// Whether the pod counts as failed. Unless the Job waits for termination, a terminating pod does, since it may
+    /// never report a final phase. A pod that is deleted along with its Job does not.
     pub fn has_failed(&self, pod: &Pod) -> bool {
         let is_deleted = pod.metadata.deletion_timestamp.is_some();
-        if is_deleted && self.leaves {
+        if is_deleted && self.is_deleting {
             return false;
         }
         match pods::phase(pod) {
@@ -92,22 +99,22 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// The pod's index, if the Job has such a one.
+    /// The pod's completion index, if the Job is indexed and the index is in range.
     pub fn index(&self, pod: &Pod) -> Option<i32> {
         let completions = self.spec.completions.unwrap_or(0);
         member::index(pod).filter(|index| self.is_indexed() && *index < completions)
     }
 
-    /// May the pod's end count for the Job? One without a finalizer was dealt with before.
+    /// Whether the pod's result is still to be recorded. A pod without the finalizer has already been handled.
     pub fn is_fresh(&self, pod: &Pod) -> bool {
-        member::is_held(pod)
-            && !self.is_named(pod)
+        member::has_finalizer(pod)
+            && !self.is_listed(pod)
             && (!self.is_indexed() || self.index(pod).is_some())
     }
 
-    pub fn is_named(&self, pod: &Pod) -> bool {
+    pub fn is_listed(&self, pod: &Pod) -> bool {
         let uid = pod.metadata.uid();
-        self.named.contains(uid)
+        self.listed.contains(uid)
     }
 
     pub fn terminating(&self) -> impl Iterator<Item = &Outline<Pod>> {
@@ -117,7 +124,7 @@ impl<'a> Work<'a> {
     }
 }
 
-/// Pods that have ended and are not in the status' counters yet.
+/// The terminated pods that the status lists and has not added to its counters yet.
 pub fn uncounted(status: &JobStatus) -> &UncountedTerminatedPods {
     status.uncounted_terminated_pods.as_ref().unwrap_or(&NONE)
 }
