@@ -35,7 +35,7 @@ fn is_waiting(node: &Node) -> bool {
     own.is_none_or(str::is_empty) && node.metadata.deletion_timestamp.is_none()
 }
 
-/// A node needs a range, or one has become free.
+/// Wakes the single key when a node starts to need a pod CIDR, or when one may have become free.
 fn if_ranges_differ(changed: &Changed<'_>) -> Vec<ObjectName> {
     let nodes = versions::<Node>(changed);
     let [waited, waits] = nodes
@@ -59,7 +59,9 @@ fn reconcile(
     }));
     let mut plan = Plan::nothing();
     for node in decoded::<Node, _>(cluster.lookup(&WAITING, None, "")) {
-        let parts = free.iter_mut().map(|it| Some(it.next()?.to_string()));
+        let parts = free
+            .iter_mut()
+            .map(|subnets| Some(subnets.next()?.to_string()));
         let Some(parts) = parts.collect::<Option<Vec<String>>>() else {
             let message = format!(
                 "Node {} status is now: CIDRNotAvailable",
@@ -78,7 +80,7 @@ fn reconcile(
         let spec = node.spec.get_or_insert_default();
         spec.pod_cidr = parts.first().cloned();
         spec.pod_cidrs = Some(parts);
-        // This happens to a node once, which is when upstream's life-cycle controller sees it first.
+        // A node gets its CIDRs once, at about the time when upstream's node lifecycle controller emits this Event.
         let name = node.metadata.name();
         let event = EventRecord::normal(
             reference(&node),

@@ -1,7 +1,21 @@
-//! Frees the pods that a silent node has promised to stop (ADR 90): revokes its Lease, taints it, and deletes them, in that order.
+//! Deletes the pods that an unreachable node has promised to stop by itself, so that they can be replaced elsewhere
+//! (ADR 90).
 //!
-//! Each step rests on the stored result of the one before. The revocation is conditional on the Lease's version, so a renewal either
-//! prevents it or sees it.
+//! - The *coverage* is an annotation on a node's Lease. It lists the pods that the node stops if it cannot renew the
+//!   Lease in time.
+//! - A *revocation* replaces the coverage once that time has passed. The leader writes it, and its pods count as
+//!   stopped.
+//! - A node is *silent* from the revocation until it renews its Lease again.
+//!
+//! ```text
+//! the Lease covers pod p for 20 s, and is not renewed for that long
+//!   1. the Lease is revoked
+//!   2. the node is tainted, so that it gets no replacement
+//!   3. p is marked as failed and force-deleted
+//! ```
+//!
+//! Each step depends on the stored result of the one before. The revocation is conditional on the Lease's version, so a
+//! renewal either prevents it or sees it.
 
 #[cfg(test)]
 mod tests;
@@ -54,7 +68,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(matters.then(|| changed.name()))
 }
 
-/// A revocation is removed when its last pod is deleted.
+/// Wakes a revoked node when one of its pods is deleted, because the revocation can be removed after the last one.
 fn of_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let is_deleted = changed.deleted || changed.meta().is_terminating();
     let node = changed.meta().node.iter();
@@ -74,7 +88,7 @@ fn reconcile(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let is_silent = revocation::of_silent_node(cluster, &key.name).is_some();
-    // The node is still Ready, and must not get the replacements.
+    // The taint comes before the deletions: the node is still Ready, and must not get the replacements.
     if let Some(node) = cluster.get::<Node>(key)?
         && let Some(node) = with_taint(&node, is_silent)
     {
@@ -116,6 +130,7 @@ fn reconcile(
     Ok(plan)
 }
 
+/// The Lease with a revocation in place of its coverage. The revocation also lists the volumes that only its pods use.
 fn revoked(cluster: &Cluster, lease: &Lease, coverage: Coverage) -> Result<Lease, Undecodable> {
     let earlier = Revocation::of(lease).unwrap_or_default();
     let pods = &coverage.pods | &earlier.pods;
@@ -155,7 +170,7 @@ fn volumes(cluster: &Cluster, pod: &Pod) -> Result<BTreeSet<String>, Undecodable
     Ok(names)
 }
 
-/// `None` if the node is already as it should be.
+/// The node with the fencing taint added or removed, or `None` if no change is needed.
 fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
     let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
     if taints.any(|taint| taint.key == TAINT) == is_wanted {
@@ -176,7 +191,8 @@ fn with_taint(node: &Node, is_wanted: bool) -> Option<Node> {
     Some(node)
 }
 
-/// Nothing for a pod that has succeeded, or that only a finalizer keeps.
+/// The actions that fail and delete a fenced pod. There are none for a pod that has succeeded, or that only a finalizer
+/// keeps.
 fn free(entry: &Arc<Entry>, pod: &Pod, node: &str, now: Timestamp) -> Vec<Action> {
     let is_free = match pod.metadata.deletion_grace_period_seconds {
         None => phase(pod) == "Succeeded",

@@ -25,8 +25,8 @@ pub fn condition<'a>(node: &'a Node, kind: &str) -> Option<&'a NodeCondition> {
         .find(|condition| condition.type_ == kind)
 }
 
-/// Since when a node's pods have been driven away because it is not ready.
-pub fn executes(node: &Node) -> Option<Timestamp> {
+/// When the node got the `NoExecute` taint for being not ready or unreachable, if it has one.
+pub fn evicting_since(node: &Node) -> Option<Timestamp> {
     let taints = node
         .spec
         .iter()

@@ -1,8 +1,8 @@
-//! Tells which nodes are not heard of any more, and taints nodes by their conditions.
+//! Detects nodes whose heartbeats have stopped, and taints nodes according to their conditions.
 //!
-//! Follows `pkg/controller/nodelifecycle`: a Lease unchanged for 50 s makes every condition Unknown; the taints not-ready
-//! and unreachable come and go with Ready, those that drive pods away as [`disruption`] lets them. It never deletes a pod;
-//! `taint_eviction` does.
+//! Follows `pkg/controller/nodelifecycle`. If a Lease is unchanged for 50 s, every condition of its node becomes
+//! Unknown. The taints `not-ready` and `unreachable` follow the Ready condition, and `zone_rate_limit` limits how fast
+//! their `NoExecute` variants are added. This controller never deletes a pod; `taint_eviction` does.
 
 use caravel_api::{ObjectName, time};
 use caravel_store::Undecodable;
@@ -14,7 +14,7 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::{Changed, Controller, ReconcileContext, itself, on};
 use crate::engine::events::EventRecord;
-pub use crate::node::fields::{LEASES, NOT_READY, UNREACHABLE, condition, executes};
+pub use crate::node::fields::{LEASES, NOT_READY, UNREACHABLE, condition, evicting_since};
 use crate::node::zone_rate_limit::{Pods, Zones};
 use crate::node::{IDENTITY, heartbeat, unready_pods};
 use crate::query::summary::{Summaries, Summary};
@@ -22,7 +22,7 @@ use crate::query::summary::{Summaries, Summary};
 pub const CONTROLLER: Controller = Controller {
     name: "node-health",
     identity: IDENTITY,
-    // A node's pods are marked one commit at a time, and a zone has hundreds of nodes.
+    // A node's pods are marked as not ready one commit at a time, and a zone that fails has hundreds of nodes.
     workers: 32,
     wakes: &[on::<Node>(itself), on::<Lease>(of_lease)],
     reconcile,
@@ -30,7 +30,7 @@ pub const CONTROLLER: Controller = Controller {
 
 /// Conditions that the node itself reports, in upstream's order.
 const CONDITIONS: [&str; 4] = ["Ready", "MemoryPressure", "DiskPressure", "PIDPressure"];
-/// (taint, condition and its status that bring it)
+/// Each taint, with the condition type and status that cause it.
 const BY_CONDITION: [(&str, &str, &str); 6] = [
     (NOT_READY, "Ready", "False"),
     (UNREACHABLE, "Ready", "Unknown"),
@@ -48,7 +48,7 @@ const BY_CONDITION: [(&str, &str, &str); 6] = [
     ),
 ];
 const UNSCHEDULABLE: &str = "node.kubernetes.io/unschedulable";
-/// Among a plan's waits while the zone's rate limit would let a node be tainted.
+/// The name in `Plan::waits` while the zone's rate limit allows a node to be tainted.
 const QUEUED: &str = "queued";
 
 /// A node whose Ready condition is not True.
@@ -65,7 +65,8 @@ impl Summary for Unready {
     }
 }
 
-/// The renewal of a ready node's Lease only postpones its deadline, which its timer will find.
+/// Wakes a Lease's node, except when a ready node renews it. That only postpones the deadline, which the node's timer
+/// rechecks.
 fn of_lease(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.meta().namespace != LEASES {
         return Vec::new();
@@ -96,12 +97,12 @@ fn reconcile(
             plan.push(Action::update_status(&unknown));
         }
     } else {
-        // A second after it would be dead.
+        // Check again one second after the deadline.
         plan.again(time::after(dead_at, 1));
     }
-    let executes = plan.actions.is_empty() && given_up(cluster, &node, context, &mut plan);
+    let evicts = plan.actions.is_empty() && should_evict(cluster, &node, context, &mut plan);
     if plan.actions.is_empty()
-        && let Some(tainted) = tainted(&node, executes, context.now)
+        && let Some(tainted) = tainted(&node, evicts, context.now)
     {
         let repels = |node: &Node| {
             has_taint(node, NOT_READY, "NoSchedule") || has_taint(node, UNREACHABLE, "NoSchedule")
@@ -122,7 +123,7 @@ fn reconcile(
     if plan.actions.is_empty() {
         plan.isolate(with_beta_labels(&node).as_ref().map(Action::update));
     }
-    // A node that is heard of again tells of its pods itself, also before it has told of its conditions.
+    // A node that has resumed its heartbeats reports its pods' readiness itself, even before it reports its conditions.
     let grace_seconds = match condition(&node, "Ready").map(|ready| ready.status.as_str()) {
         Some("False") => context.settings.node_period_seconds,
         Some("Unknown") if dead_at < context.now => context.settings.node_grace_seconds,
@@ -132,9 +133,9 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Whether the pods of a node that is not ready have to leave it. That may change with what becomes of other nodes, so it is looked at
-/// again and again.
-fn given_up(
+/// Whether the node should have a `NoExecute` taint, which evicts its pods. That depends on other nodes, whose changes
+/// do not wake this key, so a node that is not ready is requeued periodically.
+fn should_evict(
     cluster: &Cluster,
     node: &Node,
     context: &ReconcileContext<'_>,
@@ -151,15 +152,15 @@ fn given_up(
     }
     let (leave, again) = match verdict {
         Pods::Leave => (true, period),
-        Pods::Queued => (executes(node).is_some(), 1),
-        Pods::Wait(seconds) => (executes(node).is_some(), seconds.min(period)),
+        Pods::Queued => (evicting_since(node).is_some(), 1),
+        Pods::Wait(seconds) => (evicting_since(node).is_some(), seconds.min(period)),
         Pods::Stay => (false, period),
     };
     plan.again(time::after(context.now, again));
     leave
 }
 
-/// A node that is new has not become unready: its condition is as old as itself.
+/// Whether the Ready condition has changed since the node's creation. If not, the node is new and has never been ready.
 fn was_ready(node: &Node) -> bool {
     let since = condition(node, "Ready").and_then(|ready| ready.last_transition_time.as_ref());
     match (since, &node.metadata.creation_timestamp) {
@@ -168,7 +169,7 @@ fn was_ready(node: &Node) -> bool {
     }
 }
 
-/// The node with every condition Unknown; nothing where that is known already.
+/// The node with every condition set to Unknown, or `None` if they already are.
 fn unknown(node: &Node, now: Timestamp) -> Option<Node> {
     let mut node = node.clone();
     let created = node.metadata.creation_timestamp.clone();
@@ -230,14 +231,15 @@ fn has_taint(node: &Node, key: &str, effect: &str) -> bool {
         .any(|taint| taint.key == key && taint.effect == effect)
 }
 
-/// The node with the taints that its conditions ask for; nothing where it has them. `executes`: its pods have to leave.
-fn tainted(node: &Node, executes: bool, now: Timestamp) -> Option<Node> {
+/// The node with the taints that its conditions require, or `None` if it already has exactly those. `evicts` adds the
+/// `NoExecute` taint.
+fn tainted(node: &Node, evicts: bool, now: Timestamp) -> Option<Node> {
     let unschedulable = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     let mut wanted: Vec<(&str, &str)> = Vec::new();
     for (taint, kind, status) in BY_CONDITION {
         if condition(node, kind).is_some_and(|condition| condition.status == status) {
             wanted.push((taint, "NoSchedule"));
-            if kind == "Ready" && executes {
+            if kind == "Ready" && evicts {
                 wanted.push((taint, "NoExecute"));
             }
         }
@@ -245,7 +247,7 @@ fn tainted(node: &Node, executes: bool, now: Timestamp) -> Option<Node> {
     if unschedulable {
         wanted.push((UNSCHEDULABLE, "NoSchedule"));
     }
-    // A node that has not said anything yet keeps the taint it was registered with.
+    // A node that has not reported a Ready condition yet keeps the taint that it was registered with.
     let silent = condition(node, "Ready").is_none();
     let ours = |taint: &Taint| {
         let condition = BY_CONDITION.iter().find(|(key, ..)| *key == taint.key);
@@ -308,7 +310,7 @@ mod tests {
             "{{apiVersion: v1, kind: Node, metadata: {{name: n, uid: n}}, spec: {{taints: [{taints}]}}, status: {{conditions: [{{type: Ready, status: '{ready}'}}]}}}}"
         )
     }
-    /// Of a node whose clock is a day behind or ahead.
+    /// The Lease of a node whose clock is a day behind or ahead.
     fn lease(day: &str) -> String {
         format!(
             "{{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {{name: n, namespace: kube-node-lease}}, spec: {{renewTime: '{day}T00:01:00.000000Z'}}}}"

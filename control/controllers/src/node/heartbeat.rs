@@ -16,11 +16,12 @@ use crate::node::revocation;
 const HAS_LEASE: &str = "has a Lease";
 const LOST_LEASE: &str = "lost its Lease";
 const RECONNECTING: &str = "reconnecting";
-/// After a restart, all nodes connect at once. A new leader allows this many more seconds for each `RECONNECTING_NODES`.
+/// After a restart, all nodes reconnect at once. A new leader adds this many seconds of grace for every
+/// `RECONNECTING_NODES` nodes.
 const RECONNECTING_SECONDS: i64 = 10;
 const RECONNECTING_NODES: usize = 500;
 
-/// The time after which the node counts as unreachable. Keeps its timers running in `plan`.
+/// The time after which the node counts as unreachable. The timers that this needs are kept running in `plan.waits`.
 pub(super) fn deadline(
     cluster: &Cluster,
     node: &Node,
@@ -39,18 +40,18 @@ pub(super) fn deadline(
         let elapsed = waited.get(timer).copied().unwrap_or_default();
         time::after(context.now, -elapsed.as_secs().cast_signed())
     };
-    // The oldest revision counts as seen when nodes could last begin to write, as after an election.
+    // Revision 0 counts as seen when the store last began to accept writes, such as after an election.
     let writable = (context.seen)(Revision(0));
     let renewed = match seen(Lease::resource_type().key(LEASES, name)) {
         Some(renewed) => {
             started(HAS_LEASE);
-            // A revocation is the leader's own write, after so long a silence.
+            // A revocation is the leader's own write and not a heartbeat, so subtract the silence that preceded it.
             let silence = revocation::of_silent_node(cluster, name)
                 .unwrap_or_default()
                 .seconds;
             time::after(renewed, -i64::from(silence)).max(writable.min(renewed))
         }
-        // The node creates it again with its next heartbeat.
+        // The Lease was deleted. The node gets one grace period, since its next heartbeat creates the Lease again.
         None if waited.contains_key(HAS_LEASE) || waited.contains_key(LOST_LEASE) => {
             started(LOST_LEASE).max(writable)
         }

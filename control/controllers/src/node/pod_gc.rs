@@ -1,6 +1,7 @@
-//! Removes pods that no node will ever report on: of nodes that are gone or out of service, and deleted before they were bound.
+//! Force-deletes pods that no kubelet will ever finish: those whose node no longer exists, terminating ones on an
+//! out-of-service node, and terminating ones that were never scheduled.
 //!
-//! Follows `pkg/controller/podgc`: 40 s of quarantine, in which a node may come back.
+//! Follows `pkg/controller/podgc`, including its quarantine of 40 s in which a deleted node may register again.
 
 use std::sync::Arc;
 
@@ -18,12 +19,13 @@ pub const CONTROLLER: Controller = Controller {
     name: "pod-gc",
     identity: "pod-garbage-collector",
     workers: 2,
-    wakes: &[on::<Pod>(candidate), on::<Node>(of_gone)],
+    wakes: &[on::<Pod>(candidate), on::<Node>(pods_of_lost_node)],
     reconcile,
 };
 
-const QUARANTINE: i64 = 40;
+const QUARANTINE_SECONDS: i64 = 40;
 
+/// Wakes a pod that is terminating, or whose node does not exist.
 fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let orphaned = match &meta.node {
@@ -43,7 +45,7 @@ fn candidate(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-fn of_gone(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn pods_of_lost_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted
         && !changed
             .entry
@@ -80,15 +82,16 @@ fn reconcile(
                 .entry(&Node::resource_type().key("", node))
                 .is_none() =>
         {
-            // From when the node was seen to be gone: its daemon may be running the pod, and about to register again.
+            // The quarantine starts when the node was first found missing. Its agent may still run the pod, and be
+            // about to register again.
             let waited = context
                 .last
                 .waited
                 .get(node)
                 .map_or(0, |waited| waited.as_secs() as i64);
             plan.waits.insert(node.to_owned());
-            if waited < QUARANTINE {
-                plan.again(time::after(context.now, QUARANTINE - waited));
+            if waited < QUARANTINE_SECONDS {
+                plan.again(time::after(context.now, QUARANTINE_SECONDS - waited));
                 return Ok(plan);
             }
             let message = "PodGC: node no longer exists";
@@ -108,17 +111,19 @@ fn reconcile(
     Ok(plan)
 }
 
-/// No node will set the pod's final phase, and a Job keeps its finalizer on the pod until it has one.
+/// Sets the phase Failed, and force-deletes the pod. No node will set a final phase, and a Job keeps its finalizer on
+/// the pod until it has one.
 pub(super) fn fail_and_delete(entry: &Arc<Entry>, pod: &Pod, plan: &mut Plan) {
     if !pods::is_terminal(pod) {
         let mut status = pod.status.clone().unwrap_or_default();
         status.phase = Some("Failed".to_owned());
         plan.push(Action::update_stored_status(entry.clone(), Some(status)));
     }
-    plan.push(force(pod));
+    plan.push(force_delete(pod));
 }
 
-/// By this taint a person vouches that the machine is off.
+/// Whether the node is not ready and has the `out-of-service` taint, by which an administrator confirms that it is shut
+/// down.
 fn is_out_of_service(node: &Node) -> bool {
     let mut taints = node
         .spec
@@ -128,8 +133,8 @@ fn is_out_of_service(node: &Node) -> bool {
         && !caravel_net::node::is_ready(node)
 }
 
-/// Nobody is there to end it gently.
-fn force(pod: &Pod) -> Action {
+/// Deletes the pod without a grace period, since no kubelet will terminate it gracefully.
+fn force_delete(pod: &Pod) -> Action {
     let uid = caravel_api::Uid::from(pod.metadata.uid());
     Action::Delete {
         resource_type: Pod::resource_type().into(),
@@ -148,7 +153,7 @@ mod tests {
     use crate::testing::plan_waited;
 
     #[tokio::test]
-    async fn pods_that_nobody_keeps_are_removed() {
+    async fn pods_without_a_working_node_are_removed() {
         let node = "{apiVersion: v1, kind: Node, metadata: {name: n, uid: n}}".to_owned();
         let pod = |spec: &str, meta: &str| {
             format!(

@@ -21,7 +21,7 @@ struct Condition {
 }
 
 impl PodStatus {
-    /// Empty for a pod that cannot be read.
+    /// Parses a pod's status. The result is empty if it cannot be parsed.
     pub fn of(pod: &Entry) -> Self {
         let outline = serde_json::from_slice::<Outline>(&pod.json);
         outline.map(|outline| outline.status).unwrap_or_default()

@@ -1,4 +1,5 @@
-//! Reads the revocation in a node's Lease, without decoding the Leases that have none.
+//! Reads the revocation that fencing writes into a node's Lease (see `fencing`), without decoding
+//! the Leases that have none.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::engine::controller::Changed;
 use crate::node::fields::LEASES;
 use crate::query::mentions;
 
-/// The revocation of a node that has not renewed its Lease since.
+/// The node's revocation, unless the node has renewed its Lease since.
 pub(crate) fn of_silent_node(cluster: &Cluster, node: &str) -> Option<Revocation> {
     let entry = cluster
         .entry(&Lease::resource_type().key(LEASES, node))
@@ -20,7 +21,7 @@ pub(crate) fn of_silent_node(cluster: &Cluster, node: &str) -> Option<Revocation
     Revocation::of_silent_node(&*entry.decode::<Lease>().ok()?)
 }
 
-/// The node of a Lease that has or had a revocation.
+/// A wake that returns the node of a Lease that has or had a revocation.
 pub(crate) fn changed_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     let matters = changed.meta().namespace == LEASES
         && (is_revoked(changed.entry) || changed.previous.is_some_and(is_revoked));

@@ -1,8 +1,8 @@
-//! Deletes pods that do not tolerate their node's NoExecute taints, at once or when their patience ends.
+//! Deletes pods that do not tolerate their node's NoExecute taints, at once or when their `tolerationSeconds` expire.
 //!
-//! Follows `pkg/controller/tainteviction`: of a taint's tolerations the first counts, and its `tolerationSeconds` from when this
-//! controller saw the taint for this pod. Who set the taint, and what time that says, does not matter. The timers
-//! are in [`timers`].
+//! Follows `pkg/controller/tainteviction`. The first toleration that matches a taint applies, and its
+//! `tolerationSeconds` count from when this controller first saw the taint for this pod. It does not matter who set the
+//! taint, or what its `timeAdded` is. The timers are in [`timers`].
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -31,7 +31,7 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Among a plan's waits once the pod is being deleted.
+/// The name in `Plan::waits` once the pod's deletion has been planned.
 const EVICTING: &str = "evicting";
 
 /// A node that has a NoExecute taint.
@@ -47,7 +47,7 @@ impl Summary for Tainted {
     }
 }
 
-/// A pod on a tainted node, or one whose status says that it was.
+/// Wakes a pod that is on a tainted node, or that still has the condition that stores its timer.
 fn if_threatened(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Some(node) = &changed.meta().node else {
         return Vec::new();
@@ -92,7 +92,7 @@ fn reconcile(
     let Some(node) = cluster.get::<Node>(&ObjectName::cluster(node))? else {
         return Ok(Plan::nothing());
     };
-    // A finished pod is not disrupted: a Job must still count how it ended.
+    // A terminated pod gets no `DisruptionTarget` condition, because a Job must still count its real result.
     let needs_condition = !pods::is_terminal(&pod)
         && pods::condition(&pod, "DisruptionTarget")
             .is_none_or(|condition| condition.status != "True");
@@ -105,7 +105,7 @@ fn reconcile(
         .flat_map(|spec| spec.tolerations.iter().flatten())
         .collect();
     let tolerated: BTreeMap<&str, Duration> = evicting_taints(&node)
-        .filter_map(|taint| Some((taint.key.as_str(), patience(taint, &tolerations)?)))
+        .filter_map(|taint| Some((taint.key.as_str(), tolerated_for(taint, &tolerations)?)))
         .collect();
     if tolerated.is_empty() {
         let mut plan = cancelled(key, context);
@@ -116,7 +116,7 @@ fn reconcile(
     let left = timers::left(&pod, &tolerated, context, &mut plan);
     if !left.is_zero() {
         plan.actions.extend(timers::mark(&pod, context.now));
-        // Whole seconds, and never early.
+        // Round up to whole seconds, so that the eviction is never early.
         let seconds = i64::try_from(left.as_secs()).unwrap_or(i64::MAX);
         plan.again(time::after(
             context.now,
@@ -144,7 +144,7 @@ fn reconcile(
     Ok(plan)
 }
 
-/// What was to be evicted is not any more.
+/// Emits an Event if an eviction was pending for the pod and is now cancelled.
 fn cancelled(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     if context.last.waited.is_empty() || context.last.waited.contains_key(EVICTING) {
         return Plan::nothing();
@@ -165,8 +165,8 @@ fn cancelled(key: &ObjectName, context: &ReconcileContext<'_>) -> Plan {
     ))])
 }
 
-/// How long the pod stays with the taint; `None` is for ever.
-fn patience(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration> {
+/// How long the pod tolerates the taint. `None` means for ever.
+fn tolerated_for(taint: &Taint, tolerations: &[&Toleration]) -> Option<Duration> {
     let first = tolerations
         .iter()
         .find(|toleration| tolerates(toleration, taint));
@@ -182,7 +182,7 @@ mod tests {
     use crate::testing::{plan, plan_waited};
 
     #[tokio::test]
-    async fn pods_leave_when_their_patience_ends() {
+    async fn pods_are_evicted_when_their_toleration_expires() {
         let node = |taints: &str| {
             format!(
                 "{{apiVersion: v1, kind: Node, metadata: {{name: n, uid: n}}, spec: {{taints: [{taints}]}}}}"
@@ -193,7 +193,7 @@ mod tests {
                 "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, spec: {{nodeName: n, containers: [], tolerations: [{tolerations}]}}}}"
             )
         };
-        // What time it says to be from does not matter.
+        // The taint's `timeAdded` does not matter.
         let taint = "{key: k, value: v, effect: NoExecute, timeAdded: 2025-01-01T00:00:30Z}";
         let by_hand = "{key: k, value: v, effect: NoExecute}";
         let gone = "status pod a/p\ndelete pod a/p\n";
@@ -224,7 +224,7 @@ mod tests {
                 "{key: k, operator: Exists, tolerationSeconds: -1}",
                 gone,
             ),
-            // The first that matches counts.
+            // The first matching toleration applies.
             (
                 30,
                 taint,

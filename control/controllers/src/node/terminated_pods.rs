@@ -23,7 +23,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "terminated-pod-gc",
     identity: "pod-garbage-collector",
     workers: 1,
-    // There is always a namespace, so the first reconcile comes at the start.
+    // A Namespace always exists, so this wakes the single key at the start.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("pods")])],
     reconcile,
 };
@@ -31,7 +31,7 @@ pub const CONTROLLER: Controller = Controller {
 const BATCH: usize = 500;
 const PERIOD_SECONDS: i64 = 20;
 
-/// Sorts in the order of deletion.
+/// A terminated pod. Candidates sort in the order of their deletion.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate {
     evicted: Reverse<bool>,

@@ -1,4 +1,5 @@
-//! The nodes whose heartbeats have stopped. A pod there may still run, and cannot be started or stopped.
+//! Tracks the nodes whose heartbeats have stopped. A pod on such a node may still run, and cannot be started or
+//! stopped.
 
 use std::sync::Arc;
 
@@ -35,7 +36,8 @@ pub(crate) fn is_unreachable(cluster: &Cluster, node: &str) -> bool {
         .is_some()
 }
 
-/// Whether the pod's node became unreachable after the pod was created. A later pod is there by its own spec, as its siblings would be.
+/// Whether the pod's node became unreachable after the pod was created. A pod that was created later is on that node
+/// because its spec requires it, so its replacement would be too.
 pub(crate) fn has_lost_node(cluster: &Cluster, pod: &Pod) -> bool {
     let nodes = cluster.view::<Summaries<Unreachable>>();
     let node = pod

@@ -1,7 +1,8 @@
-//! Marks the pods of a silent or NotReady node as not ready, which takes them out of their Services.
+//! Marks the pods of an unreachable or NotReady node as not ready, which removes them from their Services.
 //!
-//! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This runs at every reconcile, so it has to remember that
-//! it is done: a node that recovers may report a pod before its Lease or its own status, and marking that pod again would make it flap.
+//! Upstream's `MarkPodsNotReady` runs once, when the node's condition changes. This code runs at every reconcile, so it
+//! must remember that it has marked them all. A recovering node may report a pod as ready before it renews its Lease or
+//! its own status, and marking that pod again would make it flap.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,12 +19,12 @@ use crate::engine::events::EventRecord;
 use crate::node::IDENTITY;
 use crate::query::pod_summary::PodSummary;
 
-/// Waited for once none of the node's pods is ready.
+/// The name in `Plan::waits` from when none of the node's pods is ready.
 const RECOVERY: &str = "recovery";
-/// Waited for once one of them is ready again.
+/// The name in `Plan::waits` from when one of them is ready again. It times the grace period.
 const HEARTBEAT: &str = "heartbeat";
 
-/// A pod that is reported ready after all were marked is left alone for `grace_seconds`.
+/// Marks the node's ready pods. A pod that becomes ready after all were marked is left alone for `grace_seconds`.
 pub(super) fn reconcile(
     cluster: &Cluster,
     node: &str,
@@ -35,11 +36,13 @@ pub(super) fn reconcile(
     let grace = Duration::from_secs(grace_seconds.unsigned_abs());
     if !super::pods_on(cluster, node).any(is_ready) {
         plan.waits.insert(RECOVERY.to_owned());
-    } else if waited.contains_key(RECOVERY) && waited.get(HEARTBEAT).is_none_or(|it| *it < grace) {
+    } else if waited.contains_key(RECOVERY)
+        && waited.get(HEARTBEAT).is_none_or(|elapsed| *elapsed < grace)
+    {
         plan.waits.extend([RECOVERY, HEARTBEAT].map(str::to_owned));
     } else {
         mark(cluster, node, context.now, plan);
-        // To see that all are marked: changes of pods do not wake this controller.
+        // Requeue to confirm that all are marked, since changes to pods do not wake this controller.
         plan.again(time::after(context.now, 1));
     }
 }

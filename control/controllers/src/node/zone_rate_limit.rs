@@ -1,8 +1,8 @@
-//! Limits the rate at which NotReady nodes get a NoExecute taint, by zone. If no node is Ready, the fault is more likely in the
-//! control plane, and all pods stay.
+//! Limits the rate at which NotReady nodes get a NoExecute taint, by zone. If no node is Ready, the fault is more
+//! likely in the control plane, and no pod is evicted.
 //!
-//! Follows the zones of `pkg/controller/nodelifecycle` with its default flags: one node of a zone in 10 s; in a mostly unhealthy
-//! zone one in 100 s if it is large, and none if it is small.
+//! Follows the zones of `pkg/controller/nodelifecycle` with its default flags. A zone's nodes are tainted at one in 10
+//! s. In a mostly unhealthy zone, the rate is one in 100 s if the zone is large, and zero if it is small.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,26 +14,29 @@ use imbl::{OrdMap, OrdSet};
 use jiff::Timestamp;
 use k8s_openapi::api::core::v1::Node;
 
-use crate::node::fields::{condition, executes, zone_of};
+use crate::node::fields::{condition, evicting_since, zone_of};
 
-/// `--node-eviction-rate` 0.1 and `--secondary-node-eviction-rate` 0.01, as seconds between two nodes.
+/// The seconds between two nodes, for upstream's `--node-eviction-rate` of 0.1 and `--secondary-node-eviction-rate` of
+/// 0.01.
 const PACE: i64 = 10;
 const SLOW_PACE: i64 = 100;
-/// `--unhealthy-zone-threshold` 0.55, in parts of 100.
-const MOSTLY: usize = 55;
-/// `--large-cluster-size-threshold`
-const LARGE: usize = 50;
+/// Upstream's `--unhealthy-zone-threshold` of 0.55, as a percentage.
+const UNHEALTHY_PERCENT: usize = 55;
+/// Upstream's `--large-cluster-size-threshold`, in nodes.
+const LARGE_ZONE: usize = 50;
 const EXCLUDED: &str = "node.kubernetes.io/exclude-disruption";
 
-/// What becomes of the pods of a node that is not ready.
+/// The decision on evicting the pods of a node that is not ready.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Pods {
+    /// The node may be tainted now, which evicts its pods.
     Leave,
-    /// Not now: other nodes' go first, or too many nodes of the zone are silent. To be asked again after so many seconds.
+    /// The rate limit allows no taint now, or too many of the zone's nodes are not ready. Check again after this many
+    /// seconds.
     Wait(i64),
-    /// A node may be tainted now, but another is ahead of this one.
+    /// The rate limit allows a taint now, but another node is ahead of this one.
     Queued,
-    /// No node of the cluster is ready.
+    /// No node of the cluster is ready, so no pod is evicted.
     Stay,
 }
 
@@ -48,11 +51,12 @@ struct Zone {
 }
 
 impl Zone {
-    /// Seconds between two nodes; `None` is never.
+    /// The seconds between the tainting of two nodes, or `None` if none may be tainted.
     fn pace(&self) -> Option<i64> {
         let all = self.ready + self.unready;
-        let mostly = self.ready > 0 && self.unready > 2 && self.unready * 100 >= all * MOSTLY;
-        match (mostly, all > LARGE) {
+        let is_mostly_unhealthy =
+            self.ready > 0 && self.unready > 2 && self.unready * 100 >= all * UNHEALTHY_PERCENT;
+        match (is_mostly_unhealthy, all > LARGE_ZONE) {
             (false, _) => Some(PACE),
             (true, true) => Some(SLOW_PACE),
             (true, false) => None,
@@ -88,10 +92,10 @@ impl Zones {
             self.ready = self.ready.saturating_add_signed(step);
         } else {
             zone.unready = zone.unready.saturating_add_signed(step);
-            match executes(node) {
+            match evicting_since(node) {
                 Some(since) if is_added => drop(zone.tainted.insert((since, name))),
                 Some(since) => drop(zone.tainted.remove(&(since, name))),
-                // It is not tainted before it has a condition, so it must not head the queue.
+                // A node without a Ready condition is never tainted, so it must not block the queue.
                 None if condition(node, "Ready").is_none() => {}
                 None if is_added => drop(zone.waiting.insert(name)),
                 None => drop(zone.waiting.remove(&name)),
@@ -102,7 +106,7 @@ impl Zones {
         }
     }
 
-    /// What becomes of the pods of `node`, which is not ready and has been [`Pods::Queued`] for this long.
+    /// Decides on the pods of `node`, which is not ready and has been [`Pods::Queued`] for `queued`.
     pub fn pods(&self, node: &Node, queued: Duration, now: Timestamp) -> Pods {
         let Some(zone) = self.zones.get(&zone(node)).filter(|_| self.ready > 0) else {
             return Pods::Stay;
@@ -110,13 +114,14 @@ impl Zones {
         let Some(pace) = zone.pace() else {
             return Pods::Wait(PACE);
         };
-        // A time from a clock that was ahead delays nobody.
+        // Ignore a `timeAdded` in the future, which a clock that was ahead wrote.
         let last = zone
             .tainted
             .range(..(time::after(now, 1), String::new()))
             .next_back();
         let turn = last.map_or(now, |(last, _)| time::after(*last, pace));
-        // The taint of a node ahead may be refused for good, so each of them gets only one interval.
+        // The taint of a node ahead may be refused permanently, so each of them delays this one by at most one
+        // interval.
         let overdue = (queued.as_secs() / pace.unsigned_abs()) as usize;
         let next = zone.waiting.iter().nth(overdue);
         if turn > now {
@@ -151,7 +156,7 @@ mod tests {
     use crate::testing::now;
     use serde_json::json;
 
-    /// `a1+ a2- b1!30`: zone a has a ready and a silent node, and one of b was given up 30 s ago.
+    /// In `a1+ a2- b1!30`, zone a has a ready and an unready node, and a node of zone b was tainted 30 s ago.
     fn nodes(text: &str) -> Vec<Node> {
         let node = |text: &str| {
             let (name, state) = text.split_at(2);
@@ -181,19 +186,19 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_given_up_one_by_one_and_not_where_most_are_silent() {
+    fn nodes_are_tainted_one_by_one_and_not_in_a_small_unhealthy_zone() {
         for (all, of, expected) in [
             ("a1+ a2-", "a2", Pods::Leave),
             ("a1-", "a1", Pods::Stay),
             ("a1- a2- b1-", "a1", Pods::Stay),
-            // One zone is gone, another lives.
+            // One zone has failed entirely, and another is healthy.
             ("a1- a2- a3- b1+", "a1", Pods::Leave),
             ("a1- a2- a3- b1+", "a2", Pods::Queued),
             ("a1!4 a2- a3- b1+", "a2", Pods::Wait(6)),
             ("a1!10 a2- a3- b1+", "a2", Pods::Leave),
             ("a1!-500 a2- b1+", "a2", Pods::Leave),
             ("a1!4 b1- b2+", "b1", Pods::Leave),
-            // Mostly silent, and small.
+            // The zone is small and mostly unhealthy.
             ("a1+ a2+ a3- a4- a5-", "a3", Pods::Wait(10)),
             ("a1+ a2+ a3+ a4- a5- a6-", "a4", Pods::Leave),
             ("a1+ a2- a3-", "a2", Pods::Leave),

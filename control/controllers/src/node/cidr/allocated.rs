@@ -1,4 +1,4 @@
-//! The pod CIDRs that nodes have, kept so that finding a free one costs nothing for each node.
+//! A view of the allocated pod CIDRs, in which the cost of finding a free one does not grow with the number of nodes.
 
 use std::sync::Arc;
 
@@ -10,8 +10,12 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
 
-/// For each address where it changes, by how much the number of ranges that cover an address does. Where one range begins right
-/// after another, the two steps cancel out, so there are two entries for each gap and none for each node.
+/// The allocated ranges as steps: +1 at the first address of each, and -1 after its last. The steps of adjacent ranges
+/// cancel out, so the map has two entries for each gap and none for each node.
+///
+/// ```text
+/// 10.42.0.0/24 and 10.42.1.0/24   ->   {10.42.0.0: +1, 10.42.2.0: -1}
+/// ```
 #[derive(Clone, Default)]
 pub(super) struct Allocated(OrdMap<(Family, u128), i64>);
 
@@ -46,7 +50,7 @@ impl Allocated {
         }
     }
 
-    /// The first and the last address of each stretch that no node has.
+    /// The first and the last address of each unallocated interval.
     fn gaps(&self, family: Family) -> Vec<(u128, u128)> {
         let mut gaps = Vec::new();
         let mut covering = 0;

@@ -1,4 +1,4 @@
-//! The steps from a silent node to freed pods, and back.
+//! Tests the steps from a silent node to deleted pods, and the node's return.
 
 use super::*;
 use crate::testing::{cluster, plan_after};

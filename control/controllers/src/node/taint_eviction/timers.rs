@@ -1,8 +1,17 @@
-//! How long a pod may still stay on a tainted node.
+//! Computes how long a pod may still stay on a tainted node.
 //!
-//! Each taint key has a timer, and the pod has one that runs while any taint that it tolerates for a limited time is there, so
-//! that alternating taints cannot keep it for ever. Timers run on the leader's monotonic clock. The start of the pod's timer is
-//! also stored as a pod condition, which a new leader reads once (`docs/adr/016-*`).
+//! Each taint key has a timer. The pod has another, which runs while the node has any taint that the pod tolerates for
+//! a limited time, so that alternating taints cannot keep the pod there for ever.
+//!
+//! ```text
+//! the pod tolerates not-ready and unreachable for 300 s each
+//!     0 s   not-ready is added: its timer and the pod's timer start
+//!   200 s   unreachable replaces it: a new timer starts, and the pod's timer continues
+//!   300 s   the pod's timer reaches the longest toleration, and the pod is evicted
+//! ```
+//!
+//! Timers run on the leader's monotonic clock. The start of the pod's timer is also stored as a pod condition, which a
+//! new leader reads once (`docs/adr/016-*`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +36,7 @@ pub fn left(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> Duration {
-    // By UID: a new pod of the same name starts at zero.
+    // Timers are named by UID, so that a new pod with the same name starts at zero.
     let uid = pod.metadata.uid();
     let (last, now) = (context.last, context.now);
     let mut waited = |timer: &str| {
@@ -42,6 +51,7 @@ pub fn left(
     let by_taints = by_taints.min().unwrap_or_default();
     let elapsed = waited("pod");
 
+    // `Plan::tried` carries a number of seconds to the next reconcile, in its field `times`.
     let mut remember = |what: &str, update: &dyn Fn(Option<u64>) -> u64| {
         let name = format!("{uid} {what}");
         let seconds = update(last.tried.get(&name).map(|known| known.times.into()));
@@ -65,7 +75,7 @@ pub fn is_marked(pod: &Entry) -> bool {
 /// Seconds since an earlier leader started the pod's timer.
 fn marked_for(pod: &Pod, now: Timestamp) -> u64 {
     let since = pods::condition(pod, CONDITION).and_then(|mark| mark.last_transition_time.as_ref());
-    // Both times are rounded down, and no eviction comes early.
+    // Both times are rounded down, so subtract a second to ensure that no eviction is early.
     let seconds = since.map_or(0, |since| now.as_second() - since.0.as_second() - 1);
     u64::try_from(seconds).unwrap_or(0)
 }
@@ -108,7 +118,7 @@ mod tests {
     use crate::testing::{cluster, decide_deferred};
     use crate::{Outcomes, Settings};
 
-    /// The pod's next plan, as text, after each step of a taint (or none) and the seconds that it then stands.
+    /// The pod's next plan, as text, after steps that each set a taint (or none) for a number of seconds.
     async fn after(status: &str, steps: &[(&str, u64)]) -> String {
         let pod = format!(
             "{{apiVersion: v1, kind: Pod, metadata: {{name: p, namespace: a, uid: p}}, status: {{{status}}}, spec: {{nodeName: n1, tolerations: [\
