@@ -1,4 +1,5 @@
-//! Controllers of what outlives pods: volumes, the claims that they are bound to, and the directories of local-path.
+//! The storage controllers: the binding, provisioning, attachment, protection and reclaiming of PersistentVolumes and
+//! their claims.
 
 mod actions;
 pub mod attach;

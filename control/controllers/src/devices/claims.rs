@@ -17,62 +17,67 @@ use crate::query::mentions;
 use crate::workload::adoption::{controller_of, controller_reference};
 use crate::workload::pods;
 
-/// Keeps a claim that the scheduler has allocated.
+/// Protects a claim that the scheduler has allocated from deletion.
 pub const FINALIZER: &str = "resource.kubernetes.io/delete-protection";
 /// The limit of `status.reservedFor`.
 pub const MAX_CONSUMERS: usize = 256;
-/// Generated or unallocated claims of one pod. It bounds what a pod adds to the store, and the depth of the scheduler's search.
+/// The maximum number of generated or unallocated claims of one pod. It bounds what a pod adds to the store, and the
+/// depth of the scheduler's search.
 pub const MAX_CLAIMS: usize = 128;
 
+/// The pod's *entries*: the items of `spec.resourceClaims`, each of which names a claim or a template.
 pub fn entries(pod: &Pod) -> &[PodResourceClaim] {
     let entries = pod
         .spec
         .as_ref()
-        .and_then(|it| it.resource_claims.as_deref());
+        .and_then(|spec| spec.resource_claims.as_deref());
     entries.unwrap_or_default()
 }
 
 /// The claims generated from templates, by the name of the pod's entry. `None` where an entry needs no claim.
 pub fn generated_names(pod: &Pod) -> HashMap<&str, Option<&str>> {
-    let statuses = pod.status.iter().flat_map(|it| &it.resource_claim_statuses);
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.resource_claim_statuses);
     let statuses = statuses.flatten();
     statuses
-        .map(|it| (it.name.as_str(), it.resource_claim_name.as_deref()))
+        .map(|status| (status.name.as_str(), status.resource_claim_name.as_deref()))
         .collect()
 }
 
-/// The claim that the scheduler made for the pod's extended resources.
+/// The claim that the scheduler created for the pod's extended resources.
 pub fn extended_name(pod: &Pod) -> Option<&str> {
     let status = pod.status.as_ref()?.extended_resource_claim_status.as_ref();
     Some(&status?.resource_claim_name)
 }
 
-/// The claims of the pod's entries, as far as they are known.
+/// The names of the claims of the pod's entries, except those that have yet to be generated.
 pub fn names(pod: &Pod) -> BTreeSet<&str> {
     let named = entries(pod)
         .iter()
-        .filter_map(|it| it.resource_claim_name.as_deref());
+        .filter_map(|entry| entry.resource_claim_name.as_deref());
     named
         .chain(generated_names(pod).into_values().flatten())
         .collect()
 }
 
-/// Is a claim still to be generated from a template?
+/// Whether a claim has yet to be generated from a template.
 pub fn awaits_claims(pod: &Pod) -> bool {
     let generated = generated_names(pod);
     let mut templated = entries(pod)
         .iter()
-        .filter(|it| it.resource_claim_name.is_none());
-    templated.any(|it| !generated.contains_key(it.name.as_str()))
+        .filter(|entry| entry.resource_claim_name.is_none());
+    templated.any(|entry| !generated.contains_key(entry.name.as_str()))
 }
 
-/// Will it never run again?
+/// Whether the pod will never run again.
 pub fn is_done(pod: &Pod) -> bool {
     pods::is_terminal(pod) || (pod.metadata.deletion_timestamp.is_some() && !is_bound(pod))
 }
 
 pub fn is_bound(pod: &Pod) -> bool {
-    let node = pod.spec.as_ref().and_then(|it| it.node_name.as_deref());
+    let node = pod.spec.as_ref().and_then(|spec| spec.node_name.as_deref());
     node.is_some_and(|node| !node.is_empty())
 }
 
@@ -80,7 +85,7 @@ pub(super) fn has_claims(pod: &Pod) -> bool {
     !entries(pod).is_empty() || extended_name(pod).is_some()
 }
 
-/// The pod, unless it plainly has no ResourceClaim.
+/// Decodes the pod, unless a search of its JSON shows that it has no ResourceClaim.
 pub(super) fn claiming_pod(entry: &Arc<Entry>) -> Option<Arc<Pod>> {
     mentions::resource_claim(entry).then(|| entry.decode().ok())?
 }
@@ -93,8 +98,8 @@ pub(super) fn of_changed_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     let claims = ResourceClaim::resource_type().prefix(None);
     let owned = changed.cluster.owned_by(&changed.meta().uid);
     let owned = owned
-        .filter(|it| claims.contains(&it.key))
-        .map(|it| it.key.object());
+        .filter(|entry| claims.contains(&entry.key))
+        .map(|entry| entry.key.object());
     let used = names(&pod).into_iter().chain(extended_name(&pod));
     used.map(|name| ObjectName::new(changed.meta().namespace.clone(), name))
         .chain(owned)
@@ -109,7 +114,7 @@ pub fn results(allocation: &AllocationResult) -> &[DeviceRequestAllocationResult
     let results = allocation
         .devices
         .as_ref()
-        .and_then(|it| it.results.as_deref());
+        .and_then(|devices| devices.results.as_deref());
     results.unwrap_or_default()
 }
 
@@ -117,7 +122,7 @@ pub fn consumers(claim: &ResourceClaim) -> &[ResourceClaimConsumerReference] {
     let consumers = claim
         .status
         .as_ref()
-        .and_then(|it| it.reserved_for.as_deref());
+        .and_then(|status| status.reserved_for.as_deref());
     consumers.unwrap_or_default()
 }
 
@@ -126,7 +131,7 @@ pub fn is_pod(consumer: &ResourceClaimConsumerReference) -> bool {
 }
 
 pub fn is_reserved_for(claim: &ResourceClaim, uid: &str) -> bool {
-    consumers(claim).iter().any(|it| it.uid == uid)
+    consumers(claim).iter().any(|consumer| consumer.uid == uid)
 }
 
 /// The claim with the pod added to `status.reservedFor`.
@@ -151,16 +156,18 @@ pub fn has_finalizer(claim: &ResourceClaim) -> bool {
         .finalizers
         .iter()
         .flatten()
-        .any(|it| it == FINALIZER)
+        .any(|finalizer| finalizer == FINALIZER)
 }
 
 pub fn is_owned_by(claim: &ResourceClaim, pod: &Pod) -> bool {
-    controller_of(&claim.metadata).is_some_and(|it| Some(&it.uid) == pod.metadata.uid.as_ref())
+    controller_of(&claim.metadata)
+        .is_some_and(|owner| Some(&owner.uid) == pod.metadata.uid.as_ref())
 }
 
-/// The metadata of a claim that belongs to a pod. Long names are shortened in proportion, so that both stay recognizable.
+/// The metadata of a claim that a pod owns. If the pod's name and `purpose` are too long together, both are shortened
+/// in proportion, so that they stay recognizable.
 pub fn generated(pod: &Pod, purpose: &str) -> ObjectMeta {
-    /// Leaves room for a hyphen and five random characters in 63.
+    /// Leaves room for a hyphen and five random characters within 63.
     const PREFIX: usize = 57;
     let ObjectName { namespace, name } = name_of(pod);
     let mut prefix = format!("{name}-{purpose}-");

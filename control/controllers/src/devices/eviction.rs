@@ -76,9 +76,12 @@ fn is_tainted(cluster: &Cluster, pool: &str) -> bool {
         .is_some()
 }
 
-/// The claims of a pod that has just got its node.
+/// Wakes the claims of a pod that has just been bound to a node.
 fn of_new_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    match changed.meta().node.is_some() && changed.previous.is_none_or(|it| it.meta.node.is_none())
+    match changed.meta().node.is_some()
+        && changed
+            .previous
+            .is_none_or(|previous| previous.meta.node.is_none())
     {
         true => claims::of_changed_pod(changed),
         false => Vec::new(),
@@ -154,19 +157,22 @@ fn reconcile(
     let mut running = Vec::new();
     for consumer in claims::consumers(&claim)
         .iter()
-        .filter(|it| claims::is_pod(it))
+        .filter(|consumer| claims::is_pod(consumer))
     {
         let pod = cluster.get::<Pod>(&ObjectName::new(key.namespace.clone(), &consumer.name))?;
-        running.extend(pod.filter(|it| {
-            it.metadata.uid.as_ref() == Some(&consumer.uid)
-                && claims::is_bound(it)
-                && pods::is_active(it)
+        running.extend(pod.filter(|pod| {
+            pod.metadata.uid.as_ref() == Some(&consumer.uid)
+                && claims::is_bound(pod)
+                && pods::is_active(pod)
         }));
     }
     let (Some(allocation), Some(first)) = (claims::allocation(&claim), running.first()) else {
         return Ok(plan);
     };
-    let node = first.spec.as_ref().and_then(|it| it.node_name.as_deref());
+    let node = first
+        .spec
+        .as_ref()
+        .and_then(|spec| spec.node_name.as_deref());
     match eviction_time(cluster, allocation, node, context.now) {
         Some(at) if at > context.now => plan.again(at),
         Some(_) => running
@@ -177,7 +183,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// `node`: where one of its pods runs. The slices of other nodes cannot have its devices.
+/// The earliest time at which a taint of the allocated devices evicts. `node` is where one of the claim's pods runs;
+/// the slices of other nodes cannot have its devices.
 fn eviction_time(
     cluster: &Cluster,
     allocation: &AllocationResult,
@@ -194,21 +201,21 @@ fn eviction_time(
             slices.filter(|slice| slice.meta.node.is_none() || slice.meta.node.as_deref() == node);
         let slices: Vec<Arc<ResourceSlice>> = decoded(reachable).collect();
         let pool = slices.iter();
-        let newest = pool.clone().map(|it| it.spec.pool.generation).max();
-        let current = pool.filter(|it| Some(it.spec.pool.generation) == newest);
+        let newest = pool.clone().map(|slice| slice.spec.pool.generation).max();
+        let current = pool.filter(|slice| Some(slice.spec.pool.generation) == newest);
         let device = current
-            .flat_map(|it| &it.spec.devices)
+            .flat_map(|slice| &slice.spec.devices)
             .flatten()
-            .find(|it| it.name == result.device);
+            .find(|device| device.name == result.device);
         let all = taints::of_device(name(result), device, &rules);
-        all.filter(|it| it.effect == "NoExecute")
-            .filter_map(|it| tolerated_until(it, result, now))
+        all.filter(|taint| taint.effect == "NoExecute")
+            .filter_map(|taint| tolerated_until(taint, result, now))
             .min()
     });
     times.min()
 }
 
-/// `None` for ever.
+/// When the claim's tolerations of the taint expire, or `None` if they never do.
 fn tolerated_until(
     taint: &DeviceTaint,
     result: &DeviceRequestAllocationResult,
@@ -218,20 +225,20 @@ fn tolerated_until(
         .tolerations
         .iter()
         .flatten()
-        .filter(|it| taints::tolerates(it, taint));
+        .filter(|toleration| taints::tolerates(toleration, taint));
     // `None` sorts first, so a toleration without a limit wins.
     let seconds = matching
-        .map(|it| it.toleration_seconds)
+        .map(|toleration| toleration.toleration_seconds)
         .min()
         .unwrap_or(Some(0))?;
     Some(time::after(
-        taint.time_added.as_ref().map_or(now, |it| it.0),
+        taint.time_added.as_ref().map_or(now, |added| added.0),
         seconds.max(0),
     ))
 }
 
 fn evict(pod: &Pod, now: Timestamp, plan: &mut Plan) {
-    if pods::condition(pod, "DisruptionTarget").is_none_or(|it| it.status != "True") {
+    if pods::condition(pod, "DisruptionTarget").is_none_or(|condition| condition.status != "True") {
         let message = "Device Taint manager: deleting due to NoExecute taint";
         plan.push(Action::update_status(&disrupted(
             pod,

@@ -30,10 +30,10 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// On a generated claim: the name of the pod's entry.
+/// The annotation on a generated claim that names its entry in the pod's `spec.resourceClaims`.
 const ENTRY: &str = "resource.kubernetes.io/pod-claim-name";
 const FAILED: &str = "FailedResourceClaimCreation";
-/// Each is a copy of its template, so a plan holds few.
+/// The maximum number of claims that one plan creates. It is small, because each is a copy of its template.
 const CREATES: usize = 8;
 
 static BOUND_BY_CLAIM: Index<Pod> = Index::of_entry(|entry| {
@@ -76,16 +76,16 @@ fn of_template(changed: &Changed<'_>) -> Vec<ObjectName> {
 fn users(changed: &Changed<'_>) -> Vec<ObjectName> {
     let owners = its_controller::<Pod>(changed);
     let takes_more = |entry: &Arc<caravel_store::Entry>| {
-        entry.decode::<ResourceClaim>().is_ok_and(|it| {
-            claims::allocation(&it).is_some() && claims::consumers(&it).len() < MAX_CONSUMERS
+        entry.decode::<ResourceClaim>().is_ok_and(|claim| {
+            claims::allocation(&claim).is_some() && claims::consumers(&claim).len() < MAX_CONSUMERS
         })
     };
     if !takes_more(changed.entry) || changed.previous.is_some_and(takes_more) {
         return owners;
     }
-    // A claim that is allocated and reserved in one write is the scheduler's, and usually has no other user.
+    // A claim that is allocated and reserved in one write was updated by the scheduler, and usually has no other user.
     let is_reserved = (changed.entry.decode::<ResourceClaim>())
-        .is_ok_and(|it| !claims::consumers(&it).is_empty());
+        .is_ok_and(|claim| !claims::consumers(&claim).is_empty());
     if is_reserved && !owners.is_empty() {
         return owners;
     }
@@ -108,7 +108,7 @@ fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let pod = cluster.get::<Pod>(key)?;
     let Some(pod) =
-        pod.filter(|it| it.metadata.deletion_timestamp.is_none() && !claims::is_done(it))
+        pod.filter(|pod| pod.metadata.deletion_timestamp.is_none() && !claims::is_done(pod))
     else {
         return Ok(Plan::nothing());
     };
@@ -145,7 +145,7 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
     };
     let entries = claims::entries(pod).iter();
     if entries
-        .filter(|it| it.resource_claim_template_name.is_some())
+        .filter(|entry| entry.resource_claim_template_name.is_some())
         .count()
         > claims::MAX_CLAIMS
     {
@@ -159,9 +159,8 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
             continue;
         };
         let is_settled = match recorded.get(entry.name.as_str()) {
-            Some(Some(name)) => {
-                (cluster.get(&in_namespace(name))?).is_some_and(|it| claims::is_owned_by(&it, pod))
-            }
+            Some(Some(name)) => (cluster.get(&in_namespace(name))?)
+                .is_some_and(|claim| claims::is_owned_by(&claim, pod)),
             Some(None) => true,
             None => false,
         };
@@ -187,7 +186,7 @@ fn generate(cluster: &Cluster, pod: &Pod) -> Result<Plan, Undecodable> {
             .get_or_insert_default()
             .resource_claim_statuses;
         let statuses = statuses.get_or_insert_default();
-        statuses.retain(|it| !found.contains_key(it.name.as_str()));
+        statuses.retain(|status| !found.contains_key(status.name.as_str()));
         statuses.extend(claims::entries(pod).iter().filter_map(|entry| {
             Some(PodResourceClaimStatus {
                 resource_claim_name: Some((*found.get(entry.name.as_str())?).to_owned()),
@@ -210,7 +209,7 @@ fn owned(cluster: &Cluster, pod: &Pod) -> HashMap<String, String> {
             .metadata
             .annotations
             .as_ref()
-            .and_then(|it| it.get(ENTRY));
+            .and_then(|annotations| annotations.get(ENTRY));
         if let Some(entry) = entry.filter(|_| claims::is_owned_by(&claim, pod)) {
             all.insert(entry.clone(), name_of(&*claim).name);
         }

@@ -1,6 +1,8 @@
-//! Releases a ResourceClaim when its pods are done: their reservations, then the devices, the finalizer, and a generated claim itself.
+//! Releases a ResourceClaim when its pods are done. It removes their reservations, then the allocation, then the
+//! finalizer, and deletes the claim if it was generated for a pod.
 //!
-//! Follows `pkg/controller/resourceclaim`. An allocation without the finalizer is another controller's, and is left alone.
+//! Follows `pkg/controller/resourceclaim`. An allocation without the finalizer belongs to another controller, and is
+//! left alone.
 
 use caravel_api::{Kind, ObjectName, time};
 use caravel_store::Undecodable;
@@ -24,9 +26,9 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Among a plan's waits when it deallocates.
+/// The name in `Plan::waits` that tells the next reconcile that this plan removed the allocation.
 const DEALLOCATED: &str = "deallocated";
-/// The scheduler adds the finalizer before it allocates, and gets this many seconds for that.
+/// The scheduler adds the finalizer before it allocates, so an unallocated claim keeps it for this many seconds.
 const ALLOCATION_SECONDS: i64 = 30;
 
 fn reconcile(
@@ -41,7 +43,7 @@ fn reconcile(
     let stored = entry.decode::<ResourceClaim>()?;
     let is_over = |name: &str, uid: &str| -> Result<bool, Undecodable> {
         let pod = cluster.get::<Pod>(&ObjectName::new(key.namespace.clone(), name))?;
-        Ok(pod.is_none_or(|it| it.metadata.uid.as_deref() != Some(uid) || claims::is_done(&it)))
+        Ok(pod.is_none_or(|pod| pod.metadata.uid.as_deref() != Some(uid) || claims::is_done(&pod)))
     };
     let mut remaining = Vec::new();
     for consumer in claims::consumers(&stored) {
@@ -60,7 +62,7 @@ fn reconcile(
         plan.waits.insert(DEALLOCATED.to_owned());
     } else if has_shrunk {
         claim.status.get_or_insert_default().reserved_for =
-            Some(remaining).filter(|it| !it.is_empty());
+            Some(remaining).filter(|remaining| !remaining.is_empty());
     } else if !remaining.is_empty() {
         return Ok(plan);
     }
@@ -75,16 +77,17 @@ fn reconcile(
                 .metadata
                 .finalizers
                 .iter_mut()
-                .for_each(|all| all.retain(|it| it != FINALIZER));
+                .for_each(|all| all.retain(|finalizer| finalizer != FINALIZER));
             plan.push(Action::update(&claim));
         } else {
             plan.again(due);
         }
     }
     // The garbage collector deletes the claims of a pod that is gone.
-    let owner =
-        controller_of(&stored.metadata).filter(|it| it.api_version == "v1" && it.kind == "Pod");
-    if let Some(owner) = owner.filter(|it| !is_terminating && cluster.by_uid(&it.uid).is_some())
+    let owner = controller_of(&stored.metadata)
+        .filter(|owner| owner.api_version == "v1" && owner.kind == "Pod");
+    if let Some(owner) =
+        owner.filter(|owner| !is_terminating && cluster.by_uid(&owner.uid).is_some())
         && is_over(&owner.name, &owner.uid)?
     {
         plan.push(Action::delete(&*stored));

@@ -1,4 +1,4 @@
-//! The taints of a device, from its ResourceSlice and from DeviceTaintRules, and which toleration covers which.
+//! Collects a device's taints from its ResourceSlice and from DeviceTaintRules, and matches tolerations against them.
 
 use std::sync::Arc;
 
@@ -12,21 +12,27 @@ pub fn of_device<'a>(
     published: Option<&'a Device>,
     rules: &'a [Arc<DeviceTaintRule>],
 ) -> impl Iterator<Item = &'a DeviceTaint> {
-    let own = published.into_iter().flat_map(|it| &it.taints).flatten();
+    let own = published
+        .into_iter()
+        .flat_map(|device| &device.taints)
+        .flatten();
     own.chain(
         rules
             .iter()
-            .filter(move |it| selects(it, name))
-            .map(|it| &it.spec.taint),
+            .filter(move |rule| selects(rule, name))
+            .map(|rule| &rule.spec.taint),
     )
 }
 
 /// A rule without a selector selects nothing; an empty selector, everything.
 pub fn selects(rule: &DeviceTaintRule, (driver, pool, device): DeviceName<'_>) -> bool {
-    let allows = |wanted: &Option<String>, name| wanted.as_deref().is_none_or(|it| it == name);
+    let allows =
+        |wanted: &Option<String>, name| wanted.as_deref().is_none_or(|wanted| wanted == name);
     let selector = rule.spec.device_selector.as_ref();
-    selector.is_some_and(|it| {
-        allows(&it.driver, driver) && allows(&it.pool, pool) && allows(&it.device, device)
+    selector.is_some_and(|selector| {
+        allows(&selector.driver, driver)
+            && allows(&selector.pool, pool)
+            && allows(&selector.device, device)
     })
 }
 

@@ -9,7 +9,7 @@ use crate::storage::binding;
 /// The `source` of events about volumes and claims.
 pub const COMPONENT: &str = "persistentvolume-controller";
 
-/// Holds a volume that is to be deleted until its directory is.
+/// Prevents the removal of a PersistentVolume until its directory has been deleted.
 pub const FINALIZER: &str = "kubernetes.io/pv-controller";
 
 pub(crate) fn event(claim: &PersistentVolumeClaim, reason: &str, message: String) -> Action {
@@ -30,16 +30,20 @@ pub(crate) fn warning(claim: &PersistentVolumeClaim, reason: &str, message: Stri
     ))
 }
 
-/// The volume as one that could not be reclaimed, told once.
+/// Sets the phase Failed on a volume that could not be reclaimed, with a warning. The plan is empty
+/// if it is already Failed.
 pub(crate) fn failed(volume: &PersistentVolume, reason: &str, message: &str) -> Plan {
-    let Some(told) = binding::volume_in(volume, "Failed", message) else {
+    let Some(failed_volume) = binding::volume_in(volume, "Failed", message) else {
         return Plan::nothing();
     };
     let event = EventRecord::warning(reference(volume), COMPONENT, reason, message);
-    Plan::of(vec![Action::update_status(&told), Action::Emit(event)])
+    Plan::of(vec![
+        Action::update_status(&failed_volume),
+        Action::Emit(event),
+    ])
 }
 
-/// The writes that follow the deletion of the volume's data.
+/// The actions that remove the PersistentVolume once its data has been deleted.
 pub(super) fn remove_object(volume: &PersistentVolume) -> Vec<Action> {
     let mut actions = Vec::new();
     let mut free = volume.clone();

@@ -1,6 +1,8 @@
-//! Attaches CSI volumes to the nodes whose pods need them, by VolumeAttachments that the driver's attacher acts on.
+//! Attaches CSI volumes to the nodes whose pods need them, by creating and deleting the VolumeAttachments that the
+//! driver's attacher acts on.
 //!
-//! Follows `pkg/controller/volume/attachdetach`. The key is a node. There is one worker, so that two nodes never both find a volume free.
+//! Follows `pkg/controller/volume/attachdetach`. The key is a node. There is only one worker, so that two nodes never
+//! both find a volume unattached.
 
 #[cfg(test)]
 mod tests;
@@ -46,7 +48,7 @@ static ATTACHMENTS_BY_NODE: Index<VolumeAttachment> =
 static ATTACHMENTS_BY_VOLUME: Index<VolumeAttachment> =
     Index::new(|attachment| Vec::from_iter(attachment.spec.source.persistent_volume_name.clone()));
 
-/// Several PersistentVolumes may stand for one volume of a driver.
+/// Several PersistentVolumes may refer to the same volume of a driver.
 static VOLUMES_BY_UNIQUE_NAME: Index<PersistentVolume> = Index::new(|volume| {
     Vec::from_iter(source(volume).map(|csi| unique_name(&csi.driver, &csi.volume_handle)))
 });
@@ -95,16 +97,21 @@ fn reconcile(
     let here = BTreeMap::from_iter(
         here.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
     );
-    let status = node.as_ref().and_then(|it| it.status.as_ref());
+    let status = node.as_ref().and_then(|node| node.status.as_ref());
     let attachment_of = |unique: &String| {
         split_unique_name(unique).map(|(driver, handle)| attachment_name(driver, handle, name))
     };
-    let in_use = status.iter().flat_map(|it| &it.volumes_in_use).flatten();
-    let in_use = BTreeMap::from_iter(in_use.filter_map(|it| Some((attachment_of(it)?, it))));
-    let before = status.and_then(|it| it.volumes_attached.clone());
+    let in_use = status
+        .iter()
+        .flat_map(|status| &status.volumes_in_use)
+        .flatten();
+    let in_use =
+        BTreeMap::from_iter(in_use.filter_map(|unique| Some((attachment_of(unique)?, unique))));
+    let before = status.and_then(|status| status.volumes_attached.clone());
     let before = before.unwrap_or_default();
+    // `listed` becomes the node's `status.volumesAttached`. Its entries for CSI volumes are rebuilt below.
     let mut listed = before.clone();
-    listed.retain(|it| split_unique_name(&it.name).is_none());
+    listed.retain(|volume| split_unique_name(&volume.name).is_none());
     let mut list = |name: String| {
         let device_path = String::new();
         listed.push(AttachedVolume { name, device_path });
@@ -112,7 +119,8 @@ fn reconcile(
 
     let fenced = crate::node::revocation::of_silent_node(cluster, name).unwrap_or_default();
     let (mut writes, mut events) = (Vec::new(), Vec::new());
-    for (id, attachment) in here.iter().filter(|it| !wanted.contains_key(it.0)) {
+    // Detach the volumes that no pod needs, unless the node may still have them mounted.
+    for (id, attachment) in here.iter().filter(|entry| !wanted.contains_key(entry.0)) {
         if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
             continue;
         }
@@ -127,29 +135,32 @@ fn reconcile(
         }
         let volume = attachment.spec.source.persistent_volume_name.as_ref();
         let is_fenced = volume.is_some_and(|volume| fenced.volumes.contains(volume));
-        // What a deleted node had mounted is not known.
+        // A deleted node may still have had the volume mounted.
         let is_held = (node.is_none() || in_use.contains_key(id))
             && !is_fenced
             && !node.as_deref().is_some_and(is_out_of_service);
-        // No storage system cuts the old node off from a shared volume, so time alone never frees one.
+        // No storage system fences the old node off from a shared volume, so a timeout never detaches one.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
         if is_held && may_time_out && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
             plan.waits.insert(id.clone());
             plan.again(time::after(context.now, RECHECK_SECONDS));
         }
         let waited = context.last.waited.get(id);
-        if !is_held || plan.waits.contains(id) && waited.is_some_and(|it| *it >= FORCE_AFTER) {
+        if !is_held
+            || plan.waits.contains(id) && waited.is_some_and(|waited| *waited >= FORCE_AFTER)
+        {
             writes.push(Action::delete(&**attachment));
         } else if let Some(unique) = in_use.get(id).filter(|_| is_attached(attachment)) {
             list((*unique).clone());
         }
     }
-    for (id, it) in &wanted {
-        let volume = it.volume.metadata.name();
-        let unique = unique_name(&it.source.driver, &it.source.volume_handle);
+    // Attach the volumes that pods need, and report the result to those pods.
+    for (id, desired) in &wanted {
+        let volume = desired.volume.metadata.name();
+        let unique = unique_name(&desired.source.driver, &desired.source.volume_handle);
         let outcome = match here.get(id) {
             Some(attachment) if is_attached(attachment) => {
-                let is_new = before.iter().all(|it| it.name != unique);
+                let is_new = before.iter().all(|volume| volume.name != unique);
                 list(unique);
                 is_new.then(|| {
                     Ok(format!(
@@ -159,7 +170,7 @@ fn reconcile(
             }
             // A shared volume has no attacher: its VolumeAttachment is only a lock.
             Some(attachment)
-                if it.source.driver == shared_fs::DRIVER
+                if desired.source.driver == shared_fs::DRIVER
                     && attachment.metadata.deletion_timestamp.is_none() =>
             {
                 let mut attached = VolumeAttachment::clone(attachment);
@@ -169,25 +180,26 @@ fn reconcile(
             }
             Some(attachment) => {
                 let status = attachment.status.as_ref();
-                let error = status.and_then(|it| it.attach_error.as_ref()?.message.as_ref());
+                let error =
+                    status.and_then(|status| status.attach_error.as_ref()?.message.as_ref());
                 error.map(|it| {
                     Err(format!(
                         "AttachVolume.Attach failed for volume {volume:?} : {it}"
                     ))
                 })
             }
-            None if is_taken(cluster, it) => {
+            None if is_taken(cluster, desired) => {
                 plan.again(time::after(context.now, RECHECK_SECONDS));
                 Some(Err(format!(
                     "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
                 )))
             }
             None => {
-                writes.push(Action::create(&attachment(id, it, name)));
+                writes.push(Action::create(&attachment(id, desired, name)));
                 None
             }
         };
-        for (pod, outcome) in it
+        for (pod, outcome) in desired
             .pods
             .iter()
             .filter_map(|pod| Some((pod, outcome.clone()?)))
@@ -200,7 +212,8 @@ fn reconcile(
         }
     }
 
-    // First: if the node has begun to use a volume since the snapshot, this write fails and nothing is detached.
+    // The node's status is written first: if the node has begun to use a volume since the snapshot, this write
+    // conflicts and nothing is detached.
     listed.sort_by(|a, b| a.name.cmp(&b.name));
     if let Some(node) = node.as_ref().filter(|_| listed != before) {
         let mut node = Node::clone(node);
@@ -231,7 +244,7 @@ fn add_wanted(
         let is_required = if source.driver == shared_fs::DRIVER {
             volume.spec.as_ref().is_some_and(shared_fs::is_exclusive)
         } else {
-            driver.is_none_or(|it| it.spec.attach_required != Some(false))
+            driver.is_none_or(|driver| driver.spec.attach_required != Some(false))
         };
         if is_required {
             let id = attachment_name(&source.driver, &source.volume_handle, node);
@@ -255,35 +268,40 @@ fn bound_volume(
         return Ok(None);
     };
     let name = ObjectName::cluster(binding::volume_of(&claim).unwrap_or_default());
-    let owner = |it: &PersistentVolume| it.spec.as_ref()?.claim_ref.as_ref()?.uid.clone();
+    let owner = |volume: &PersistentVolume| volume.spec.as_ref()?.claim_ref.as_ref()?.uid.clone();
     let volume = cluster.get::<PersistentVolume>(&name)?;
-    Ok(volume.filter(|it| owner(it) == claim.metadata.uid))
+    Ok(volume.filter(|volume| owner(volume) == claim.metadata.uid))
 }
 
-/// Others may create VolumeAttachments for their own purposes.
+/// Whether this controller created the VolumeAttachment. Other clients may create some for their own purposes.
 fn is_ours(name: &str, attachment: &VolumeAttachment) -> bool {
-    name.strip_prefix("csi-").is_some_and(|it| it.len() == 64)
+    name.strip_prefix("csi-")
+        .is_some_and(|hash| hash.len() == 64)
         && attachment.spec.source.persistent_volume_name.is_some()
 }
 
 fn is_attached(attachment: &VolumeAttachment) -> bool {
     attachment.metadata.deletion_timestamp.is_none()
-        && attachment.status.as_ref().is_some_and(|it| it.attached)
+        && attachment
+            .status
+            .as_ref()
+            .is_some_and(|status| status.attached)
 }
 
 /// As upstream, the taint alone counts here; pod garbage collection also requires the node to be NotReady.
 fn is_out_of_service(node: &Node) -> bool {
-    let mut taints = node.spec.iter().flat_map(|it| &it.taints).flatten();
-    taints.any(|it| it.key == "node.kubernetes.io/out-of-service")
+    let mut taints = node.spec.iter().flat_map(|spec| &spec.taints).flatten();
+    taints.any(|taint| taint.key == "node.kubernetes.io/out-of-service")
 }
 
-/// Whether a volume for one node may be attached to another. Until a VolumeAttachment is gone, it may.
+/// Whether a single-node volume may still be attached to another node. It counts as attached until its VolumeAttachment
+/// is gone.
 fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
     let mut modes = wanted
         .volume
         .spec
         .iter()
-        .flat_map(|it| &it.access_modes)
+        .flat_map(|spec| &spec.access_modes)
         .flatten();
     if modes.any(|mode| mode.ends_with("Many")) {
         return false;
@@ -305,10 +323,10 @@ fn is_taken(cluster: &Cluster, wanted: &DesiredAttachment) -> bool {
 }
 
 fn attachment(name: &str, wanted: &DesiredAttachment, node: &str) -> VolumeAttachment {
-    let mut it = VolumeAttachment::default();
-    it.metadata.name = Some(name.to_owned());
-    it.spec.attacher.clone_from(&wanted.source.driver);
-    it.spec.node_name = node.to_owned();
-    it.spec.source.persistent_volume_name = wanted.volume.metadata.name.clone();
-    it
+    let mut attachment = VolumeAttachment::default();
+    attachment.metadata.name = Some(name.to_owned());
+    attachment.spec.attacher.clone_from(&wanted.source.driver);
+    attachment.spec.node_name = node.to_owned();
+    attachment.spec.source.persistent_volume_name = wanted.volume.metadata.name.clone();
+    attachment
 }

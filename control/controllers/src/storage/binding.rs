@@ -1,7 +1,7 @@
-//! How a volume and a claim are tied to each other: what is written into each. Pure.
+//! Pure functions that compute the changes that bind a PersistentVolume and a claim to each other.
 //!
-//! The volume is written first and at the revision it was read at, so that of two claims one is refused. Follows
-//! `GetBindVolumeToClaim`, `bindClaimToVolume` and `updateClaimStatus` of upstream's binder.
+//! The volume is written first, at the revision that it was read at, so that one of two competing claims gets a
+//! conflict. Follows `GetBindVolumeToClaim`, `bindClaimToVolume` and `updateClaimStatus` of upstream's binder.
 
 use caravel_api::ObjectMetaExt;
 use caravel_api::storage::{BIND_COMPLETED, BOUND_BY_CONTROLLER, annotation};
@@ -23,7 +23,7 @@ pub fn unannotate(meta: &mut ObjectMeta, name: &str) {
     }
 }
 
-/// Is the claim bound, both by its volume's name and for good?
+/// Whether the claim names a volume and has the annotation `bind-completed`.
 pub fn is_bound(claim: &PersistentVolumeClaim) -> bool {
     volume_of(claim).is_some() && annotation(&claim.metadata, BIND_COMPLETED).is_some()
 }
@@ -47,7 +47,7 @@ fn is_of(reference: &ObjectReference, claim: &PersistentVolumeClaim) -> bool {
         )
 }
 
-/// The volume as this claim's; `None` where it says so already.
+/// The volume with its `claimRef` set to this claim, or `None` if it already is.
 pub fn volume_to_claim(
     volume: &PersistentVolume,
     claim: &PersistentVolumeClaim,
@@ -59,30 +59,31 @@ pub fn volume_to_claim(
     if known.is_some_and(|known| is_of(known, claim)) {
         return None;
     }
-    let mut tied = volume.clone();
+    let mut bound = volume.clone();
     if !matching::is_reserved(volume, claim) {
-        annotate(&mut tied.metadata, BOUND_BY_CONTROLLER, "yes");
+        annotate(&mut bound.metadata, BOUND_BY_CONTROLLER, "yes");
     }
-    tied.spec.get_or_insert_default().claim_ref = Some(reference(claim));
-    Some(tied)
+    bound.spec.get_or_insert_default().claim_ref = Some(reference(claim));
+    Some(bound)
 }
 
-/// The claim as one that has this volume; `None` where it says so already.
+/// The claim with its `volumeName` and binding annotations set, or `None` if they already are.
 pub fn claim_to_volume(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
 ) -> Option<PersistentVolumeClaim> {
-    let mut tied = claim.clone();
+    let mut bound = claim.clone();
     let name = volume.metadata.name();
     if volume_of(claim) != Some(name) {
-        tied.spec.get_or_insert_default().volume_name = Some(name.to_owned());
-        annotate(&mut tied.metadata, BOUND_BY_CONTROLLER, "yes");
+        bound.spec.get_or_insert_default().volume_name = Some(name.to_owned());
+        annotate(&mut bound.metadata, BOUND_BY_CONTROLLER, "yes");
     }
-    annotate(&mut tied.metadata, BIND_COMPLETED, "yes");
-    (tied != *claim).then_some(tied)
+    annotate(&mut bound.metadata, BIND_COMPLETED, "yes");
+    (bound != *claim).then_some(bound)
 }
 
-/// The volume without its claim: as its user set it apart, or free.
+/// The volume unbound from its claim. A `claimRef` that a user set loses only its UID, so the volume stays reserved for
+/// that name.
 pub fn untied(volume: &PersistentVolume) -> PersistentVolume {
     let mut free = volume.clone();
     let spec = free.spec.get_or_insert_default();
@@ -95,21 +96,22 @@ pub fn untied(volume: &PersistentVolume) -> PersistentVolume {
     free
 }
 
-/// The claim with this phase and what its volume gives it; `None` where that is shown already.
+/// The claim with this phase and with its volume's properties in its status, or `None` if nothing changes.
 pub fn claim_in(
     claim: &PersistentVolumeClaim,
     phase: &str,
     volume: Option<&PersistentVolume>,
 ) -> Option<PersistentVolumeClaim> {
-    let mut told = claim.clone();
-    let status = told.status.get_or_insert_default();
-    let becomes = status.phase.as_deref() != Some(phase);
+    let mut updated = claim.clone();
+    let status = updated.status.get_or_insert_default();
+    let phase_changes = status.phase.as_deref() != Some(phase);
     status.phase = Some(phase.to_owned());
     match volume.and_then(|volume| volume.spec.as_ref()) {
         Some(spec) => {
             status.access_modes.clone_from(&spec.access_modes);
-            // Afterwards a difference may be meant: a volume that was made larger before its file system.
-            if becomes {
+            // Capacity is copied only when the phase changes. A later difference may be intended, as when a volume is
+            // expanded before its file system.
+            if phase_changes {
                 status.capacity.clone_from(&spec.capacity);
                 status
                     .current_volume_attributes_class_name
@@ -122,10 +124,10 @@ pub fn claim_in(
             status.current_volume_attributes_class_name = None;
         }
     }
-    (told != *claim).then_some(told)
+    (updated != *claim).then_some(updated)
 }
 
-/// The volume in this phase; `None` where it is.
+/// The volume with this phase and message, or `None` if it is already in that phase.
 pub fn volume_in(
     volume: &PersistentVolume,
     phase: &str,
@@ -138,9 +140,9 @@ pub fn volume_in(
     {
         return None;
     }
-    let mut told = volume.clone();
-    let status = told.status.get_or_insert_default();
+    let mut updated = volume.clone();
+    let status = updated.status.get_or_insert_default();
     status.phase = Some(phase.to_owned());
     status.message = Some(message.to_owned()).filter(|message| !message.is_empty());
-    Some(told)
+    Some(updated)
 }

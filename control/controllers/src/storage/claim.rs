@@ -1,7 +1,8 @@
-//! Finds each PersistentVolumeClaim its volume, or sees to it that one is made.
+//! Reconciles a PersistentVolumeClaim: binds it to a matching volume, or has one provisioned.
 //!
-//! Follows `syncClaim` of `pkg/controller/volume/persistentvolume/pv_controller.go`. Volumes that appear later look for their
-//! claims themselves (`volume.rs`); claims of a class that waits for its first consumer are the scheduler's to place.
+//! Follows `syncClaim` of `pkg/controller/volume/persistentvolume/pv_controller.go`. A volume that appears later is
+//! matched with a claim by `volume.rs`. For a class with `WaitForFirstConsumer`, the scheduler chooses the volume or
+//! the node.
 
 use caravel_api::storage::{
     BIND_COMPLETED, LOCAL_PATH, OLD_PROVISIONER, PROVISIONED_BY, PROVISIONER, SELECTED_NODE,
@@ -29,18 +30,18 @@ pub const CONTROLLER: Controller = Controller {
     workers: 5,
     wakes: &[
         on::<PersistentVolumeClaim>(itself),
-        on::<PersistentVolume>(whose),
+        on::<PersistentVolume>(of_volume),
         on::<StorageClass>(of_class),
         on::<Pod>(of_unscheduled).if_any::<PersistentVolumeClaim>(),
     ],
     reconcile,
 };
 
-/// A claim that waits is told of again before its events are forgotten.
-const TELL_AGAIN: i64 = 1800;
+/// The seconds after which the Event of a pending claim is repeated, so that it does not expire.
+const REPEAT_EVENT_SECONDS: i64 = 1800;
 
 /// The claim in a volume's `claimRef`, now and before, and the claims that name the volume.
-fn whose(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
     let volumes = versions::<PersistentVolume>(changed).into_iter().flatten();
     let naming = indexes::claims_naming(changed.cluster, &changed.meta().name);
     volumes
@@ -49,7 +50,7 @@ fn whose(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Claims without a volume that ask for this class, or for none.
+/// Wakes the unbound claims that have this class, or no class.
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let classless = indexes::unbound_claims(changed.cluster, "").filter(|claim| !has_class(claim));
     indexes::unbound_claims(changed.cluster, &changed.meta().name)
@@ -58,7 +59,7 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Claims of a pod for which no node was found: what they wait for is told then.
+/// Wakes the claims of an unschedulable pod, so that their Events say what they wait for.
 fn of_unscheduled(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted || changed.meta().node.is_some() || !mentions::volume_claim(changed.entry) {
         return Vec::new();
@@ -90,9 +91,14 @@ fn reconcile(
     };
     if annotation(&claim.metadata, BIND_COMPLETED).is_some() {
         let plan = bound(&claim, named.as_deref());
-        let is_bound = claim.status.as_ref().and_then(|it| it.phase.as_deref()) == Some("Bound");
-        let grows =
-            is_bound && plan.actions.is_empty() && matching::requested(&claim) > shown(&claim);
+        let is_bound = claim
+            .status
+            .as_ref()
+            .and_then(|status| status.phase.as_deref())
+            == Some("Bound");
+        let grows = is_bound
+            && plan.actions.is_empty()
+            && matching::requested(&claim) > reported_capacity(&claim);
         return match named.filter(|_| grows) {
             Some(volume) => grow(cluster, &claim, &volume, context),
             None => Ok(plan),
@@ -103,9 +109,9 @@ fn reconcile(
     }
     match (binding::volume_of(&claim), named) {
         (None, _) => unbound(cluster, &claim, context),
-        // The interval of upstream's resync.
+        // The volume that the claim names does not exist yet. Retry at upstream's resync interval.
         (Some(_), None) => {
-            let mut plan = told(&claim, "Pending");
+            let mut plan = set_phase(&claim, "Pending");
             plan.again(time::after(context.now, 15));
             Ok(plan)
         }
@@ -113,12 +119,12 @@ fn reconcile(
     }
 }
 
-fn told(claim: &PersistentVolumeClaim, phase: &str) -> Plan {
-    let told = binding::claim_in(claim, phase, None);
-    Plan::of(told.iter().map(Action::update_status).collect())
+fn set_phase(claim: &PersistentVolumeClaim, phase: &str) -> Plan {
+    let updated = binding::claim_in(claim, phase, None);
+    Plan::of(updated.iter().map(Action::update_status).collect())
 }
 
-/// The volume first, then the claim, then what the claim shows.
+/// Updates the volume, then the claim. A later reconcile updates the claim's status.
 fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     let mut plan = Plan::nothing();
     if let Some(volume) = binding::volume_to_claim(volume, claim) {
@@ -134,7 +140,7 @@ fn bind(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> Plan {
     plan
 }
 
-/// A claim that had its volume once never gets another.
+/// Reconciles a claim whose binding was completed. If it has lost its volume, it becomes Lost and never gets another.
 fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Plan {
     let lost = |reason: &str, message: &str| {
         let mut plan = Plan::nothing();
@@ -143,7 +149,7 @@ fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Pl
             .as_ref()
             .is_none_or(|status| status.phase.as_deref() != Some("Lost"))
         {
-            plan = told(claim, "Lost");
+            plan = set_phase(claim, "Lost");
             plan.push(warning(claim, reason, message.to_owned()));
         }
         plan
@@ -173,8 +179,8 @@ fn bound(claim: &PersistentVolumeClaim, volume: Option<&PersistentVolume>) -> Pl
     bind(claim, volume)
 }
 
-/// What the claim says that it has.
-fn shown(claim: &PersistentVolumeClaim) -> i128 {
+/// The claim's `status.capacity`, in billionths of a byte.
+fn reported_capacity(claim: &PersistentVolumeClaim) -> i128 {
     let capacity = claim
         .status
         .as_ref()
@@ -184,7 +190,7 @@ fn shown(claim: &PersistentVolumeClaim) -> i128 {
         .map_or(0, |amount| amount.nanos())
 }
 
-/// More room was asked for, which admission lets only classes have that allow it.
+/// Expands the volume of a claim whose request has grown. Admission accepts that only if the class allows expansion.
 fn grow(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
@@ -199,7 +205,7 @@ fn grow(
     Ok(Plan::of(vec![event(claim, "ExternalExpanding", message)]))
 }
 
-/// The claim's user named the volume.
+/// Reconciles an unbound claim whose user set `volumeName`.
 fn requested(
     claim: &PersistentVolumeClaim,
     volume: &PersistentVolume,
@@ -228,9 +234,9 @@ fn requested(
     let Some((reason, message)) = refusal else {
         return bind(claim, volume);
     };
-    let mut plan = told(claim, "Pending");
+    let mut plan = set_phase(claim, "Pending");
     plan.push(warning(claim, reason, message));
-    plan.again(time::after(context.now, TELL_AGAIN));
+    plan.again(time::after(context.now, REPEAT_EVENT_SECONDS));
     plan
 }
 
@@ -249,7 +255,7 @@ fn unbound(
     }
     if !has_class(claim) {
         let classes: Vec<_> = cluster.small::<StorageClass>(None).collect();
-        // A class became the default after the claim was made.
+        // A class became the default after the claim was created.
         if let Some(class) = default_class(classes.iter().map(|class| &**class)) {
             let mut classed = claim.clone();
             let spec = classed.spec.get_or_insert_default();
@@ -266,11 +272,11 @@ fn unbound(
     } else {
         provision(cluster, claim, class.as_deref(), context)?
     };
-    plan.again(time::after(context.now, TELL_AGAIN));
+    plan.again(time::after(context.now, REPEAT_EVENT_SECONDS));
     Ok(plan)
 }
 
-/// What a claim waits for whose class wants to know its first pod.
+/// The reason and message of the Event for a claim whose class has `WaitForFirstConsumer`.
 fn waiting(cluster: &Cluster, claim: &PersistentVolumeClaim) -> (&'static str, String) {
     let unscheduled = indexes::pods_of(cluster, &name_of(claim))
         .filter(|pod| pod.meta.node.as_deref().is_none_or(str::is_empty));
@@ -315,13 +321,13 @@ fn provision(
     }
     let mut plan = Plan::nothing();
     if annotation(&claim.metadata, PROVISIONER) != Some(provisioner) {
-        let mut asked = claim.clone();
-        annotate(&mut asked.metadata, OLD_PROVISIONER, provisioner);
-        annotate(&mut asked.metadata, PROVISIONER, provisioner);
-        plan.push(Action::update(&asked));
+        let mut annotated = claim.clone();
+        annotate(&mut annotated.metadata, OLD_PROVISIONER, provisioner);
+        annotate(&mut annotated.metadata, PROVISIONER, provisioner);
+        plan.push(Action::update(&annotated));
     }
     if provisioner == LOCAL_PATH {
-        // The claim comes back changed; the volume is made then.
+        // If the claim is being annotated, that update wakes it again, and the volume is provisioned then.
         if plan.actions.is_empty() {
             plan = local_path::provision(cluster, claim, class, context)?;
         }

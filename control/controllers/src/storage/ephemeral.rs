@@ -1,4 +1,5 @@
-//! Makes the claims of generic ephemeral volumes: they belong to their pod, and go with it.
+//! Creates the PersistentVolumeClaims of generic ephemeral volumes. The pod owns them, so they are
+//! deleted with it.
 //!
 //! Follows `pkg/controller/volume/ephemeral`.
 
@@ -25,7 +26,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The pods that need a claim of this name again, or for the first time if it was another's.
+/// When a claim is deleted, wakes the pods that need one with its name, including those that a
+/// foreign claim was blocking.
 fn if_deleted(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
@@ -77,7 +79,8 @@ fn reconcile(
             continue;
         };
         let wanted = ObjectName::new(key.namespace.clone(), name.clone());
-        // Another's claim of this name is not touched: the scheduler tells what the pod waits for.
+        // A claim with this name is left alone even if the pod does not own it. The scheduler
+        // reports that conflict.
         if cluster.get::<PersistentVolumeClaim>(&wanted)?.is_some() {
             continue;
         }

@@ -1,7 +1,9 @@
-//! Volumes of the built-in provisioner: each a directory on the node where its claim's first pod runs.
+//! The built-in local-path provisioner. Each of its volumes is a directory on the node where the claim's first pod
+//! runs.
 //!
-//! Follows rancher's local-path-provisioner, as k3s sets it up: `local` volumes with node affinity. Where a class binds at once, no
-//! pod says where: of the nodes with room, the one with the fewest such volumes is taken.
+//! Follows Rancher's local-path-provisioner as k3s configures it: `local` volumes with node affinity. For a class with
+//! `Immediate` binding no pod determines the node, so of the nodes with enough space, the one with the fewest such
+//! volumes is chosen.
 
 mod ledger;
 mod support;
@@ -34,10 +36,10 @@ use crate::storage::matching::{self, claim_spec};
 pub use ledger::{Fit, Ledger, ON_NODE, Request};
 
 const HOSTNAME: &str = "kubernetes.io/hostname";
-/// Before a volume is tried again that no pod waits for.
-const AGAIN: i64 = 15;
+/// The seconds before a failed expansion is retried, or a failed provisioning whose node the scheduler did not select.
+const RETRY_SECONDS: i64 = 15;
 
-/// One step towards the claim's volume.
+/// Plans the provisioning of the claim's volume, or reports why it is not possible.
 pub fn provision(
     cluster: &Cluster,
     claim: &PersistentVolumeClaim,
@@ -45,7 +47,7 @@ pub fn provision(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     let name = class.metadata.name();
-    let told = |why: String| {
+    let failure = |why: String| {
         warning(
             claim,
             "ProvisioningFailed",
@@ -53,7 +55,7 @@ pub fn provision(
         )
     };
     if let Some(why) = unsupported(claim, class) {
-        return Ok(Plan::of(vec![told(why)]));
+        return Ok(Plan::of(vec![failure(why)]));
     }
     let Some(request) = Request::of(claim, class) else {
         return Ok(Plan::nothing());
@@ -73,8 +75,8 @@ pub fn provision(
     let refused = context.last.refusal(Verb::Provision);
     let node = match (node, refused) {
         (Ok(node), None) => node,
-        (Err(why), _) => return Ok(given_up(claim, told(why), context)),
-        (_, Some(error)) => return Ok(given_up(claim, told(error.to_string()), context)),
+        (Err(why), _) => return Ok(retry_later(claim, failure(why), context)),
+        (_, Some(error)) => return Ok(retry_later(claim, failure(error.to_string()), context)),
     };
     let on = node.metadata.name();
     let mut volume = volume(claim, class, &node);
@@ -92,7 +94,7 @@ pub fn provision(
     match shortage(&ledger, on, &request) {
         Ok(None) => {}
         Ok(Some(why)) => plan.push(warning(claim, "StorageOvercommitted", why)),
-        Err(why) => return Ok(given_up(claim, told(why), context)),
+        Err(why) => return Ok(retry_later(claim, failure(why), context)),
     }
     Ok(plan)
 }
@@ -111,7 +113,8 @@ pub fn expand(
             .unwrap_or_default()
             .to_owned(),
         bytes: claim_bytes(claim).saturating_sub(volume_bytes(volume)),
-        overcommit: (class.and_then(|it| Request::of(claim, &it))).is_none_or(|it| it.overcommit),
+        overcommit: (class.and_then(|class| Request::of(claim, &class)))
+            .is_none_or(|request| request.overcommit),
     };
     let shortage = match context.last.refusal(Verb::Provision) {
         Some(error) => Err(error.to_string()),
@@ -122,7 +125,7 @@ pub fn expand(
         Ok(overcommitted) => overcommitted,
         Err(why) => {
             let mut plan = Plan::of(vec![warning(claim, "VolumeResizeFailed", why)]);
-            plan.again(time::after(context.now, AGAIN));
+            plan.again(time::after(context.now, RETRY_SECONDS));
             return Ok(plan);
         }
     };
@@ -153,7 +156,8 @@ pub fn expand(
     Ok(plan)
 }
 
-/// Of the claims that wait for a volume, those with a lower UID come first, so that two cannot refuse each other.
+/// Reads the ledger for a claim. It counts only the pending claims with a lower UID, so that two claims cannot block
+/// each other.
 fn ledger(cluster: &Cluster, claim: &PersistentVolumeClaim) -> Ledger {
     Ledger::read(cluster, |other| other.metadata.uid < claim.metadata.uid)
 }
@@ -178,20 +182,24 @@ fn shortage(ledger: &Ledger, node: &str, request: &Request) -> Result<Option<Str
     }
 }
 
-/// The scheduler chooses anew when its choice is taken back; without it there is another try.
-fn given_up(claim: &PersistentVolumeClaim, told: Action, context: &ReconcileContext<'_>) -> Plan {
-    let mut plan = Plan::of(vec![told]);
+/// Reports a failure. Removing the selected node makes the scheduler choose again; a claim without one is requeued.
+fn retry_later(
+    claim: &PersistentVolumeClaim,
+    failure: Action,
+    context: &ReconcileContext<'_>,
+) -> Plan {
+    let mut plan = Plan::of(vec![failure]);
     if annotation(&claim.metadata, SELECTED_NODE).is_some() {
         let mut free = claim.clone();
         unannotate(&mut free.metadata, SELECTED_NODE);
         plan.push(Action::update(&free));
     } else {
-        plan.again(time::after(context.now, AGAIN));
+        plan.again(time::after(context.now, RETRY_SECONDS));
     }
     plan
 }
 
-/// What was asked for and no directory can give.
+/// The reason why the claim or its class cannot be provisioned as a directory, if any.
 fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<String> {
     if let Some(why) = support::refusal(claim) {
         return Some(why);
@@ -254,7 +262,7 @@ pub fn takes_pods(node: &Node) -> bool {
     caravel_net::node::is_ready(node) && !repels && spec.unschedulable != Some(true)
 }
 
-/// May volumes of the class be on a node with these labels? (`allowedTopologies`: one term, all of it.)
+/// Whether the class's `allowedTopologies` permit a node with these labels. All rules of one term must match.
 pub fn allowed(class: &StorageClass, labels: &BTreeMap<String, String>) -> bool {
     let terms = class.allowed_topologies.as_deref().unwrap_or_default();
     terms.is_empty()
@@ -308,7 +316,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
     }
 }
 
-/// As people find it on the node: volume, namespace and claim, in the 255 bytes that a name may have.
+/// The name of a volume's directory: `<volume>_<namespace>_<claim>`, cut to the 255 bytes that a file name may have.
 pub fn directory(volume: &str, claim: &PersistentVolumeClaim) -> String {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let mut name = format!(
@@ -332,7 +340,8 @@ pub fn only(node: &Node, name: &str) -> NodeSelector {
         .labels
         .as_ref()
         .and_then(|labels| labels.get(HOSTNAME));
-    // A node sets its own labels, but not its name. The label is there for the tools that read it.
+    // The node's name is required too, because a node can change its own labels. The label is there for the tools that
+    // read it.
     let term = NodeSelectorTerm {
         match_expressions: label.map(|hostname| vec![rule(HOSTNAME, hostname)]),
         match_fields: Some(vec![rule("metadata.name", name)]),

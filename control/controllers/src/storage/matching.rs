@@ -1,4 +1,4 @@
-//! Which volume does for a claim. Pure; the binder and the scheduler both ask here.
+//! Pure functions that decide which volumes satisfy a claim. The binder and the scheduler both use them.
 //!
 //! Follows `FindMatchingVolume` of `k8s.io/component-helpers/storage/volume` and `checkVolumeSatisfyClaim` of
 //! `pkg/controller/volume/persistentvolume`.
@@ -25,7 +25,7 @@ pub fn claim_spec(claim: &PersistentVolumeClaim) -> &PersistentVolumeClaimSpec {
     claim.spec.as_ref().unwrap_or(&NONE)
 }
 
-/// In billionths of a byte; nothing where nothing is said.
+/// A quantity in billionths of a byte, or zero if it is missing or invalid.
 fn nanos(amount: Option<&Amount>) -> i128 {
     amount
         .and_then(|amount| Quantity::parse(&amount.0).ok())
@@ -46,7 +46,7 @@ pub fn requested(claim: &PersistentVolumeClaim) -> i128 {
     nanos(resources.and_then(|resources| resources.requests.as_ref()?.get("storage")))
 }
 
-/// Was the volume set apart for this claim, by its user or by the cluster?
+/// Whether the volume's `claimRef` names this claim, whether a user or the cluster set it.
 pub fn is_reserved(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     volume_spec(volume).claim_ref.as_ref().is_some_and(|of| {
         of.name == claim.metadata.name
@@ -79,7 +79,7 @@ pub fn best(
     candidates(volumes, claim, only_reserved).into_iter().next()
 }
 
-/// Why a claim may not have the volume that it names.
+/// The reason why the volume does not satisfy the claim, if any.
 pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option<String> {
     let (has, wants) = (volume_spec(volume), claim_spec(claim));
     let attributes = |name: &Option<String>| name.clone().unwrap_or_default();
@@ -103,7 +103,7 @@ pub fn unfit(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Option
     }
 }
 
-/// May the claim have the volume, which is nobody's, without having named it?
+/// Whether the volume is unclaimed, satisfies the claim and matches its selector.
 pub fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     let selected = || {
         let selector = claim_spec(claim).selector.as_ref();
@@ -122,8 +122,9 @@ pub fn fits(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> bool {
     volume_spec(volume).claim_ref.is_none() && unfit(volume, claim).is_none() && selected()
 }
 
-/// The volumes that could be the claim's, best first: one that was set apart for it, else the smallest with the fewest ways of
-/// access. `only_reserved` where the scheduler will choose among the others.
+/// The volumes that the claim could be bound to, best first. Volumes that are reserved for it exclude all others.
+/// Otherwise, the fewest access modes and then the smallest capacity win. Pass `only_reserved` if the scheduler will
+/// choose among the free ones.
 pub fn candidates(
     volumes: impl IntoIterator<Item = Arc<PersistentVolume>>,
     claim: &PersistentVolumeClaim,
@@ -187,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_smallest_that_does_is_taken() {
+    fn the_smallest_matching_volume_is_chosen() {
         let of = |uid: &str| json!({"claimRef": {"namespace": "n", "name": "c", "uid": uid}});
         let all = [
             volume("large", "9Gi", json!({})),

@@ -41,7 +41,7 @@ fn reconcile(
     let is = |kind: &str| {
         conditions
             .clone()
-            .any(|it| it.type_ == kind && it.status == "True")
+            .any(|condition| condition.type_ == kind && condition.status == "True")
     };
     if is("Succeeded") || is("Failed") {
         return Ok(Plan::nothing());
@@ -129,8 +129,11 @@ fn status(
         status.conditions.get_or_insert_default(),
         time::time(context.now),
     );
-    conditions.retain(|it| it.type_ != kind);
-    for running in conditions.iter_mut().filter(|it| it.type_ == "Running") {
+    conditions.retain(|condition| condition.type_ != kind);
+    for running in conditions
+        .iter_mut()
+        .filter(|condition| condition.type_ == "Running")
+    {
         (running.status, running.last_transition_time) = ("False".to_owned(), now.clone());
     }
     conditions.push(Condition {

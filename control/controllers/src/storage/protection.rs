@@ -1,7 +1,7 @@
-//! Claims outlive the pods that use them, and volumes their claims, whoever deletes them first.
+//! Delays the removal of a PersistentVolumeClaim while a pod uses it, and of a PersistentVolume while it is bound.
 //!
-//! Follows `pkg/controller/volume/{pvcprotection,pvprotection}`. Admission gives new ones the finalizer; here it is taken off
-//! when nothing needs the object any more.
+//! Follows `pkg/controller/volume/{pvcprotection,pvprotection}`. Admission adds a finalizer to new objects, and these
+//! controllers remove it once nothing needs the object.
 
 use caravel_api::storage::{CLAIM_PROTECTION, VOLUME_PROTECTION, claim_of};
 use caravel_api::{Kind, ObjectName};
@@ -75,7 +75,8 @@ fn volume(
     Ok(guard(&*volume, VOLUME_PROTECTION, deleted && !bound))
 }
 
-/// Takes the finalizer off a deleted object that is `free`, and puts it on one that lives without.
+/// Removes the finalizer from a terminating object that is `free`, and adds it to any other that is not terminating and
+/// lacks it.
 fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
     let metadata = object.metadata();
     let has = metadata
@@ -95,15 +96,15 @@ fn guard<K: Kind>(object: &K, finalizer: &str, free: bool) -> Plan {
     Plan::of(vec![Action::update(&changed)])
 }
 
-/// Does a pod on some node have the claim? One without a node will get none while the claim is being deleted.
-/// One that names the claim and cannot be decoded counts.
+/// Whether a scheduled pod uses the claim. An unscheduled pod will not get a node while the claim is terminating. A pod
+/// that names the claim and cannot be decoded counts as a user.
 fn is_used(cluster: &Cluster, key: &ObjectName, claim: &PersistentVolumeClaim) -> bool {
     let mut scheduled = pods_of(cluster, key).filter(|pod| pod.meta.node.is_some());
     scheduled.any(|pod| pod.decode::<Pod>().ok().is_none_or(|pod| uses(&pod, claim)))
 }
 
-/// A pod uses a claim that it owns only until it has shut down: a pod that is deleted in the foreground waits for that claim.
-/// An ephemeral volume uses no other claim.
+/// A pod uses a claim that it owns only until it has shut down, because a pod that is deleted in the foreground waits
+/// for that claim. An ephemeral volume never uses a claim that its pod does not own.
 fn uses(pod: &Pod, claim: &PersistentVolumeClaim) -> bool {
     let meta = &pod.metadata;
     let shut_down =
@@ -127,7 +128,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn a_claim_goes_after_its_last_pod() {
+    async fn a_claim_is_removed_after_its_last_pod() {
         let claim = |meta: &str| {
             format!(
                 "{{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {{name: c, namespace: a, uid: c{meta}}}}}"

@@ -1,7 +1,7 @@
-//! What becomes of a volume whose claim is gone: it is kept, deleted with its data, or emptied for the next.
+//! Applies the reclaim policy of a volume whose claim was deleted: `Retain`, `Delete` or `Recycle`.
 //!
-//! Follows `reclaimVolume` of `pkg/controller/volume/persistentvolume/pv_controller.go`. Volumes of foreign provisioners are
-//! theirs to delete.
+//! Follows `reclaimVolume` of `pkg/controller/volume/persistentvolume/pv_controller.go`. An external provisioner
+//! deletes its own volumes.
 
 use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY, annotation};
 use caravel_api::{Kind, NodeName, ObjectMetaExt};
@@ -17,10 +17,11 @@ use crate::storage::actions::{FINALIZER, failed, remove_object};
 use crate::storage::local_path::ON_NODE;
 use crate::storage::{binding, recycler, shared_fs};
 
-/// The volume with the deletion finalizer added or removed, where it does not match the reclaim policy.
+/// The volume with the deletion finalizer added or removed to match its reclaim policy, or `None` if it already
+/// matches.
 ///
-/// Only the deletion of a released volume's data takes the finalizer off otherwise, so a volume must not keep it on any other path.
-/// A volume that is deleted while it is Available keeps its data, as upstream.
+/// The finalizer is otherwise removed only after a released volume's data is deleted, so a volume that will not get
+/// there must lose it here. As in upstream, a volume that is deleted while it is Available keeps its data.
 pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVolume> {
     let (meta, spec) = (&volume.metadata, volume.spec.as_ref()?);
     let deletes = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
@@ -55,7 +56,7 @@ pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVo
     })
 }
 
-/// One step for a volume that no claim has.
+/// Plans the next step for a volume whose claim is gone.
 pub fn released(
     cluster: &Cluster,
     volume: &PersistentVolume,
@@ -65,7 +66,7 @@ pub fn released(
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    // That something went wrong stays to be seen while it is tried again.
+    // The phase Failed stays visible while the reclaim is retried.
     if !matches!(phase, Some("Released" | "Failed"))
         && let Some(released) = binding::volume_in(volume, "Released", "")
     {
@@ -106,14 +107,14 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
         }
     };
     if let Some(error) = context.last.refusal(Verb::Discard) {
-        let told = failed(volume, "VolumeFailedDelete", &error.to_string());
-        if !told.actions.is_empty() {
-            return told;
+        let report = failed(volume, "VolumeFailedDelete", &error.to_string());
+        if !report.actions.is_empty() {
+            return report;
         }
     }
     let mut plan = Plan::nothing();
     let node = annotation(&volume.metadata, ON_NODE).unwrap_or_default();
-    // What lay on a node that is gone for good is gone with it.
+    // If the node no longer exists, there is no directory to remove.
     if cluster
         .entry(&Node::resource_type().key("", node))
         .is_some()

@@ -1,7 +1,8 @@
-//! Empties a volume for its next claim, by a pod that deletes everything in it.
+//! Implements the reclaim policy `Recycle`: a pod deletes the volume's contents, and the volume becomes available
+//! again.
 //!
-//! Follows `pkg/volume/util/recyclerclient` and `NewPersistentVolumeRecyclerPodTemplate`. Only what has no owner among
-//! provisioners can be emptied: paths of machines and NFS.
+//! Follows `pkg/volume/util/recyclerclient` and `NewPersistentVolumeRecyclerPodTemplate`. Only `hostPath` and `nfs`
+//! volumes can be recycled.
 
 use caravel_api::storage::annotation;
 use caravel_api::{ObjectMetaExt, ObjectName, time};
@@ -22,22 +23,23 @@ use crate::workload::{adoption, pods};
 
 const NAMESPACE: &str = "default";
 const PREFIX: &str = "recycler-for-";
-/// On the pod: the UID of the claim whose data it deletes.
+/// The annotation on a recycler pod that holds the UID of the claim whose data it deletes.
 const CLAIM: &str = "caravel.io/recycled-claim";
 const IMAGE: &str = "busybox:1.36";
 const SCRUB: &str = "test -e /scrub && find /scrub -mindepth 1 -maxdepth 1 -exec rm -rf {} + && test -z \"$(ls -A /scrub)\" || exit 1";
-/// Seconds that one try has, and between two of them.
+/// The `activeDeadlineSeconds` of a recycler pod.
 const DEADLINE: i64 = 300;
-const AGAIN: i64 = 60;
+/// The seconds from a failed pod's creation to the next attempt.
+const RETRY_SECONDS: i64 = 60;
 
-/// The volume that a pod empties.
+/// Wakes the volume that a recycler pod empties.
 pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     let named = meta.name.strip_prefix(PREFIX);
     let Some(named) = named.filter(|_| meta.namespace == NAMESPACE) else {
         return Vec::new();
     };
-    // The pod's name may be shortened.
+    // The pod's name may be shortened, so its owner reference is used too.
     let owner = meta
         .controller()
         .filter(|owner| owner.kind == "PersistentVolume" && owner.name != named);
@@ -45,7 +47,7 @@ pub fn volume_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     volumes.map(ObjectName::cluster).collect()
 }
 
-/// One step towards an empty volume.
+/// Plans the next step of recycling: creates the pod, or acts on its result.
 pub fn recycle(
     cluster: &Cluster,
     volume: &PersistentVolume,
@@ -63,13 +65,14 @@ pub fn recycle(
     if annotation(&pod.metadata, CLAIM) != annotation(&wanted.metadata, CLAIM)
         || owner(&pod) != owner(&wanted)
     {
-        // Left from an earlier release of the volume, or not ours: its result says nothing about the present data.
+        // The pod was for an earlier claim of the volume, or is not a recycler pod. Its result says nothing about the
+        // current data.
         let stale = pod.metadata.deletion_timestamp.is_none();
         return Ok(Plan::of(Vec::from_iter(
             stale.then(|| Action::delete(&*pod)),
         )));
     }
-    let told = |reason: &str, message: &str| {
+    let event = |reason: &str, message: &str| {
         Action::Emit(EventRecord::normal(
             reference(volume),
             COMPONENT,
@@ -80,7 +83,7 @@ pub fn recycle(
     Ok(match pods::phase(&pod) {
         "Succeeded" => Plan::of(vec![
             Action::update(&binding::untied(volume)),
-            told("VolumeRecycled", "Volume recycled"),
+            event("VolumeRecycled", "Volume recycled"),
             Action::delete(&*pod),
         ]),
         "Failed" => {
@@ -95,7 +98,7 @@ pub fn recycle(
                 &format!("Recycle failed: {why}"),
             );
             let created = pod.metadata.creation_timestamp.as_ref();
-            let again = time::after(created.map_or(context.now, |time| time.0), AGAIN);
+            let again = time::after(created.map_or(context.now, |time| time.0), RETRY_SECONDS);
             if again <= context.now {
                 plan.push(Action::delete(&*pod));
             } else {

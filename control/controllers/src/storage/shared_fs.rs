@@ -31,7 +31,7 @@ use crate::storage::local_path::directory;
 use crate::storage::matching::claim_spec;
 
 const RETRY_SECONDS: i64 = 15;
-/// A node that has worked for this long counts as failed: its mount may hang.
+/// A node that has not finished after this long counts as failed, since its mount may hang.
 const NODE_TIMEOUT: Duration = Duration::from_secs(600);
 /// The key in [`Plan::tried`] and [`Plan::waits`].
 const FAILURES: &str = "shared-fs";
@@ -89,7 +89,8 @@ pub fn delete(
         .status
         .as_ref()
         .and_then(|status| status.phase.as_deref());
-    // Each node fails in other words, and a new status for each would wake this key without a back-off.
+    // Each node's error has a different message. Writing a status for each would wake this key and bypass the back-off,
+    // so later failures are only Events.
     let failed = |why: String| match phase {
         Some("Failed") => vec![Action::Emit(EventRecord::warning(
             reference(volume),
@@ -103,7 +104,8 @@ pub fn delete(
     on_a_node(cluster, spec, Verb::Discard, context, failed, then)
 }
 
-/// Reports the last failure, and plans the work on the directory, followed by `then`.
+/// Reports the previous failure with `failed`, and has a node create or delete the directory. The actions in `then`
+/// follow once that has succeeded.
 fn on_a_node(
     cluster: &Cluster,
     volume: PersistentVolumeSpec,
@@ -183,7 +185,8 @@ fn candidates(cluster: &Cluster, volume: &PersistentVolumeSpec) -> Vec<NodeName>
         .collect()
 }
 
-/// The volume has all of the class's parameters, so it outlives the class.
+/// Builds the volume's spec. It copies all of the class's parameters, so the volume still works if the class is
+/// deleted.
 fn volume_spec(
     name: &str,
     claim: &PersistentVolumeClaim,

@@ -1,5 +1,5 @@
-//! Claims and volumes as the binder sees them: tables of plans, and that no volume is ever two claims', whatever order things
-//! happen in and however old the state is that was decided on.
+//! Tests the binder's plans with tables, and that no volume is ever bound to two claims, whatever the order of events
+//! and however stale the snapshots.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +38,7 @@ fn a_volume(class: &str, more: &str, phase: &str) -> String {
 }
 
 #[tokio::test]
-async fn what_a_claim_comes_to() {
+async fn a_claim_is_bound_provisioned_or_reported() {
     let asked = "volume.kubernetes.io/storage-provisioner: rancher.io/local-path";
     let selected = format!("{asked}, volume.kubernetes.io/selected-node: n1");
     let again = "again at 2026-01-01T00:31:00Z\n";
@@ -186,7 +186,7 @@ async fn local_path_sizes_and_free_space() {
 }
 
 #[tokio::test]
-async fn what_a_volume_comes_to() {
+async fn a_volume_is_bound_released_or_reclaimed() {
     let of = |uid: &str| format!(", claimRef: {{namespace: a, name: c, uid: {uid}}}");
     let made = |policy: &str| {
         a_volume("", &of("gone"), "Released")
@@ -359,7 +359,7 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
     }
 }
 
-/// Some claims and volumes, and controllers that decide on states that may be old.
+/// A simulation of claims, volumes, and controllers that may reconcile stale snapshots.
 struct World {
     store: Store,
     executor: Arc<FakeExecutor>,
@@ -433,7 +433,7 @@ impl World {
         let _ = self.executor.apply(epoch, "user", action).await;
     }
 
-    /// One decision on one of the latest states, carried out until something is refused.
+    /// Reconciles one of the recent snapshots, and applies the plan until an action is refused.
     async fn controller(
         &mut self,
         controller: &'static Controller,
@@ -503,7 +503,7 @@ impl World {
 }
 
 #[tokio::test]
-async fn no_volume_is_two_claims() {
+async fn no_volume_is_bound_to_two_claims() {
     const STORAGE_CONTROLLERS: [&Controller; 4] = [
         &claim::CONTROLLER,
         &volume::CONTROLLER,
@@ -529,7 +529,7 @@ async fn no_volume_is_two_claims() {
             let key = key(controller, world.random.random_range(0..4));
             world.controller(controller, &key, 6).await;
         }
-        // In the end nobody waits for what is free.
+        // Eventually, no claim is pending while a matching volume is free.
         let mut rounds = 0;
         loop {
             let mut wrote = false;

@@ -33,7 +33,8 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The volume that a claim names or named, and those that name it: several may have chosen it at the same time.
+/// Wakes the volume that a claim names or named, and the volumes that name the claim. Several may have chosen it
+/// concurrently.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut names = Vec::new();
     for entry in [Some(changed.entry), changed.previous]
@@ -74,7 +75,7 @@ fn reconcile(
         return Ok(plan);
     };
     if of.uid.as_deref().is_none_or(str::is_empty) {
-        // Set apart for a claim that is not there yet, or sees to it itself.
+        // The volume is reserved by name. The claim does not exist yet, or its own reconcile completes the binding.
         return Ok(phase(&volume, "Available"));
     }
     let claim = match claim_name(&volume) {
@@ -87,14 +88,15 @@ fn reconcile(
     match binding::volume_of(&claim) {
         None => Ok(mismatch(&volume, &claim)),
         Some(name) if Some(name) == volume.metadata.name.as_deref() => Ok(phase(&volume, "Bound")),
-        // The claim has another. What was made for it goes, the rest is free again.
+        // The claim is bound to another volume. This one is reclaimed if it was provisioned for the claim, and is
+        // otherwise unbound.
         Some(_) => {
             let spec = volume.spec.clone().unwrap_or_default();
             // A volume that this controller matched was provisioned for an earlier claim, and may hold its data.
-            let made_for_it = annotation(&volume.metadata, PROVISIONED_BY).is_some()
+            let is_provisioned_for_claim = annotation(&volume.metadata, PROVISIONED_BY).is_some()
                 && annotation(&volume.metadata, BOUND_BY_CONTROLLER).is_none()
                 && spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
-            if made_for_it {
+            if is_provisioned_for_claim {
                 reclaim::released(cluster, &volume, context)
             } else {
                 Ok(Plan::of(vec![Action::update(&binding::untied(&volume))]))
@@ -104,11 +106,12 @@ fn reconcile(
 }
 
 fn phase(volume: &PersistentVolume, phase: &str) -> Plan {
-    let told = binding::volume_in(volume, phase, "");
-    Plan::of(told.iter().map(Action::update_status).collect())
+    let updated = binding::volume_in(volume, phase, "");
+    Plan::of(updated.iter().map(Action::update_status).collect())
 }
 
-/// The claim binds itself, unless it and its volume are of different modes: nobody else would say so.
+/// Reports that a claim and the volume that is reserved for it differ in `volumeMode`, which nothing else would report.
+/// Otherwise the claim's reconcile completes the binding.
 fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
     let mode = |mode: Option<&String>| mode.map_or("Filesystem", String::as_str).to_owned();
     let has = volume
@@ -138,9 +141,9 @@ fn mismatch(volume: &PersistentVolume, claim: &PersistentVolumeClaim) -> Plan {
     ])
 }
 
-/// A free volume goes to the claim that has waited longest for one like it.
+/// Binds an available volume to the oldest unbound claim that it satisfies.
 fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Undecodable> {
-    // Where the class waits for the first consumer, the scheduler chooses.
+    // For a class with `WaitForFirstConsumer`, the scheduler chooses the volume.
     let class = cluster.get::<StorageClass>(&ObjectName::cluster(volume_class(volume)))?;
     if class.as_deref().is_some_and(waits_for_consumer) {
         return Ok(Plan::nothing());
@@ -156,8 +159,8 @@ fn find_claim(cluster: &Cluster, volume: &PersistentVolume) -> Result<Plan, Unde
     let Some(claim) = oldest else {
         return Ok(Plan::nothing());
     };
-    let tied = binding::volume_to_claim(volume, &claim);
-    Ok(Plan::of(tied.iter().map(Action::update).collect()))
+    let bound = binding::volume_to_claim(volume, &claim);
+    Ok(Plan::of(bound.iter().map(Action::update).collect()))
 }
 
 /// Whether a volume that can serve the claim names it already. If that changes, the claim is woken and finds a free one itself.

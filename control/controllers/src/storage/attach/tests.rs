@@ -1,4 +1,4 @@
-//! When a volume is attached and detached.
+//! Tests when a volume is attached and detached.
 
 use caravel_api::csi::attachment_name;
 
@@ -75,7 +75,7 @@ async fn a_volume_is_attached_to_one_node_and_detached_when_it_is_safe() {
     ];
     for (index, (waited, objects, expected)) in cases.into_iter().enumerate() {
         let plan = plan_waited(waited, &super::CONTROLLER, "n1", &objects).await;
-        let verbs = Vec::from_iter(plan.lines().filter_map(|it| it.split(' ').next()));
+        let verbs = Vec::from_iter(plan.lines().filter_map(|line| line.split(' ').next()));
         assert_eq!(verbs.join(" "), expected, "case {index}: {plan}");
     }
 }

@@ -1,4 +1,5 @@
-//! The nodes whose VolumeAttachments a change can affect.
+//! The wakes of the attach controller. Each returns the nodes whose VolumeAttachments a change can
+//! affect.
 
 use caravel_api::ObjectName;
 use caravel_api::storage::claims_of;
@@ -63,7 +64,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-/// Its own node and, once it is deleted, those that wait for its volume.
+/// Wakes the attachment's node and, once it is deleted, the nodes that wait for its volume.
 fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
     let Ok(attachment) = changed.entry.decode::<VolumeAttachment>() else {
         return Vec::new();
@@ -80,7 +81,8 @@ fn of_attachment(changed: &Changed<'_>) -> Vec<ObjectName> {
     nodes
 }
 
-/// A pod with `nodeName` may be older than its claim's binding.
+/// Wakes the nodes of a claim's pods when its CSI volume changes. A pod with `nodeName` can be on a
+/// node before its claim is bound.
 fn of_claim(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<PersistentVolumeClaim>(changed)
         .map(|claim| binding::volume_of(&*claim?).map(ObjectName::cluster));
@@ -109,7 +111,8 @@ fn of_volume(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Without a CSIDriver, volumes are attached.
+/// Wakes the nodes that use a driver's volumes when `attachRequired` changes. It is true if the
+/// CSIDriver does not exist.
 fn of_driver(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<CSIDriver>(changed)
         .map(|driver| driver.is_none_or(|driver| driver.spec.attach_required != Some(false)));

@@ -22,21 +22,21 @@ use crate::engine::action::name_of;
 use crate::query::summary::{Summaries, Summary};
 use crate::storage::{binding, indexes};
 
-/// The node that has the directory.
+/// The annotation on a volume that names the node with its directory.
 pub const ON_NODE: &str = "local.path.provisioner/selected-node";
 
-/// Space for one volume.
+/// A request for the space of one volume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
     /// Empty for the node's default directory.
     pub node_path: String,
     pub bytes: u64,
-    /// Whether it may be created where it does not fit.
+    /// Whether the volume may be created on a node where it does not fit.
     pub overcommit: bool,
 }
 
 impl Request {
-    /// `None` unless the class is a valid one of the built-in provisioner.
+    /// Returns `None` unless the class has the built-in provisioner and valid parameters.
     pub fn of(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<Request> {
         let parameters = local_path_parameters(class).ok();
         let parameters = parameters.filter(|_| class.provisioner == LOCAL_PATH)?;
@@ -54,7 +54,7 @@ pub enum Fit {
     Fits,
     /// The node has not reported this directory: it is new, or the node runs an older release.
     Unknown,
-    /// Less is free on the disk.
+    /// The disk has less free space than is requested.
     NotFree,
     /// The sizes of the volumes would add up to more than the disk.
     Overcommitted,
@@ -121,7 +121,8 @@ impl View for Provisioned {
     }
 }
 
-/// The claims that have a node but no volume yet, by class. Without those that never get one, of which a tenant could keep any number.
+/// The claims that have a selected node but no volume yet, by class. Unsupported claims are excluded: they never get a
+/// volume, and a tenant could keep any number of them.
 static PENDING: Index<PersistentVolumeClaim> = Index::new(|claim| {
     let is_pending = binding::volume_of(claim).is_none()
         && annotation(&claim.metadata, SELECTED_NODE).is_some()
@@ -137,7 +138,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Also counts the claims that have a node but no volume yet, if `is_counted`.
+    /// Reads the disks and volumes of all nodes. A pending claim is included if `is_counted` holds for it.
     pub fn read(cluster: &Cluster, is_counted: impl Fn(&PersistentVolumeClaim) -> bool) -> Ledger {
         let mut pending = Provisioned::default();
         let classes = cluster.small::<StorageClass>(None);
@@ -193,7 +194,9 @@ impl Ledger {
                 Err(fit) => return fit,
             };
             let beside = requests.iter();
-            let beside = beside.filter(|other| disk(other).is_ok_and(|it| it.device == own.device));
+            let beside = beside.filter(|other| {
+                disk(other).is_ok_and(|other_disk| other_disk.device == own.device)
+            });
             let wanted = beside.fold(0u64, |sum, other| sum.saturating_add(other.bytes));
             if wanted.saturating_add(self.committed(node, own.device)) > own.capacity {
                 Fit::Overcommitted

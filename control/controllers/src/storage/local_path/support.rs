@@ -1,4 +1,5 @@
-//! What a claim may request that no directory can give.
+//! Detects claims that a local directory cannot satisfy, such as those for shared access or a block
+//! device.
 
 use caravel_api::storage::LOCAL_PATH;
 use k8s_openapi::api::core::v1::PersistentVolumeClaim;

@@ -1,4 +1,4 @@
-//! Which node works on a shared volume's directory, and what follows.
+//! Tests which node creates or deletes a shared volume's directory, and which actions follow.
 
 use caravel_api::ApiError;
 
