@@ -1,4 +1,5 @@
-//! Controllers of what lies behind a Service.
+//! The networking controllers: Endpoints and EndpointSlices, ServiceCIDRs, load balancers,
+//! Ingresses and Gateways.
 
 pub mod acme;
 pub mod acme_request;

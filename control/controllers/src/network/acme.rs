@@ -1,4 +1,5 @@
-//! The certificates that a namespace's Ingresses and Gateways request from the ACME CA. `control/acme` orders them.
+//! Collects the certificates that a namespace's Ingresses and Gateways request from the ACME CA. `control/acme` orders
+//! them.
 
 use std::sync::Arc;
 
@@ -23,7 +24,8 @@ pub fn ranges() -> [KeyRange; 2] {
     ]
 }
 
-/// False for an object without the annotation, except for one that quotes it. It decodes nothing.
+/// Whether the object's JSON contains the annotation's name. It decodes nothing, so it also holds for an object that
+/// merely quotes the name.
 pub fn may_request(entry: &Entry) -> bool {
     str::from_utf8(&entry.json).is_ok_and(|json| json.contains(ANNOTATION))
 }
@@ -32,26 +34,27 @@ fn terms(entry: &Arc<Entry>) -> Vec<String> {
     Vec::from_iter(may_request(entry).then(|| entry.meta.namespace.clone()))
 }
 
-/// The annotated objects of a namespace. One that is being deleted has none: it could not store a certificate.
+/// The annotated objects of a namespace. A terminating namespace has none, because it could not store a certificate.
 pub fn requesters(cluster: &Cluster, namespace: &str) -> Vec<Requester> {
     static ANNOTATED: Index<Ingress> = Index::of_entry(terms);
     let own = cluster.entry(&Namespace::resource_type().key("", namespace));
-    if own.is_some_and(|it| it.meta.is_terminating()) {
+    if own.is_some_and(|entry| entry.meta.is_terminating()) {
         return Vec::new();
     }
     let ingresses = decoded(cluster.lookup(&ANNOTATED, Some(namespace), namespace));
-    let mut all = Vec::from_iter(ingresses.filter_map(|it| of_ingress(cluster, &it)));
+    let mut all = Vec::from_iter(ingresses.filter_map(|ingress| of_ingress(cluster, &ingress)));
     all.extend(gateway::acme::requesters(cluster, &terms, namespace));
     all
 }
 
-/// The namespace whose Ingresses get the requests for a host.
+/// The namespace whose Ingresses receive the requests for a host.
 pub fn ingress_owner(cluster: &Cluster, host: &str) -> Option<String> {
     let routes = cluster.view::<Routes>();
     routes.0.namespace_of(host).map(str::to_owned)
 }
 
-/// The namespaces whose Gateway or route named a host first. Empty if none names it, or the Ingress that owns it was earlier.
+/// The namespaces whose Gateway or route claimed a host first. It is empty if none names the host, or if the Ingress
+/// that owns it was earlier.
 pub fn gateway_owners(cluster: &Cluster, host: &str) -> Vec<String> {
     let routes = cluster.view::<Routes>();
     let owner = routes.0.namespace_of(host);
@@ -68,7 +71,7 @@ fn of_ingress(cluster: &Cluster, ingress: &Ingress) -> Option<Requester> {
     let mut requester = Requester::new(reference(ingress), annotations)?;
     requester.is_served = cluster.view::<Routes>().0.get(&name_of(ingress)).is_some();
     let status = ingress.status.as_ref();
-    let addresses = status.and_then(|it| it.load_balancer.as_ref()?.ingress.as_ref());
+    let addresses = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
     requester.frontend = match addresses {
         _ if gateway::acme::has_port_alone(cluster) => Err(gateway::acme::NOT_SHARED),
         Some(addresses) if !addresses.is_empty() => Ok(Frontend::Ingress),

@@ -6,34 +6,36 @@ use caravel_api::field::abbreviated;
 use caravel_ingress_rules::acme::{ANNOTATION, Frontend, RETRY};
 use k8s_openapi::api::core::v1::ObjectReference;
 
-/// Of one object.
+/// The maximum number of problems that are reported for one object.
 const MAX_PROBLEMS: usize = 8;
-/// Either makes cert-manager write the object's Secrets.
+/// Either of these annotations makes cert-manager write the object's Secrets.
 const CERT_MANAGER: [&str; 2] = ["cert-manager.io/issuer", "cert-manager.io/cluster-issuer"];
 
 #[derive(Clone, Debug)]
 pub struct Requester {
     pub object: ObjectReference,
-    /// Why it gets no certificate at all.
+    /// The reason why the object gets no certificate at all, if any.
     pub refusal: Option<String>,
     /// The value of [`RETRY`].
     pub retry: String,
-    /// By the built-in proxy.
+    /// Whether the built-in proxy serves the object.
     pub is_served: bool,
-    /// Where its challenges are answered, or why nowhere yet.
+    /// The proxy that responds to its ACME challenges, or the reason why there is none yet.
     pub frontend: Result<Frontend, &'static str>,
-    /// Secrets of its namespace, each with hosts. Neither has been validated.
+    /// The names of the Secrets to fill in its namespace, each with its hosts. Neither has been
+    /// validated.
     pub secrets: Vec<(String, Vec<String>)>,
-    /// Of the parts that are not in `secrets`.
+    /// The problems of the TLS entries that were left out of `secrets`.
     pub problems: Vec<String>,
 }
 
 impl Requester {
-    /// `None` unless the annotations ask for certificates, or try to.
+    /// Returns `None` if the annotation is missing or `false`. An invalid value gives a requester
+    /// with a `refusal`.
     pub fn new(object: ObjectReference, annotations: &BTreeMap<String, String>) -> Option<Self> {
         let issuer = CERT_MANAGER
             .iter()
-            .find(|it| annotations.contains_key(**it));
+            .find(|key| annotations.contains_key(**key));
         let refusal = match annotations.get(ANNOTATION)?.as_str() {
             "false" => return None,
             "true" => issuer.map(|issuer| {

@@ -21,7 +21,7 @@ use crate::query::summary::entries;
 
 pub const HEADLESS: &str = "service.kubernetes.io/headless";
 
-/// A port as a pod offers it.
+/// A Service's port, resolved to a pod's port number.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Port {
     pub name: String,
@@ -72,7 +72,7 @@ pub fn selecting(cluster: &Cluster, pod: &Meta) -> Vec<ObjectName> {
     names
 }
 
-/// Everything that [`backend`] reads of a pod. `None` for one that is no endpoint of any Service.
+/// Everything that [`backend`] reads of a pod. It is `None` for a pod that cannot be an endpoint of any Service.
 fn endpoint_fields(pod: &Arc<Entry>) -> Option<impl PartialEq> {
     let summary = PodSummary::of(pod)?;
     let meta = &pod.meta;
@@ -85,7 +85,7 @@ fn endpoint_fields(pod: &Arc<Entry>) -> Option<impl PartialEq> {
     ))
 }
 
-/// `None`: this Service's endpoints are somebody else's business.
+/// The selector of the Service's pods, or `None` if the controllers do not manage its endpoints.
 pub fn selector(service: &Service) -> Option<Selector> {
     let spec = service.spec.as_ref()?;
     if spec.type_.as_deref() == Some("ExternalName") {
@@ -116,7 +116,7 @@ pub fn publishes_unready(service: &Service) -> bool {
         == Some(true)
 }
 
-/// The Service's labels, and the one that tells a headless one apart.
+/// The labels for the Service's Endpoints and EndpointSlices: its own, and the headless label if it has no cluster IP.
 pub fn labels(service: &Service) -> BTreeMap<String, String> {
     let mut labels = service.metadata.labels.clone().unwrap_or_default();
     labels.remove(HEADLESS);
@@ -126,7 +126,7 @@ pub fn labels(service: &Service) -> BTreeMap<String, String> {
     labels
 }
 
-/// Every pod with an address of the family that the selector matches and that has not ended, by name.
+/// The selected pods that have an address of this IP family and have not terminated, sorted by name.
 pub fn find(
     cluster: &Cluster,
     service: &Service,
@@ -222,7 +222,7 @@ fn backend(pod: &Arc<Entry>, service: &Service, family: Family) -> Option<Backen
     })
 }
 
-/// The pod's port that a Service's port leads to; `None` where the pod has none of that name.
+/// Resolves a Service's `targetPort` on a pod. Returns `None` if the pod has no port with that name.
 fn resolve(named: &NamedPorts, port: &ServicePort) -> Option<Port> {
     let protocol = port.protocol.as_deref().unwrap_or("TCP");
     let number = match &port.target_port {

@@ -1,5 +1,6 @@
-//! The nodes' DNS servers as the backends of Services in `kube-system` that select CoreDNS's pods: `kube-dns` itself, and those that
-//! monitoring charts create. Each node answers on its bridge address. Pods with that label take their place.
+//! Makes the nodes' built-in DNS servers the backends of the Services in `kube-system` that select CoreDNS's pods:
+//! `kube-dns` itself, and those that monitoring charts create. Each node listens on its bridge address. If pods with
+//! CoreDNS's label exist, they are used instead.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -37,7 +38,7 @@ pub fn labels() -> BTreeMap<String, String> {
     [(LABEL.to_owned(), NAME.to_owned())].into()
 }
 
-/// Release 0.3.0 created `kube-dns` without a selector.
+/// Whether the Service selects CoreDNS's pods. `kube-dns` also counts without a selector, as release 0.3.0 created it.
 pub fn is_selected_by(service: &Service) -> bool {
     let selector = service
         .spec
@@ -50,7 +51,7 @@ pub fn is_selected_by(service: &Service) -> bool {
         }
 }
 
-/// `kube-dns`, for a pod that it selects even if it has no selector.
+/// Returns `kube-dns` for a pod with CoreDNS's label, since that Service selects it even without a selector.
 pub fn implicitly_selecting(pod: &Meta) -> Option<ObjectName> {
     let is_coredns =
         pod.namespace == NAMESPACE && pod.labels.get(LABEL).is_some_and(|app| app == NAME);
@@ -77,7 +78,7 @@ pub fn servers(cluster: &Cluster, family: Family) -> Vec<DnsServer> {
     of_family.cloned().collect()
 }
 
-/// The Services that the nodes' DNS servers stand behind.
+/// The Services whose backends are the nodes' DNS servers.
 pub fn services(cluster: &Cluster) -> Vec<ObjectName> {
     static SELECTING: Index<Service> =
         Index::new(|service| Vec::from_iter(is_selected_by(service).then(String::new)));
@@ -85,7 +86,7 @@ pub fn services(cluster: &Cluster) -> Vec<ObjectName> {
     services.map(|entry| entry.key.object()).collect()
 }
 
-/// The Services to reconcile, if a Node's DNS server has come, gone, or changed its readiness.
+/// Wakes those Services when a node's DNS server is added, removed or changed.
 pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     if DnsServer::has_changed(changed) {
         services(changed.cluster)

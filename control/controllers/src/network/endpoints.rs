@@ -1,6 +1,7 @@
-//! Keeps the Endpoints of each Service with a selector: the older form, which older clients read.
+//! Maintains the Endpoints object of each Service with a selector, for clients that do not read EndpointSlices.
 //!
-//! Follows `pkg/controller/endpoint/endpoints_controller.go`: pods that end are left out at once, at most 1000 addresses.
+//! Follows `pkg/controller/endpoint/endpoints_controller.go`: terminating pods are removed at once, and at most 1000
+//! addresses are listed.
 
 use std::collections::BTreeMap;
 
@@ -35,11 +36,12 @@ const MANAGED_BY: &str = "endpoints.kubernetes.io/managed-by";
 const MANAGER: &str = "endpoint-controller";
 const OVER_CAPACITY: &str = "endpoints.kubernetes.io/over-capacity";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-const MOST: usize = 1000;
-/// Among a plan's waits from when the Service is first seen until its Endpoints are deleted.
+const MAX_ADDRESSES: usize = 1000;
+/// The name in `Plan::waits` from when the Service is first seen until its Endpoints are deleted.
 const SERVICE_DELETION: &str = "service deletion";
 
-/// Endpoints that somebody created before their Service may stay until one has come and gone.
+/// Wakes only for Endpoints that this controller manages. Those that a user created before their Service are kept until
+/// a Service with that name has been created and deleted.
 fn if_managed(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.name();
     let manager = changed.meta().labels.get(MANAGED_BY);
@@ -105,7 +107,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Whether Endpoints without a Service have lost theirs. A restore creates them first, and older clients use them to elect leaders.
+/// Whether Endpoints without a Service are left over from a deleted one. Not all are: a restore creates them before
+/// their Service, and older clients use them for leader election.
 fn is_left_over(endpoints: &Endpoints, context: &ReconcileContext<'_>) -> bool {
     let created = endpoints.metadata.creation_timestamp.as_ref();
     let predates_leader = created.is_none_or(|created| created.0 < context.since);
@@ -113,7 +116,7 @@ fn is_left_over(endpoints: &Endpoints, context: &ReconcileContext<'_>) -> bool {
         && annotation(&endpoints.metadata, LEADER).is_none()
 }
 
-/// Addresses by the ports they offer, ready ones apart; says whether some had to be left out.
+/// Groups addresses into subsets by their ports. Also returns whether the list was truncated.
 fn subsets(backends: Vec<Backend>, publish_unready: bool) -> (Vec<EndpointSubset>, bool) {
     let mut by_ports: BTreeMap<Vec<Port>, (Vec<EndpointAddress>, Vec<EndpointAddress>)> =
         BTreeMap::new();
@@ -121,10 +124,10 @@ fn subsets(backends: Vec<Backend>, publish_unready: bool) -> (Vec<EndpointSubset
         .into_iter()
         .filter(|backend| publish_unready || !backend.terminating)
         .collect();
-    // Should there be too many, those that are ready stay.
+    // Ready addresses sort first, so that truncation keeps them.
     all.sort_by(|a, b| (!a.ready, &a.ip).cmp(&(!b.ready, &b.ip)));
-    let truncated = all.len() > MOST;
-    all.truncate(MOST);
+    let truncated = all.len() > MAX_ADDRESSES;
+    all.truncate(MAX_ADDRESSES);
     for backend in all {
         let address = EndpointAddress {
             hostname: backend.hostname,

@@ -1,7 +1,17 @@
-//! The leader's part of the Gateway API (ADR 59): it resolves the references of Gateways and routes, writes the result into ConfigMaps
-//! for the proxies, gives each Gateway a Service, and reports upstream's conditions.
+//! The Gateway API controller (ADR 59). It resolves the references of Gateways and routes, writes the result into
+//! ConfigMaps for the nodes' proxies, gives each Gateway a Service, and reports the standard conditions.
 //!
-//! A key is one object, named `KIND/NAME`. Nothing happens until the CRDs are installed, and other controllers' classes are left alone.
+//! - A *config* is the resolved form of one Gateway or route. To *publish* it is to write it into its ConfigMap.
+//! - A namespace's *budget* limits the total cost of its configs to the proxies.
+//! - A *closed* route is what is published for a route that is not accepted. Requests that match its redirects or its
+//!   rules without backends fail, instead of reaching a broader rule.
+//!
+//! ```text
+//! HTTPRoute shop/web  ->  key shop/HTTPRoute/web  ->  ConfigMap kube-system/httproute.shop.web
+//! ```
+//!
+//! A key is one object, named `KIND/NAME`. Nothing happens until the CRDs are installed, and other controllers' classes
+//! are left alone.
 
 pub(super) mod acme;
 mod backend_tls;
@@ -39,7 +49,7 @@ use object::Kind;
 pub const CONTROLLER: Controller = Controller {
     name: "gateway",
     identity: "gateway-controller",
-    // So that no two objects are given the same rest of a budget.
+    // One worker, so that two objects cannot both be given the remainder of a budget.
     workers: 1,
     wakes: &[
         on_any(wakes::of_custom_resource),

@@ -1,6 +1,9 @@
-//! The leader's part of the built-in Ingress controller: its IngressClass, and the addresses in the status of its Ingresses.
+//! The leader's part of the built-in Ingress controller: it maintains the IngressClass, and the addresses in the status
+//! of its Ingresses.
 //!
-//! A key is the class or one Ingress. Each write of the status also makes admission renew its records (ADR 44 and 46).
+//! A key is the class or one Ingress. Admission records an Ingress's host claims and its share of the namespace's
+//! budget on the object, and renews those records at each status write (ADR 44 and 46). So the status is also written
+//! when they are outdated.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -36,7 +39,7 @@ pub const CONTROLLER: Controller = Controller {
     identity: "ingress-controller",
     workers: 4,
     wakes: &[
-        // There is always this namespace, so the first reconcile comes at the start.
+        // This namespace always exists, so it triggers the first reconcile.
         on::<Namespace>(|changed| Vec::from_iter((changed.meta().name == "default").then(key))),
         on::<IngressClass>(of_class),
         on::<Ingress>(of_ingress),
@@ -55,7 +58,8 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const IS_DEFAULT: &str = "ingressclass.kubernetes.io/is-default-class";
-/// While the class has this annotation, it is the default exactly if no other class is, and none has another controller.
+/// While the class has this annotation, it is the default exactly if no other class is the default or has another
+/// controller.
 const AUTOMATIC: &str = "ingress.caravel.io/default-if-only-class";
 
 fn key() -> ObjectName {
@@ -78,10 +82,10 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     if name == CLASS {
         keys.extend(outdated(changed.cluster));
     }
-    // An alias counts only while the built-in class exists.
+    // An alias, which is another class with the built-in controller, works only while the built-in class exists.
     let classes = changed.cluster.small::<IngressClass>(None);
-    let aliases = classes.filter(|it| name == CLASS && has_our_controller(it));
-    let aliases = aliases.filter_map(|it| it.metadata.name.clone());
+    let aliases = classes.filter(|class| name == CLASS && has_our_controller(class));
+    let aliases = aliases.filter_map(|class| class.metadata.name.clone());
     for class in aliases.chain([name.clone()]) {
         let ingresses = changed.cluster.lookup(&OF_OTHER_CLASS, None, &class);
         keys.extend(ingresses.map(|entry| entry.key.object()));
@@ -96,7 +100,8 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     [vec![key()], outdated(changed.cluster)].concat()
 }
 
-/// Budget that becomes free goes to the namespace's Ingresses that lack it.
+/// Wakes the Ingress. If it has freed some of its namespace's budget, also wakes the Ingresses there that the budget
+/// limits.
 fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     static LIMITED: Index<Ingress> = Index::new(|ingress| {
         let is_limited = served::limit(ingress).is_some() || served::extras_are_disabled(ingress);
@@ -109,8 +114,11 @@ fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
         .lookup(&LIMITED, Some(namespace), "")
         .peekable();
     if limited.peek().is_some() {
-        let [before, after] = versions::<Ingress>(changed)
-            .map(|it| it.map_or((0, 0), |it| (budget::cost(&it), extras::cost(&it))));
+        let [before, after] = versions::<Ingress>(changed).map(|ingress| {
+            ingress.map_or((0, 0), |ingress| {
+                (budget::cost(&ingress), extras::cost(&ingress))
+            })
+        });
         if after.0 < before.0 || after.1 < before.1 {
             keys.extend(limited.map(|entry| entry.key.object()));
         }
@@ -138,7 +146,7 @@ fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     [vec![key()], outdated(changed.cluster)].concat()
 }
 
-/// The built-in Ingresses whose status has other addresses than it should.
+/// The built-in Ingresses whose status has outdated addresses.
 fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
     static BY_ADDRESSES: Index<Ingress> =
         Index::new(|ingress| Vec::from_iter(is_ours(ingress).then(|| digest(reported(ingress)))));
@@ -155,7 +163,7 @@ fn outdated(cluster: &Cluster) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Sixteen hexadecimal digits.
+/// A hash of the addresses, as sixteen hexadecimal digits.
 fn digest(addresses: &[IngressLoadBalancerIngress]) -> String {
     let mut hasher = DefaultHasher::new();
     for address in addresses {
@@ -188,12 +196,12 @@ fn reconcile(
     let class = ObjectName::cluster(class_name(&ingress).unwrap_or_default());
     let class = cluster.get::<IngressClass>(&class)?;
     if !class.is_some_and(|class| has_our_controller(&class)) {
-        // Its class was an alias, and is deleted.
+        // Its class was an alias of the built-in one, and has been deleted.
         let update = is_ours(&ingress).then(|| with_addresses(&ingress, &[]));
         return Ok(Plan::of(Vec::from_iter(update)));
     }
     let addresses = addresses(cluster, &selector);
-    // Budget has become free, or concurrent writes were given the same.
+    // The recorded budget is outdated if some has become free, or if concurrent writes were given the same share.
     let others = cluster.view::<Routes>().0.cost_of_others(key);
     let other_extras = cluster.view::<Routes>().0.extras_of_others(key);
     let is_outdated = budget::limit(&ingress, Some(&ingress), others) != served::limit(&ingress)
@@ -215,8 +223,10 @@ fn reconcile_class(
     let settings = stored.as_deref().filter(|_| is_enabled).map(Settings::of);
     let address = settings.and_then(|(settings, _)| settings.address);
     let summaries = cluster.view::<Summaries<ProxyAddresses>>();
-    let proxies = summaries.iter().filter(|(_, it)| nodes.matches(&it.labels));
-    let proxies = proxies.map(|(node, it)| (node.name.as_str(), it.internal.as_slice()));
+    let proxies = summaries
+        .iter()
+        .filter(|(_, proxy)| nodes.matches(&proxy.labels));
+    let proxies = proxies.map(|(node, proxy)| (node.name.as_str(), proxy.internal.as_slice()));
     let proxies = proxies.take(address.as_ref().map_or(0, |_| MAX_NODES));
     let of_address = ingress_address::reconcile(cluster, address.as_deref(), proxies.collect())?;
     let Some(class) = stored
@@ -227,7 +237,8 @@ fn reconcile_class(
     };
     if !is_enabled {
         let ingresses = built_in(cluster).filter_map(|entry| entry.decode::<Ingress>().ok());
-        let outdated = ingresses.filter(|it| !reported(it).is_empty() || claims::has_new(it));
+        let outdated =
+            ingresses.filter(|ingress| !reported(ingress).is_empty() || claims::has_new(ingress));
         plan.actions
             .extend(outdated.map(|ingress| with_addresses(&ingress, &[])));
         plan.push(Action::delete(&*class));

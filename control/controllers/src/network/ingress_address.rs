@@ -1,4 +1,5 @@
-//! The Service of type LoadBalancer that gives all built-in Ingresses one address, which fails over. The class asks for it.
+//! Maintains the Service of type LoadBalancer that gives all built-in Ingresses one address with failover. It exists
+//! only if the IngressClass requests it.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ pub fn name() -> ObjectName {
     ObjectName::new("kube-system", "caravel-ingress")
 }
 
-/// Another Service of that name is left alone.
+/// Whether this is the Service that the controller created. Another Service with the same name is left alone.
 pub fn is_own(service: &Service) -> bool {
     let mut labels = service.metadata.labels.iter().flatten();
     crate::engine::action::name_of(service) == name()
@@ -32,20 +33,28 @@ fn stored(cluster: &Cluster) -> Option<Arc<Service>> {
     cluster.get::<Service>(&name()).ok().flatten()
 }
 
-/// Empty without the Service, and while it is pending.
+/// The Service's addresses. There are none while it is missing or pending.
 pub fn assigned(cluster: &Cluster) -> Vec<IpAddr> {
-    let service = stored(cluster).filter(|it| is_own(it));
-    Vec::from_iter(service.iter().flat_map(|it| balancer::addresses(it)))
+    let service = stored(cluster).filter(|service| is_own(service));
+    Vec::from_iter(
+        service
+            .iter()
+            .flat_map(|service| balancer::addresses(service)),
+    )
 }
 
-/// Without `requested`, the Service is deleted. `nodes` run the proxy.
+/// Creates or updates the Service, or deletes it if `requested` is `None`. `nodes` are those that run the proxy.
 pub fn reconcile(
     cluster: &Cluster,
     requested: Option<&[IpAddr]>,
     nodes: Vec<(&str, &[IpAddr])>,
 ) -> Result<Vec<Action>, Undecodable> {
     Ok(match (stored(cluster), requested) {
-        (Some(it), _) if !is_own(&it) || it.metadata.deletion_timestamp.is_some() => Vec::new(),
+        (Some(service), _)
+            if !is_own(&service) || service.metadata.deletion_timestamp.is_some() =>
+        {
+            Vec::new()
+        }
         (None, None) => Vec::new(),
         (Some(stored), None) => vec![Action::delete(&*stored)],
         (None, Some(requested)) => vec![Action::create(&requesting(new(), requested))],

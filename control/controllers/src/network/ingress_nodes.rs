@@ -11,14 +11,15 @@ use k8s_openapi::api::core::v1::Node;
 use super::proxy_endpoints::MAX_NODES;
 use crate::query::summary::Summary;
 
-/// The addresses of a Ready node on which no other program has the ports.
+/// The addresses of a Ready node on which no other program uses the Ingress ports.
 #[derive(PartialEq)]
 pub(super) struct ProxyAddresses {
-    /// In each family, its external IP or else its internal one.
+    /// For each IP family, the node's external IP or else its internal one.
     addresses: Vec<IpAddr>,
-    /// Whether one of them is an external IP or a public IPv4 address. A home network has public IPv6 addresses too.
+    /// Whether the node has an external IP or a public IPv4 address. A public IPv6 address does not count, since home
+    /// networks have those too.
     is_public: bool,
-    /// It is not public, and has WireGuard, which nodes behind NAT need.
+    /// Whether the node is not public and uses WireGuard, which nodes behind NAT need.
     pub may_be_behind_nat: bool,
     pub internal: Vec<IpAddr>,
     pub labels: BTreeMap<String, String>,
@@ -54,7 +55,8 @@ fn is_public_ipv4(ip: IpAddr) -> bool {
     !(ip.is_private() || ip.is_loopback() || ip.is_link_local() || is_shared)
 }
 
-/// DNS records point at these, so nodes that may be behind NAT are listed only while no node is public.
+/// The addresses for an Ingress's status. DNS records point at them, so nodes that may be behind NAT are listed only
+/// while no node is public.
 pub(super) fn listed<'a, Nodes: Iterator<Item = &'a ProxyAddresses>>(
     nodes: impl Fn() -> Nodes,
 ) -> BTreeSet<&'a IpAddr> {

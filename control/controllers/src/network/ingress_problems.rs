@@ -48,13 +48,15 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Events expire after an hour, and certificates at any time.
+/// How often problems are checked and reported again: Events expire after an hour, and a certificate may expire at any
+/// time.
 const REPEAT_SECONDS: i64 = 1800;
-/// Of one Ingress.
+/// The maximum number of Events for one Ingress in one reconcile.
 const MAX_EVENTS: usize = 8;
 
 const INVALID_CERTIFICATE: &str = "InvalidCertificate";
-/// The key that reports the Secrets beyond the limits. Only this reads all Ingresses, and only beyond a limit.
+/// The key that reports Secrets beyond the limits. Only its reconcile reads all Ingresses, and only once a limit is
+/// exceeded.
 const SECRET_LIMITS: &str = "secret-limits";
 
 static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
@@ -64,7 +66,9 @@ static BY_SECRET: Index<Ingress> = Index::new(|ingress| {
 });
 
 static BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
-    let backends = Rules::of(ingress).into_iter().flat_map(|it| it.backends);
+    let backends = Rules::of(ingress)
+        .into_iter()
+        .flat_map(|rules| rules.backends);
     backends.map(|backend| backend.service).collect()
 });
 
@@ -81,7 +85,10 @@ fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
         return Vec::new();
     }
     let table = &changed.cluster.view::<Routes>().0;
-    let affected = versions.iter().flatten().flat_map(|it| table.affected(it));
+    let affected = versions
+        .iter()
+        .flatten()
+        .flat_map(|rules| table.affected(rules));
     let mut keys = Vec::from_iter(affected);
     keys.push(changed.name());
     if changed.cluster.view::<NamedSecrets>().exceed_a_limit() {
@@ -96,7 +103,7 @@ fn allows_external_names(class: &IngressClass) -> bool {
 
 fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] =
-        versions(changed).map(|it| it.as_deref().is_some_and(allows_external_names));
+        versions(changed).map(|class| class.as_deref().is_some_and(allows_external_names));
     names(built_in(changed.cluster).take_while(|_| before != after))
 }
 
@@ -129,7 +136,7 @@ fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     )
 }
 
-/// A port of the proxy that a LoadBalancer Service had first.
+/// One of the proxy's ports that this LoadBalancer Service was granted, if any.
 fn proxy_port(service: &Service) -> Option<caravel_net::Port> {
     granted_ports(service)
         .into_iter()
@@ -288,9 +295,15 @@ fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String
     }
     let mut ports = spec.ports.iter().flatten();
     let (exists, port) = match &backend.port {
-        Port::Number(number) => (ports.any(|it| it.port == *number), number.to_string()),
+        Port::Number(number) => (
+            ports.any(|offered| offered.port == *number),
+            number.to_string(),
+        ),
         Port::First => (ports.next().is_some(), "at all".to_owned()),
-        Port::Name(port) => (ports.any(|it| it.name.as_ref() == Some(port)), port.clone()),
+        Port::Name(port) => (
+            ports.any(|offered| offered.name.as_ref() == Some(port)),
+            port.clone(),
+        ),
     };
     Ok((!exists).then(|| format!("Service {name} has no port {port}")))
 }

@@ -1,8 +1,9 @@
-//! Keeps the Service `default/kubernetes` and, behind it, the servers that live: as Endpoints and as an EndpointSlice.
+//! Maintains the Service `default/kubernetes`, and lists the live servers in its Endpoints and its EndpointSlice.
 //!
-//! Follows `pkg/controlplane/controller/kubernetesservice` and its lease reconciler: looked at every 10 s (every second while a
-//! server is not listed), a server that was not heard of for 15 s leaves, and the last one never does. Who lives is not asked of the state but of the quorum's leader, whom
-//! every server answers several times a second; so nothing is written while nothing changes.
+//! Follows `pkg/controlplane/controller/kubernetesservice` and its lease reconciler. The list is checked every 10 s, or
+//! every second while a server is missing from it. A server that has been silent for 15 s is removed, but the list is
+//! never emptied. Liveness comes from the Raft leader's heartbeats and not from stored leases, so nothing is written
+//! while nothing changes.
 
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
@@ -41,21 +42,21 @@ const NAMESPACE: &str = "default";
 const NAME: &str = "kubernetes";
 const PORT: &str = "https";
 const PERIOD: i64 = 10;
-/// Who came or came back is listed soon.
+/// The requeue interval while a server is not listed, so that a new or returning one is added soon.
 const SOON: i64 = 1;
-/// As long as upstream's lease of a server.
+/// A server that is silent for this long is removed. It equals the duration of upstream's lease.
 const SILENT: Duration = Duration::from_secs(15);
 
-/// A server, as the one that leads knows it.
+/// A server, as the leader sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Server {
-    /// Of its API.
+    /// The address of its API server.
     pub address: SocketAddr,
-    /// Since it was last heard of; none where this leader does not know yet.
+    /// The time since the leader last heard from it, or `None` if a new leader does not know yet.
     pub silent: Option<Duration>,
 }
 
-/// What this cluster's API is: its Service's address, and how to see its servers.
+/// The cluster IP of the Service `kubernetes`, and a function that lists the servers.
 #[derive(Clone)]
 pub struct ApiService {
     pub ip: IpAddr,
@@ -93,7 +94,7 @@ fn reconcile(
     };
     let old = cluster.get::<Endpoints>(&key())?;
     let all = (api.servers)();
-    let servers = living(&all, old.as_deref());
+    let servers = live(&all, old.as_deref());
     let complete = servers.len() == all.len();
     let period = if complete { PERIOD } else { SOON };
     plan.again(time::after(context.now, period));
@@ -122,15 +123,15 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The servers that belong behind the Service, in the order of their addresses. All of a cluster listen on one port.
-fn living(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
+/// The servers that belong behind the Service, sorted by address. All servers of a cluster listen on the same port.
+fn live(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
     let listed = |address: IpAddr| {
         old.into_iter()
             .flat_map(|old| old.subsets.iter().flatten())
             .flat_map(|subset| subset.addresses.iter().flatten())
             .any(|listed| listed.ip == address.to_string())
     };
-    let mut living: Vec<SocketAddr> = servers
+    let mut live: Vec<SocketAddr> = servers
         .iter()
         .filter(|server| match server.silent {
             Some(silent) => silent < SILENT,
@@ -138,12 +139,12 @@ fn living(servers: &[Server], old: Option<&Endpoints>) -> Vec<SocketAddr> {
         })
         .map(|server| server.address)
         .collect();
-    living.sort_unstable();
-    living.dedup();
-    if let Some(port) = living.first().map(SocketAddr::port) {
-        living.retain(|address| address.port() == port);
+    live.sort_unstable();
+    live.dedup();
+    if let Some(port) = live.first().map(SocketAddr::port) {
+        live.retain(|address| address.port() == port);
     }
-    living
+    live
 }
 
 fn meta(label: &str, value: &str) -> ObjectMeta {
@@ -233,7 +234,7 @@ fn slice(
     };
     match cluster.get::<v1::EndpointSlice>(&key())? {
         None => plan.push(Action::create(&wanted)),
-        // The family of a slice cannot change: a new one takes its place at the next look.
+        // A slice's address type is immutable, so it is deleted, and the next reconcile creates a new one.
         Some(old) if old.address_type != wanted.address_type => plan.push(Action::delete(&*old)),
         Some(old) if old.endpoints != wanted.endpoints || old.ports != wanted.ports => {
             plan.push(Action::update(&v1::EndpointSlice {
@@ -281,7 +282,7 @@ mod tests {
         ]
     }
 
-    /// The plan where these servers are seen: an address and the seconds of its silence, `?` where unknown.
+    /// The plan for these servers, each given as an address and its seconds of silence, or `?` if that is unknown.
     async fn planned(servers: &[(&str, &str)], objects: &[String]) -> String {
         let servers: Vec<Server> = servers
             .iter()
@@ -359,7 +360,7 @@ mod tests {
                 "create endpointslice default/kubernetes\n",
             ),
         ] {
-            // Who is not listed is looked for again soon.
+            // The controller requeues sooner while a server is not listed.
             let again = match story {
                 "one is not heard of"
                 | "a new leader has heard of nobody: who was there stays"

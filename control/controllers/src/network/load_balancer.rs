@@ -1,7 +1,9 @@
-//! The leader's part of the built-in load balancer: gives LoadBalancer Services the nodes' addresses, or one from a pool.
+//! The leader's part of the built-in load balancer: gives each LoadBalancer Service the nodes' addresses, or an address
+//! from a pool.
 //!
-//! One key for all Services, so that no address or port is given to two. A Service whose status another controller writes is left
-//! to that controller. Events and the finalizer follow upstream's service controller in `k8s.io/cloud-provider`.
+//! All Services share one key, so that no address or port is given to two. A Service whose status another controller
+//! writes is left to that controller. Events and the finalizer follow upstream's service controller in
+//! `k8s.io/cloud-provider`.
 
 mod metallb;
 mod nodes;
@@ -59,7 +61,7 @@ static RELEVANT: Index<Service> = Index::of_entry(|entry| {
     Vec::from_iter(is_relevant.then(String::new))
 });
 
-/// The addresses in the status of a Service that cannot be decoded. They stay its own.
+/// The addresses in the status of a Service that cannot be decoded. They stay reserved for it.
 fn listed_addresses(service: &Entry) -> Vec<IpAddr> {
     let object: Value = serde_json::from_slice(&service.json).unwrap_or_default();
     let ingress = object["status"]["loadBalancer"]["ingress"].as_array();
@@ -82,7 +84,8 @@ fn if_local(changed: &Changed<'_>) -> Vec<ObjectName> {
     wake(services.any(|service| balancer::is_balanced(&service) && balancer::is_local(&service)))
 }
 
-/// Only whether there is any built-in Ingress matters. Of several that come or go together, the first in key order wakes.
+/// Wakes when the first built-in Ingress appears or the last disappears. If several change together, the first in key
+/// order wakes.
 fn if_first_or_last(changed: &Changed<'_>) -> Vec<ObjectName> {
     let [before, after] = versions::<Ingress>(changed)
         .map(|ingress| ingress.is_some_and(|ingress| caravel_ingress_rules::is_ours(&ingress)));
@@ -111,7 +114,7 @@ fn reconcile(
             foreign.extend(listed_addresses(entry));
             continue;
         };
-        let class = (service.spec.as_ref()).and_then(|it| it.load_balancer_class.as_deref());
+        let class = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_class.as_deref());
         let is_ours = match class {
             Some(class) => class == CLASS,
             None if status::is_of_metallb(&service) && !metallb::has_successor(entry) => {
@@ -138,19 +141,19 @@ fn reconcile(
         .as_ref()
         .filter(|_| !requests.is_empty())
     {
-        requests.sort_by_key(|it| it.service.metadata.creation_timestamp.clone());
+        requests.sort_by_key(|request| request.service.metadata.creation_timestamp.clone());
         let nodes = cluster.view::<Summaries<NodeNetwork>>();
         let nodes = Vec::from_iter(nodes.values());
         let has_ingress = settings.ingress && ingress::built_in(cluster).next().is_some()
-            || (requests.iter()).any(|it| ingress_address::is_own(&it.service));
+            || (requests.iter()).any(|request| ingress_address::is_own(&request.service));
         let servers = settings.api.iter().flat_map(|api| (api.servers)());
-        foreign.extend(servers.map(|it| it.address.ip()));
+        foreign.extend(servers.map(|server| server.address.ip()));
         let (from_pool, others): (Vec<_>, Vec<_>) =
-            (requests.iter()).partition(|it| pool::serves(config, &nodes, it));
+            (requests.iter()).partition(|request| pool::serves(config, &nodes, request));
         foreign.extend(
             others
                 .iter()
-                .flat_map(|it| balancer::addresses(&it.service)),
+                .flat_map(|request| balancer::addresses(&request.service)),
         );
         let assigned = pool::assign(config, &nodes, foreign, &from_pool)
             .into_iter()
@@ -168,7 +171,7 @@ fn reconcile(
             writes.push((name_of(&*request.service), actions));
         }
     }
-    // A refused write ends the plan, so a Service that a webhook protects must not come before the others.
+    // A refused write stops the plan, so Services whose writes were refused, as by a webhook, are sorted last.
     writes.retain(|(_, actions)| !actions.is_empty());
     for (name, _) in &writes {
         let last = context.last;
@@ -177,10 +180,15 @@ fn reconcile(
             .filter(|(attempt, _)| attempt.target::<Service>(Verb::UpdateStatus) == Some(name))
             .count();
         let name = name.to_string();
-        let times = last.tried.get(&name).map_or(0, |it| it.times) + u32::from(refused > 0);
+        let times =
+            last.tried.get(&name).map_or(0, |attempts| attempts.times) + u32::from(refused > 0);
         (plan.tried).extend((times > 0).then_some((name, Attempts { times, last: now })));
     }
-    writes.sort_by_cached_key(|(name, _)| plan.tried.get(&name.to_string()).map(|it| it.times));
-    plan.actions = writes.into_iter().flat_map(|it| it.1).collect();
+    writes.sort_by_cached_key(|(name, _)| {
+        plan.tried
+            .get(&name.to_string())
+            .map(|attempts| attempts.times)
+    });
+    plan.actions = writes.into_iter().flat_map(|write| write.1).collect();
     Ok(plan)
 }

@@ -1,7 +1,7 @@
-//! Shows Endpoints that somebody keeps by hand (of a Service without a selector) as EndpointSlices, which is what nodes read.
+//! Mirrors the Endpoints of a Service without a selector into EndpointSlices, which are what nodes read.
 //!
-//! Follows `pkg/controller/endpointslicemirroring`: at most 1000 addresses of a subset, not those marked to be left out.
-//! Never touches slices of other managers.
+//! Follows `pkg/controller/endpointslicemirroring`: at most 1000 addresses of a subset are mirrored, and Endpoints with
+//! the label `skip-mirror` are skipped. It never changes the slices of other managers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -35,7 +35,7 @@ pub const CONTROLLER: Controller = Controller {
 const MANAGER: &str = "endpointslicemirroring-controller.k8s.io";
 const SKIP: &str = "endpointslice.kubernetes.io/skip-mirror";
 const LEADER: &str = "control-plane.alpha.kubernetes.io/leader";
-const MOST: usize = 1000;
+const MAX_ADDRESSES: usize = 1000;
 
 fn has_no_selector(service: &Service) -> bool {
     let selector = service
@@ -79,7 +79,7 @@ fn reconcile(
     {
         wanted.entry(shape(&slice)).or_default().push(slice);
     }
-    // Taken from the end below.
+    // The loop below pops slices from the end.
     wanted.values_mut().for_each(|slices| slices.reverse());
     let mut plan = Plan::nothing();
     for slice in service_slices::managed(cluster, key, MANAGER) {
@@ -142,7 +142,7 @@ fn create(endpoints: Arc<Endpoints>, slice: EndpointSlice) -> Action {
     })
 }
 
-/// A slice, without metadata, for each subset and family of addresses.
+/// Builds a slice, without metadata, for each subset and IP family.
 fn slices(endpoints: &Endpoints) -> Vec<EndpointSlice> {
     let mut slices = Vec::new();
     for subset in endpoints.subsets.iter().flatten() {
@@ -170,7 +170,7 @@ fn addresses(subset: &EndpointSubset) -> BTreeMap<&'static str, Vec<Endpoint>> {
         .flatten()
         .map(|address| (address, false));
     let mut by_family: BTreeMap<&'static str, Vec<Endpoint>> = BTreeMap::new();
-    for (address, ready) in ready.chain(unready).take(MOST) {
+    for (address, ready) in ready.chain(unready).take(MAX_ADDRESSES) {
         let family = match address.ip.parse() {
             Ok(IpAddr::V4(_)) => "IPv4",
             Ok(IpAddr::V6(_)) => "IPv6",

@@ -1,4 +1,4 @@
-//! The EndpointSlices of a Service that leads to the nodes' proxies.
+//! Maintains the EndpointSlices of a Service whose endpoints are the nodes' proxies.
 
 use std::net::IpAddr;
 
@@ -12,15 +12,15 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference}
 use crate::cluster::Cluster;
 use crate::engine::action::Action;
 
-/// As many as a LoadBalancer Service lists.
+/// The same limit as for the nodes in a LoadBalancer Service's status.
 pub const MAX_NODES: usize = 32;
 
 pub struct Proxies<'a> {
-    /// For the label `endpointslice.kubernetes.io/managed-by`.
+    /// The value of the label `endpointslice.kubernetes.io/managed-by`.
     pub manager: &'a str,
-    /// Where they listen for a port of the Service.
+    /// Maps a port of the Service to the port on which the proxies listen for it.
     pub port: fn(&ServicePort) -> Option<i32>,
-    /// The names and internal addresses of their nodes.
+    /// The names and internal addresses of the proxies' nodes.
     pub nodes: Vec<(&'a str, &'a [IpAddr])>,
 }
 
@@ -86,7 +86,8 @@ impl Proxies<'_> {
     }
 }
 
-/// Makes an object the controller, and keeps the other owners.
+/// Sets the controller's owner reference in `metadata`. It replaces any other controller, and keeps
+/// the remaining owners.
 pub fn set_controller(
     metadata: &mut ObjectMeta,
     api_version: &str,

@@ -1,6 +1,7 @@
-//! Lets cluster IPs come from a new ServiceCIDR, and lets it go only when no Service has one of them any more.
+//! Marks a new ServiceCIDR as ready, and keeps its finalizer until no allocated IPAddress depends on it.
 //!
-//! Follows `pkg/controller/servicecidrs`. An allocation checks the ServiceCIDR that it is from, so that none comes after the last look.
+//! Follows `pkg/controller/servicecidrs`. An allocation checks the ServiceCIDR that it is from, so none can follow this
+//! controller's last check.
 
 use std::net::IpAddr;
 
@@ -19,21 +20,21 @@ pub const CONTROLLER: Controller = Controller {
     name: "service-cidr",
     identity: "service-cidrs-controller",
     workers: 1,
-    wakes: &[on::<ServiceCIDR>(all), on::<IPAddress>(given_back)],
+    wakes: &[on::<ServiceCIDR>(all), on::<IPAddress>(address_released)],
     reconcile,
 };
 
 const FINALIZER: &str = "networking.k8s.io/service-cidr-finalizer";
 const IN_USE: &str = "There are still IPAddresses referencing the ServiceCIDR, please remove them or create a new ServiceCIDR";
 
-/// There are few, and one may stand in for another.
+/// Wakes all ServiceCIDRs. There are few, and one may cover the addresses of another.
 fn all(changed: &Changed<'_>) -> Vec<ObjectName> {
     let cidrs = changed.cluster.small::<ServiceCIDR>(None);
     cidrs.map(|cidr| name_of(&*cidr)).collect()
 }
 
-/// A terminating ServiceCIDR may have waited for a deleted address.
-fn given_back(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// Wakes the terminating ServiceCIDRs when an IPAddress is deleted, since they may have waited for it.
+fn address_released(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
     }
@@ -67,16 +68,16 @@ fn reconcile(
     };
     let mut new = (*cidr).clone();
     let finalizers = new.metadata.finalizers.get_or_insert_default();
-    let leaving = cidr.metadata.deletion_timestamp.is_some();
-    if leaving && !is_needed(cluster, &cidr) {
+    let is_terminating = cidr.metadata.deletion_timestamp.is_some();
+    if is_terminating && !is_needed(cluster, &cidr) {
         finalizers.retain(|finalizer| finalizer != FINALIZER);
         return Ok(Plan::of(vec![Action::update(&new)]));
     }
-    if !leaving && !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
+    if !is_terminating && !finalizers.iter().any(|finalizer| finalizer == FINALIZER) {
         finalizers.push(FINALIZER.to_owned());
         return Ok(Plan::of(vec![Action::update(&new)]));
     }
-    let (status, reason, message) = if leaving {
+    let (status, reason, message) = if is_terminating {
         ("False", "Terminating", IN_USE)
     } else {
         ("True", "", "Kubernetes Service CIDR is ready")
@@ -104,15 +105,15 @@ fn reconcile(
     Ok(Plan::of(vec![Action::update_status(&new)]))
 }
 
-/// Whether a Service has an address that no other ServiceCIDR holds.
-fn is_needed(cluster: &Cluster, leaving: &ServiceCIDR) -> bool {
+/// Whether the range has an allocated address that no other ServiceCIDR covers.
+fn is_needed(cluster: &Cluster, terminating: &ServiceCIDR) -> bool {
     let mut others = Vec::new();
     for other in cluster.small::<ServiceCIDR>(None) {
         if other.metadata.deletion_timestamp.is_none() {
             others.extend(networks(&other));
         }
     }
-    networks(leaving).any(|network| {
+    networks(terminating).any(|network| {
         let first = sortable(network.network());
         let after_last = sortable(network.broadcast()) + "0";
         cluster
@@ -127,7 +128,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn a_network_is_ready_and_goes_when_its_addresses_are_given_back() {
+    async fn a_range_is_ready_and_is_removed_once_its_addresses_are_released() {
         let cidr = |name: &str, net: &str, extra: &str, ready: &str| {
             format!(
                 "{{apiVersion: networking.k8s.io/v1, kind: ServiceCIDR, metadata: {{name: {name}, uid: {name}{extra}}}, spec: {{cidrs: [{net}]}}, status: {{conditions: [{{type: Ready, status: '{ready}', reason: '', message: '', lastTransitionTime: '2026-01-01T00:00:00Z'}}]}}}}"

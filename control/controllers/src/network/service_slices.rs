@@ -19,7 +19,7 @@ pub const MANAGED_BY: &str = "endpointslice.kubernetes.io/managed-by";
 static BY_SERVICE: Index<EndpointSlice> =
     Index::of_meta(|meta| Vec::from_iter(meta.labels.get(SERVICE_NAME_LABEL).cloned()));
 
-/// Whoever manages them.
+/// All EndpointSlices of a Service, whichever controller manages them.
 pub fn all<'a>(
     cluster: &'a Cluster,
     service: &ObjectName,

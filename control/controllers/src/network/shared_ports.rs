@@ -12,13 +12,16 @@ use caravel_net::external::INGRESS_PORTS;
 use caravel_store::{Entry, View};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 
-/// Marks the Service of a Gateway that can be served on the proxy's own ports. A Service that forges it only loses its traffic.
+/// Marks the Service of a Gateway that can be served on the proxy's own ports. A Service that forges this annotation
+/// only loses its traffic.
 pub const ANNOTATION: &str = "gateway.caravel.io/shares-ports";
-/// In the load balancer's condition, before the granted ports. `node/network` reads it too.
+/// Introduces the shared ports in the message of the load balancer's condition, before the granted ports.
+/// `node/network` reads it too.
 pub const SHARED: &str = " Shared: ";
 const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
-/// Source ranges apply only to translated traffic, so sharing would bypass them.
+/// Whether the Service may share the proxy's ports. It must have no source ranges: they apply only to traffic that
+/// nodes translate, so sharing would bypass them.
 pub fn may_share(service: &Service) -> bool {
     let spec = service.spec.as_ref();
     let ranges = spec.and_then(|spec| spec.load_balancer_source_ranges.as_ref());
@@ -27,6 +30,7 @@ pub fn may_share(service: &Service) -> bool {
         && ranges.is_none_or(Vec::is_empty)
 }
 
+/// The ports that a Service shares with the Ingresses, parsed from the load balancer's condition.
 pub fn shared(service: &Service) -> BTreeSet<Port> {
     let message = balancer::condition(service).map_or("", |condition| &condition.message);
     let facts = message.split(WARNING).next().unwrap_or_default();
@@ -35,13 +39,13 @@ pub fn shared(service: &Service) -> BTreeSet<Port> {
     ports.split(", ").filter_map(Port::parse).collect()
 }
 
-/// Which of the nodes' ports 80 and 443 a Service has, shared or alone.
+/// Those of the nodes' ports 80 and 443 that a Service has, shared or exclusively.
 pub fn held(service: &Service) -> BTreeSet<Port> {
     let granted = &balancer::granted_ports(service) & &INGRESS_PORTS.into();
     &granted | &shared(service)
 }
 
-/// The proxies' records, as a view.
+/// A view of the shared ports and host claims in all published configs, as the proxies read them.
 #[derive(Clone, Default)]
 pub struct Records(pub SharedPorts);
 

@@ -1,7 +1,8 @@
-//! Keeps the EndpointSlices of each Service with a selector: at most 100 endpoints each, moved as little as can be.
+//! Maintains the EndpointSlices of each Service with a selector. A slice has at most 100 endpoints, and endpoints move
+//! between slices as little as possible.
 //!
-//! Follows `k8s.io/endpointslice/reconciler.go`: pods that end stay, marked terminating; a Service without pods has one
-//! empty slice. Never touches slices of other managers.
+//! Follows `k8s.io/endpointslice/reconciler.go`: terminating pods stay listed and are marked as such, and a Service
+//! without pods has one empty slice. It never changes the slices of other managers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +28,8 @@ use crate::query::summary::entries;
 pub const CONTROLLER: Controller = Controller {
     name: "endpointslice",
     identity: "endpointslice-controller",
-    // More than the workloads' controllers have: after a failure, traffic matters more than their status.
+    // More workers than the workload controllers have: after a failure, routing traffic matters more than their
+    // statuses.
     workers: 32,
     wakes: &[
         on::<Service>(itself),
@@ -41,7 +43,7 @@ pub const CONTROLLER: Controller = Controller {
 };
 
 const MANAGER: &str = "endpointslice-controller.k8s.io";
-const MOST: usize = 100;
+const MAX_ENDPOINTS: usize = 100;
 const ZONE: &str = "topology.kubernetes.io/zone";
 
 /// The Services with an endpoint on a node that was created, was deleted or has another zone.
@@ -61,7 +63,7 @@ fn reconcile(
     key: &ObjectName,
     _: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
-    // Slices of a Service that is gone are garbage: it owned them.
+    // The garbage collector deletes the slices of a deleted Service, which owned them.
     let Some(service) = cluster.get::<Service>(key)? else {
         return Ok(Plan::nothing());
     };
@@ -70,7 +72,8 @@ fn reconcile(
     };
     let mut existing = service_slices::managed(cluster, key, MANAGER);
     let publish = backends::publishes_unready(&service);
-    let distribution = (service.spec.as_ref()).and_then(|it| it.traffic_distribution.as_deref());
+    let distribution =
+        (service.spec.as_ref()).and_then(|spec| spec.traffic_distribution.as_deref());
     let sleep = sleep::state_of(cluster, key);
     let mut actions = Vec::new();
     for family in balancer::families(&service) {
@@ -85,7 +88,7 @@ fn reconcile(
             let zone = node.and_then(|node| node?.meta.labels.get(ZONE).cloned());
             let ports = backend.ports.to_vec();
             let mut endpoint = endpoint(backend, publish, zone);
-            endpoint.hints = distribution.and_then(|it| hints(&endpoint, it));
+            endpoint.hints = distribution.and_then(|distribution| hints(&endpoint, distribution));
             wanted.entry(ports).or_default().push(endpoint);
         }
         let own = existing.extract_if(.., |slice| {
@@ -103,14 +106,15 @@ fn reconcile(
     Ok(Plan::of(actions))
 }
 
-/// A slice that was orphaned or restored is replaced: nothing would delete it with the Service. A terminating Service may be orphaning its own.
+/// Whether the Service owns the slice. An orphaned or restored slice is replaced, because nothing would delete it with
+/// the Service. A terminating Service is exempt, since it may be orphaning its slices.
 fn belongs_to(slice: &EndpointSlice, service: &Service) -> bool {
     let mut owners = slice.metadata.owner_references.iter().flatten();
     service.metadata.deletion_timestamp.is_some()
         || owners.any(|owner| owner.uid == service.metadata.uid())
 }
 
-/// For proxies that follow hints; the nodes' own rules read `trafficDistribution`.
+/// The topology hints, for third-party proxies. The nodes' own rules read `trafficDistribution` instead.
 fn hints(endpoint: &Endpoint, distribution: &str) -> Option<EndpointHints> {
     let node = (endpoint.node_name.clone()).filter(|_| distribution == "PreferSameNode");
     let hints = EndpointHints {
@@ -137,7 +141,8 @@ fn endpoint(backend: Backend, publish_unready: bool, zone: Option<String>) -> En
     }
 }
 
-/// What to do so that the slices hold what is wanted: endpoints stay where they are, gaps are filled, the rest is new.
+/// Plans the writes that make the slices hold `wanted`. Existing endpoints stay in their slices, new ones fill the free
+/// space, and the rest get new slices.
 fn arrange(
     service: &Arc<Service>,
     family: Family,
@@ -172,7 +177,7 @@ fn arrange(
             .into_iter()
             .map(|endpoint| (identity(&endpoint), endpoint))
             .collect();
-        // First those that stay, then new ones into the gaps.
+        // First keep the endpoints that stay, and then fill the free space with new ones.
         let mut kept: Vec<Vec<Endpoint>> = Vec::new();
         for slice in &here {
             kept.push(
@@ -186,7 +191,11 @@ fn arrange(
         }
         let mut pending = pending.into_values();
         for held in &mut kept {
-            held.extend(pending.by_ref().take(MOST.saturating_sub(held.len())));
+            held.extend(
+                pending
+                    .by_ref()
+                    .take(MAX_ENDPOINTS.saturating_sub(held.len())),
+            );
         }
         let rest: Vec<Endpoint> = pending.collect();
         let mut empty_needed = rest.is_empty() && kept.iter().all(Vec::is_empty);
@@ -205,7 +214,9 @@ fn arrange(
         let chunks: Vec<Vec<Endpoint>> = if empty_needed {
             vec![Vec::new()]
         } else {
-            rest.chunks(MOST).map(<[Endpoint]>::to_vec).collect()
+            rest.chunks(MAX_ENDPOINTS)
+                .map(<[Endpoint]>::to_vec)
+                .collect()
         };
         missing.extend(chunks.into_iter().map(|chunk| (ports.clone(), chunk)));
     }
@@ -215,7 +226,8 @@ fn arrange(
         if let Some(surplus) = left.pop() {
             updates.push(update(surplus, ports, chunk));
         } else if service.metadata.deletion_timestamp.is_none() {
-            // Otherwise the garbage collector may be deleting the slices, and the Service may wait for that.
+            // A terminating Service gets no new slice: the garbage collector may be deleting its slices, and the
+            // Service may wait for that.
             let service = service.clone();
             creates.push(Action::create_later(move || {
                 let mut slice = slice(&service, family, ports.clone(), chunk.clone());
@@ -225,7 +237,7 @@ fn arrange(
         }
     }
     let deletes = left.into_iter().map(|slice| Action::delete(&**slice));
-    // New ones first, so that nothing is unreachable in between.
+    // Creates come first, so that no endpoint is missing in between.
     creates.into_iter().chain(updates).chain(deletes).collect()
 }
 
@@ -355,7 +367,7 @@ status: {{phase: Running, podIP: {ip}, conditions: [{{type: Ready, status: '{rea
     }
 
     #[tokio::test]
-    async fn slices_are_made_kept_and_cleared() {
+    async fn slices_are_created_kept_and_deleted() {
         assert_eq!(
             plan(&super::CONTROLLER, "a/web", &[SERVICE]).await,
             "create endpointslice a/web-*\n",

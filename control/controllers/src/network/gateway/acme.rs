@@ -1,4 +1,5 @@
-//! A Gateway's request for certificates, and the port 80 that HTTP-01 needs where the Gateway has no listener on it.
+//! Reads a Gateway's request for ACME certificates, and opens port 80 for HTTP-01 challenges if the Gateway has no
+//! listener there.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,7 +39,8 @@ fn proxy_has_port(cluster: &Cluster) -> bool {
     built_in(cluster).next().is_some() || cluster.view::<Records>().0.is_in_use()
 }
 
-/// Whether a Gateway that can share the nodes' port 80 still has it alone, so that no challenge reaches the proxy's own port.
+/// Whether a Gateway that could share the nodes' port 80 still has it exclusively, so that no challenge reaches the
+/// proxy's own port.
 pub fn has_port_alone(cluster: &Cluster) -> bool {
     decoded::<Service, _>(cluster.lookup(&WITH_NODES_PORT_80, None, "")).any(|service| {
         shared_ports::may_share(&service)
@@ -47,8 +49,8 @@ pub fn has_port_alone(cluster: &Cluster) -> bool {
     })
 }
 
-/// Adds port 80, without listeners, if the Gateway requests certificates and can have it. A port that is taken would leave the whole
-/// Service pending. Returns whether it is taken.
+/// Adds port 80, without listeners, to the config of a Gateway that requests certificates. If something else has the
+/// port, it is not added, since the whole Service would stay pending. Returns whether that is the case.
 pub fn open_port(
     cluster: &Cluster,
     gateway: &Object<spec::Gateway>,
@@ -56,12 +58,15 @@ pub fn open_port(
     context: &ReconcileContext<'_>,
     config: &mut config::Gateway,
 ) -> bool {
-    let is_requested = || requester(gateway).is_some_and(|it| it.refusal.is_none());
-    if !context.settings.acme || config.ports.iter().any(|it| it.port == HTTP) || !is_requested() {
+    let is_requested = || requester(gateway).is_some_and(|requester| requester.refusal.is_none());
+    if !context.settings.acme
+        || config.ports.iter().any(|port| port.port == HTTP)
+        || !is_requested()
+    {
         return false;
     }
     let balancer = context.settings.load_balancer.as_ref();
-    let is_free = balancer.is_none_or(|it| !it.pools.is_empty())
+    let is_free = balancer.is_none_or(|balancer| !balancer.pools.is_empty())
         || match cluster.lookup(&WITH_NODES_PORT_80, None, "").next() {
             Some(holder) => holder.key.object() == service::name(&gateway.name()),
             None => !proxy_has_port(cluster),
@@ -76,7 +81,8 @@ pub fn open_port(
     !is_free
 }
 
-/// `terms` indexes the Gateways that may have the annotation by their namespace.
+/// The certificate requests of a namespace's Gateways. `terms` indexes the Gateways that may have the annotation by
+/// their namespace.
 pub fn requesters(
     cluster: &Cluster,
     terms: &(impl Fn(&Arc<Entry>) -> Vec<String> + Clone + Send + Sync + 'static),
@@ -112,11 +118,12 @@ fn requester(gateway: &Object<spec::Gateway>) -> Option<Requester> {
 }
 
 fn add_listeners(requester: &mut Requester, gateway: &Object<spec::Gateway>) {
-    let ends_tls = |it: &&spec::Listener| matches!(it.mode(), Some(Mode::Https | Mode::Terminate));
+    let terminates_tls =
+        |listener: &&spec::Listener| matches!(listener.mode(), Some(Mode::Https | Mode::Terminate));
     let namespace = &gateway.meta.namespace;
-    for listener in gateway.spec.listeners.iter().filter(ends_tls) {
-        let is_own_secret = |it: &&spec::Reference| {
-            it.is("", "Secret") && it.target(namespace).namespace == *namespace
+    for listener in gateway.spec.listeners.iter().filter(terminates_tls) {
+        let is_own_secret = |reference: &&spec::Reference| {
+            reference.is("", "Secret") && reference.target(namespace).namespace == *namespace
         };
         match listener.tls.certificate_refs.first().filter(is_own_secret) {
             Some(secret) if !listener.hostname.is_empty() => {
@@ -139,10 +146,11 @@ fn frontend(
     gateway: &Object<spec::Gateway>,
 ) -> Result<acme::Frontend, &'static str> {
     let own = Frontend::observe(cluster, gateway).ok();
-    let own = own.filter(|it| !it.addresses().is_empty());
+    let own = own.filter(|own| !own.addresses().is_empty());
     let own = own.ok_or("the Gateway has no address")?;
-    let is_tls =
-        |it: &spec::Listener| it.port == HTTP && it.mode().is_some_and(|it| it != Mode::Http);
+    let is_tls = |listener: &spec::Listener| {
+        listener.port == HTTP && listener.mode().is_some_and(|mode| mode != Mode::Http)
+    };
     let is_on_nodes = || {
         let service = cluster.get::<Service>(&service::name(&gateway.name()));
         matches!(service, Ok(Some(service)) if !granted_ports(&service).is_empty())

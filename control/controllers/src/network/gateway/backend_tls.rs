@@ -1,4 +1,5 @@
-//! BackendTLSPolicies: which one applies to a port of a Service, and their status for each Gateway that routes to their Services.
+//! Finds the BackendTLSPolicy that applies to a port of a Service, and writes each policy's status for the Gateways
+//! that route to its Services.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -19,15 +20,17 @@ use crate::engine::action::Plan;
 use crate::engine::controller::ReconcileContext;
 
 const KIND: Kind = Kind::BackendTlsPolicy;
-/// The CRD's limit, for all controllers together.
+/// The CRD's limit on `status.ancestors`, for all controllers together.
 const MAX_ANCESTORS: usize = 16;
 
 type Policy = Object<spec::Policy>;
 
 /// The oldest policy for exactly this Service and section.
 fn winner(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Option<Policy> {
-    let is_target = |it: &Reference| {
-        it.is("", "Service") && it.name == service.name && it.section_name.as_deref() == section
+    let is_target = |target: &Reference| {
+        target.is("", "Service")
+            && target.name == service.name
+            && target.section_name.as_deref() == section
     };
     let mut entries = wakes::search(cluster, KIND, &wakes::term("Service", service));
     entries.retain(|entry| entry.meta.namespace == service.namespace);
@@ -36,7 +39,7 @@ fn winner(cluster: &Cluster, service: &ObjectName, section: Option<&str>) -> Opt
     policies.find(|policy| policy.spec.target_refs.iter().any(is_target))
 }
 
-/// The settings, unless no CA is valid, and the first problem with a reference.
+/// Returns the policy's TLS settings, unless it has no valid CA, and the first problem with its references.
 fn resolve(
     cluster: &Cluster,
     policy: &Policy,
@@ -54,13 +57,14 @@ fn resolve(
     let tls = (ca.is_some() || validation.well_known == "System").then(|| BackendTls {
         hostname: validation.hostname.clone(),
         ca,
-        dns_names: names().filter_map(|it| it.hostname.clone()).collect(),
-        uris: names().filter_map(|it| it.uri.clone()).collect(),
+        dns_names: names().filter_map(|name| name.hostname.clone()).collect(),
+        uris: names().filter_map(|name| name.uri.clone()).collect(),
     });
     (tls, unresolved)
 }
 
-/// `None` without a policy, and `Some(None)` if it is invalid: requests must then fail, and not be sent in clear text.
+/// The TLS settings for a Service's port: `None` without a policy, and `Some(None)` if the policy is invalid. Requests
+/// must then fail, and not be sent in clear text.
 pub fn of_port(
     Referrer { cluster, read, .. }: Referrer<'_>,
     service: &ObjectName,
@@ -85,18 +89,20 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
         .spec
         .target_refs
         .iter()
-        .filter(|it| it.is("", "Service"))
+        .filter(|target| target.is("", "Service"))
     {
         let service = ObjectName::new(&name.namespace, &target.name);
         gateways.extend(configs.gateways_to(&service).cloned());
         let section = target.section_name.as_deref();
-        if winner(cluster, &service, section).is_some_and(|it| it.meta.name != name.name) {
+        if winner(cluster, &service, section).is_some_and(|oldest| oldest.meta.name != name.name) {
             let why = format!(
                 "an older policy has the same target in Service {}",
                 service.name
             );
             refusal = Some(problem("Conflicted", why));
-        } else if let Some(section) = section.filter(|it| !has_port(cluster, &service, it)) {
+        } else if let Some(section) =
+            section.filter(|section| !has_port(cluster, &service, section))
+        {
             let why = format!("Service {} has no port named {section}", service.name);
             refusal.get_or_insert(problem("TargetNotFound", why));
         }
@@ -107,7 +113,7 @@ pub fn reconcile(cluster: &Cluster, name: &ObjectName, context: &ReconcileContex
     ];
     let old = &policy.status()["ancestors"];
     let others = condition::items(old)
-        .filter(|it| it["controllerName"] != CONTROLLER_NAME)
+        .filter(|ancestor| ancestor["controllerName"] != CONTROLLER_NAME)
         .count();
     let ancestor = |gateway: ObjectName| {
         let reference = json!({"group": GROUP, "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name});

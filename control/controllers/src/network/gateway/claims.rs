@@ -1,4 +1,7 @@
-//! Since when Gateways and routes name their hosts (ADR 61). An object's age cannot tell: a tenant can add a host to an old one.
+//! Finds the Gateway or route that named a host first, which decides who may order its certificate (ADR 61).
+//!
+//! A *claim* is a hostname with the revision at which an object first published it. The object's age would not do,
+//! because a tenant can add a host to an old object.
 
 use std::sync::Arc;
 
@@ -17,17 +20,21 @@ use super::service;
 use crate::cluster::Cluster;
 use crate::network::shared_ports::Records;
 
-/// A hostname, its revision, and the controller's key of the object that has it.
+/// A hostname, the revision at which it was claimed, and the key of the object that claims it.
 type Claim = (String, u64, ObjectName);
 
-/// Each with the Gateways that serve it.
+/// A view of all claims, each with the Gateways that serve it.
 #[derive(Clone, Default)]
 struct Claims(OrdMap<Claim, Arc<[ObjectName]>>);
 
 fn gateways(config: Config) -> Arc<[ObjectName]> {
     match config {
         Config::Gateway(gateway) => [gateway.name].into(),
-        Config::Route(route) => route.parents.into_iter().map(|it| it.gateway).collect(),
+        Config::Route(route) => route
+            .parents
+            .into_iter()
+            .map(|parent| parent.gateway)
+            .collect(),
     }
 }
 
@@ -53,22 +60,25 @@ impl View for Claims {
     }
 }
 
-/// The revision of the first claim to a host, and the namespaces that have it: a route's, and those of its Gateways.
+/// The revision of the first claim to a host, and the namespaces of the claiming object and of its Gateways.
 ///
-/// A wildcard counts unless it is for a whole top-level domain, or its Gateway has an address that no other namespace answers at.
+/// A wildcard counts too, unless it covers a whole top-level domain, or its Gateway has an address that no other
+/// namespace shares.
 pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let claims = cluster.view::<Claims>();
     let may_share_address = |gateway: &ObjectName| {
         let service = cluster.get::<Service>(&service::name(gateway));
         let service = service.ok().flatten();
-        service.is_none_or(|it| addresses(&it).next().is_none() || !granted_ports(&it).is_empty())
+        service.is_none_or(|service| {
+            addresses(&service).next().is_none() || !granted_ports(&service).is_empty()
+        })
     };
     let records = cluster.view::<Records>();
     let shares_ports = |gateway: &ObjectName| {
         let record = records.0.get(&name_of(&Kind::Gateway.key(gateway)).name);
         record.is_some_and(|record| !record.ports.is_empty())
     };
-    // On shared ports, the claim that is served decides.
+    // On shared ports, only the claim that is served counts: see `on_shared_ports`.
     let is_superseded = |(hostname, _, source): &Claim, gateways: &[ObjectName]| {
         let record = records.0.get(&name_of(source).name);
         let is_recorded = record.is_some_and(|record| record.hosts.contains_key(hostname));
@@ -87,10 +97,13 @@ pub fn first(cluster: &Cluster, host: &str) -> Option<(u64, Vec<String>)> {
     let firsts = wildcards.chain([host.to_owned()]).filter_map(first_of);
     let ((_, revision, source), gateways) = firsts.min_by_key(|(claim, _)| claim.1)?;
     let owners = gateways.iter().chain([source]);
-    Some((*revision, owners.map(|it| it.namespace.clone()).collect()))
+    Some((
+        *revision,
+        owners.map(|owner| owner.namespace.clone()).collect(),
+    ))
 }
 
-/// The same for the claim by which a Gateway serves a host on the shared ports.
+/// As [`first`], for the claim by which a Gateway serves the host on the ports that it shares with Ingresses.
 pub fn on_shared_ports(
     cluster: &Cluster,
     ingresses: &Table,

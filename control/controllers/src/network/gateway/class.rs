@@ -11,7 +11,8 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
 
-/// By the names of upstream's conformance suite, which runs the tests of these. Sorted, as the CRD demands.
+/// The supported features, by their names in upstream's conformance suite, which tests exactly these. The CRD requires
+/// them to be sorted.
 const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute GRPCRouteNamedRouteRule Gateway GatewayAddressEmpty \
     GatewayBackendClientCertificate GatewayFrontendClientCertificateValidation GatewayHTTPListenerIsolation \
     GatewayHTTPSListenerDetectMisdirectedRequests GatewayInfrastructurePropagation GatewayPort8080 GatewayStaticAddresses HTTPRoute \
@@ -22,7 +23,7 @@ const FEATURES: &str = "BackendTLSPolicy BackendTLSPolicySANValidation GRPCRoute
     HTTPRouteRequestMultipleMirrors HTTPRouteRequestPercentageMirror HTTPRouteRequestTimeout HTTPRouteResponseHeaderModification \
     HTTPRouteSchemeRedirect ReferenceGrant TLSRoute TLSRouteModeMixed TLSRouteModeTerminate";
 
-/// A Gateway, if its class is an accepted one of this controller.
+/// The Gateway with this name, if its class is accepted and belongs to this controller.
 pub fn own_gateway(
     cluster: &Cluster,
     name: &ObjectName,
@@ -85,7 +86,8 @@ fn report(
     };
     let accepted = [Condition::unless("Accepted", refusal.as_ref())];
     let conditions = condition::render(&accepted, class.status(), &class.meta, context.now);
-    // The features only accompany a change: CRDs before 1.4 drop them, so they would be written for ever.
+    // Missing features do not cause a write by themselves: CRDs before 1.4 prune the field, so it would be written for
+    // ever.
     let mut action = class.update_status(
         cluster,
         Kind::GatewayClass,

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::object::CONTROLLER_NAME;
 
-/// Characters of a message, which may quote a tenant's text.
+/// The maximum number of characters in a message, which may quote a tenant's text.
 const MAX_MESSAGE: usize = 1024;
 
 /// Why a condition is not met.
@@ -29,7 +29,7 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// True, with its type as the reason, unless there is a problem.
+    /// A condition that is True, with its type as the reason, or False if there is a problem.
     pub fn unless(kind: &'static str, found: Option<&Problem>) -> Self {
         Self {
             kind,
@@ -38,7 +38,7 @@ impl Condition {
         }
     }
 
-    /// True because of a problem, such as `Conflicted`.
+    /// A condition that is True because of a problem, such as `Conflicted`.
     pub fn because(kind: &'static str, cause: &Problem) -> Self {
         Self {
             is_true: true,
@@ -47,7 +47,7 @@ impl Condition {
     }
 }
 
-/// The value of `conditions`. One whose status is that in `old` keeps its time.
+/// Renders the list `conditions`. A condition keeps its `lastTransitionTime` if it has the same status in `old`.
 pub fn render(conditions: &[Condition], old: &Value, meta: &Meta, now: Timestamp) -> Value {
     let render = |condition: &Condition| {
         let status = if condition.is_true { "True" } else { "False" };
@@ -70,9 +70,10 @@ pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// The value of a route's `parents` or a policy's `ancestors`, whose entries have their reference in `field`.
+/// Merges this controller's entries into a route's `parents` or a policy's `ancestors`. `field` names an entry's
+/// reference.
 ///
-/// Entries stay in their places, or two controllers would reorder each other's without end.
+/// Existing entries keep their positions. Otherwise two controllers would reorder each other's entries for ever.
 pub fn merge(
     (old, field): (&Value, &str),
     mut own: Vec<(Value, Vec<Condition>)>,

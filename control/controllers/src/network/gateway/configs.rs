@@ -1,4 +1,5 @@
-//! The ConfigMaps from which the proxies read Gateways and routes: writing one within its namespace's budget, and sums over all.
+//! The ConfigMaps from which the proxies read Gateways and routes. This module publishes a config within its
+//! namespace's budget, and keeps a view of totals over all configs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,15 +18,16 @@ use super::condition::{Problem, problem};
 use crate::cluster::Cluster;
 use crate::engine::action::Action;
 
-/// The key of the data that has, as JSON for each hostname, the revision at which it was first published.
+/// The ConfigMap key whose JSON maps each hostname to the revision at which it was first published.
 const CLAIMS: &str = "claims";
-/// As upstream's CRDs allow. A looser CRD must not overfill the ConfigMap.
+/// The limit in upstream's CRDs. It is enforced again here, so that a looser CRD cannot overfill the ConfigMap.
 const MAX_HOSTNAMES: usize = 64;
 pub const MAX_LENGTH: usize = 253;
-/// Nothing wakes an object when its namespace has room again, or when an Ingress's wildcard releases its host.
+/// The requeue interval of a refused object. Nothing wakes it when its namespace's budget frees up, or when an
+/// Ingress's wildcard releases its host.
 pub const RETRY_SECONDS: i64 = 30;
 
-/// One of these ConfigMaps. Its config is `None` if that cannot be read.
+/// A parsed ConfigMap. `source` is the key of its Gateway or route, and `config` is `None` if it cannot be parsed.
 pub struct Stored {
     pub source: ObjectName,
     pub config: Option<Config>,
@@ -33,6 +35,7 @@ pub struct Stored {
 }
 
 impl Stored {
+    /// The budget that this config is charged to: its namespace, and whether it is a closed route.
     fn account(&self) -> (String, bool) {
         (
             self.source.namespace.clone(),
@@ -51,7 +54,9 @@ impl Stored {
         let config = serde_json::from_str(json).ok();
         Some(Self {
             source,
-            cost: config.as_ref().map_or(0, |it| budget::cost(it, json.len())),
+            cost: config
+                .as_ref()
+                .map_or(0, |config| budget::cost(config, json.len())),
             config,
         })
     }
@@ -59,11 +64,11 @@ impl Stored {
 
 #[derive(Clone, Default)]
 pub struct Configs {
-    /// By namespace, and by whether they are those of closed routes.
+    /// The used budget, by namespace and by whether it is that of closed routes.
     costs: OrdMap<(String, bool), usize>,
-    /// Routes, by the UID of a Gateway and the name of its listener.
+    /// The number of attached routes, by a Gateway's UID and the name of its listener.
     attached: OrdMap<(String, String), usize>,
-    /// Routes, by a Service and a Gateway through which they reach it.
+    /// The number of routes, by a backend Service and the Gateway through which they reach it.
     reached: OrdMap<(ObjectName, ObjectName), usize>,
     gateways: OrdMap<ObjectName, usize>,
 }
@@ -89,7 +94,9 @@ impl Configs {
             Some(Config::Gateway(gateway)) => count(&mut self.gateways, gateway.name, sign),
             Some(Config::Route(route)) if route.is_closed => {}
             Some(Config::Route(route)) => {
-                for gateway in BTreeSet::from_iter(route.parents.iter().map(|it| &it.gateway)) {
+                for gateway in
+                    BTreeSet::from_iter(route.parents.iter().map(|parent| &parent.gateway))
+                {
                     for service in &route.services {
                         count(
                             &mut self.reached,
@@ -122,7 +129,7 @@ impl Configs {
         own.map(|((_, gateway), _)| gateway)
     }
 
-    /// Those that the proxies serve.
+    /// The Gateways that are published, and so served by the proxies.
     pub fn gateways(&self) -> impl Iterator<Item = &ObjectName> {
         self.gateways.keys()
     }
@@ -140,7 +147,7 @@ impl View for Configs {
     }
 }
 
-/// Short enough for any name, and long enough that no tenant finds a collision.
+/// A digest that is short enough for any name, and long enough that no tenant can find a collision.
 pub fn digest(text: &str) -> String {
     let bytes = Sha256::digest(text);
     bytes[..16]
@@ -149,7 +156,7 @@ pub fn digest(text: &str) -> String {
         .collect()
 }
 
-/// `key` is the controller's, such as `shop/HTTPRoute/web`, whose ConfigMap is `httproute.shop.web`.
+/// The name of the ConfigMap for a controller key: `shop/HTTPRoute/web` gives `httproute.shop.web`.
 pub fn name_of(key: &ObjectName) -> ObjectName {
     let (kind, name) = key.name.split_once('/').unwrap_or_default();
     let prefix = format!("{}.{}", kind.to_ascii_lowercase(), key.namespace);
@@ -161,8 +168,10 @@ pub fn name_of(key: &ObjectName) -> ObjectName {
     }
 }
 
+/// Checks that a config may be published.
+///
 /// # Errors
-/// The config does not fit beside the others of its namespace.
+/// The config is too large, or would exceed its namespace's budget.
 pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(), Problem> {
     let json = serde_json::to_string(config).unwrap_or_default().len();
     let name = name_of(key);
@@ -176,8 +185,8 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
     };
     let stored = entry.as_ref().and_then(Stored::of);
     let own = stored
-        .filter(|it| it.account() == account)
-        .map_or(0, |it| it.cost);
+        .filter(|stored| stored.account() == account)
+        .map_or(0, |stored| stored.cost);
     let used = cluster.view::<Configs>().costs.get(&account).copied();
     let others = used.unwrap_or(0).saturating_sub(own);
     if budget::size(config, json) > MAX_JSON {
@@ -194,7 +203,7 @@ pub fn admit(cluster: &Cluster, key: &ObjectName, config: &Config) -> Result<(),
 }
 
 pub fn recorded_claims(stored: Option<&ConfigMap>) -> BTreeMap<String, u64> {
-    let json = stored.and_then(|it| it.data.as_ref()?.get(CLAIMS));
+    let json = stored.and_then(|stored| stored.data.as_ref()?.get(CLAIMS));
     json.and_then(|json| serde_json::from_str(json).ok())
         .unwrap_or_default()
 }
@@ -226,7 +235,13 @@ pub fn publish(
 ) -> Result<Option<Action>, Undecodable> {
     let name = name_of(key);
     let stored = cluster.get::<ConfigMap>(&name)?;
-    let is_own = |it: &&ConfigMap| it.metadata.labels.iter().any(|all| all.contains_key(LABEL));
+    let is_own = |config_map: &&ConfigMap| {
+        config_map
+            .metadata
+            .labels
+            .iter()
+            .any(|all| all.contains_key(LABEL))
+    };
     let Some((config, shared)) = config else {
         return Ok(stored.as_deref().filter(is_own).map(Action::delete));
     };

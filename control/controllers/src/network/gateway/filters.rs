@@ -1,4 +1,5 @@
-//! Translates a filter of a route. One that cannot be applied fails its requests, since it may have guarded access. Pure.
+//! Translates a route's filter for the proxies. A filter that cannot be applied makes its requests fail, since it may
+//! have guarded access.
 
 use caravel_gateway::filters::Filter;
 use serde::Deserialize;
@@ -8,12 +9,12 @@ use super::spec::Reference;
 
 pub enum Translated {
     Filter(Filter),
-    /// With its share of the requests, as a fraction.
+    /// A mirror's backend, and its share of the requests as a numerator and a denominator.
     Mirror(Reference, [u32; 2]),
 }
 
 /// # Errors
-/// Why it is not supported.
+/// The reason why the filter is invalid or not supported.
 pub fn translate(filter: &Value) -> Result<Translated, String> {
     fn field<'a, T: Deserialize<'a>>(filter: &'a Value, name: &str) -> Result<T, String> {
         T::deserialize(&filter[name]).map_err(|error| format!("{name}: {error}"))

@@ -27,7 +27,7 @@ pub fn reconcile(
 ) -> Result<Plan, Undecodable> {
     let (key, mut plan) = (Kind::Gateway.key(name), Plan::nothing());
     let gateway = class::own_gateway(cluster, name, context);
-    let Some(gateway) = gateway.filter(|it| !it.meta.is_terminating()) else {
+    let Some(gateway) = gateway.filter(|gateway| !gateway.meta.is_terminating()) else {
         plan.actions.extend(configs::publish(cluster, &key, None)?);
         plan.actions.extend(service::remove(cluster, name)?);
         return Ok(plan);
@@ -41,7 +41,8 @@ pub fn reconcile(
     let resolve = |listener| Listener::resolve(referrer, &gateway.spec, listener);
     let listeners = Vec::from_iter(gateway.spec.listeners.iter().map(resolve));
     let reference = gateway.spec.tls.backend.client_certificate_ref.as_ref();
-    let client = reference.map(|it| referrer.certificate(it, "InvalidClientCertificateRef"));
+    let client =
+        reference.map(|reference| referrer.certificate(reference, "InvalidClientCertificateRef"));
     let client = client.transpose();
     let frontend = Frontend::observe(cluster, &gateway)?;
     let mut config = config(
@@ -62,7 +63,9 @@ pub fn reconcile(
             plan.again(time::after(context.now, configs::RETRY_SECONDS));
         }
     }
-    let invalid = refusal.as_ref().map(|it| problem("Invalid", &it.message));
+    let invalid = refusal
+        .as_ref()
+        .map(|refusal| problem("Invalid", &refusal.message));
     let pending = invalid.or_else(|| frontend.problem(&ports, context));
     let mut conditions = vec![
         accepted(refusal.as_ref(), &listeners),
@@ -72,13 +75,15 @@ pub fn reconcile(
     conditions.extend(conflict);
     let address = |ip: IpAddr| json!({"type": "IPAddress", "value": ip});
     let configs = cluster.view::<Configs>();
-    let status = |it| listener_status(&gateway, it, &configs, pending.as_ref(), context);
+    let status =
+        |listener| listener_status(&gateway, listener, &configs, pending.as_ref(), context);
     let status = json!({
         "addresses": Value::from_iter(frontend.addresses().into_iter().map(address)),
         "conditions": condition::render(&conditions, gateway.status(), &gateway.meta, context.now),
         "listeners": Value::from_iter(listeners.iter().map(status)),
     });
-    // The Service last: a quota that refuses it ends the plan, and the status says so.
+    // The Service is written last, so that a quota that refuses it cannot keep the status from
+    // reporting that.
     let config = Some((&config, &shared)).filter(|_| refusal.is_none());
     plan.actions
         .extend(configs::publish(cluster, &key, config)?);
@@ -92,9 +97,9 @@ pub fn reconcile(
     Ok(plan)
 }
 
-/// Why nothing of the Gateway is served.
+/// The reason why the whole Gateway is not accepted, if any.
 fn refusal(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Problem> {
-    let is_supported = |it: &spec::Typed| matches!(it.r#type.as_str(), "" | "IPAddress");
+    let is_supported = |address: &spec::Typed| matches!(address.r#type.as_str(), "" | "IPAddress");
     if gateway.infrastructure.parameters_ref.is_some() {
         Some(problem(
             "InvalidParameters",
@@ -113,7 +118,9 @@ fn refusal(gateway: &spec::Gateway, listeners: &[Listener<'_>]) -> Option<Proble
 }
 
 fn accepted(refusal: Option<&Problem>, listeners: &[Listener<'_>]) -> Condition {
-    let refused = listeners.iter().filter(|it| it.refusal.is_some());
+    let refused = listeners
+        .iter()
+        .filter(|listener| listener.refusal.is_some());
     let names = Vec::from_iter(refused.map(|listener| listener.spec.name.as_str()));
     if refusal.is_some() || names.is_empty() {
         return Condition::unless("Accepted", refusal);
@@ -129,7 +136,10 @@ fn config(
     client_certificate: Option<ObjectName>,
 ) -> config::Gateway {
     let mut ports = BTreeMap::<u16, config::Port>::new();
-    for listener in listeners.iter().filter(|it| !it.is_conflicted()) {
+    for listener in listeners
+        .iter()
+        .filter(|listener| !listener.is_conflicted())
+    {
         let (spec, Some(mode)) = (listener.spec, listener.spec.mode()) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! What each listener of a Gateway is: its mode, the routes that it takes, its certificates, and what is wrong with it.
+//! Resolves each listener of a Gateway: its mode, the route kinds that it accepts, its certificates, and its problems.
 
 use caravel_api::ObjectName;
 use caravel_gateway::config::Mode;
@@ -12,7 +12,7 @@ pub struct Listener<'a> {
     pub spec: &'a spec::Listener,
     pub certificates: Vec<ObjectName>,
     pub client_ca: Option<String>,
-    /// Why it is not accepted.
+    /// The reason why the listener is not accepted, if any.
     pub refusal: Option<Problem>,
     unresolved: Option<Problem>,
     is_conflicted: bool,
@@ -30,7 +30,7 @@ impl spec::Listener {
         }
     }
 
-    /// The kinds of routes that it allows and its protocol carries.
+    /// The route kinds that the listener allows and that its protocol can carry.
     pub fn kinds(&self) -> Vec<Kind> {
         let mut kinds = match self.mode() {
             Some(Mode::Http | Mode::Https) => vec![Kind::HttpRoute, Kind::GrpcRoute],
@@ -39,12 +39,15 @@ impl spec::Listener {
         };
         let allowed = &self.allowed_routes.kinds;
         kinds.retain(|kind| {
-            allowed.is_empty() || allowed.iter().any(|it| it.is(GROUP, kind.name()))
+            allowed.is_empty()
+                || allowed
+                    .iter()
+                    .any(|reference| reference.is(GROUP, kind.name()))
         });
         kinds
     }
 
-    /// No listener of a conflict wins it.
+    /// The listener's conflict with another one on its port, if any. Both are refused.
     fn conflict(&self, all: &[Self]) -> Option<Problem> {
         let is_plain = |listener: &Self| listener.mode() == Some(Mode::Http);
         let is_rival = |other: &&Self| {
@@ -91,7 +94,7 @@ impl<'a> Listener<'a> {
         }
         let kinds = spec.kinds();
         let is_supported =
-            |it: &spec::Reference| kinds.iter().any(|kind| it.is(GROUP, kind.name()));
+            |reference: &spec::Reference| kinds.iter().any(|kind| reference.is(GROUP, kind.name()));
         if !spec.allowed_routes.kinds.iter().all(is_supported) {
             let why = format!(
                 "allowedRoutes names a kind that {} does not support",
@@ -121,8 +124,11 @@ impl<'a> Listener<'a> {
         let own = frontend
             .per_port
             .iter()
-            .find(|it| it.port == self.spec.port);
-        let Some(validation) = &own.map_or(&frontend.default, |it| &it.tls).validation else {
+            .find(|per_port| per_port.port == self.spec.port);
+        let Some(validation) = &own
+            .map_or(&frontend.default, |per_port| &per_port.tls)
+            .validation
+        else {
             return;
         };
         let references = &validation.ca_certificate_refs;
@@ -139,7 +145,7 @@ impl<'a> Listener<'a> {
         self.client_ca = bundle;
     }
 
-    /// Why it serves nothing.
+    /// The reason why the listener serves nothing, if any.
     pub fn failure(&self) -> Option<&Problem> {
         let needs_certificate = matches!(self.spec.mode(), Some(Mode::Https | Mode::Terminate));
         let is_unusable =
@@ -153,17 +159,19 @@ impl<'a> Listener<'a> {
         self.is_conflicted
     }
 
-    /// `pending` is why the whole Gateway is not programmed.
+    /// The listener's conditions. `pending` is the reason why the whole Gateway is not programmed, if any.
     pub fn conditions(&self, pending: Option<&Problem>) -> Vec<Condition> {
-        let invalid = self.failure().map(|it| problem("Invalid", &it.message));
-        let pending = pending.map(|it| problem("Pending", &it.message));
+        let invalid = self
+            .failure()
+            .map(|failure| problem("Invalid", &failure.message));
+        let pending = pending.map(|pending| problem("Pending", &pending.message));
         let mut conditions = vec![
             Condition::unless("Accepted", self.refusal.as_ref()),
             Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
             Condition::unless("Programmed", invalid.or(pending).as_ref()),
         ];
         let conflict = self.refusal.as_ref().filter(|_| self.is_conflicted);
-        conditions.extend(conflict.map(|it| Condition::because("Conflicted", it)));
+        conditions.extend(conflict.map(|conflict| Condition::because("Conflicted", conflict)));
         conditions
     }
 }

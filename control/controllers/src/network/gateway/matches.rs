@@ -1,4 +1,5 @@
-//! Translates the matches of HTTPRoutes and GRPCRoutes. A gRPC method is a path. Pure.
+//! Translates the matches of HTTPRoutes and GRPCRoutes for the proxies. A gRPC service and method
+//! become a path.
 
 use std::collections::HashSet;
 
@@ -43,30 +44,31 @@ fn path(given: &Typed) -> Path {
     }
 }
 
-/// Of those with one name, the first counts.
+/// Translates header or query matches. If several have the same name, only the first counts.
 fn parameters(given: &[Typed], normalize: fn(&str) -> String) -> Vec<Parameter> {
     let mut seen = HashSet::new();
-    let parameters = given.iter().map(|it| Parameter {
-        name: normalize(&it.name),
-        value: it.value.clone(),
-        is_regex: it.r#type == REGEX,
+    let parameters = given.iter().map(|parameter| Parameter {
+        name: normalize(&parameter.name),
+        value: parameter.value.clone(),
+        is_regex: parameter.r#type == REGEX,
     });
     parameters
-        .filter(|it| seen.insert(it.name.clone()))
+        .filter(|parameter| seen.insert(parameter.name.clone()))
         .collect()
 }
 
 fn grpc(translated: &mut Match, is_regex: bool, service: Option<&str>, method: Option<&str>) {
     match (service, method) {
         _ if is_regex => {
-            let [service, method] = [service, method].map(|it| it.unwrap_or("[^/]+"));
+            let [service, method] = [service, method].map(|part| part.unwrap_or("[^/]+"));
             translated.path = Path::Regex(format!("/(?:{service})/(?:{method})"));
         }
         (Some(service), Some(method)) => {
             translated.path = Path::Exact(format!("/{service}/{method}"))
         }
         (Some(service), None) => translated.path = Path::Prefix(format!("/{service}")),
-        // Not as a path, which would come before the matches that name a service.
+        // A header match is used, because a path match would take precedence over the matches that
+        // name a service.
         (None, Some(method)) => translated.headers.push(Parameter {
             name: ":path".to_owned(),
             value: format!("/[^/]+/{method}"),

@@ -1,4 +1,5 @@
-//! The Gateway API's kinds, and their objects in the store. They are custom resources, so any of them may be absent.
+//! The Gateway API's kinds, and access to their stored objects. They are custom resources, so any kind's CRD may be
+//! missing.
 
 use std::sync::Arc;
 
@@ -53,7 +54,7 @@ impl Kind {
         Self::all().find(|kind| KINDS[*kind as usize].2 == plural)
     }
 
-    /// `None` without its CRD.
+    /// The kind's resource type, or `None` if its CRD is not installed.
     pub fn resource_type(self, cluster: &Cluster) -> Option<ResourceTypeRef> {
         let definition = format!("{}.{GROUP}", KINDS[self as usize].2);
         cluster.catalog().reaching(&definition)
@@ -74,12 +75,12 @@ impl Kind {
 pub struct Object<S> {
     pub meta: Arc<Meta>,
     pub spec: S,
-    /// As it is stored.
+    /// The whole stored object, as JSON.
     pub whole: Value,
 }
 
 impl<S: DeserializeOwned> Object<S> {
-    /// `None` also if the spec does not follow upstream's schema.
+    /// Returns `None` if the object does not exist, or if its spec does not follow upstream's schema.
     pub fn get(cluster: &Cluster, kind: Kind, name: &ObjectName) -> Option<Self> {
         let key = kind
             .resource_type(cluster)?

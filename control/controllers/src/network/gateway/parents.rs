@@ -14,7 +14,8 @@ use crate::engine::controller::ReconcileContext;
 
 type Test<'a> = &'a dyn Fn(&spec::Listener) -> bool;
 
-/// `None` if the parent is not a Gateway of this controller.
+/// The listeners that one `parentRef` attaches the route to, or the reason why there are none.
+/// Returns `None` if the parent is not a Gateway of this controller.
 pub fn attach(
     route: Referrer<'_>,
     hostnames: &[String],
@@ -39,7 +40,7 @@ pub fn attach(
         hostnames.is_empty()
             || hostnames
                 .iter()
-                .any(|it| hostname::intersect(it, &listener.hostname))
+                .any(|name| hostname::intersect(name, &listener.hostname))
     };
     let tests: [(Test<'_>, _, _); 3] = [
         (
@@ -89,7 +90,7 @@ fn allows_namespace(
             let selector = Selector::from_label_selector(selector.as_ref()).ok();
             namespace
                 .zip(selector)
-                .is_some_and(|(it, selector)| selector.matches(&it.meta.labels))
+                .is_some_and(|(namespace, selector)| selector.matches(&namespace.meta.labels))
         }
         "" | "Same" => gateway.meta.namespace == route.namespace,
         _ => false,

@@ -1,5 +1,5 @@
-//! Resolves references to Secrets, ConfigMaps and Services. One to another namespace needs a ReferenceGrant there, and without that
-//! the problem does not tell whether the target exists.
+//! Resolves references to Secrets, ConfigMaps and Services. A reference to another namespace needs a ReferenceGrant
+//! there. Without one, the reported problem does not reveal whether the target exists.
 
 use std::cell::Cell;
 
@@ -13,20 +13,21 @@ use super::spec::{self, Reference};
 use super::wakes;
 use crate::cluster::Cluster;
 
-/// Of one ConfigMap's bundle.
+/// The maximum size of one ConfigMap's CA bundle, in bytes.
 const MAX_CA: usize = 256 << 10;
-/// Bytes of certificates and keys that one reconcile parses and copies. Each reference counts, and at least for `MIN_READ`.
+/// The maximum bytes of certificates and keys that one reconcile parses and copies. Each reference counts as at least
+/// `MIN_READ`.
 const MAX_READ: usize = 16 << 20;
 const MIN_READ: usize = 16 << 10;
 const TOO_MANY: &str = "the object refers to too many certificates";
 
-/// An object that has references.
+/// The object whose references are being resolved.
 #[derive(Clone, Copy)]
 pub struct Referrer<'a> {
     pub cluster: &'a Cluster,
     pub kind: Kind,
     pub namespace: &'a str,
-    /// What this reconcile has used of `MAX_READ`.
+    /// The bytes that this reconcile has used of `MAX_READ`.
     pub read: &'a Cell<usize>,
 }
 
@@ -36,7 +37,8 @@ impl Referrer<'_> {
         self.read.get() <= MAX_READ
     }
 
-    /// `wrong_kind` is the reason if the reference is not to a `kind` of the core group.
+    /// Returns the target's name if the reference is permitted. `wrong_kind` is the problem's reason if it is not to a
+    /// `kind` of the core group.
     fn permitted(
         &self,
         reference: &Reference,
@@ -51,14 +53,15 @@ impl Referrer<'_> {
         let grants = wakes::search(self.cluster, Kind::ReferenceGrant, &term);
         let mut grants = grants
             .iter()
-            .filter_map(|it| Object::<spec::Grant>::parse(it));
+            .filter_map(|entry| Object::<spec::Grant>::parse(entry));
         let is_from = |from: &Reference| {
             from.is(GROUP, self.kind.name()) && from.namespace.as_deref() == Some(self.namespace)
         };
         let is_to =
             |to: &Reference| to.is("", kind) && (to.name.is_empty() || to.name == target.name);
         if target.namespace == self.namespace
-            || grants.any(|it| it.spec.from.iter().any(is_from) && it.spec.to.iter().any(is_to))
+            || grants
+                .any(|grant| grant.spec.from.iter().any(is_from) && grant.spec.to.iter().any(is_to))
         {
             return Ok(target);
         }
@@ -66,7 +69,7 @@ impl Referrer<'_> {
         Err(problem("RefNotPermitted", why))
     }
 
-    /// A Secret with a certificate and its key. `invalid` is the reason if it is not one.
+    /// Resolves a reference to a Secret with a valid certificate and key. `invalid` is the problem's reason otherwise.
     pub fn certificate(
         &self,
         reference: &Reference,
@@ -111,7 +114,10 @@ impl Referrer<'_> {
             return Err(problem("InvalidCACertificateRef", TOO_MANY));
         }
         let stored = self.cluster.get::<ConfigMap>(&name).ok().flatten();
-        let why = match stored.as_ref().map(|it| it.data.as_ref()?.get("ca.crt")) {
+        let why = match stored
+            .as_ref()
+            .map(|config_map| config_map.data.as_ref()?.get("ca.crt"))
+        {
             None => "it does not exist",
             Some(None) => "it has no ca.crt",
             Some(Some(pem)) if !self.may_read(pem.len()) => TOO_MANY,
@@ -140,7 +146,11 @@ impl Referrer<'_> {
         }
         let number = reference.port.unwrap_or(0);
         let is_wanted = |port: &&ServicePort| {
-            port.port == i32::from(number) && port.protocol.as_deref().is_none_or(|it| it == "TCP")
+            port.port == i32::from(number)
+                && port
+                    .protocol
+                    .as_deref()
+                    .is_none_or(|protocol| protocol == "TCP")
         };
         let port = spec.ports.iter().flatten().find(is_wanted).cloned();
         let port = port.ok_or_else(|| not_found(format!("has no TCP port {number}")))?;

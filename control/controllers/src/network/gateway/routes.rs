@@ -71,7 +71,7 @@ pub fn reconcile(
     let mut shared = sharing::of_route(cluster, &key, &config)?;
     let conflict = sharing::conflict(cluster, &shared);
     let config = Config::Route(config);
-    // The budget first: it bounds the regular expressions that are compiled.
+    // The budget is checked first, because it bounds the regular expressions that are compiled.
     let mut refusal = is_attached
         .then(|| configs::admit(cluster, &key, &config).err())
         .flatten();
@@ -87,7 +87,8 @@ pub fn reconcile(
     }
     let config = match config {
         Config::Route(route) if refusal.is_some() => {
-            // Without guards it is still published, to keep its hosts on shared ports.
+            // A refused route with no rule to close is still published without rules, so that it keeps its hosts on
+            // shared ports.
             let without_rules = (!shared.hosts.is_empty()).then(|| config::Route {
                 name: route.name.clone(),
                 parents: route.parents.clone(),
@@ -124,12 +125,13 @@ pub fn reconcile(
     Ok(plan)
 }
 
+/// Translates a route's rules, and collects their backend Services and problems.
 struct Resolver<'a> {
     referrer: Referrer<'a>,
     services: Vec<config::Service>,
     /// The references that were resolved, each with its position in `services`.
     known: Vec<(Reference, Option<usize>)>,
-    /// The first of each kind of problem.
+    /// The first unresolved reference. `unsupported` is likewise the first unsupported feature.
     unresolved: Option<Problem>,
     unsupported: Option<Problem>,
 }
@@ -161,12 +163,12 @@ impl<'a> Resolver<'a> {
             filters: self.filters(number, &backend.filters),
         };
         let backends = rule.backend_refs.iter().map(backend).collect();
-        // Without retries, a request has one request to a backend, so the shorter timeout applies. Zero is none.
+        // There are no retries, so both timeouts cover the same request and the shorter applies. Zero means no timeout.
         let timeouts = rule
             .timeouts
             .values()
             .filter_map(|text| duration::parse(text).ok());
-        let timeouts = timeouts.filter_map(|it| u64::try_from(it.as_millis()).ok());
+        let timeouts = timeouts.filter_map(|timeout| u64::try_from(timeout.as_millis()).ok());
         config::Rule {
             matches,
             filters: self.filters(number, &rule.filters),
@@ -205,10 +207,11 @@ impl<'a> Resolver<'a> {
     fn resolve(&mut self, reference: &Reference) -> Option<usize> {
         let resolved = self.referrer.service(reference);
         let (name, port) = resolved
-            .map_err(|it| _ = self.unresolved.get_or_insert(it))
+            .map_err(|problem| _ = self.unresolved.get_or_insert(problem))
             .ok()?;
         let tls = backend_tls::of_port(self.referrer, &name, port.name.as_deref());
-        // A Service whose policy is invalid is listed, so that the policy reports to this route's Gateways. It gets no request.
+        // A Service with an invalid policy gets no requests. It is still listed, so that the policy's status names this
+        // route's Gateways.
         self.services.push(config::Service {
             name,
             port: reference.port.unwrap_or(0),
@@ -228,7 +231,7 @@ impl<'a> Resolver<'a> {
             Condition::unless("ResolvedRefs", self.unresolved.as_ref()),
         ];
         let partly = self.unsupported.as_ref().filter(|_| refusal.is_none());
-        conditions.extend(partly.map(|it| Condition::because("PartiallyInvalid", it)));
+        conditions.extend(partly.map(|problem| Condition::because("PartiallyInvalid", problem)));
         conditions
     }
 }

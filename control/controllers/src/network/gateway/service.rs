@@ -1,5 +1,7 @@
-//! A Gateway's Service of type LoadBalancer, which gives it an address. Its endpoints are the nodes that run the proxy, at the Service's
-//! own node ports: these are unique and reserved, so they tell the proxy which Gateway a connection is for.
+//! Maintains a Gateway's Service of type LoadBalancer, which gives it an address.
+//!
+//! The Service's endpoints are the nodes that run the proxy, at the Service's own node ports. Node ports are unique in
+//! the cluster, so the proxy can tell from the port which Gateway a connection is for.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,9 +30,9 @@ use crate::query::summary::{Summaries, Summary};
 
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 pub const REQUESTED: &str = "caravel.io/load-balancer-ips";
-/// The keys of the labels and annotations that the controller has set, so that it can remove them.
+/// The annotation that lists the labels and annotations that the controller has set, so that it can remove them later.
 const MANAGED: &str = "gateway.caravel.io/managed-keys";
-/// Of a Gateway's status.
+/// The maximum number of addresses in a Gateway's status.
 const MAX_ADDRESSES: usize = 16;
 
 #[derive(PartialEq)]
@@ -62,36 +64,37 @@ pub fn name(gateway: &ObjectName) -> ObjectName {
     }
 }
 
-/// The UID of the Gateway of that name which controls an object.
+/// The UID of the object's controller, if that is a Gateway with this name.
 fn owner<'a>(metadata: &'a ObjectMeta, gateway: &str) -> Option<&'a str> {
     let mut owners = metadata.owner_references.iter().flatten();
-    let owner = owners.find(|it| it.controller == Some(true))?;
+    let owner = owners.find(|owner| owner.controller == Some(true))?;
     let is_own =
         owner.kind == "Gateway" && owner.api_version.starts_with(GROUP) && owner.name == gateway;
     (is_own && annotation(metadata, MANAGED).is_some()).then_some(&owner.uid)
 }
 
-/// A Gateway's Service that has lost its owner, as in a restore from a backup.
+/// Whether this is a Gateway's Service that has lost its owner reference, as in a restore from a backup.
 fn is_orphan(metadata: &ObjectMeta) -> bool {
     let mut owners = metadata.owner_references.iter().flatten();
     annotation(metadata, MANAGED).is_some() && owners.all(|owner| owner.controller != Some(true))
 }
 
-/// Deletes the Service of a Gateway that is not served. Its EndpointSlices follow it.
+/// Deletes the Service of a Gateway that is not served. The garbage collector then deletes its EndpointSlices.
 pub fn remove(cluster: &Cluster, gateway: &ObjectName) -> Result<Option<Action>, Undecodable> {
     let service = cluster.get::<Service>(&name(gateway))?;
-    let own = service.filter(|it| owner(&it.metadata, &gateway.name).is_some());
+    let own = service.filter(|service| owner(&service.metadata, &gateway.name).is_some());
     Ok(own
-        .filter(|it| it.metadata.deletion_timestamp.is_none())
-        .map(|it| Action::delete(&*it)))
+        .filter(|service| service.metadata.deletion_timestamp.is_none())
+        .map(|service| Action::delete(&*service)))
 }
 
+/// A Gateway together with its Service, if that exists.
 pub struct Frontend<'a> {
     cluster: &'a Cluster,
     gateway: &'a Object<spec::Gateway>,
     name: ObjectName,
     service: Option<Arc<Service>>,
-    /// Another Service has the name.
+    /// Whether a Service that does not belong to this Gateway has the name.
     is_taken: bool,
 }
 
@@ -102,12 +105,12 @@ impl<'a> Frontend<'a> {
     ) -> Result<Self, Undecodable> {
         let name = name(&gateway.name());
         let stored = cluster.get::<Service>(&name)?;
-        let is_own = |it: &Arc<Service>| {
-            owner(&it.metadata, &gateway.meta.name) == Some(&gateway.meta.uid)
-                || (is_orphan(&it.metadata) && !gateway.meta.is_terminating())
+        let is_own = |service: &Arc<Service>| {
+            owner(&service.metadata, &gateway.meta.name) == Some(&gateway.meta.uid)
+                || (is_orphan(&service.metadata) && !gateway.meta.is_terminating())
         };
         Ok(Self {
-            is_taken: stored.as_ref().is_some_and(|it| !is_own(it)),
+            is_taken: stored.as_ref().is_some_and(|service| !is_own(service)),
             service: stored.filter(is_own),
             cluster,
             gateway,
@@ -115,10 +118,11 @@ impl<'a> Frontend<'a> {
         })
     }
 
-    /// The tenant can change the type, and an ExternalName Service can name any node port.
+    /// The Service's port, if its type is still LoadBalancer. A tenant can change the type, and an ExternalName Service
+    /// can name any node port.
     fn port(&self, number: u16) -> Option<&ServicePort> {
         let spec = self.service.as_ref()?.spec.as_ref();
-        let spec = spec.filter(|it| it.type_.as_deref() == Some("LoadBalancer"))?;
+        let spec = spec.filter(|spec| spec.type_.as_deref() == Some("LoadBalancer"))?;
         let ports = spec.ports.as_ref()?;
         ports.iter().find(|port| port.port == i32::from(number))
     }
@@ -128,11 +132,14 @@ impl<'a> Frontend<'a> {
     }
 
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let all = self.service.iter().flat_map(|it| balancer::addresses(it));
+        let all = self
+            .service
+            .iter()
+            .flat_map(|service| balancer::addresses(service));
         all.take(MAX_ADDRESSES).collect()
     }
 
-    /// Which of the nodes' ports 80 and 443 it has, shared or alone.
+    /// Those of the nodes' ports 80 and 443 that the Service has, shared or exclusively.
     pub fn held_ports(&self) -> BTreeSet<Port> {
         let service = self.service.as_deref();
         service.map(shared_ports::held).unwrap_or_default()
@@ -148,7 +155,7 @@ impl<'a> Frontend<'a> {
         granted.is_some_and(|granted| !granted.is_disjoint(&self.held_ports()))
     }
 
-    /// The proxy's port 80 is plain, and its port 443 has TLS.
+    /// Whether the listeners fit the proxy's own ports, of which 80 is plain HTTP and 443 is TLS.
     fn fits_proxy_ports(&self) -> bool {
         let mut listeners = self.gateway.spec.listeners.iter();
         listeners.all(|listener| match listener.mode() {
@@ -164,19 +171,21 @@ impl<'a> Frontend<'a> {
             .spec
             .addresses
             .iter()
-            .map(|it| it.value.as_str());
+            .map(|address| address.value.as_str());
         values.filter(|value| !value.is_empty()).collect()
     }
 
-    /// Why clients cannot reach the Gateway at these ports yet.
+    /// The reason why clients cannot reach the Gateway at these ports yet, if any.
     pub fn problem(
         &self,
         ports: &BTreeSet<u16>,
         context: &ReconcileContext<'_>,
     ) -> Option<Problem> {
         let (name, addresses) = (&self.name.name, self.addresses());
-        let said = self.service.as_deref().and_then(balancer::condition);
-        let said = said.map_or("waiting for a load balancer", |it| &it.message);
+        let condition = self.service.as_deref().and_then(balancer::condition);
+        let balancer_message = condition.map_or("waiting for a load balancer", |condition| {
+            &condition.message
+        });
         let is_assigned = |text: &&str| text.parse().is_ok_and(|ip| addresses.contains(&ip));
         let mut refusals = context.last.refused.iter();
         let refused = refusals.find(|(attempt, _)| {
@@ -190,8 +199,10 @@ impl<'a> Frontend<'a> {
             _ if ports.iter().any(|port| self.node_port(*port).is_none()) => {
                 ("Pending", "it is being written")
             }
-            _ if !self.requested().iter().all(is_assigned) => ("AddressNotUsable", said),
-            _ if addresses.is_empty() => ("AddressNotAssigned", said),
+            _ if !self.requested().iter().all(is_assigned) => {
+                ("AddressNotUsable", balancer_message)
+            }
+            _ if addresses.is_empty() => ("AddressNotAssigned", balancer_message),
             _ => return None,
         };
         Some(problem(reason, format!("Service {name}: {why}")))
@@ -202,7 +213,7 @@ impl<'a> Frontend<'a> {
             || self
                 .service
                 .iter()
-                .any(|it| it.metadata.deletion_timestamp.is_some())
+                .any(|service| service.metadata.deletion_timestamp.is_some())
         {
             return Ok(Vec::new());
         }
@@ -213,8 +224,10 @@ impl<'a> Frontend<'a> {
         let mut actions = Vec::from_iter((**stored != wanted).then(|| Action::update(&wanted)));
         let selector = ingress::selector(self.cluster).unwrap_or_else(Selector::nothing);
         let nodes = self.cluster.view::<Summaries<ProxyNode>>();
-        let nodes = nodes.iter().filter(|(_, it)| selector.matches(&it.labels));
-        let nodes = nodes.map(|(node, it)| (node.name.as_str(), it.addresses.as_slice()));
+        let nodes = nodes
+            .iter()
+            .filter(|(_, proxy)| selector.matches(&proxy.labels));
+        let nodes = nodes.map(|(node, proxy)| (node.name.as_str(), proxy.addresses.as_slice()));
         let proxies = Proxies {
             manager: "gateway.caravel.io",
             port: |port| port.node_port,
@@ -255,8 +268,8 @@ impl<'a> Frontend<'a> {
             all.retain(|key, _| {
                 !earlier
                     .iter()
-                    .flat_map(|it| it.split(','))
-                    .any(|it| it == key)
+                    .flat_map(|keys| keys.split(','))
+                    .any(|earlier_key| earlier_key == key)
             });
             all.extend(own);
             *stored = (!all.is_empty()).then_some(all);

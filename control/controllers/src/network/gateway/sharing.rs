@@ -1,4 +1,13 @@
-//! The hosts that a Gateway or route claims on the nodes' ports 80 and 443, and those that it loses to Ingresses (ADR 81).
+//! Records the hosts that a Gateway or route claims on the nodes' ports 80 and 443, which it shares with Ingresses (ADR
+//! 81).
+//!
+//! Each claim has a *rank*, usually the revision at which it was made. The lowest rank gets the whole host.
+//!
+//! ```text
+//! revision 10   an Ingress in namespace a names shop.test
+//! revision 20   an HTTPRoute in namespace b names shop.test
+//!               -> the Ingress keeps the host, and the route gets the condition caravel.io/HostConflict
+//! ```
 
 use caravel_api::ObjectName;
 use caravel_gateway::{config, hostname};
@@ -18,10 +27,11 @@ use crate::cluster::Cluster;
 use crate::network::ingress_routes::Routes;
 use crate::network::shared_ports::Records;
 
-/// Upstream's CRDs allow 16 of a route, and 64 of each of the two Gateways.
+/// Upstream's CRDs allow 16 hostnames for a route, and 64 for each of the two Gateways that can have these ports.
 const MAX_HOSTNAMES: usize = 144;
 
-/// A listener claims an exact hostname. A wildcard is claimed by its routes, unless it requires client certificates.
+/// A Gateway's claims. A listener claims its exact hostname. A wildcard is left to the routes to claim, unless its port
+/// requires client certificates.
 pub fn of_gateway(cluster: &Cluster, frontend: &Frontend<'_>, gateway: &config::Gateway) -> Record {
     let key = Kind::Gateway.key(&gateway.name);
     let (held, shared) = (frontend.held_ports(), frontend.shared_ports());
@@ -76,7 +86,7 @@ pub fn of_route(
     Ok(record)
 }
 
-/// A refused route keeps the hosts that it had, and gets no others.
+/// Restricts the claims of a refused route to the hosts that it already had.
 pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
     let records = cluster.view::<Records>();
     let stored = records.0.get(&configs::name_of(key).name);
@@ -85,6 +95,7 @@ pub fn retain_stored(cluster: &Cluster, key: &ObjectName, record: &mut Record) {
         .retain(|name, _| stored.is_some_and(|stored| stored.hosts.contains_key(name)));
 }
 
+/// Adds a hostname to `record`. It keeps the rank of the object's stored claim, if there is one.
 fn claim(
     cluster: &Cluster,
     key: &ObjectName,
@@ -102,7 +113,7 @@ fn claim(
     }
 }
 
-/// A new claim takes no host from an Ingress that is served.
+/// The rank of a new claim, which never takes a host from an Ingress that is served in another namespace.
 fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend<'_>) -> u64 {
     let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());
     let mut claims = records.0.claims(name);
@@ -122,13 +133,15 @@ fn new_rank(cluster: &Cluster, key: &ObjectName, name: &str, frontend: &Frontend
     sibling.map_or(own, |claim| claim.revision.min(own))
 }
 
-/// Whether release 0.4.0 published the object. Its Gateway could get a port only before any Ingress.
+/// Whether release 0.4.0 published the object. In that release, a Gateway could get the port only if no Ingress existed
+/// yet.
 fn predates_records(cluster: &Cluster, key: &ObjectName) -> bool {
     let stored = cluster.get::<ConfigMap>(&configs::name_of(key));
     matches!(stored, Ok(Some(stored)) if stored.data.iter().all(|data| !data.contains_key(KEY)))
 }
 
-/// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not close such a domain.
+/// Whether another namespace's Ingress has a host with this suffix. One tenant's wildcard must not take such a domain
+/// from the others.
 fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
     fn reversed(host: &str) -> String {
         host.chars().rev().collect()
@@ -143,7 +156,7 @@ fn is_shared_domain(cluster: &Cluster, suffix: &str, namespace: &str) -> bool {
     below.any(|entry| entry.meta.namespace != namespace)
 }
 
-/// The condition that names the hostnames which Ingresses serve instead.
+/// The condition that lists the claimed hostnames that Ingresses serve instead, if any.
 pub fn conflict(cluster: &Cluster, record: &Record) -> Option<Condition> {
     let is_lost = |name: &&String| {
         let (records, routes) = (cluster.view::<Records>(), cluster.view::<Routes>());

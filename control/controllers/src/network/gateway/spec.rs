@@ -6,7 +6,7 @@ use caravel_api::ObjectName;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// Any kind of reference. It is written back, unchanged, in a status.
+/// A reference of any type: to a parent, a backend, a Secret or a ConfigMap. It is copied unchanged into statuses.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Reference {
@@ -24,13 +24,14 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// An absent group or kind is the usual one of its field.
+    /// Whether the reference is to this group and kind. An omitted group or kind matches, since it means the field's
+    /// default.
     pub fn is(&self, group: &str, kind: &str) -> bool {
         self.group.as_ref().is_none_or(|own| own == group)
             && self.kind.as_ref().is_none_or(|own| own == kind)
     }
 
-    /// `from` is the namespace of the object that has the reference.
+    /// The target's namespace and name. `from` is the namespace of the referring object.
     pub fn target(&self, from: &str) -> ObjectName {
         ObjectName::new(self.namespace.as_deref().unwrap_or(from), &self.name)
     }
@@ -94,7 +95,7 @@ pub struct FrontendTls {
     pub validation: Option<Validation>,
 }
 
-/// Of clients' certificates, or of a backend's.
+/// The settings for validating client certificates, or a backend's certificate.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct Validation {

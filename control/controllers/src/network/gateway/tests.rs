@@ -78,7 +78,7 @@ impl World {
         let [kind, namespace, name] = id.split(' ').collect::<Vec<_>>()[..] else {
             panic!("{id}")
         };
-        let is_custom = Kind::all().any(|it| it.name() == kind);
+        let is_custom = Kind::all().any(|known| known.name() == kind);
         let version = if is_custom {
             format!("{GROUP}/v1")
         } else if kind == "EndpointSlice" {
@@ -119,7 +119,9 @@ impl World {
 
     fn get(&self, id: &str) -> Value {
         let entry = self.store.snapshot().entry(&self.key(id).1);
-        entry.map_or(Value::Null, |it| serde_json::from_slice(&it.json).unwrap())
+        entry.map_or(Value::Null, |entry| {
+            serde_json::from_slice(&entry.json).unwrap()
+        })
     }
 
     fn plan(&self, key: &ObjectName) -> Vec<Action> {
@@ -170,16 +172,16 @@ impl World {
     fn reasons(&self) -> String {
         let route = self.get("HTTPRoute shop web");
         let parents = super::condition::items(&route["status"]["parents"]);
-        let conditions = parents.flat_map(|it| super::condition::items(&it["conditions"]));
-        Vec::from_iter(conditions.map(|it| it["reason"].as_str().unwrap())).join(" ")
+        let conditions = parents.flat_map(|parent| super::condition::items(&parent["conditions"]));
+        Vec::from_iter(conditions.map(|condition| condition["reason"].as_str().unwrap())).join(" ")
     }
 
-    /// What the proxies get of that route.
+    /// The config that the proxies get for that route.
     fn served(&self) -> Value {
         let stored = self.get("ConfigMap kube-system httproute.shop.web");
         let config: Value = stored["data"]["config"]
             .as_str()
-            .map_or(Value::Null, |it| it.parse().unwrap());
+            .map_or(Value::Null, |json| json.parse().unwrap());
         config["route"].clone()
     }
 
@@ -387,7 +389,7 @@ async fn a_host_is_claimed_from_when_it_is_named_whatever_the_age_of_the_object(
         ("Gateway new web", &["a.example"], Some("old")),
         ("Gateway new web", &["bank.example"], Some("old")),
     ] {
-        let listener = |it| json!({"name": it, "hostname": it, "port": 80, "protocol": "HTTP"});
+        let listener = |hostname| json!({"name": hostname, "hostname": hostname, "port": 80, "protocol": "HTTP"});
         let listeners = Value::from_iter(hostnames.iter().map(listener));
         let spec = json!({"gatewayClassName": "caravel", "listeners": listeners});
         world.put(gateway, json!({"spec": spec})).await;

@@ -1,4 +1,6 @@
-//! Which Gateways, routes and policies a change concerns. Each is indexed by the objects that it refers to.
+//! The wakes of the Gateway controller, which find the Gateways, routes and policies that a change affects.
+//!
+//! Each of those objects is indexed by a term for every object that it refers to, such as `Service/shop/web`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,7 +37,8 @@ pub fn term(kind: &str, name: &ObjectName) -> String {
     format!("{kind}/{}/{}", name.namespace, name.name)
 }
 
-/// For the grants in `namespace` that name a kind in another one.
+/// The term for the ReferenceGrants in `namespace` that allow references from this kind and namespace, and for the
+/// objects that need them.
 pub fn grant_term(namespace: &str, from_kind: &str, from_namespace: &str) -> String {
     format!("grant/{namespace}/{from_kind}/{from_namespace}")
 }
@@ -91,9 +94,11 @@ fn referrers(cluster: &Cluster, term: &str) -> Vec<ObjectName> {
     Kind::all().flat_map(of_kind).collect()
 }
 
-/// The referrers of those terms of `entry` that begin with `prefix`.
+/// The objects that have a term in common with `entry`, among the terms that begin with `prefix`.
 fn sharing(cluster: &Cluster, entry: &Arc<Entry>, prefix: &str) -> Vec<ObjectName> {
-    let shared = terms(entry).into_iter().filter(|it| it.starts_with(prefix));
+    let shared = terms(entry)
+        .into_iter()
+        .filter(|term| term.starts_with(prefix));
     shared.flat_map(|term| referrers(cluster, &term)).collect()
 }
 
@@ -106,7 +111,7 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, name) = (changed.cluster, changed.name());
     let mut keys = vec![kind.key(&name)];
     let [before, after] =
-        entries(changed).map(|it| it.map(|it| (&it.meta.uid, it.meta.generation)));
+        entries(changed).map(|entry| entry.map(|entry| (&entry.meta.uid, entry.meta.generation)));
     if before == after {
         return keys;
     }
@@ -120,9 +125,11 @@ pub fn of_custom_resource(changed: &Changed<'_>) -> Vec<ObjectName> {
             }
         }
         Kind::Gateway => keys.extend(referrers(cluster, &term(kind.name(), &name))),
-        Kind::ReferenceGrant => keys.extend(versions.flat_map(|it| sharing(cluster, it, "grant/"))),
+        Kind::ReferenceGrant => {
+            keys.extend(versions.flat_map(|entry| sharing(cluster, entry, "grant/")))
+        }
         Kind::BackendTlsPolicy => {
-            keys.extend(versions.flat_map(|it| sharing(cluster, it, "Service/")))
+            keys.extend(versions.flat_map(|entry| sharing(cluster, entry, "Service/")))
         }
         Kind::HttpRoute | Kind::GrpcRoute | Kind::TlsRoute => {}
     }
@@ -134,18 +141,19 @@ pub fn of_crd(changed: &Changed<'_>) -> Vec<ObjectName> {
     Vec::from_iter(is_of_classes.then(|| Kind::GatewayClass.key(&ObjectName::cluster(CLASS))))
 }
 
-/// The Gateway that owns an object.
+/// Wakes the Gateway that controls the changed object.
 fn of_owned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let versions = entries(changed).into_iter().flatten();
     let owners = versions.filter_map(|entry| entry.meta.controller());
-    let gateways = owners.filter(|it| it.kind == "Gateway" && it.api_version.starts_with(GROUP));
+    let gateways =
+        owners.filter(|owner| owner.kind == "Gateway" && owner.api_version.starts_with(GROUP));
     let name = |name: &str| ObjectName::new(&changed.meta().namespace, name);
     gateways
-        .map(|it| Kind::Gateway.key(&name(&it.name)))
+        .map(|owner| Kind::Gateway.key(&name(&owner.name)))
         .collect()
 }
 
-/// A Gateway's EndpointSlices belong to its Service.
+/// Wakes the Gateway of an EndpointSlice. The slice is owned by the Gateway's Service, and named after it.
 pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut slice = changed.name();
     let Some((service, "ipv4" | "ipv6")) = slice.name.rsplit_once('-') else {
@@ -159,10 +167,11 @@ pub fn of_slice(changed: &Changed<'_>) -> Vec<ObjectName> {
 
 pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     let mut keys = referrers(changed.cluster, &term("Service", &changed.name()));
-    let fields = |it: &Service| {
-        it.spec
+    let fields = |service: &Service| {
+        service
+            .spec
             .as_ref()
-            .map(|it| (it.type_.clone(), it.ports.clone()))
+            .map(|spec| (spec.type_.clone(), spec.ports.clone()))
     };
     if !keys.is_empty() && !differs(changed, fields) {
         keys.clear();
@@ -177,7 +186,7 @@ pub fn of_service(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// The objects that claim a host which the Ingress has added or removed.
+/// Wakes the objects that claim a host which the Ingress has added or removed.
 pub fn of_ingress(changed: &Changed<'_>) -> Vec<ObjectName> {
     let records = changed.cluster.view::<Records>();
     if records.0.is_empty() {
@@ -200,11 +209,12 @@ pub fn of_secret(changed: &Changed<'_>) -> Vec<ObjectName> {
     );
     gateways
         .iter()
-        .map(|it| Kind::Gateway.key(&it.key.object()))
+        .map(|entry| Kind::Gateway.key(&entry.key.object()))
         .collect()
 }
 
-/// CA bundles, and the controller's own configs, which tell Gateways and policies of their routes.
+/// Wakes the users of a CA bundle. For a published config, wakes its source, and a route's Gateways and policies, whose
+/// statuses depend on it.
 pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, own) = (changed.cluster, term("ConfigMap", &changed.name()));
     let mut keys = referrers(cluster, &own);
@@ -224,7 +234,7 @@ pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
             route
                 .parents
                 .iter()
-                .map(|it| Kind::Gateway.key(&it.gateway)),
+                .map(|parent| Kind::Gateway.key(&parent.gateway)),
         );
         for service in &route.services {
             let policies = search(
@@ -235,16 +245,16 @@ pub fn of_config_map(changed: &Changed<'_>) -> Vec<ObjectName> {
             keys.extend(
                 policies
                     .iter()
-                    .map(|it| Kind::BackendTlsPolicy.key(&it.key.object())),
+                    .map(|entry| Kind::BackendTlsPolicy.key(&entry.key.object())),
             );
         }
     }
     keys
 }
 
-/// Listeners select namespaces by their labels.
+/// Wakes a namespace's objects when its labels change, since listeners select namespaces by label.
 pub fn of_namespace(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let [before, after] = entries(changed).map(|it| it.map(|it| &it.meta.labels));
+    let [before, after] = entries(changed).map(|entry| entry.map(|entry| &entry.meta.labels));
     if before == after {
         return Vec::new();
     }
@@ -267,7 +277,7 @@ pub fn of_node(changed: &Changed<'_>) -> Vec<ObjectName> {
     }
 }
 
-/// It says which nodes run the proxy.
+/// Wakes all Gateways, since the IngressClass selects the nodes that run the proxy.
 pub fn of_ingress_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     served(changed.cluster)
 }

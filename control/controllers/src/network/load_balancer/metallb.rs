@@ -1,4 +1,4 @@
-//! The handover of Services without a class to MetalLB, and back.
+//! Detects whether MetalLB serves a Service without a class, so that the Service can be handed over to it and back.
 //!
 //! MetalLB can serve only while it has a pool. A Service keeps its built-in addresses until MetalLB has assigned others.
 
@@ -11,7 +11,8 @@ use serde_json::Value;
 use crate::cluster::Cluster;
 
 pub(super) const POOL_CRD: &str = "ipaddresspools.metallb.io";
-/// MetalLB writes one of these with each address, and leaves both behind when it is uninstalled.
+/// MetalLB writes one of these annotations with each address, and leaves the annotation and the address behind when it
+/// is uninstalled.
 pub(super) const ALLOCATED: [&str; 2] = [
     "metallb.io/ip-allocated-from-pool",
     "metallb.universe.tf/ip-allocated-from-pool",

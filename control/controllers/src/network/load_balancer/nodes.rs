@@ -13,14 +13,14 @@ use crate::query::summary::Summary;
 #[derive(PartialEq)]
 pub(super) struct NodeNetwork {
     pub name: String,
-    /// Whether Services may be published on its addresses.
+    /// Whether Services may be published on the node's addresses.
     pub is_usable: bool,
-    /// At most one of each family.
+    /// At most one address of each IP family.
     pub public_addresses: Vec<IpAddr>,
     pub internal_addresses: Vec<IpAddr>,
     pub segments: Vec<IpNet>,
     pub ports_in_use: BTreeSet<Port>,
-    /// False on a node of release 0.4.0.
+    /// Whether the node's proxy can share a port between Ingresses and a Gateway. That of release 0.4.0 cannot.
     pub shares_ports: bool,
 }
 

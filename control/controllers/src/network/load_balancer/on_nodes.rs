@@ -1,6 +1,8 @@
-//! Publishes Services on the addresses of the Ready nodes. A port stays with whatever had it first. Pure.
+//! Publishes Services on the addresses of the Ready nodes. A port stays with whatever had it first. This module is
+//! pure.
 //!
-//! One Gateway can share each port of the Ingresses. Nodes do not translate such a port: the proxy serves both there (ADR 81).
+//! Nodes normally *translate* a Service's port to its endpoints. But one Gateway can *share* each of the Ingresses'
+//! ports. Nodes do not translate such a port, and the proxy serves both the Gateway and the Ingresses on it (ADR 81).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,13 +18,13 @@ use super::request::{Outcome, Request};
 use crate::network::shared_ports;
 use crate::settings::LoadBalancer;
 
-/// In one Service's status.
+/// The maximum number of nodes in one Service's status.
 const MAX_NODES: usize = 32;
 /// A port that becomes shared stays translated for this long, while the proxies learn of it.
 const HANDOVER_SECONDS: i64 = 5;
 const ADVICE: &str = "Use another port, or give the servers a --load-balancer-pool";
 
-/// The outcomes, in the order of the `requests`, which have the oldest first.
+/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest first.
 pub(super) fn assign(
     config: &LoadBalancer,
     nodes: &[&NodeNetwork],
@@ -31,17 +33,22 @@ pub(super) fn assign(
 ) -> Vec<Outcome> {
     let usable = Vec::from_iter(nodes.iter().copied().filter(|node| node.is_usable));
     let claims = |request: &Request, port: Port| {
-        Vec::from_iter(request.families.iter().map(|it| (*it, port)))
+        Vec::from_iter(request.families.iter().map(|family| (*family, port)))
     };
     let mut taken = BTreeSet::<(Family, Port)>::new();
-    // The proxy does not tell IP families apart.
+    // Shared ports are not tracked by IP family, because the proxy does not distinguish families.
     let mut all_shared = BTreeSet::new();
+    // First, every Service keeps the ports that it already has.
     let mut granted = Vec::new();
     for request in requests {
         let mut held = &granted_ports(&request.service) & &request.ports;
-        // A port that was the Service's own node port may be another's by now.
+        // A port that was the Service's own node port may belong to another Service by now.
         held.retain(|port| reserved_for(config, request, *port).is_none());
-        held.retain(|port| claims(request, *port).iter().all(|it| !taken.contains(it)));
+        held.retain(|port| {
+            claims(request, *port)
+                .iter()
+                .all(|claim| !taken.contains(claim))
+        });
         let mut shared = &shared_ports::shared(&request.service) & &request.shareable;
         shared.retain(|port| all_shared.insert(*port));
         taken.extend(held.iter().flat_map(|port| claims(request, *port)));
@@ -49,12 +56,15 @@ pub(super) fn assign(
     }
     let has_ingress = has_ingress || !all_shared.is_empty();
     let can_share = has_ingress && usable.iter().all(|node| node.shares_ports);
+    // Then each Service gets its remaining ports, if all of them are free.
     let mut outcomes = Vec::new();
     for (request, (held, shared)) in requests.iter().zip(granted) {
         let mut offered = &request.shareable - &all_shared;
         offered.retain(|_| can_share);
         let user = |port: &Port| {
-            let is_taken = claims(request, *port).iter().any(|it| taken.contains(it));
+            let is_taken = claims(request, *port)
+                .iter()
+                .any(|claim| taken.contains(claim));
             let user = reserved_for(config, request, *port)
                 .or(all_shared
                     .contains(port)
@@ -95,7 +105,7 @@ pub(super) fn assign(
     outcomes
 }
 
-/// Ends the translation of ports that have become shared, or returns when to end it.
+/// Stops the translation of ports that have become shared, or returns the time at which to stop it.
 pub(super) fn hand_over(
     request: &Request,
     outcome: &mut Outcome,
@@ -115,22 +125,27 @@ pub(super) fn hand_over(
     None
 }
 
+/// Describes what a port is reserved for, if this Service may not have it.
 fn reserved_for(config: &LoadBalancer, request: &Request, port: Port) -> Option<&'static str> {
     let mut own = request
         .service
         .spec
         .iter()
-        .flat_map(|it| &it.ports)
+        .flat_map(|spec| &spec.ports)
         .flatten();
     if config.node_ports.contains(&port.number)
-        && !own.any(|it| it.node_port == Some(port.number.into()))
+        && !own.any(|own_port| own_port.node_port == Some(port.number.into()))
     {
         return Some("the range of node ports");
     }
-    let reserved = config.reserved_ports.iter().find(|it| it.0 == port);
-    reserved.map(|it| it.1)
+    let reserved = config
+        .reserved_ports
+        .iter()
+        .find(|reservation| reservation.0 == port);
+    reserved.map(|reservation| reservation.1)
 }
 
+/// Chooses the nodes whose addresses the Service gets.
 fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
     let is_wanted = |ip: &IpAddr| request.families.contains(&Family::of(*ip));
     let requested = request.requested.as_deref().unwrap_or_default();
@@ -168,7 +183,7 @@ fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         );
         Some(("PortInUse", why))
     });
-    // A Service without any endpoint keeps its addresses, for those who wait for one.
+    // A Service without any endpoint keeps its addresses, since some clients wait for one.
     let has_endpoint = |node: &&NodeNetwork| {
         (request.endpoint_nodes.as_ref()).is_none_or(|all| all.contains(&node.name))
     };
@@ -180,7 +195,7 @@ fn publish(request: &Request, nodes: &[&NodeNetwork]) -> Outcome {
         .flat_map(|node| node.public_addresses.iter().copied())
         .filter(is_wanted)
         .collect();
-    addresses.sort_by_key(|it| (!request.families[0].has(*it), *it));
+    addresses.sort_by_key(|address| (!request.families[0].has(*address), *address));
     addresses.dedup();
     Outcome {
         mode: Mode::Nodes,

@@ -1,4 +1,5 @@
-//! Gives each Service an address of its own from the pools. An address stays with the Service that has it. Pure.
+//! Gives each Service its own address from the pools. An address stays with the Service that has it. This module is
+//! pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -10,12 +11,13 @@ use super::nodes::NodeNetwork;
 use super::request::{Outcome, Request};
 use crate::settings::LoadBalancer;
 
-/// False for a Service that has no pool in any of its families, or that requests a node's address or the Ingresses'.
+/// Whether the Service gets its address from a pool. It does not if no pool has one of its IP families, or if it
+/// requests a node's address or that of the Ingresses.
 pub(super) fn serves(config: &LoadBalancer, nodes: &[&NodeNetwork], request: &Request) -> bool {
     let is_of_node = |address: &IpAddr| {
         let has_it = |node: &&NodeNetwork| node.public_addresses.contains(address);
         let is_held = Mode::of(&request.service) == Some(Mode::Pool)
-            && balancer::addresses(&request.service).any(|it| it == *address);
+            && balancer::addresses(&request.service).any(|held| held == *address);
         !is_held && nodes.iter().any(has_it)
     };
     (config.pools.iter()).any(|pool| request.families.contains(&pool.family()))
@@ -25,12 +27,12 @@ pub(super) fn serves(config: &LoadBalancer, nodes: &[&NodeNetwork], request: &Re
 
 struct Allocator<'a> {
     config: &'a LoadBalancer,
-    /// Of machines, and of Services of other controllers.
+    /// The addresses of nodes, servers and the API, and those of other controllers' Services.
     reserved: BTreeSet<IpAddr>,
     holders: BTreeMap<IpAddr, Vec<&'a Request>>,
 }
 
-/// The outcomes, in the order of the `requests`, which have the oldest first.
+/// Returns an outcome for each request, in the same order. `requests` are sorted with the oldest first.
 pub(super) fn assign(
     config: &LoadBalancer,
     nodes: &[&NodeNetwork],
@@ -51,25 +53,29 @@ pub(super) fn assign(
             let family = Family::of(address);
             Mode::of(&request.service) == Some(Mode::Pool)
                 && request.families.contains(&family)
-                && request.requested(family).is_none_or(|it| it == address)
+                && request
+                    .requested(family)
+                    .is_none_or(|requested| requested == address)
         });
         outcomes.push(Outcome {
             mode: Mode::Pool,
             ports: BTreeSet::new(),
             shared: BTreeSet::new(),
             addresses: held
-                .filter(|it| allocator.take(request, *it).is_ok())
+                .filter(|address| allocator.take(request, *address).is_ok())
                 .collect(),
             problem: (request.requested.clone().err()).map(|why| ("InvalidAddress", why)),
         });
     }
-    // Only now: a node must not take a Service's address away by reporting it as its own.
+    // These are reserved only after Services have kept their addresses, so that a node cannot take one away by
+    // reporting it as its own.
     allocator.reserved.extend(of_nodes.chain(foreign));
-    // An address that is being given up is free once no status has it.
+    // An address that a Service is giving up becomes free only once no status lists it.
     let listed = requests
         .iter()
-        .flat_map(|it| balancer::addresses(&it.service));
-    (allocator.reserved).extend(listed.filter(|it| !allocator.holders.contains_key(it)));
+        .flat_map(|request| balancer::addresses(&request.service));
+    (allocator.reserved).extend(listed.filter(|address| !allocator.holders.contains_key(address)));
+    // Requested addresses are allocated first, so that no other Service is given one of them by chance.
     for only_requested in [true, false] {
         for (request, outcome) in requests.iter().zip(&mut outcomes) {
             for &family in request
@@ -78,7 +84,7 @@ pub(super) fn assign(
                 .filter(|_| request.requested.is_ok())
             {
                 let requested = request.requested(family);
-                let has_one = outcome.addresses.iter().any(|it| family.has(*it));
+                let has_one = outcome.addresses.iter().any(|address| family.has(*address));
                 let result = match requested {
                     _ if has_one || requested.is_some() != only_requested => continue,
                     Some(address) => allocator.take(request, address).map(|()| Some(address)),
@@ -92,12 +98,12 @@ pub(super) fn assign(
         }
     }
     for (request, outcome) in requests.iter().zip(&mut outcomes) {
-        (outcome.addresses).sort_by_key(|it| !request.families[0].has(*it));
+        (outcome.addresses).sort_by_key(|address| !request.families[0].has(*address));
         let unannounced = || {
             outcome
                 .addresses
                 .iter()
-                .find_map(|it| unannounced(request, nodes, *it))
+                .find_map(|address| unannounced(request, nodes, *address))
         };
         outcome.problem = outcome.problem.take().or_else(unannounced);
     }
@@ -114,21 +120,30 @@ impl<'a> Allocator<'a> {
             return Err(("InvalidAddress", why));
         }
         let mut holders = self.holders.get(&address).into_iter().flatten();
-        if self.reserved.contains(&address) || !holders.all(|it| may_share(it, request, address)) {
+        if self.reserved.contains(&address)
+            || !holders.all(|holder| may_share(holder, request, address))
+        {
             return Err(("AddressInUse", format!("{address} is in use")));
         }
         self.holders.entry(address).or_default().push(request);
         Ok(())
     }
 
-    /// `None` if the family has no pool.
+    /// Allocates the first free address of an IP family. Returns `None` if the family has no pool.
     fn take_any(
         &mut self,
         request: &'a Request,
         family: Family,
     ) -> Result<Option<IpAddr>, Problem> {
-        let pools = || self.config.pools.iter().filter(|it| it.family() == family);
-        let is_free = |it: &IpAddr| !self.reserved.contains(it) && !self.holders.contains_key(it);
+        let pools = || {
+            self.config
+                .pools
+                .iter()
+                .filter(|pool| pool.family() == family)
+        };
+        let is_free = |address: &IpAddr| {
+            !self.reserved.contains(address) && !self.holders.contains_key(address)
+        };
         let Some(address) = pools().flat_map(|pool| pool.addresses()).find(is_free) else {
             let why = format!("the load balancer pool has no free {family} address");
             return pools()
@@ -140,11 +155,11 @@ impl<'a> Allocator<'a> {
     }
 }
 
-/// Services of one namespace share an address that both request, on different ports. With `Local` they need the same nodes, so
-/// both must have that policy and one selector, as in MetalLB.
+/// Whether two Services may share an address: they must be in one namespace, both request it, and use different ports.
+/// With `Local` they need the same nodes, so both must have that policy and the same selector, as in MetalLB.
 fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
-    let is_willing = |it: &Request| it.requested(Family::of(address)).is_some();
-    let selector = |it: &Request| it.service.spec.as_ref()?.selector.clone();
+    let is_willing = |request: &Request| request.requested(Family::of(address)).is_some();
+    let selector = |request: &Request| request.service.spec.as_ref()?.selector.clone();
     let have_same_nodes = match (&a.endpoint_nodes, &b.endpoint_nodes) {
         (None, None) => true,
         (Some(_), Some(_)) => selector(a).is_some() && selector(a) == selector(b),
@@ -157,12 +172,13 @@ fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
         && a.ports.is_disjoint(&b.ports)
 }
 
-/// With `Local`, only a node that has an endpoint announces the address, and only on the address's own segment.
+/// Reports an address that no node announces. With `Local`, only a node that has an endpoint announces it, and only on
+/// the address's own network segment.
 fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Option<Problem> {
     let with_endpoints = request
         .endpoint_nodes
         .as_ref()
-        .filter(|it| !it.is_empty())?;
+        .filter(|names| !names.is_empty())?;
     let on_segment = || {
         nodes.iter().filter(|node| {
             node.segments
@@ -175,5 +191,5 @@ fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Op
     let why = format!(
         "externalTrafficPolicy is Local, and no node on the network segment of {address} has an endpoint"
     );
-    (!names.any(|it| with_endpoints.contains(it))).then_some(("NotAnnounced", why))
+    (!names.any(|name| with_endpoints.contains(name))).then_some(("NotAnnounced", why))
 }

@@ -1,4 +1,4 @@
-//! What a LoadBalancer Service asks for, and what it gets.
+//! The input and the result of the load balancer's decision for one Service.
 
 use crate::cluster::Cluster;
 use std::collections::BTreeSet;
@@ -15,7 +15,8 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use crate::engine::action::name_of;
 use crate::network::{ingress_address, service_slices, shared_ports};
 
-/// Each holds one address, or one for each family. Charts are written for the other load balancers' too.
+/// The annotations that request one address, or one for each IP family. Those of other load balancers work too, since
+/// charts use them.
 const ANNOTATIONS: [&str; 4] = [
     "caravel.io/load-balancer-ips",
     "metallb.io/loadBalancerIPs",
@@ -27,24 +28,24 @@ pub(super) struct Request {
     pub service: Arc<Service>,
     pub families: Vec<Family>,
     pub ports: BTreeSet<Port>,
-    /// The addresses that it names, or why they cannot be read.
+    /// The addresses that the Service requests, or the reason why they are invalid.
     pub requested: Result<Vec<IpAddr>, String>,
     /// With the traffic policy `Local`, the nodes that have a serving endpoint.
     pub endpoint_nodes: Option<BTreeSet<String>>,
     /// The ports that a Gateway can share with the Ingresses.
     pub shareable: BTreeSet<Port>,
-    /// Whether it has only those, and requests the address that the Ingresses have from a pool.
+    /// Whether the Service has only shareable ports, and requests the pool address that the Ingresses have.
     pub is_at_ingress_address: bool,
 }
 
-/// A Service may have both addresses and a problem.
+/// The addresses and ports that a Service gets. It may have both addresses and a problem.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub mode: Mode,
     pub addresses: Vec<IpAddr>,
-    /// Its ports on the nodes' addresses. It keeps them while no node can serve it.
+    /// The Service's ports on the nodes' addresses. It keeps them even while no node can serve it.
     pub ports: BTreeSet<Port>,
-    /// Those at which the proxy serves it beside the Ingresses. It keeps them likewise.
+    /// The ports on which the proxy serves it together with the Ingresses. It keeps these too.
     pub shared: BTreeSet<Port>,
     /// The reason and message of a warning.
     pub problem: Option<(&'static str, String)>,
@@ -95,10 +96,10 @@ impl Request {
 
 fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, String> {
     let annotated = (ANNOTATIONS.iter()).find_map(|key| annotation(&service.metadata, key));
-    let field = (service.spec.as_ref()).and_then(|it| it.load_balancer_ip.as_deref());
+    let field = (service.spec.as_ref()).and_then(|spec| spec.load_balancer_ip.as_deref());
     let written = annotated.or(field).unwrap_or_default().split(',');
     let mut addresses = Vec::new();
-    for text in written.map(str::trim).filter(|it| !it.is_empty()) {
+    for text in written.map(str::trim).filter(|text| !text.is_empty()) {
         let address: IpAddr = (text.parse())
             .map_err(|_| format!("the requested address \"{text:.64}\" is not an IP address"))?;
         let family = Family::of(address);
@@ -107,7 +108,7 @@ fn requested(service: &Service, families: &[Family]) -> Result<Vec<IpAddr>, Stri
                 "{address} is requested, but the Service's ipFamilies lack {family}"
             ));
         }
-        if addresses.iter().any(|it| family.has(*it)) {
+        if addresses.iter().any(|earlier| family.has(*earlier)) {
             return Err(format!("more than one {family} address is requested"));
         }
         addresses.push(address);

@@ -1,5 +1,5 @@
-//! Writes an outcome to a Service. The condition's message begins with the addresses that were written, which shows whether another
-//! controller has replaced them since. Pure.
+//! Builds the writes that publish an outcome in a Service's status. The condition's message begins with the addresses
+//! that were written, which shows whether another controller has replaced them since.
 
 use caravel_api::storage::annotation;
 use caravel_api::time;
@@ -16,26 +16,28 @@ use crate::network::shared_ports::{self, SHARED};
 
 pub(super) const IDENTITY: &str = "service-controller";
 const FINALIZER: &str = "service.kubernetes.io/load-balancer-cleanup";
-/// Says whose the finalizer is where the status is lost, as after a restore.
+/// Marks the finalizer as this controller's even if the status is lost, as after a restore.
 const MANAGED: &str = "caravel.io/load-balancer-managed";
-/// Between two writes of addresses that something else keeps clearing.
+/// The minimum interval between two writes of addresses that another controller keeps clearing.
 const CONTEST_SECONDS: i64 = 10;
-/// The same while MetalLB is installed and nodes have nothing new to learn.
+/// The same interval while MetalLB is installed and the outcome is unchanged, so that nodes have nothing new to learn.
 const METALLB_CONTEST_SECONDS: i64 = 300;
 
 fn describe(ingress: &[LoadBalancerIngress]) -> String {
     let each = ingress
         .iter()
-        .filter_map(|it| it.ip.clone().or(it.hostname.clone()));
+        .filter_map(|point| point.ip.clone().or(point.hostname.clone()));
     match ingress {
         [] => "No address.".to_owned(),
         _ => format!("{ADDRESSES}{}.", Vec::from_iter(each).join(", ")),
     }
 }
 
+/// Whether the status still has the addresses that this controller last wrote.
 fn is_as_written(service: &Service) -> bool {
     let described = describe(balancer::ingress(service));
-    let rest = balancer::condition(service).and_then(|it| it.message.strip_prefix(&described));
+    let rest = balancer::condition(service)
+        .and_then(|condition| condition.message.strip_prefix(&described));
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(' '))
 }
 
@@ -43,7 +45,7 @@ pub(super) fn is_managed(service: &Service) -> bool {
     balancer::condition(service).is_some() || annotation(&service.metadata, MANAGED).is_some()
 }
 
-/// Explains a Service that is new, or was ours, and has no address from MetalLB yet.
+/// An Event that explains why a new or formerly managed Service is waiting for an address from MetalLB.
 pub(super) fn left_to_metallb(service: &Service, now: Timestamp) -> Option<Action> {
     let created = service.metadata.creation_timestamp.as_ref()?.0;
     let message = format!(
@@ -59,13 +61,15 @@ pub(super) fn is_foreign(service: &Service) -> bool {
     !balancer::ingress(service).is_empty() && (!is_as_written(service) || is_of_metallb(service))
 }
 
-/// A tenant can write the annotation too, so it never hands over the addresses of nodes, whose ports this controller grants.
+/// Whether MetalLB has assigned the Service's addresses. A tenant can write its annotation too, so that is ignored for
+/// a Service on the nodes' addresses, whose ports this controller grants.
 pub(super) fn is_of_metallb(service: &Service) -> bool {
     let is_on_nodes = Mode::of(service) == Some(Mode::Nodes) && is_as_written(service);
     metallb::has_assigned(service) && !is_on_nodes
 }
 
-/// Until when a Service whose addresses were cleared is not written again. Nodes serve them meanwhile.
+/// The time before which a Service whose addresses were cleared is not written again. Nodes keep serving the addresses
+/// meanwhile.
 pub(super) fn contested_until(
     service: &Service,
     outcome: &Outcome,
@@ -91,21 +95,22 @@ fn stripped(service: &Service, ingress: Option<Vec<LoadBalancerIngress>>) -> Ser
     status
         .conditions
         .iter_mut()
-        .for_each(|all| all.retain(|it| it.type_ != CONDITION));
+        .for_each(|all| all.retain(|condition| condition.type_ != CONDITION));
     if let Some(ingress) = ingress {
         let balancer = status.load_balancer.get_or_insert_default();
-        balancer.ingress = Some(ingress).filter(|it| !it.is_empty());
+        balancer.ingress = Some(ingress).filter(|ingress| !ingress.is_empty());
     }
     new.metadata
         .annotations
         .iter_mut()
         .for_each(|all| drop(all.remove(MANAGED)));
     let finalizers = new.metadata.finalizers.iter_mut();
-    finalizers.for_each(|all| all.retain(|it| it != FINALIZER));
+    finalizers.for_each(|all| all.retain(|finalizer| finalizer != FINALIZER));
     new
 }
 
-/// Gives up a Service that this controller has managed.
+/// Stops managing a Service: removes the condition and the finalizer, and the addresses unless another controller has
+/// taken them over.
 pub(super) fn release(service: &Service, has_metallb: bool) -> Vec<Action> {
     if !is_managed(service) {
         return Vec::new();
@@ -139,21 +144,25 @@ pub(super) fn publish(service: &Service, outcome: &Outcome, now: Timestamp) -> V
         message = format!("{message}{WARNING}{why}");
     }
     let old = balancer::condition(service);
-    let is_same = old.is_some_and(|it| it.reason == reason && it.message == message);
+    let is_same =
+        old.is_some_and(|condition| condition.reason == reason && condition.message == message);
     let has_finalizer = service
         .metadata
         .finalizers
         .iter()
         .flatten()
-        .any(|it| it == FINALIZER);
+        .any(|finalizer| finalizer == FINALIZER);
     if is_same && has_finalizer && is_as_written(service) {
         return Vec::new();
     }
     let reported = old.and_then(|condition| condition.message.split_once(WARNING));
     let is_known = |why: &str| reported.is_some_and(|(_, warning)| warning == why);
     let about = reference(service);
-    let warning = (outcome.problem.as_ref().filter(|it| !is_known(&it.1)))
-        .map(|(reason, why)| EventRecord::warning(about.clone(), IDENTITY, reason, why));
+    let warning = (outcome
+        .problem
+        .as_ref()
+        .filter(|problem| !is_known(&problem.1)))
+    .map(|(reason, why)| EventRecord::warning(about.clone(), IDENTITY, reason, why));
     let ensured = (!ingress.is_empty() && Mode::of(service) != Some(outcome.mode)).then(|| {
         EventRecord::normal(
             about,

@@ -1,4 +1,4 @@
-//! Services and nodes in; each Service's addresses and warning out.
+//! Tests the addresses and warnings that Services get, for given Services and nodes.
 
 use caravel_net::Port;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ fn service(name: &str, port: u16, more: Value) -> Value {
     service
 }
 
-/// With the address `has`, where this controller wrote `wrote`.
+/// Gives the Service the address `has`, with a condition that says that this controller wrote `wrote`.
 fn holding(mut service: Value, reason: &str, wrote: &str, has: &str) -> Value {
     let ports = if reason == "NodeAddresses" {
         " Ports: TCP/80."
@@ -70,7 +70,7 @@ async fn outcome(pool: Option<&str>, objects: &[Value]) -> String {
                 let ips = ingress
                     .into_iter()
                     .flatten()
-                    .map(|it| it["ip"].as_str().unwrap());
+                    .map(|point| point["ip"].as_str().unwrap());
                 words.extend(ips.map(|ip| ip.replace("192.0.2.", "")));
                 let pool = &object["metadata"]["annotations"][super::metallb::ALLOCATED[0]];
                 words.extend(pool.as_str().map(str::to_owned));

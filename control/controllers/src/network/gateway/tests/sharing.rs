@@ -1,4 +1,4 @@
-//! Histories of Ingresses and the route `shop/web` that want one host on a shared port.
+//! Tests sequences in which Ingresses and the route `shop/web` compete for one host on a shared port.
 
 use caravel_ingress_rules::shared_ports::Owner;
 
@@ -13,7 +13,7 @@ const HOST: &str = "www.shop.test";
 enum Step {
     /// The load balancer gives port 80 to the Gateway, as `Shared` or among its own `Ports`.
     Port(&'static str),
-    /// Its namespace and host.
+    /// Creates an Ingress with this namespace and host.
     Ingress(&'static str, &'static str),
     Delete(&'static str),
     Route(&'static str),
@@ -63,7 +63,7 @@ async fn play(steps: &[Step]) -> World {
     world
 }
 
-/// The kind that serves [`HOST`], and which of the route and the Ingress `other/web` is told of a conflict.
+/// The kind that serves [`HOST`], and whether the conflict is reported on the route or on the Ingress `other/web`.
 fn outcome(world: &World) -> String {
     let snapshot = world.store.snapshot();
     let (records, routes) = (snapshot.view::<Records>(), snapshot.view::<Routes>());
