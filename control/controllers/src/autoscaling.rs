@@ -1,8 +1,8 @@
-//! The HorizontalPodAutoscaler: as many pods as their metrics ask for.
+//! The HorizontalPodAutoscaler controller. Follows `pkg/controller/podautoscaler`.
 //!
-//! One look at one autoscaler is *observe* (its target's scale, pods, metrics: [`observe`]), [`decide`] (pure) and *do*
-//! (the scale, the status, events: [`tasks`]). Metrics and scales are read through the API, so that it does not matter who
-//! serves them. Upstream: `pkg/controller/podautoscaler`.
+//! An *evaluation* of one autoscaler has three steps. `observe` reads its target's scale, pods and metrics. [`decide`]
+//! is pure, and computes the new size, status and Events. [`runner`] writes them. Metrics and scales are read through
+//! the API, so it does not matter which server provides them.
 
 pub mod api;
 mod busy;
@@ -32,21 +32,23 @@ pub use timeline::Timelines;
 
 use std::time::Duration;
 
-/// The service account that it acts as, and the source of its events.
+/// The service account that the controller acts as, and the source of its Events.
 pub const IDENTITY: &str = "horizontal-pod-autoscaler";
 
-/// What upstream's controller manager takes as flags, `--horizontal-pod-autoscaler-*`.
+/// The settings that are the flags `--horizontal-pod-autoscaler-*` of upstream's controller manager.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Tuning {
-    /// Between two looks at an autoscaler (`sync-period`).
+    /// The interval between two evaluations of an autoscaler (`sync-period`).
     pub period: Duration,
-    /// How far a metric may be from its target, as a part of it, before anything is done (`tolerance`).
+    /// The fraction by which a metric may differ from its target without causing a rescale (`tolerance`).
     pub tolerance: f64,
-    /// Nothing is scaled in below what was asked for within this time (`downscale-stabilization`).
+    /// A target is not scaled in below the highest recommendation within this time (`downscale-stabilization`).
     pub downscale_window: Duration,
-    /// A pod that becomes unready this soon after its start was never ready (`initial-readiness-delay`).
+    /// A pod that became unready this soon after its start counts as never having been ready
+    /// (`initial-readiness-delay`).
     pub readiness_delay: Duration,
-    /// A pod's processor time counts only while it is ready, this long after its start (`cpu-initialization-period`).
+    /// For this long after a pod's start, its CPU usage counts only if it was measured while the pod was ready
+    /// (`cpu-initialization-period`).
     pub cpu_initialization: Duration,
 }
 

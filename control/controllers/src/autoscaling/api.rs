@@ -1,8 +1,8 @@
-//! The API as an autoscaler reads it: scales, and the three groups that serve metrics. Whoever serves these (this program, an
-//! adapter behind an APIService) is asked in the same way.
+//! The autoscaler's API client, for the `scale` subresource and the resource, custom and external metrics APIs. The
+//! requests are the same whether Caravel or an adapter behind an APIService serves them.
 //!
-//! Follows `pkg/controller/podautoscaler/metrics/client.go` and `k8s.io/metrics/pkg/client`. What does not read as it should,
-//! like a quantity that is NaN, fails the whole metric.
+//! Follows `pkg/controller/podautoscaler/metrics/client.go` and `k8s.io/metrics/pkg/client`. A malformed value, such as
+//! a quantity that is NaN, fails the whole metric.
 
 use std::time::Duration;
 
@@ -20,22 +20,22 @@ use super::decide::Scale;
 use super::measure::{Reading, shown};
 use super::pods::{Sample, Samples};
 
-/// The cluster's API, asked by a caller in this process.
+/// In-process access to the cluster's API.
 #[async_trait]
 pub trait Api: Send + Sync + 'static {
-    /// The JSON at a path with its query.
+    /// Returns the JSON at a path, which may have a query.
     async fn get(&self, path: &str) -> Result<Value, ApiError>;
-    /// Replaces what is there, for as long as the leader's reign lasts.
+    /// Replaces the object at a path. The write is fenced by the leader's epoch.
     async fn put(&self, epoch: Epoch, path: &str, object: &Value) -> Result<(), ApiError>;
 }
 
 const RESOURCE: &str = "/apis/metrics.k8s.io/v1beta1";
 const CUSTOM: &str = "custom.metrics.k8s.io";
 const EXTERNAL: &str = "/apis/external.metrics.k8s.io/v1beta1";
-/// Of pods' own metrics that do not say over which time they were measured.
+/// The window that is assumed for a custom pod metric that does not state one.
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// Where the scale of an autoscaler's target lies: `/apis/apps/v1/namespaces/n/deployments/d/scale`.
+/// The path of the target's scale, such as `/apis/apps/v1/namespaces/n/deployments/d/scale`.
 pub async fn scale_path(
     api: &dyn Api,
     namespace: &str,
@@ -50,7 +50,7 @@ pub async fn scale_path(
     ))
 }
 
-/// The root of the group version that serves a kind, whichever version was named, and the kind's plural.
+/// Finds the path of a group version that serves a kind, which need not be `version`, and the kind's plural.
 async fn served(
     api: &dyn Api,
     group: &str,
@@ -97,7 +97,6 @@ fn root(group: &str, version: &str) -> String {
     }
 }
 
-/// Reads a scale.
 pub async fn scale(api: &dyn Api, path: &str) -> Result<Scale, ApiError> {
     let scale = api.get(path).await?;
     let number = |pointer: &str| {
@@ -209,7 +208,7 @@ async fn resource(
     found.map_err(|error| format!("unable to get metrics for resource {resource}: {error}"))
 }
 
-/// What each pod, or one container of each, uses. A pod of which a part is not known is not known.
+/// The usage of each pod, or of one container of each. A pod is omitted if any container in question has no value.
 fn usage(items: &[Value], resource: &str, container: Option<&str>) -> Result<Reading, String> {
     let mut samples = Samples::new();
     for item in items {
@@ -269,7 +268,7 @@ async fn object(
     let (group, version) = kinds::split_api_version(of.api_version.as_deref().unwrap_or_default());
     let (labels, metric) = (labels(selector)?, encoded(metric));
     let path = if (group, of.kind.as_str()) == ("", "Namespace") {
-        // An autoscaler never sees out of its namespace.
+        // An autoscaler may read only the metrics of its own namespace, whichever one it names.
         format!("/namespaces/{namespace}/metrics/{metric}?metricLabelSelector={labels}")
     } else {
         let (_, plural) = served(api, group, version, &of.kind).await?;
@@ -292,11 +291,11 @@ async fn object(
     }
 }
 
-/// Of the custom metrics' preferred version.
+/// Lists metrics from the preferred version of the custom metrics API.
 async fn custom(api: &dyn Api, path: &str) -> Result<Vec<Value>, String> {
     let group = api.get(&format!("/apis/{CUSTOM}")).await;
     let group = group.map_err(|_| {
-        unread(
+        fetch_error(
             "custom",
             format!("no custom metrics API ({CUSTOM}) registered"),
         )
@@ -308,11 +307,12 @@ async fn custom(api: &dyn Api, path: &str) -> Result<Vec<Value>, String> {
     items(api, &path, "custom", CUSTOM).await
 }
 
-fn unread(which: &str, why: impl std::fmt::Display) -> String {
+fn fetch_error(which: &str, why: impl std::fmt::Display) -> String {
     format!("unable to fetch metrics from {which} metrics API: {why}")
 }
 
-/// The items of a list of metrics, of which there must be some. `resource` is what a client in Go would name.
+/// The items of a metrics list, which must not be empty. `resource` is the name that client-go would put in an error
+/// message.
 async fn items(
     api: &dyn Api,
     path: &str,
@@ -321,7 +321,7 @@ async fn items(
 ) -> Result<Vec<Value>, String> {
     let mut list = api.get(path).await.map_err(|error| {
         let served = !error.is_no_such_resource();
-        unread(
+        fetch_error(
             which,
             if served {
                 error.to_string()
@@ -336,7 +336,7 @@ async fn items(
     }
 }
 
-/// The sum of values; as much as there can be where it is more.
+/// The saturating sum of the items' values.
 fn total(items: &[Value]) -> Result<Reading, String> {
     let mut sum = 0i64;
     for item in items {
@@ -371,7 +371,7 @@ fn labels(selector: Option<&LabelSelector>) -> Result<String, String> {
     Ok(encoded(&selector.to_string()))
 }
 
-/// As a part of a path or a query.
+/// Percent-encodes text for a path segment or a query value.
 fn encoded(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {

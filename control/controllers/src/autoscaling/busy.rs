@@ -1,6 +1,6 @@
-//! The pods that scaling in should spare: those with open requests, and then those with load (ADR 62).
+//! Tracks the pods that a scale-down deletes last: those with open requests, and before them those with load (ADR 62).
 //!
-//! This is a hint in the leader's memory. Nothing is stored, and without it pods are ranked as upstream ranks them.
+//! This is only a hint in the leader's memory. Nothing is stored, and without it pods are ranked as in upstream.
 
 use crate::query::outline::Outline;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,10 +13,11 @@ use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Nodes repeat their reports meanwhile, and a workload's controllers follow its new scale.
+/// How long a hint is valid. Within this time, nodes repeat their reports and a workload's controllers act on its new
+/// scale.
 const LIFETIME: Duration = LOAD_PERIOD.saturating_mul(3);
 
-/// In the order of deletion.
+/// How busy a pod is. The variants are in the order of deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Activity {
     Idle,
@@ -26,9 +27,9 @@ pub enum Activity {
 
 #[derive(Debug, Default)]
 pub struct BusyPods {
-    /// The last report of each node's proxy.
+    /// By node, the time of its proxy's last report and the pod addresses with open requests.
     serving: Mutex<BTreeMap<String, (Instant, BTreeSet<IpAddr>)>>,
-    /// By UID.
+    /// By pod UID, when the pod was last measured to have load.
     loaded: Mutex<BTreeMap<String, Instant>>,
 }
 
@@ -43,7 +44,7 @@ impl BusyPods {
         }
     }
 
-    /// Replaces what is known of the load of `pods`. `names` are those that have some.
+    /// Records which of `pods` have load: those in `names`.
     pub(super) fn measured(&self, pods: &[Outline<Pod>], names: &BTreeSet<String>) {
         let now = Instant::now();
         let mut loaded = self.loaded.lock();

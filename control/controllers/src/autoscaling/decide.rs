@@ -1,7 +1,8 @@
-//! What to do about one autoscaler, given all that was seen of it: a new size or none, its status, and what to tell.
+//! Decides on one autoscaler from what was observed: its target's new size if any, its status, and its Events. This
+//! module is pure.
 //!
-//! The largest size that any metric asks for counts. While a metric is not known, nothing is scaled in. Follows
-//! `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
+//! The largest size that any metric proposes wins. While any metric is unavailable, the target is not scaled in.
+//! Follows `reconcileAutoscaler` of `pkg/controller/podautoscaler/horizontal.go`.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,8 +29,9 @@ use crate::workload::pods::is_active;
 /// The scale of an autoscaler's target.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Scale {
-    /// Replicas that it asks for, and that are there.
+    /// The target's `spec.replicas`.
     pub asked: i32,
+    /// The target's `status.replicas`.
     pub there: i32,
     pub selector: String,
     /// Whether the target has the annotation that an autoscaler writes with zero replicas.
@@ -41,17 +43,19 @@ pub struct Scale {
 pub struct Observed {
     pub hpa: Arc<HorizontalPodAutoscaler>,
     pub scale: Result<Scale, String>,
-    /// The target's pods, and what was read of each metric; of no account where no metric is needed.
+    /// The target's pods.
     pub pods: Result<Vec<Outline<Pod>>, Unselected>,
+    /// The reading of each metric in the spec. It is empty if the decision needs no metrics.
     pub readings: Vec<Result<Reading, String>>,
-    /// The Services whose requests wake it, and whether one of them has requests.
+    /// The Services whose requests wake the target from zero replicas.
     pub services: Vec<String>,
+    /// Whether one of those Services has requests.
     pub is_in_use: bool,
-    /// The active pods on unreachable nodes, if it may scale to zero.
+    /// The number of active pods on unreachable nodes. It is counted only if the target may scale to zero.
     pub stranded: i32,
 }
 
-/// Something to tell as an event.
+/// An Event to emit for the autoscaler.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Note {
     pub warning: bool,
@@ -67,7 +71,7 @@ fn warning(reason: &'static str, message: impl Into<String>) -> Note {
     }
 }
 
-/// A size to be told to the target.
+/// A change of the target's size, and the reason for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Rescale {
     pub from: i32,
@@ -75,7 +79,8 @@ pub struct Rescale {
     pub why: String,
 }
 
-/// What is to be done. Where there is a new size, [`Decision::told`] says the rest.
+/// The result of an evaluation. If it has a rescale, [`Decision::record_rescale`] completes it once that has been
+/// attempted.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Decision {
     pub rescale: Option<Rescale>,
@@ -83,18 +88,19 @@ pub struct Decision {
     pub sleep: Sleep,
     /// The names of the pods that have load by any metric.
     pub loaded: BTreeSet<String>,
-    /// The target is at zero, but has a pod that its controller may yet delete. That one must get no request.
+    /// Whether the target is at zero, but has a pod that its controller may yet delete. That pod must get no request.
     has_doomed_pod: bool,
     draft: Draft,
     metrics: Vec<MetricStatus>,
 }
 
-/// What can be said of a target's size before anything is measured.
+/// The result of the checks that come before any metric is read.
 #[derive(Clone, Debug, PartialEq)]
 pub enum First {
     Measure,
-    /// Nobody scales what somebody has scaled to zero.
+    /// A user scaled the target to zero, which disables autoscaling.
     Disabled,
+    /// The size follows without metrics, for this reason.
     Bound(i32, &'static str),
 }
 
@@ -109,7 +115,7 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
         asked if asked < min => {
             First::Bound(min, "Current number of replicas below Spec.MinReplicas")
         }
-        // Like a bound, this needs no metrics and is subject to no policy.
+        // Like a bound, a wake-up needs no metrics and is subject to no scaling policy.
         asked if seen.is_in_use && (asked == 0 || Sleep::of(hpa).is_asleep) => {
             First::Bound(asked.max(1), "A request is waiting for a pod")
         }
@@ -120,7 +126,8 @@ pub fn first(seen: &Observed, scale: &Scale) -> First {
     }
 }
 
-/// The decision. `at` is for what is remembered, `now` for what is written and for the age of pods.
+/// Makes the decision. `at` is the monotonic time for `memory`, and `now` is the wall-clock time for the status and the
+/// age of pods.
 pub fn decide(
     seen: &Observed,
     memory: &mut Memory,
@@ -165,7 +172,8 @@ pub fn decide(
     decision.sleep = sleep(scale.asked == 0);
     let mut pods = seen.pods.iter().flatten();
     decision.has_doomed_pod = scale.asked == 0 && pods.any(|pod| is_active(pod));
-    // Two autoscalers with other bounds would pull at one target for ever.
+    // Bounds are not applied to an ambiguous target: two autoscalers with different bounds would fight over it for
+    // ever.
     let first = match &seen.pods {
         Err(why) if why.reason == AMBIGUOUS => First::Measure,
         _ => first(seen, scale),
@@ -187,7 +195,7 @@ pub fn decide(
         }
         First::Measure => match decision.measure(seen, scale, tuning, now) {
             Ok((wanted, metric)) => {
-                // Any demand needs a pod that can run.
+                // Any demand needs at least one pod beyond those on unreachable nodes.
                 let wanted = if wanted > 0 || seen.is_in_use {
                     wanted.max(seen.stranded + 1)
                 } else {
@@ -206,7 +214,7 @@ pub fn decide(
         },
     };
     if to == 0 && scale.asked > 0 && !seen.services.is_empty() {
-        // The time counts only once the annotation is stored.
+        // The drain starts only once the annotation that makes the proxies hold requests is stored.
         let since = draining.filter(|_| was_asleep).unwrap_or(at);
         decision.sleep = sleep(true);
         if at < since + DRAIN {
@@ -227,13 +235,13 @@ pub fn decide(
 }
 
 impl Decision {
-    /// The status without a new size, or before it is known what became of one.
+    /// The status to write. With a rescale, it is incomplete until the result has been recorded.
     pub fn status(&self) -> &HorizontalPodAutoscalerStatus {
         &self.draft.status
     }
 
-    /// What came of telling the target its new size.
-    pub fn told(&mut self, result: Result<(), String>) {
+    /// Records the result of the rescale in the status and the Events.
+    pub fn record_rescale(&mut self, result: Result<(), String>) {
         let Some(Rescale { from, to, why }) = self.rescale.clone() else {
             return;
         };
@@ -266,7 +274,7 @@ impl Decision {
         }
     }
 
-    /// The largest size that a metric asks for, and which metric it is.
+    /// The largest size that any metric proposes, and that metric's name.
     fn measure(
         &mut self,
         seen: &Observed,
@@ -280,7 +288,7 @@ impl Decision {
             self.notes.push(warning(why.event, &why.message));
             why.message.clone()
         })?;
-        let counting = ReplicaCalculator {
+        let calculator = ReplicaCalculator {
             pods,
             asked: scale.asked,
             there: scale.there,
@@ -293,7 +301,11 @@ impl Decision {
         let (mut largest, mut failed) = (None::<(i32, String)>, Vec::new());
         let mut needs_pod = seen.hpa.spec.min_replicas != Some(0);
         for (index, spec) in specs.iter().enumerate() {
-            match measure(spec, seen.readings.get(index).unwrap_or(&unread), &counting) {
+            match measure(
+                spec,
+                seen.readings.get(index).unwrap_or(&unread),
+                &calculator,
+            ) {
                 Ok(found) => {
                     self.metrics.push(found.status);
                     self.loaded.extend(found.loaded);
@@ -313,7 +325,7 @@ impl Decision {
                 }
             }
         }
-        // Without all metrics it cannot be known that fewer pods do.
+        // A scale-down requires all metrics, since a missing one might need more pods.
         let largest = largest.filter(|(replicas, _)| failed.is_empty() || *replicas >= scale.asked);
         match (largest, failed.first()) {
             (Some((replicas, name)), _) => {
@@ -372,7 +384,8 @@ impl Decision {
     }
 }
 
-/// Whether a metric asks for one pod although nothing is to be done. CPU is the only sign that a pod without requests is busy.
+/// Whether this metric proposes one pod even when that pod is idle, and so must not prevent scaling to zero. That holds
+/// for memory. It holds for CPU only if requests can wake the target, because CPU is otherwise the only sign of work.
 fn measures_idle_pods(spec: &MetricSpec, seen: &Observed) -> bool {
     let of_pod = spec.resource.as_ref().map(|resource| &resource.name);
     let of_container = spec

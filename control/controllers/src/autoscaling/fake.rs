@@ -1,4 +1,5 @@
-//! An API over a memory store for tests: scales are those of the stored objects, metrics are what a test says.
+//! An [`Api`] for tests over an in-memory store. Scales come from the stored objects, and metrics from responses that
+//! the test sets.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,9 +16,9 @@ use crate::fake::FakeExecutor;
 pub struct FakeApi {
     store: Store,
     executor: Arc<FakeExecutor>,
-    /// What is answered where a path begins so; the longest beginning counts.
+    /// The responses by path prefix. The longest matching prefix wins.
     pub answers: Mutex<BTreeMap<String, Value>>,
-    /// Sizes that targets were told.
+    /// The replica counts that were written to targets, in order.
     pub told: Mutex<Vec<i64>>,
 }
 
@@ -39,7 +40,7 @@ impl FakeApi {
         &self.executor
     }
 
-    /// The object whose scale lies at a path.
+    /// The object that a scale path refers to.
     fn object(&self, path: &str) -> Result<Value, ApiError> {
         let parts: Vec<&str> = path.split('/').collect();
         let [

@@ -11,39 +11,42 @@ pub(super) struct Plotted {
     pub name: String,
     /// `percent`, `cores`, `bytes`, or empty.
     pub unit: &'static str,
-    /// None if the metric could not be read.
+    /// `None` if the metric could not be read.
     pub value: Option<f32>,
     pub target: f32,
 }
 
 pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option<Plotted> {
-    let (name, resource, target) = if let Some(it) = &spec.resource {
-        (it.name.clone(), &*it.name, &it.target)
-    } else if let Some(it) = &spec.container_resource {
+    let (name, resource, target) = if let Some(source) = &spec.resource {
+        (source.name.clone(), &*source.name, &source.target)
+    } else if let Some(source) = &spec.container_resource {
         (
-            format!("{} of container {}", it.name, it.container),
-            &*it.name,
-            &it.target,
+            format!("{} of container {}", source.name, source.container),
+            &*source.name,
+            &source.target,
         )
-    } else if let Some(it) = &spec.pods {
-        (it.metric.name.clone(), "", &it.target)
-    } else if let Some(it) = &spec.object {
-        let (metric, of) = (&it.metric.name, &it.described_object);
+    } else if let Some(source) = &spec.pods {
+        (source.metric.name.clone(), "", &source.target)
+    } else if let Some(source) = &spec.object {
+        let (metric, of) = (&source.metric.name, &source.described_object);
         (
             format!("{metric} of {}/{}", of.kind, of.name),
             "",
-            &it.target,
+            &source.target,
         )
     } else {
-        let it = spec.external.as_ref()?;
-        (it.metric.name.clone(), "", &it.target)
+        let source = spec.external.as_ref()?;
+        (source.metric.name.clone(), "", &source.target)
     };
-    let current = status.and_then(|it| {
-        (it.resource.as_ref().map(|it| &it.current))
-            .or(it.container_resource.as_ref().map(|it| &it.current))
-            .or(it.pods.as_ref().map(|it| &it.current))
-            .or(it.object.as_ref().map(|it| &it.current))
-            .or(it.external.as_ref().map(|it| &it.current))
+    let current = status.and_then(|status| {
+        (status.resource.as_ref().map(|status| &status.current))
+            .or(status
+                .container_resource
+                .as_ref()
+                .map(|status| &status.current))
+            .or(status.pods.as_ref().map(|status| &status.current))
+            .or(status.object.as_ref().map(|status| &status.current))
+            .or(status.external.as_ref().map(|status| &status.current))
     });
     let unit = match resource {
         "cpu" => "cores",
@@ -53,17 +56,17 @@ pub(super) fn metric(spec: &MetricSpec, status: Option<&MetricStatus>) -> Option
     let (unit, value, target) = match (&target.average_value, target.average_utilization) {
         (Some(average), _) => (
             unit,
-            current.and_then(|it| number(it.average_value.as_ref()?)),
+            current.and_then(|current| number(current.average_value.as_ref()?)),
             number(average)?,
         ),
         (None, Some(percent)) => (
             "percent",
-            current.and_then(|it| Some(it.average_utilization? as f32)),
+            current.and_then(|current| Some(current.average_utilization? as f32)),
             percent as f32,
         ),
         (None, None) => (
             unit,
-            current.and_then(|it| number(it.value.as_ref()?)),
+            current.and_then(|current| number(current.value.as_ref()?)),
             number(target.value.as_ref()?)?,
         ),
     };
@@ -80,11 +83,11 @@ fn number(text: &Text) -> Option<f32> {
     Some((Quantity::parse(&text.0).ok()?.nanos() as f64 / 1e9) as f32)
 }
 
-/// Why the target was rescaled (`why` is given), or why it was not.
+/// A sentence that explains the rescale if `why` is given, and otherwise why there was none.
 pub(super) fn reason(status: &HorizontalPodAutoscalerStatus, why: Option<&str>) -> String {
     let message = |kind: &str, holds: &dyn Fn(&str, &str) -> bool| {
         let mut conditions = status.conditions.iter().flatten();
-        let found = conditions.find(|it| it.type_ == kind)?;
+        let found = conditions.find(|condition| condition.type_ == kind)?;
         holds(&found.status, found.reason.as_deref()?).then_some(found.message.as_deref()?)
     };
     let failed = message("AbleToScale", &|status, _| status == "False");
@@ -139,8 +142,16 @@ mod tests {
             let hpa = autoscaler(json!([source]), json!({"currentMetrics": [source]}));
             let spec = hpa.spec.metrics.unwrap().remove(0);
             let status = hpa.status.unwrap().current_metrics.unwrap().remove(0);
-            let it = metric(&spec, Some(&status)).unwrap();
-            assert_eq!((&*it.name, it.unit, it.value.unwrap(), it.target), expected);
+            let plotted = metric(&spec, Some(&status)).unwrap();
+            assert_eq!(
+                (
+                    &*plotted.name,
+                    plotted.unit,
+                    plotted.value.unwrap(),
+                    plotted.target
+                ),
+                expected
+            );
             assert_eq!(
                 metric(&spec, Some(&MetricStatus::default())).unwrap().value,
                 None
@@ -174,7 +185,7 @@ mod tests {
         ] {
             let conditions = conditions
                 .iter()
-                .map(|it| json!({"type": it.0, "status": it.1, "reason": it.2, "message": it.2}));
+                .map(|condition| json!({"type": condition.0, "status": condition.1, "reason": condition.2, "message": condition.2}));
             let status =
                 json!({"desiredReplicas": 1, "conditions": conditions.collect::<Vec<_>>()});
             assert_eq!(

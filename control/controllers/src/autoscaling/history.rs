@@ -10,18 +10,18 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 const ANNOTATION: &str = "caravel.io/scaling-history";
 /// The longest `periodSeconds` that the API accepts.
 const LONGEST_SECONDS: i64 = 1800;
-/// One change every five seconds for that long.
-const MOST: usize = 360;
+/// The maximum number of entries: one change every five seconds for the longest period.
+const MAX_ENTRIES: usize = 360;
 
 /// When the target was scaled, and by how many replicas.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct History(pub Vec<(Timestamp, i32)>);
 
 impl History {
-    /// Entries that cannot be parsed are ignored.
+    /// Parses the annotation. Invalid entries are ignored.
     pub fn of(hpa: &HorizontalPodAutoscaler) -> Self {
         let text = annotation(hpa).unwrap_or_default();
-        let entries = text.rsplit(',').take(MOST).filter_map(|entry| {
+        let entries = text.rsplit(',').take(MAX_ENTRIES).filter_map(|entry| {
             let (at, by) = entry.split_once('=')?;
             Some((at.parse().ok()?, by.parse().ok()?))
         });
@@ -33,7 +33,8 @@ impl History {
     pub fn add(&mut self, now: Timestamp, by: i32) {
         self.0
             .retain(|(at, _)| time::after(*at, LONGEST_SECONDS) > now);
-        self.0.drain(..(self.0.len() + 1).saturating_sub(MOST));
+        self.0
+            .drain(..(self.0.len() + 1).saturating_sub(MAX_ENTRIES));
         self.0.push((now, by));
     }
 
@@ -83,6 +84,6 @@ mod tests {
             history
         );
         (0..1000).for_each(|_| history.add(now(), 1));
-        assert_eq!(history.0.len(), MOST);
+        assert_eq!(history.0.len(), MAX_ENTRIES);
     }
 }

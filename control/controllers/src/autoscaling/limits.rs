@@ -1,4 +1,5 @@
-//! From what metrics ask for to what is done: within the bounds, not too fast, and not for a moment's sake.
+//! Limits the size that the metrics recommend by the stabilization windows, the scaling policies, and `minReplicas` and
+//! `maxReplicas`.
 //!
 //! Follows `normalizeDesiredReplicas` (without `spec.behavior`) and `normalizeDesiredReplicasWithBehaviors` of
 //! `pkg/controller/podautoscaler/horizontal.go`.
@@ -9,13 +10,13 @@ use k8s_openapi::api::autoscaling::v2::{HPAScalingRules, HorizontalPodAutoscaler
 
 use super::memory::{Memory, Moment};
 
-/// A size, and what conditions say of the way to it: reason and message each.
+/// The limited size, and the conditions that explain it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Limited {
     pub replicas: i32,
-    /// Of AbleToScale.
+    /// The reason and message of the condition `AbleToScale`.
     pub able: (&'static str, &'static str),
-    /// Of ScalingLimited, and whether it is.
+    /// The status, reason and message of the condition `ScalingLimited`.
     pub limited: (bool, &'static str, &'static str),
 }
 
@@ -54,7 +55,8 @@ const TOO_FAST_DOWN: (&str, &str) = (
     "the desired replica count is decreasing faster than the maximum scale rate",
 );
 
-/// `window` is the controller's for scaling in. Remembers what was wanted.
+/// Limits the recommendation `wanted`, and records it in `memory`. `window` is the default stabilization window for
+/// scaling in.
 pub fn limit(
     behavior: Option<&HorizontalPodAutoscalerBehavior>,
     bounds: &Bounds,
@@ -72,7 +74,7 @@ pub fn limit(
         .and_then(|behavior| behavior.scale_down.as_ref())
         .unwrap_or(&none);
     let highest = highest(memory, at, wanted, down_window(down, window));
-    let steady = match behavior {
+    let stabilized = match behavior {
         None => highest,
         Some(_) => {
             let window = seconds(up.stabilization_window_seconds.unwrap_or(0));
@@ -81,45 +83,48 @@ pub fn limit(
         }
     };
     memory.recommend(at, wanted);
-    let able = match (steady == wanted, behavior.is_some() && wanted >= current) {
+    let able = match (
+        stabilized == wanted,
+        behavior.is_some() && wanted >= current,
+    ) {
         (true, _) => READY,
         (false, true) => HELD_DOWN,
         (false, false) => HELD_UP,
     };
     let (replicas, why) = match behavior {
-        None => fixed(bounds, current, steady),
-        Some(_) if steady > current => {
-            let most = fastest(up, current, true, memory, at).max(current);
+        None => fixed(bounds, current, stabilized),
+        Some(_) if stabilized > current => {
+            let most = rate_limit(up, current, true, memory, at).max(current);
             let (most, why) = lesser((bounds.max, TOO_MANY), (most, TOO_FAST_UP));
-            if steady > most {
+            if stabilized > most {
                 (most, why)
             } else {
-                (steady, WITHIN)
+                (stabilized, WITHIN)
             }
         }
-        Some(_) if steady < current => {
-            let least = fastest(down, current, false, memory, at).min(current);
+        Some(_) if stabilized < current => {
+            let least = rate_limit(down, current, false, memory, at).min(current);
             let (least, why) = if bounds.min < least {
                 (least, TOO_FAST_DOWN)
             } else {
                 (bounds.min, TOO_FEW)
             };
-            if steady < least {
+            if stabilized < least {
                 (least, why)
             } else {
-                (steady, WITHIN)
+                (stabilized, WITHIN)
             }
         }
-        Some(_) => (steady, WITHIN),
+        Some(_) => (stabilized, WITHIN),
     };
     Limited {
         replicas,
         able,
-        limited: (replicas != steady, why.0, why.1),
+        limited: (replicas != stabilized, why.0, why.1),
     }
 }
 
-/// Without rules of its own an autoscaler at most doubles its target at once, or makes four of few.
+/// Without `spec.behavior`, one step at most doubles the target, or raises it to four replicas if that is more.
 fn fixed(bounds: &Bounds, current: i32, wanted: i32) -> (i32, (&'static str, &'static str)) {
     let fast = current.saturating_mul(2).max(4);
     let (most, why) = lesser((bounds.max, TOO_MANY), (fast, TOO_FAST_UP));
@@ -150,18 +155,18 @@ fn seconds(seconds: i32) -> Duration {
     Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
 }
 
-/// How many replicas the rules allow now: each policy counts from how many there were at the start of its period.
-fn fastest(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, at: Moment) -> i32 {
+/// The furthest size that the policies allow now. Each policy counts from the size at the start of its period.
+fn rate_limit(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, at: Moment) -> i32 {
     let choice = rules.select_policy.as_deref().unwrap_or("Max");
     if choice == "Disabled" {
         return current;
     }
     let allowed = rules.policies.iter().flatten().map(|policy| {
         let before = current.saturating_sub(memory.change(at, seconds(policy.period_seconds)));
-        // In whole numbers: with a fraction's error, ten percent of 100 would be 11.
+        // Use integers: with floating-point error, ten percent of 100 would round up to 11.
         let percent = |percent: i64| i64::from(before) * percent;
         match (policy.type_.as_str(), up) {
-            // Rounded so that there is always some change.
+            // Round away from the previous size, so that some change is always allowed.
             ("Percent", true) => {
                 whole((percent(100 + i64::from(policy.value)) + 99).div_euclid(100))
             }
@@ -170,13 +175,13 @@ fn fastest(rules: &HPAScalingRules, current: i32, up: bool, memory: &Memory, at:
             (_, false) => before.saturating_sub(policy.value),
         }
     });
-    // The most change is the highest number on the way up and the lowest on the way down.
+    // `Max` selects the largest change, which is the highest size when scaling out and the lowest when scaling in.
     let found = if (choice == "Min") == up {
         allowed.min()
     } else {
         allowed.max()
     };
-    // No percentage of zero would ever allow a first pod.
+    // Always allow a first pod, which no percentage of zero would.
     found.unwrap_or(current).max(i32::from(up))
 }
 

@@ -1,4 +1,5 @@
-//! One metric of an autoscaler: what it asks for, by the kind of its target, and how that is told.
+//! Computes one metric's proposed size and its status, according to the metric's source and the
+//! type of its target.
 //!
 //! Follows `computeStatusFor*Metric` of `pkg/controller/podautoscaler/horizontal.go`.
 
@@ -14,7 +15,7 @@ use caravel_api::quantity::Quantity;
 use super::pods::Samples;
 use super::replicas::{Proposal, ReplicaCalculator};
 
-/// What the API said of a metric.
+/// A metric as the API returned it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Reading {
     Pods(Samples),
@@ -22,11 +23,11 @@ pub enum Reading {
     Value(i64),
 }
 
-/// What a metric asks for.
+/// A metric's proposed size, with its name and status.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Measured {
     pub replicas: i32,
-    /// As conditions and events call the metric.
+    /// The metric's description in conditions and Events.
     pub name: String,
     pub status: MetricStatus,
     /// As in [`Proposal`].
@@ -34,17 +35,18 @@ pub struct Measured {
     pub loaded: Vec<String>,
 }
 
-/// Why a metric asks for nothing.
+/// The reason why a metric proposes no size.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unmeasured {
-    /// Of the condition and the event: `FailedGetResourceMetric`.
+    /// The reason of the condition and of the Event, such as `FailedGetResourceMetric`.
     pub reason: &'static str,
     pub message: String,
-    /// As the whole failure tells of it.
+    /// The message with its context, for the Event that reports the failure of the whole
+    /// computation.
     pub context: String,
 }
 
-/// The reason of failures of each type of metric, and how the whole failure begins to tell of it.
+/// The failure reason for a metric's type, and the prefix of [`Unmeasured::context`].
 fn failure(spec: &MetricSpec) -> (&'static str, String) {
     match spec.type_.as_str() {
         "Object" => (
@@ -100,18 +102,18 @@ fn source_failure(spec: &MetricSpec) -> String {
     }
 }
 
-/// What a metric asks for, given what was read of it.
+/// Computes a metric's proposed size from its reading.
 pub fn measure(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, Unmeasured> {
     let measured = match spec.type_.as_str() {
-        "Resource" => resource(spec, reading, counting),
-        "ContainerResource" => container_resource(spec, reading, counting),
-        "Pods" => pods(spec, reading, counting),
-        "Object" => object(spec, reading, counting),
-        "External" => external(spec, reading, counting),
+        "Resource" => resource(spec, reading, calculator),
+        "ContainerResource" => container_resource(spec, reading, calculator),
+        "Pods" => pods(spec, reading, calculator),
+        "Object" => object(spec, reading, calculator),
+        "External" => external(spec, reading, calculator),
         other => Err(format!("unknown metric source type {other:?}")),
     };
     measured.map_err(|message| {
@@ -151,11 +153,11 @@ fn of_pods(
     container: Option<&str>,
     target: &MetricTarget,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<(Proposal, String), String> {
     if let Some(average) = &target.average_value {
-        let found =
-            samples(reading).and_then(|samples| counting.by_average(samples, name, milli(average)));
+        let found = samples(reading)
+            .and_then(|samples| calculator.by_average(samples, name, milli(average)));
         let proposal = found.map_err(|error| format!("failed to get {name} usage: {error}"))?;
         return Ok((proposal, format!("{name} resource")));
     }
@@ -163,7 +165,7 @@ fn of_pods(
         return Err("invalid resource metric source: neither an average utilization target nor an average value (usage) target was set".to_owned());
     };
     let found = samples(reading)
-        .and_then(|samples| counting.by_utilization(samples, name, container, percent));
+        .and_then(|samples| calculator.by_utilization(samples, name, container, percent));
     let proposal = found.map_err(|error| format!("failed to get {name} utilization: {error}"))?;
     let of = if container.is_some() {
         "container resource"
@@ -179,10 +181,10 @@ fn of_pods(
 fn resource(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.resource.as_ref().ok_or(NO_SOURCE)?;
-    let (proposal, name) = of_pods(&source.name, None, &source.target, reading, counting)?;
+    let (proposal, name) = of_pods(&source.name, None, &source.target, reading, calculator)?;
     let status = ResourceMetricStatus {
         name: source.name.clone(),
         current: resource_average(&source.name, &proposal),
@@ -198,11 +200,11 @@ fn resource(
 fn container_resource(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.container_resource.as_ref().ok_or(NO_SOURCE)?;
     let container = Some(source.container.as_str());
-    let (proposal, name) = of_pods(&source.name, container, &source.target, reading, counting)?;
+    let (proposal, name) = of_pods(&source.name, container, &source.target, reading, calculator)?;
     let status = ContainerResourceMetricStatus {
         container: source.container.clone(),
         name: source.name.clone(),
@@ -219,7 +221,7 @@ fn container_resource(
 fn pods(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.pods.as_ref().ok_or(NO_SOURCE)?;
     let target = source
@@ -227,7 +229,7 @@ fn pods(
         .average_value
         .as_ref()
         .ok_or("the target has no average value")?;
-    let proposal = counting.by_average(samples(reading)?, "", milli(target))?;
+    let proposal = calculator.by_average(samples(reading)?, "", milli(target))?;
     let status = PodsMetricStatus {
         metric: source.metric.clone(),
         current: average(&proposal),
@@ -244,18 +246,18 @@ fn pods(
 fn object(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.object.as_ref().ok_or(NO_SOURCE)?;
     let (metric, target) = (&source.metric, &source.target);
     let (proposal, current, name) = match (target.type_.as_str(), &target.value, &target.average_value) {
         ("Value", Some(target), _) => {
-            let proposal = counting.by_value(value(reading)?, milli(target))?;
+            let proposal = calculator.by_value(value(reading)?, milli(target))?;
             let current = whole(&proposal);
             (proposal, current, format!("{} metric {}", source.described_object.kind, metric.name))
         }
         ("AverageValue", _, Some(target)) => {
-            let proposal = counting.by_share(value(reading)?, milli(target));
+            let proposal = calculator.by_share(value(reading)?, milli(target));
             let current = average(&proposal);
             (proposal, current, format!("external metric {}({})", metric.name, shown(metric.selector.as_ref())))
         }
@@ -277,16 +279,16 @@ fn object(
 fn external(
     spec: &MetricSpec,
     reading: &Result<Reading, String>,
-    counting: &ReplicaCalculator<'_>,
+    calculator: &ReplicaCalculator<'_>,
 ) -> Result<Measured, String> {
     let source = spec.external.as_ref().ok_or(NO_SOURCE)?;
     let (metric, target) = (&source.metric, &source.target);
     let (proposal, current) = if let Some(target) = &target.average_value {
-        let proposal = counting.by_share(value(reading)?, milli(target));
+        let proposal = calculator.by_share(value(reading)?, milli(target));
         let current = average(&proposal);
         (proposal, current)
     } else if let Some(target) = &target.value {
-        let proposal = counting.by_value(value(reading)?, milli(target))?;
+        let proposal = calculator.by_value(value(reading)?, milli(target))?;
         let current = whole(&proposal);
         (proposal, current)
     } else {
@@ -362,7 +364,7 @@ fn whole(proposal: &Proposal) -> MetricValueStatus {
     }
 }
 
-/// A metric's selector as upstream's messages have it: Go's way to print one.
+/// Formats a metric's selector as Go prints it, to match upstream's messages.
 pub fn shown(selector: Option<&LabelSelector>) -> String {
     let Some(selector) = selector else {
         return "nil".to_owned();

@@ -1,7 +1,8 @@
-//! What was asked for and done of late: stabilization windows and rates look back at it.
+//! An autoscaler's recent recommendations and rescales, which stabilization windows and scaling policies are computed
+//! from.
 //!
-//! A new leader takes the current size as just recommended, so that it does not scale in early, and reads past changes from
-//! the stored [`History`]. Times are by a clock that never jumps.
+//! A new leader treats the current size as just recommended, so that it does not scale in early, and reads past changes
+//! from the stored [`History`]. Times are monotonic.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -11,30 +12,32 @@ use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscalerStatus;
 
 use super::history::History;
 
-/// The longest window that the API takes.
+/// The longest stabilization window that the API accepts.
 pub const LONGEST: Duration = Duration::from_secs(3600);
-/// More evaluations than the longest window has, even if nodes report a change every second; the oldest go.
-const MOST: usize = 4096;
+/// The maximum length of each list, beyond which the oldest entries are dropped. It covers the longest window even with
+/// an evaluation every second.
+const MAX_ENTRIES: usize = 4096;
 
-/// Since some beginning.
+/// A monotonic time, as the duration since an arbitrary start.
 pub type Moment = Duration;
 
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Memory {
-    /// Replicas asked for by metrics, before any limit.
+    /// The sizes that the metrics recommended, before any limit.
     recommended: VecDeque<(Moment, i32)>,
-    /// By how many the target grew (or shrank, below 0).
+    /// The rescales, each as the number of replicas added, which is negative for a scale-down.
     changes: VecDeque<(Moment, i32)>,
     /// The same changes by the wall clock, for the next leader.
     pub history: History,
-    /// Since when the proxies hold requests so that the last pods can stop.
+    /// When the proxies were told to hold requests, so that the last pods can stop.
     pub draining: Option<Moment>,
-    /// Whether a sleeping target was given its missing annotation, and has not shown it since. It may be unable to keep one.
+    /// Whether the missing annotation was written to a target at zero, and has not been seen since. The target may be
+    /// unable to keep it, so it is not written again.
     pub has_annotated: bool,
 }
 
 impl Memory {
-    /// Before the first look at an autoscaler whose target asks for `current` replicas.
+    /// The memory for the first evaluation of an autoscaler whose target has `current` replicas in its spec.
     pub fn begin(
         status: Option<&HorizontalPodAutoscalerStatus>,
         current: i32,
@@ -43,7 +46,7 @@ impl Memory {
     ) -> Self {
         let mut memory = Self::default();
         memory.recommend(at, current);
-        // A status tells of a change until the next look writes another.
+        // The status shows the last rescale until the next evaluation overwrites it.
         let changed = status.and_then(|status| {
             let since = now.duration_since(status.last_scale_time.as_ref()?.0);
             let since = Duration::try_from(since).unwrap_or_default();
@@ -54,7 +57,7 @@ impl Memory {
         memory
     }
 
-    /// Replaces what the status says with the stored history, if there is one.
+    /// Replaces the change that was inferred from the status with the stored history, if there is one.
     #[must_use]
     pub fn with_history(mut self, history: History, at: Moment, now: Timestamp) -> Self {
         if !history.0.is_empty() {
@@ -68,7 +71,8 @@ impl Memory {
     }
 
     pub fn recommend(&mut self, at: Moment, replicas: i32) {
-        // Of equal ones in a row, the last is in every window that the others are in.
+        // Of consecutive equal recommendations only the last is needed, since it is in every window that the others are
+        // in.
         if self
             .recommended
             .back()
@@ -83,19 +87,19 @@ impl Memory {
         keep(&mut self.changes, (at, by));
     }
 
-    /// What was recommended within `window` before `at`.
+    /// The sizes that were recommended within `window` before `at`.
     pub fn recommended(&self, at: Moment, window: Duration) -> impl Iterator<Item = i32> {
         within(&self.recommended, at, window)
     }
 
-    /// By how many replicas the target changed within a period.
+    /// The net change of replicas within `period` before `at`.
     pub fn change(&self, at: Moment, period: Duration) -> i32 {
         within(&self.changes, at, period).fold(0, i32::saturating_add)
     }
 }
 
 fn keep(list: &mut VecDeque<(Moment, i32)>, new: (Moment, i32)) {
-    while list.len() >= MOST
+    while list.len() >= MAX_ENTRIES
         || list
             .front()
             .is_some_and(|(at, _)| new.0.saturating_sub(*at) > LONGEST)

@@ -16,12 +16,14 @@ use super::{Signals, sleep};
 use crate::node::unreachable::has_lost_node;
 use crate::workload::pods::is_active;
 
-/// Metrics of one autoscaler that are read at a time. All autoscalers share one identity, and so its queue at the API.
+/// The number of one autoscaler's metrics that are read concurrently. All autoscalers share one identity, and so one
+/// queue in the API server.
 const AT_ONCE: usize = 4;
-/// For all metrics together. It leaves an evaluation the time to scale out by those that were read.
+/// The timeout for all metrics together. It leaves the evaluation enough time to scale out by those that were read.
 const READ_TIMEOUT: Duration = Duration::from_secs(25);
 
-/// Where the scale lies, and what was seen. Metrics are read only where the size does not follow from bounds alone.
+/// Returns the path of the target's scale, and the observations. Metrics are read only if the size does not already
+/// follow from the bounds.
 pub async fn observe(
     api: &dyn Api,
     cluster: &Cluster,
@@ -98,7 +100,7 @@ pub async fn observe(
     let can_wake = is_asleep && !seen.services.is_empty();
     tokio::select! {
         _ = tokio::time::timeout(READ_TIMEOUT, reads) => {}
-        // A slow metric must not delay a request.
+        // A slow metric must not delay the wake-up for a waiting request.
         () = signals.until_in_use(own), if can_wake => {}
     }
     seen.is_in_use |= !seen.services.is_empty() && signals.is_in_use(own);

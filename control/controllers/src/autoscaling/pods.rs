@@ -1,4 +1,4 @@
-//! Which pods' measurements count, and what each pod requests.
+//! Groups pods by whether their metrics count, and sums their resource requests.
 //!
 //! Follows `pkg/controller/podautoscaler/replica_calculator.go` (`groupPods`, `calculateRequests`).
 
@@ -19,26 +19,26 @@ use crate::workload::pods::{condition, is_active, phase};
 pub struct Sample {
     pub value: i64,
     pub at: Timestamp,
-    /// The time that it was measured over, up to `at`.
+    /// The length of the interval that was measured, which ends at `at`.
     pub window: Duration,
 }
 
-/// By the pod's name.
+/// Samples by pod name.
 pub type Samples = BTreeMap<String, Sample>;
 
-/// Pods by how they count.
+/// A target's pods, grouped by how they count in the calculation.
 #[derive(Debug, Default, PartialEq)]
 pub struct Groups {
     pub ready: usize,
-    /// Not running yet, or so young that their processor time says nothing.
+    /// Pods that are pending, or so new that their CPU usage is not meaningful.
     pub unready: BTreeSet<String>,
-    /// Running, but nothing is known of them.
+    /// Running pods without a sample.
     pub missing: BTreeSet<String>,
-    /// Ended, or about to.
+    /// Terminated and terminating pods.
     pub ignored: BTreeSet<String>,
 }
 
-/// Sorts pods; `cpu`: only of the processor's time it matters how old a pod is.
+/// Groups pods. `cpu` says whether the metric is CPU, the only one for which a pod's age and readiness matter.
 pub fn grouped(
     pods: &[Outline<Pod>],
     samples: &Samples,
@@ -69,7 +69,7 @@ pub fn grouped(
 /// A pod's first condition may be this much later than the start of its containers.
 const FIRST_STATUS: Duration = Duration::from_secs(5);
 
-/// Does the processor time of this pod tell of its work, not of its start?
+/// Whether the pod's CPU sample reflects its work and not its start-up.
 fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> bool {
     let started = pod
         .status
@@ -84,21 +84,32 @@ fn has_settled(pod: &Pod, sample: &Sample, tuning: &Tuning, now: Timestamp) -> b
         .as_ref()
         .map_or(Timestamp::MIN, |time| time.0);
     if is_unready {
-        // It was ready once. Unlike upstream, also a young pod counts then: overload may be why it fails its probe.
+        // An unready pod counts if it was ready once. Unlike upstream, this includes a young pod, since overload may be
+        // why it fails its probe.
         later(started.0, tuning.readiness_delay) <= changed
             || running_since(pod).is_some_and(|since| later(since, FIRST_STATUS) <= changed)
     } else {
-        // A young pod must have been measured only since it is ready.
+        // A young pod counts only if its whole sample is from after it became ready.
         later(started.0, tuning.cpu_initialization) <= now
             || sample.at >= later(changed, sample.window)
     }
 }
 
-/// When the last of its containers started, if all run.
+/// When the last of the pod's containers started, if all are running.
 fn running_since(pod: &Pod) -> Option<Timestamp> {
     let containers = pod.status.as_ref()?.container_statuses.iter().flatten();
-    let starts =
-        containers.map(|it| Some(it.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0));
+    let starts = containers.map(|container| {
+        Some(
+            container
+                .state
+                .as_ref()?
+                .running
+                .as_ref()?
+                .started_at
+                .as_ref()?
+                .0,
+        )
+    });
     starts.collect::<Option<Vec<_>>>()?.into_iter().max()
 }
 
@@ -107,7 +118,7 @@ fn later(at: Timestamp, by: Duration) -> Timestamp {
     at.checked_add(by).unwrap_or(Timestamp::MAX)
 }
 
-/// What each pod requests of a resource, in thousandths: all of it, or one container of it.
+/// Each pod's request for a resource, in thousandths, for the whole pod or for one container.
 pub fn requests(
     pods: &[Outline<Pod>],
     container: Option<&str>,

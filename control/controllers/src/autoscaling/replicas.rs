@@ -1,7 +1,8 @@
-//! From measurements to a number of pods: ceil(pods x usage / target), unless that is close enough.
+//! Computes the number of replicas from measurements: `ceil(pods * usage / target)`, unless the usage is within the
+//! tolerance.
 //!
-//! Pods of which nothing is known are taken to be on target before anything is scaled in, and idle before anything is
-//! scaled out; those that are not ready are taken to be idle. Follows `pkg/controller/podautoscaler/replica_calculator.go`.
+//! Pods without metrics are assumed to be on target when scaling in, and idle when scaling out. Unready pods are
+//! assumed to be idle when scaling out. Follows `pkg/controller/podautoscaler/replica_calculator.go`.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +14,13 @@ use super::pods::{self, Sample, Samples};
 use crate::query::outline::Outline;
 use crate::workload::pods::{is_ready, phase};
 
-/// The part of the target below which differences between pods are noise.
+/// If the busiest pod is below this fraction of the target, differences between pods are noise and none counts as
+/// loaded.
 const LOADED: f64 = 0.5;
-/// A pod is idle below this part of the busiest pod's load.
+/// A pod is idle below this fraction of the busiest pod's load.
 const IDLE: f64 = 0.25;
 
-/// How far from 1 a ratio may be before anything is done.
+/// How far the ratio of usage to target may be below or above 1 without causing a rescale.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Tolerance {
     pub down: f64,
@@ -34,15 +36,17 @@ impl Tolerance {
 /// The inputs of a replica calculation other than the metric values.
 pub struct ReplicaCalculator<'a> {
     pub pods: &'a [Outline<Pod>],
-    /// Replicas that the target asks for now, and has.
+    /// The target's `spec.replicas`.
     pub asked: i32,
+    /// The target's `status.replicas`.
     pub there: i32,
     pub tolerance: Tolerance,
     pub tuning: &'a Tuning,
     pub now: Timestamp,
 }
 
-/// What one metric asks for, and what was measured: in thousandths, and in percent where there is something to compare with.
+/// The size that one metric proposes, and the measured value. `usage` is in thousandths, and `utilization` in percent
+/// of the requests.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Proposal {
     pub replicas: i32,
@@ -50,19 +54,19 @@ pub struct Proposal {
     pub utilization: Option<i32>,
     /// The measured value divided by the target.
     pub ratio: f64,
-    /// The names of the pods that scaling in should spare.
+    /// The names of the pods that a scale-down should delete last.
     pub loaded: Vec<String>,
 }
 
 struct Usage {
-    /// Of the target.
+    /// The measured value divided by the target.
     ratio: f64,
     average: i64,
     utilization: Option<i32>,
 }
 
 impl ReplicaCalculator<'_> {
-    /// For a target in percent of what pods, or one container of each, request.
+    /// Calculates for a `Utilization` target: a percentage of what the pods, or one container of each, request.
     pub fn by_utilization(
         &self,
         samples: Samples,
@@ -83,7 +87,7 @@ impl ReplicaCalculator<'_> {
         self.weigh(samples, resource, usage, on_target)
     }
 
-    /// For a target that each pod shall have on average. `resource` is empty for metrics of the pods' own.
+    /// Calculates for an `AverageValue` target of a per-pod metric. `resource` is empty for a custom metric.
     pub fn by_average(
         &self,
         samples: Samples,
@@ -101,6 +105,8 @@ impl ReplicaCalculator<'_> {
         self.weigh(samples, resource, usage, |_| target)
     }
 
+    /// The calculation for a per-pod metric. `on_target` gives the value that is assumed for a pod without a sample
+    /// when scaling in.
     fn weigh(
         &self,
         mut samples: Samples,
@@ -111,7 +117,7 @@ impl ReplicaCalculator<'_> {
         if self.pods.is_empty() {
             return Err(NO_PODS.to_owned());
         }
-        // An idle pod uses memory too.
+        // Memory does not show which pods have load, since an idle pod uses it too.
         let loaded = if resource == "memory" {
             Vec::new()
         } else {
@@ -163,19 +169,22 @@ impl ReplicaCalculator<'_> {
         }
         idle.into_iter().flatten().for_each(|pod| assume(pod, 0));
         let new = usage(&samples)?.ratio;
-        let turned = (ratio < 1.0 && new > 1.0) || (ratio > 1.0 && new < 1.0);
+        let is_reversed = (ratio < 1.0 && new > 1.0) || (ratio > 1.0 && new < 1.0);
         let replicas = up(new * samples.len() as f64);
-        // More or fewer pods were measured than asked for: that is no reason to go the other way.
-        let astray = (new < 1.0 && replicas > self.asked) || (new > 1.0 && replicas < self.asked);
-        Ok(propose(if self.tolerance.holds(new) || turned || astray {
-            self.asked
-        } else {
-            replicas
-        }))
+        // The number of measured pods may differ from `spec.replicas`. That must not reverse the direction of scaling.
+        let is_against_metric =
+            (new < 1.0 && replicas > self.asked) || (new > 1.0 && replicas < self.asked);
+        Ok(propose(
+            if self.tolerance.holds(new) || is_reversed || is_against_metric {
+                self.asked
+            } else {
+                replicas
+            },
+        ))
     }
 
-    /// A rollout runs more or fewer pods than the target asks for. That is no reason to scale out below the metric's target,
-    /// or in above it.
+    /// Keeps the size from moving against the metric. During a rollout, more or fewer pods run than `spec.replicas`,
+    /// which must not cause a scale-up below the metric's target or a scale-down above it.
     fn in_direction(&self, ratio: f64, replicas: i32) -> i32 {
         if ratio < 1.0 {
             replicas.min(self.asked)
@@ -184,7 +193,7 @@ impl ReplicaCalculator<'_> {
         }
     }
 
-    /// For one value that all pods cause together, and the target of that value.
+    /// Calculates for a `Value` target of an object or external metric.
     pub fn by_value(&self, usage: i64, target: i64) -> Result<Proposal, String> {
         let ratio = usage as f64 / target as f64;
         let replicas = if self.asked == 0 {
@@ -213,7 +222,7 @@ impl ReplicaCalculator<'_> {
         })
     }
 
-    /// For one value that all pods cause together, and each pod's share of it.
+    /// Calculates for an `AverageValue` target of an object or external metric, which is divided among the pods.
     pub fn by_share(&self, usage: i64, target: i64) -> Proposal {
         let ratio = usage as f64 / (target as f64 * f64::from(self.there));
         let replicas = if self.tolerance.holds(ratio) {
@@ -241,7 +250,8 @@ impl ReplicaCalculator<'_> {
     }
 }
 
-/// Under even load these are all pods or none, so that scaling in still spreads them over nodes.
+/// The pods that count as loaded. Under even load these are all or none, so that a scale-down still spreads pods over
+/// nodes.
 fn loaded_pods(
     samples: &Samples,
     usage: &impl Fn(&Samples) -> Result<Usage, String>,

@@ -1,5 +1,5 @@
-//! Evaluates every HorizontalPodAutoscaler on the leader: when it is created or changed, and then whenever newer metrics can be
-//! available: normally every 15 seconds, and at once when a node reports a change of load.
+//! Evaluates every HorizontalPodAutoscaler on the leader: when it is created or changed, and then whenever newer
+//! metrics can be available. That is normally every 15 seconds, and at once when a node reports a change of load.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -33,16 +33,18 @@ use crate::engine::executor::Executor;
 use crate::engine::queue::Queue;
 use crate::engine::recorder;
 
-/// Autoscalers looked at together.
-const TOGETHER: usize = 16;
-/// The longest that one look may take.
-const LOOK: Duration = Duration::from_secs(30);
-/// Before a watch that was refused is asked for again.
+/// The number of autoscalers that are evaluated concurrently.
+const WORKERS: usize = 16;
+/// The timeout of one evaluation.
+const EVALUATION_TIMEOUT: Duration = Duration::from_secs(30);
+/// The delay before a refused watch is retried.
 const WATCH_AGAIN: Duration = Duration::from_millis(200);
-/// Between two evaluations of an autoscaler that nodes' reports set off, and before a failed wake-up is tried again.
+/// The minimum interval between two evaluations of an autoscaler that nodes' reports trigger. It is also the retry
+/// delay of a failed wake-up.
 const SIGNAL_GAP: Duration = Duration::from_secs(1);
-/// Until a new leader has metrics, and the time that each autoscaler adds to the spread of their first evaluations.
+/// The delay of a new leader's first evaluations, until it has metrics.
 const WARM_UP: Duration = Duration::from_secs(4);
+/// The time that each autoscaler adds to the interval over which the first evaluations are spread.
 const SPREAD_EACH: Duration = Duration::from_millis(20);
 
 struct Shared {
@@ -58,7 +60,8 @@ struct Shared {
     events: mpsc::Sender<EventRecord>,
 }
 
-/// Belongs to the component's future. An aborted task may be dropped after the next epoch has begun.
+/// Clears the leader's state when the component's future is dropped. It must not belong to a task, because an aborted
+/// task may be dropped after the next epoch has begun.
 struct ClearOnDrop {
     timelines: Arc<Timelines>,
     signals: Arc<Signals>,
@@ -111,7 +114,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
     let mut queue = Queue::default();
     let mut memories: BTreeMap<ObjectName, Memory> = BTreeMap::new();
     let mut workers: JoinSet<(ObjectName, Option<Evaluated>)> = JoinSet::new();
-    // When a report last set each one off, or will.
+    // For each autoscaler, the time of the last or next evaluation that a node's report triggered.
     let mut signalled: BTreeMap<ObjectName, Instant> = BTreeMap::new();
     let range = HorizontalPodAutoscaler::resource_type().prefix(None);
     loop {
@@ -120,7 +123,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
             sleep(WATCH_AGAIN).await;
             continue;
         };
-        // Those that are there already have their turns spread over at most the period.
+        // The first evaluations of existing autoscalers are spread over at most one period.
         let count = u32::try_from(snapshot.count(&range)).unwrap_or(u32::MAX);
         let period = shared.tuning.period;
         let (warm_up, spread) = (WARM_UP.min(period), (SPREAD_EACH * count).min(period));
@@ -134,7 +137,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
         drop(snapshot);
         loop {
             queue.wake(Instant::now());
-            while let Some(name) = queue.take(TOGETHER) {
+            while let Some(name) = queue.take(WORKERS) {
                 workers.spawn(evaluate_guarded(
                     shared.clone(),
                     memories.remove(&name),
@@ -146,7 +149,7 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
             let due = due.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
             tokio::select! {
                 item = watch.next() => match item {
-                    Ok(WatchItem::Event(event)) if is_news(&event) => {
+                    Ok(WatchItem::Event(event)) if needs_evaluation(&event) => {
                         let meta = &event.entry.meta;
                         queue.add(ObjectName::new(meta.namespace.clone(), meta.name.clone()));
                     }
@@ -163,10 +166,10 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
                     }
                 }
                 Some(ended) = workers.join_next(), if !workers.is_empty() => match ended {
-                    Ok((name, Some(looked))) => {
-                        let next = Instant::now() + looked.next;
+                    Ok((name, Some(evaluated))) => {
+                        let next = Instant::now() + evaluated.next;
                         queue.done(&name, true, Some(next), Instant::now());
-                        memories.extend(looked.memory.map(|memory| (name, memory)));
+                        memories.extend(evaluated.memory.map(|memory| (name, memory)));
                     }
                     Ok((name, None)) => queue.done(&name, true, None, Instant::now()),
                     Err(error) => return Err(error),
@@ -177,10 +180,10 @@ async fn control(shared: Arc<Shared>) -> Result<Infallible, JoinError> {
     }
 }
 
-/// Is it new, gone, or changed by others than this controller?
-fn is_news(event: &Event) -> bool {
+/// Whether an autoscaler was created or deleted, its spec has changed, or it has lost its scale-to-zero annotation.
+fn needs_evaluation(event: &Event) -> bool {
     let before = event.previous.as_ref().map(|before| before.meta.generation);
-    // As `kubectl replace` does.
+    // `kubectl replace` removes the annotation without changing the generation.
     let can_sleep = |entry| !BY_SERVICE.terms(entry).is_empty();
     let lost_annotation =
         || event.previous.as_ref().is_some_and(can_sleep) && !can_sleep(&event.entry);
@@ -189,7 +192,7 @@ fn is_news(event: &Event) -> bool {
         || lost_annotation()
 }
 
-/// What a look leaves behind, and when to look again; of an autoscaler that is gone, nothing.
+/// The state to keep after an evaluation, and the delay until the next one.
 struct Evaluated {
     memory: Option<Memory>,
     next: Duration,
@@ -201,9 +204,9 @@ async fn evaluate_guarded(
     name: ObjectName,
     _round: Busy,
 ) -> (ObjectName, Option<Evaluated>) {
-    let looking = AssertUnwindSafe(evaluate(&shared, memory, &name)).catch_unwind();
-    let why = match timeout(LOOK, looking).await {
-        Ok(Ok(looked)) => return (name, looked),
+    let evaluation = AssertUnwindSafe(evaluate(&shared, memory, &name)).catch_unwind();
+    let why = match timeout(EVALUATION_TIMEOUT, evaluation).await {
+        Ok(Ok(evaluated)) => return (name, evaluated),
         Ok(Err(_)) => "it panicked, which is a bug",
         Err(_) => "it took too long",
     };
@@ -238,7 +241,7 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     )
     .await;
     drop(snapshot);
-    // The clock starts late enough for what earlier leaders did.
+    // The clock starts at `LONGEST`, so that the changes of earlier leaders have times that are not negative.
     let (at, now) = (LONGEST + shared.began.elapsed(), time::now());
     let mut memory = memory.or_else(|| {
         let asked = seen.scale.as_ref().ok()?.asked;
@@ -258,23 +261,24 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         {
             shared.signals.busy_pods.measured(pods, &decision.loaded);
         }
-        // The condition comes first, in case the leader dies in between and the target cannot keep an annotation.
-        let told = match rescale.to {
+        // Before scaling to zero, write the `ScaledToZero` condition. The leader may fail between the writes, and the
+        // target may be unable to keep an annotation.
+        let result = match rescale.to {
             0 => write_status(shared, &hpa, &decision, &kept.history).await,
             _ => Ok(()),
         };
-        let told = match told {
+        let result = match result {
             Ok(()) => {
                 api::rescale(&*shared.api, shared.epoch, path, target, rescale.to, None).await
             }
             failed => failed,
         };
-        if told.is_ok() {
+        if result.is_ok() {
             tracing::info!(autoscaler = %name, from = rescale.from, to = rescale.to, why = rescale.why, "rescaled");
             kept.changed(at, rescale.to - rescale.from);
             kept.history.add(now, rescale.to - rescale.from);
         }
-        decision.told(told.map_err(|error| error.to_string()));
+        decision.record_rescale(result.map_err(|error| error.to_string()));
     } else if let (Some(path), Ok(scale)) = (&path, &seen.scale) {
         // Release 0.4 wrote no annotation, and `kubectl replace` removes it.
         let lacks_annotation =
@@ -287,8 +291,11 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
         }
     }
     shared.timelines.record(&hpa, &decision, now.as_second());
-    tell(shared, &hpa, &decision, &kept.history).await;
-    let is_growing = decision.rescale.as_ref().is_some_and(|it| it.to > 0);
+    report(shared, &hpa, &decision, &kept.history).await;
+    let is_growing = decision
+        .rescale
+        .as_ref()
+        .is_some_and(|rescale| rescale.to > 0);
     let next = if kept.draining.is_some() {
         DRAIN
     } else if decision.sleep.is_asleep && (shared.signals.is_in_use(name) || is_growing) {
@@ -299,8 +306,8 @@ async fn evaluate(shared: &Shared, memory: Option<Memory>, name: &ObjectName) ->
     Some(Evaluated { memory, next })
 }
 
-/// Writes the status, if it says anything new, and events.
-async fn tell(
+/// Emits the decision's Events, and writes the status if it has changed.
+async fn report(
     shared: &Shared,
     hpa: &HorizontalPodAutoscaler,
     decision: &Decision,
@@ -329,7 +336,8 @@ async fn write_status(
     decision: &Decision,
     history: &History,
 ) -> Result<(), ApiError> {
-    // Annotations are written with a status, and may have changed while the metrics were read.
+    // A status update also writes annotations, which may have changed while the metrics were read. So start from the
+    // newest object.
     let newest = shared
         .store
         .snapshot()
@@ -344,11 +352,11 @@ async fn write_status(
     };
     let mut new = (*newest).clone();
     let is_annotated = history.store(&mut new) | decision.sleep.store(&mut new);
-    if !is_annotated && status::is_said(&newest, decision.status()) {
+    if !is_annotated && status::has_status(&newest, decision.status()) {
         return Ok(());
     }
     new.status = Some(decision.status().clone());
-    // Whatever else changed meanwhile, this is what was seen.
+    // The write is unconditional: the status reports what was observed, whatever else has changed meanwhile.
     new.metadata.resource_version = None;
     let written = shared
         .executor
@@ -357,9 +365,9 @@ async fn write_status(
     written.map(|_| ())
 }
 
-/// How long until a newer measurement of a pod can be there: what was measured just before a look is used right after the next
-/// measurement, not up to a period later. Nodes measure at moments of their own, so that may be soon; but three looks in a period
-/// are enough. Without such measurements it is a period. Never are two autoscalers in step.
+/// The delay until the next evaluation. It aims for just after the oldest pod sample is renewed, so that a new sample
+/// is used at once and not up to a period later. Nodes measure at different times, so the delay is at least a third of
+/// a period. Without pod samples it is one period. Jitter keeps autoscalers out of step.
 fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     let samples = seen.readings.iter().filter_map(|reading| match reading {
         Ok(Reading::Pods(samples)) => Some(samples.values()),
@@ -368,7 +376,7 @@ fn next(seen: &Observed, period: Duration, now: Timestamp) -> Duration {
     let ages = samples
         .flatten()
         .filter_map(|sample| Duration::try_from(now.duration_since(sample.at)).ok());
-    // One that is older will not be measured again soon: its node is silent.
+    // A sample that is older than a period will not be renewed soon, because its node is not reporting.
     let oldest = ages.filter(|age| *age < period).max().unwrap_or_default();
     (period - oldest).max(period / 3) + period.mul_f64(caravel_host::random::range(0.02..0.08))
 }

@@ -15,7 +15,7 @@ use caravel_store::Entry;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
 
-/// What each autoscaler's target selects, as last seen.
+/// The pod selector of each autoscaler's target, as last observed.
 #[derive(Default)]
 pub struct Selectors {
     by_name: BTreeMap<ObjectName, Selector>,
@@ -47,17 +47,18 @@ static BY_TARGET: Index<HorizontalPodAutoscaler> = Index::new(|hpa| vec![target(
 
 pub const AMBIGUOUS: &str = "AmbiguousSelector";
 
-/// Why there are no pods to measure.
+/// The reason why an autoscaler has no pods to measure.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Unselected {
-    /// Reasons of the event and of the condition.
+    /// The Event's reason. `reason` is that of the condition, and `message` and `condition` are their respective
+    /// messages.
     pub event: &'static str,
     pub reason: &'static str,
     pub message: String,
     pub condition: String,
 }
 
-/// The selector of a target's scale.
+/// Parses the selector of a target's scale.
 pub fn parse(selector: &str) -> Result<Selector, Unselected> {
     if selector.is_empty() {
         return Err(Unselected {
@@ -80,7 +81,8 @@ pub fn parse(selector: &str) -> Result<Selector, Unselected> {
     })
 }
 
-/// The pods that `selector` finds beside the autoscaler `own`, if no other minds them.
+/// The pods that `selector` matches in the namespace of the autoscaler `own`. It is an error if another autoscaler has
+/// the same target or selects any of them.
 pub fn pods(
     cluster: &Cluster,
     own: &ObjectName,
@@ -112,14 +114,15 @@ pub fn pods(
             message,
         });
     }
-    // A pod that cannot be read is one of which nothing is known; it would be in the way of all others.
+    // An undecodable pod is skipped, so that it does not prevent scaling by the others.
     Ok(entries
         .into_iter()
         .filter_map(|entry| Outline::of(entry).ok())
         .collect())
 }
 
-/// The object that it scales. Versions of a group are the same objects.
+/// The index term for an autoscaler's target. It omits the version, since all versions of a group serve the same
+/// objects.
 fn target(hpa: &HorizontalPodAutoscaler) -> String {
     let target = &hpa.spec.scale_target_ref;
     let version = target.api_version.as_deref().unwrap_or_default();

@@ -1,6 +1,7 @@
-//! What nodes report between scrapes, turned into autoscalers to evaluate at once (ADR 62).
+//! Turns the load that nodes report between scrapes into immediate evaluations of the affected autoscalers (ADR 62).
 //!
-//! A node is believed only about Services that the built-in proxy routes to: it could send those a request just as well.
+//! A node's report is trusted only for Services that the built-in proxy routes to, since the node could just as well
+//! send those a request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -22,15 +23,15 @@ use super::BusyPods;
 use super::selection::Selectors;
 use super::sleep::BY_SERVICE;
 
-/// For how long a report keeps a Service in use. Nodes repeat it meanwhile.
+/// How long a report keeps a Service in use. Nodes repeat their reports within this time.
 const IN_USE: Duration = LOAD_PERIOD.saturating_add(Duration::from_secs(3));
 
-/// By `Kind/name` of the objects whose metrics it reads.
+/// Indexes autoscalers by the `Kind/name` of the objects whose metrics they read.
 static BY_OBJECT: Index<HorizontalPodAutoscaler> = Index::new(|hpa| {
     let sources = hpa.spec.metrics.iter().flatten();
-    let objects = sources.filter_map(|it| Some(&it.object.as_ref()?.described_object));
+    let objects = sources.filter_map(|metric| Some(&metric.object.as_ref()?.described_object));
     objects
-        .map(|it| format!("{}/{}", it.kind, it.name))
+        .map(|object| format!("{}/{}", object.kind, object.name))
         .collect()
 });
 
@@ -46,7 +47,7 @@ static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
         .flat_map(|http| &http.paths);
     let backends = paths.map(|path| &path.backend).chain(&spec.default_backend);
     backends
-        .filter_map(|it| Some(it.service.as_ref()?.name.clone()))
+        .filter_map(|backend| Some(backend.service.as_ref()?.name.clone()))
         .collect()
 });
 
@@ -54,7 +55,7 @@ static INGRESSES_BY_SERVICE: Index<Ingress> = Index::new(|ingress| {
 static ROUTES_BY_SERVICE: Index<ConfigMap> = Index::of_entry(|entry| {
     let services = route_services(entry).unwrap_or_default().into_iter();
     services
-        .flat_map(|it| [it.to_string(), it.namespace])
+        .flat_map(|service| [service.to_string(), service.namespace])
         .collect()
 });
 
@@ -62,7 +63,13 @@ fn route_services(entry: &Arc<Entry>) -> Option<Vec<ObjectName>> {
     gateways::is_config(&entry.meta).then_some(())?;
     let config_map = entry.decode::<ConfigMap>().ok()?;
     match serde_json::from_str(config_map.data.as_ref()?.get(KEY)?).ok()? {
-        Config::Route(route) => Some(route.services.into_iter().map(|it| it.name).collect()),
+        Config::Route(route) => Some(
+            route
+                .services
+                .into_iter()
+                .map(|service| service.name)
+                .collect(),
+        ),
         Config::Gateway(_) => None,
     }
 }
@@ -85,7 +92,7 @@ pub fn gateway_namespaces(snapshot: &Snapshot) -> Vec<String> {
 #[derive(Default)]
 pub struct Signals {
     pub busy_pods: Arc<BusyPods>,
-    /// Of the autoscalers that read CPU.
+    /// The pod selectors of the autoscalers that have a CPU metric.
     by_cpu: Mutex<Selectors>,
     in_use_until: Mutex<BTreeMap<ObjectName, Instant>>,
     due: Mutex<BTreeSet<ObjectName>>,
@@ -119,7 +126,8 @@ impl Signals {
         }
     }
 
-    /// A Service has requests, so its autoscaler needs a replica. With `is_waiting`, it has no pod for them.
+    /// Records that a Service has requests, so that its autoscaler keeps at least one replica. `is_waiting` means that
+    /// the Service has no pod for them.
     pub fn in_use(&self, snapshot: &Snapshot, service: &ObjectName, is_waiting: bool) {
         let (namespace, name) = (Some(&*service.namespace), &*service.name);
         let mut ingresses = snapshot.lookup(&INGRESSES_BY_SERVICE, namespace, name);
@@ -153,7 +161,8 @@ impl Signals {
         }
     }
 
-    /// `selector` is that of its target's pods.
+    /// Registers an autoscaler for nodes' reports of CPU load, if it has a CPU metric. `selector` selects its target's
+    /// pods.
     pub(super) fn watch(
         &self,
         name: &ObjectName,
@@ -161,11 +170,14 @@ impl Signals {
         selector: Option<&Selector>,
     ) {
         let reads_cpu = hpa.spec.metrics.iter().flatten().any(|metric| {
-            metric.resource.as_ref().is_some_and(|it| it.name == "cpu")
+            metric
+                .resource
+                .as_ref()
+                .is_some_and(|source| source.name == "cpu")
                 || metric
                     .container_resource
                     .as_ref()
-                    .is_some_and(|it| it.name == "cpu")
+                    .is_some_and(|source| source.name == "cpu")
         });
         match selector.filter(|_| reads_cpu) {
             Some(selector) => self.by_cpu.lock().insert(name, selector),
@@ -183,7 +195,7 @@ impl Signals {
         self.in_use_until.lock().clear();
     }
 
-    /// Loses nothing if it is cancelled.
+    /// Waits for autoscalers to evaluate. It is cancel-safe.
     pub(super) async fn next(&self) -> BTreeSet<ObjectName> {
         self.arrived.notified().await;
         std::mem::take(&mut self.due.lock())

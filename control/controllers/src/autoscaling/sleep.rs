@@ -1,6 +1,15 @@
-//! Scaling to zero behind the built-in proxy: which Services wake an autoscaler, and whether they are asleep (ADR 62).
+//! Scaling to zero behind the built-in proxy (ADR 62).
 //!
-//! Both are stored in an annotation of the autoscaler, such as `asleep:api,web`, and copied to those Services' EndpointSlices.
+//! An autoscaler's Services are *asleep* while the proxies must hold their requests, because the target has no pod or
+//! is about to lose its last. The state and the Services are stored in an annotation of the autoscaler, and the state
+//! is copied to those Services' EndpointSlices.
+//!
+//! ```text
+//! awake:web    the metrics recommend zero replicas
+//! asleep:web   the proxies hold new requests; after DRAIN, the target is scaled to zero
+//! asleep:web   a node reports a waiting request, and the target is scaled to one
+//! awake:web
+//! ```
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -20,14 +29,15 @@ use crate::query::selectors::{Selects as _, selecting};
 use crate::query::summary::versions;
 use crate::workload::pods::is_active;
 
-/// From telling the proxies to hold new requests until the last pods are stopped. Earlier requests are reported meanwhile.
+/// The time from telling the proxies to hold new requests until the last pods are stopped. Nodes report earlier
+/// requests meanwhile.
 pub const DRAIN: Duration = Duration::from_secs(2);
 const MAX_SERVICES: usize = 100;
 
 pub(super) static BY_SERVICE: Index<HorizontalPodAutoscaler> =
     Index::new(|hpa| Sleep::of(hpa).services);
 
-/// The default stands for no annotation.
+/// The parsed annotation. The default value means that there is none.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Sleep {
     pub services: Vec<String>,
@@ -69,7 +79,7 @@ impl Sleep {
     }
 }
 
-/// The annotation of a Service's EndpointSlices.
+/// The value of the scale-to-zero annotation for a Service's EndpointSlices.
 pub fn state_of(cluster: &Cluster, service: &ObjectName) -> Option<&'static str> {
     let autoscalers = cluster.lookup(&BY_SERVICE, Some(&service.namespace), &service.name);
     let states =
@@ -103,7 +113,7 @@ pub(super) fn services(
         .spec
         .behavior
         .as_ref()
-        .and_then(|it| it.scale_up.as_ref());
+        .and_then(|behavior| behavior.scale_up.as_ref());
     let never_grows = up.is_some_and(|up| up.select_policy.as_deref() == Some("Disabled"));
     if hpa.spec.min_replicas != Some(0) || never_grows {
         return Vec::new();
@@ -111,11 +121,11 @@ pub(super) fn services(
     let namespace = hpa.metadata.namespace.clone().unwrap_or_default();
     let target = target(cluster, &namespace, hpa);
     let Some(selector) = selector else {
-        // A passing failure must not turn held requests away.
+        // Keep the stored Services, so that a transient failure does not make the proxies reject held requests.
         return target.map(|_| Sleep::of(hpa).services).unwrap_or_default();
     };
-    let template = target.and_then(|it| {
-        serde_json::from_value(it.pointer("/spec/template/metadata/labels")?.clone()).ok()
+    let template = target.and_then(|target| {
+        serde_json::from_value(target.pointer("/spec/template/metadata/labels")?.clone()).ok()
     });
     let pod = Meta {
         labels: template.unwrap_or_else(|| required_labels(selector)).into(),
@@ -149,11 +159,12 @@ fn target(cluster: &Cluster, namespace: &str, hpa: &HorizontalPodAutoscaler) -> 
     let (group, _) = caravel_api::kinds::split_api_version(target.api_version.as_deref()?);
     let kind = catalog
         .stored()
-        .find(|it| it.group == group && it.kind == target.kind)?;
+        .find(|kind| kind.group == group && kind.kind == target.kind)?;
     serde_json::from_slice(&cluster.entry(&kind.key(namespace, &target.name))?.json).ok()
 }
 
-/// For a custom resource without a pod template.
+/// The labels that a selector requires. They stand in for the template's labels if a custom resource has no pod
+/// template.
 fn required_labels(selector: &Selector) -> BTreeMap<String, String> {
     let terms = required_terms(selector)
         .into_iter()

@@ -1,4 +1,4 @@
-//! What an autoscaler's status says: conditions change their time only with their status, as upstream's do.
+//! Builds an autoscaler's status. As in upstream, a condition's `lastTransitionTime` changes only with its status.
 
 use caravel_api::time;
 use jiff::Timestamp;
@@ -9,24 +9,25 @@ use k8s_openapi::api::autoscaling::v2::{
 
 use super::sleep::Sleep;
 
-/// The condition that tells a target that its autoscaler scaled to zero from one that a person did.
+/// The condition that distinguishes a target that its autoscaler scaled to zero from one that a user did.
 const SCALED_TO_ZERO: &str = "ScaledToZero";
 
 pub fn is_scaled_to_zero(hpa: &HorizontalPodAutoscaler) -> bool {
     let mut conditions = hpa
         .status
         .iter()
-        .flat_map(|it| &it.conditions)
+        .flat_map(|status| &status.conditions)
         .flatten()
         .peekable();
     if conditions.peek().is_none() {
-        // It was restored without its status. In a backup of release 0.4, the target has no annotation either.
+        // The autoscaler was restored without its status. In a backup of release 0.4, the target has no annotation
+        // either.
         return Sleep::of(hpa).is_asleep;
     }
-    conditions.any(|it| it.type_ == SCALED_TO_ZERO && it.status == "True")
+    conditions.any(|condition| condition.type_ == SCALED_TO_ZERO && condition.status == "True")
 }
 
-/// A status that is being written.
+/// A status that is being built.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Draft {
     pub status: HorizontalPodAutoscalerStatus,
@@ -35,7 +36,7 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// What is said of the autoscaler now.
+    /// Starts from the autoscaler's stored status.
     pub fn of(hpa: &HorizontalPodAutoscaler, now: Timestamp) -> Self {
         Self {
             status: hpa.status.clone().unwrap_or_default(),
@@ -82,7 +83,7 @@ impl Draft {
         self.condition(SCALED_TO_ZERO, is_true, reason, message);
     }
 
-    /// Sizes and metrics as they were found; `to`: the target was told to have so many.
+    /// Records the observed size and metrics. `to` is the desired size, if one was decided and applied.
     pub fn found(&mut self, current: i32, to: Option<i32>, metrics: Vec<MetricStatus>) {
         self.status.current_replicas = (current != 0).then_some(current);
         self.status.current_metrics = (!metrics.is_empty()).then_some(metrics);
@@ -96,7 +97,7 @@ impl Draft {
     }
 }
 
-/// Does the autoscaler say this already?
-pub fn is_said(hpa: &HorizontalPodAutoscaler, status: &HorizontalPodAutoscalerStatus) -> bool {
-    hpa.status.as_ref().is_some_and(|said| said == status)
+/// Whether the autoscaler already has this status.
+pub fn has_status(hpa: &HorizontalPodAutoscaler, status: &HorizontalPodAutoscalerStatus) -> bool {
+    hpa.status.as_ref().is_some_and(|stored| stored == status)
 }

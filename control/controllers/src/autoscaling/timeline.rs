@@ -13,7 +13,7 @@ use super::decide::Decision;
 use super::graph_data;
 use crate::engine::action::name_of;
 
-/// One point is kept for each step, in seconds.
+/// The resolution in seconds: one point is kept for each step.
 const STEP: u32 = 15;
 const POINTS: usize = 240;
 const HOUR: u32 = 3600;
@@ -28,14 +28,14 @@ pub struct Timelines(Mutex<HashMap<ObjectName, Timeline>>);
 pub struct Timeline {
     #[serde(skip)]
     uid: Option<String>,
-    /// Current and desired.
+    /// The current and the desired number of replicas.
     replicas: Points,
     metrics: Vec<Metric>,
-    /// One for each rescale, and one whenever the reason for not rescaling changes.
+    /// One entry for each rescale, and one whenever the reason for not rescaling changes.
     decisions: VecDeque<Reason>,
 }
 
-/// (seconds since 1970, value, target)
+/// Each point is a Unix time in seconds, a value and a target.
 #[derive(Clone, Debug, Default, Serialize)]
 struct Points(VecDeque<(u32, f32, f32)>);
 
@@ -67,12 +67,12 @@ impl Points {
 }
 
 impl Timelines {
-    /// Empty for an autoscaler that has not been evaluated yet.
+    /// The autoscaler's timeline, which is empty until it has been evaluated.
     #[must_use]
     pub fn of(&self, hpa: &HorizontalPodAutoscaler) -> Timeline {
         let all = self.0.lock();
         let own = all.get(&name_of(hpa));
-        let own = own.filter(|it| it.uid == hpa.metadata.uid);
+        let own = own.filter(|timeline| timeline.uid == hpa.metadata.uid);
         own.cloned().unwrap_or_default()
     }
 
@@ -87,10 +87,18 @@ impl Timelines {
         timeline.record(hpa, decision.status(), at);
         let from = decision.status().current_replicas.unwrap_or(0);
         // A rescale that failed leaves the status as it was.
-        let rescale =
-            (decision.rescale.as_ref()).filter(|it| it.to == decision.status().desired_replicas);
-        let reason = graph_data::reason(decision.status(), rescale.map(|it| it.why.as_str()));
-        timeline.explain(at, from, rescale.map_or(from, |it| it.to), &reason);
+        let rescale = (decision.rescale.as_ref())
+            .filter(|rescale| rescale.to == decision.status().desired_replicas);
+        let reason = graph_data::reason(
+            decision.status(),
+            rescale.map(|rescale| rescale.why.as_str()),
+        );
+        timeline.explain(
+            at,
+            from,
+            rescale.map_or(from, |rescale| rescale.to),
+            &reason,
+        );
     }
 
     pub(super) fn remove(&self, name: &ObjectName) {
@@ -110,8 +118,8 @@ impl Timeline {
         at: u32,
     ) {
         let current = status.current_replicas.unwrap_or(0);
-        // Zero until a metric could be read.
-        let desired = Some(status.desired_replicas).filter(|it| *it > 0);
+        // `desiredReplicas` is zero until a metric could be read.
+        let desired = Some(status.desired_replicas).filter(|desired| *desired > 0);
         self.replicas
             .push(at, current as f32, desired.unwrap_or(current) as f32);
         let mut before = std::mem::take(&mut self.metrics);
@@ -126,8 +134,9 @@ impl Timeline {
             };
             let known = before
                 .iter()
-                .position(|it| it.name == now.name && it.unit == now.unit);
-            let mut points = known.map_or_else(Points::default, |it| before.remove(it).points);
+                .position(|metric| metric.name == now.name && metric.unit == now.unit);
+            let mut points =
+                known.map_or_else(Points::default, |position| before.remove(position).points);
             if let Some(value) = now.value {
                 points.push(at, value, now.target);
             }
@@ -147,7 +156,7 @@ impl Timeline {
                 reason,
             });
         }
-        // The newest of the old ones stays: it explains the start of the hour.
+        // Keep the newest entry that is older than an hour, because it explains the start of the graph.
         while self.decisions.len() > MAX_REASONS
             || (self.decisions.get(1)).is_some_and(|next| next.at.saturating_add(HOUR) < at)
         {
@@ -173,14 +182,20 @@ mod tests {
     #[test]
     fn reasons_are_kept_when_they_change_and_expire() {
         let mut timeline = Timeline::default();
-        let times = |it: &Timeline| it.decisions.iter().map(|it| it.at).collect::<Vec<_>>();
+        let times = |timeline: &Timeline| {
+            timeline
+                .decisions
+                .iter()
+                .map(|decision| decision.at)
+                .collect::<Vec<_>>()
+        };
         for (at, to, reason) in [(0, 1, "a"), (15, 1, "a"), (30, 2, "b"), (45, 1, "a")] {
             timeline.explain(at, 1, to, reason);
         }
         assert_eq!(times(&timeline), [0, 30, 45]);
         timeline.explain(HOUR + 40, 1, 1, "a");
         assert_eq!(times(&timeline), [30, 45]);
-        (0..1000).for_each(|it| timeline.explain(HOUR + 50, 1, it, &"x".repeat(9000)));
+        (0..1000).for_each(|to| timeline.explain(HOUR + 50, 1, to, &"x".repeat(9000)));
         assert_eq!(timeline.decisions.len(), MAX_REASONS);
         assert_eq!(timeline.decisions[0].reason.len(), MAX_REASON_CHARS);
     }

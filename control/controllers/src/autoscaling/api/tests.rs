@@ -1,4 +1,4 @@
-//! What is asked of the metrics' APIs, and what is made of their answers.
+//! Tests the requests to the metrics APIs, and the parsing of their responses.
 
 use serde_json::json;
 

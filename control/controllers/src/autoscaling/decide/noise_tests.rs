@@ -1,4 +1,4 @@
-//! An hour of noisy load with one step, through the nodes' detector of rises and the autoscaler's decisions.
+//! Simulates noisy load with one step, through the nodes' detector of load rises and the autoscaler's decisions.
 
 use std::collections::VecDeque;
 
@@ -86,7 +86,7 @@ fn noise_does_not_flap_and_a_step_is_followed_within_seconds() {
 fn periodic_bursts_do_not_keep_a_workload_scaled_out() {
     let changes = simulate(|tick| if tick % 44 < 4 { 2.0 } else { 0.05 }, &Value::Null);
     let (tick, replicas) = *changes.last().unwrap();
-    // Its minimum.
+    // Two is its `minReplicas`.
     assert!(replicas == 2 && tick < STEP, "{changes:?}");
 }
 

@@ -184,7 +184,7 @@ impl Scenario {
     pub fn evaluate(&mut self, seconds: u64) -> (i32, Decision) {
         let at = AT + Duration::from_secs(seconds);
         let mut decision = decide(&self.seen, &mut self.memory, &Tuning::default(), at, now());
-        decision.told(if self.is_refused {
+        decision.record_rescale(if self.is_refused {
             Err("denied".to_owned())
         } else {
             Ok(())

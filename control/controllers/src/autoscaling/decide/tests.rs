@@ -1,4 +1,4 @@
-//! Whole decisions: what is said in conditions and events, and that missing data never takes pods away.
+//! Tests whole decisions: their conditions and Events, and that missing data never causes a scale-down.
 
 use std::time::Duration;
 
@@ -81,7 +81,7 @@ fn queue(target: &str) -> Value {
     json!({"type": "External", "external": {"metric": {"name": "queue"}, "target": {"type": "AverageValue", "averageValue": target}}})
 }
 
-/// Conditions and events as text, one a line.
+/// The conditions and Events as text, one on each line.
 fn told(decision: &Decision) -> String {
     let conditions = decision.status().conditions.iter().flatten();
     let conditions = conditions.map(|one| {
@@ -111,7 +111,7 @@ fn the_largest_metric_counts_and_is_named() {
     let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
     let rescale = decision.rescale.clone().unwrap();
     assert_eq!((rescale.from, rescale.to), (3, 6));
-    decision.told(Ok(()));
+    decision.record_rescale(Ok(()));
     assert_eq!(
         told(&decision),
         "AbleToScale True SucceededRescale: the HPA controller was able to update the target scale to 6
@@ -141,7 +141,7 @@ event SuccessfulRescale: New size: 6; reason: cpu resource utilization (percenta
 }
 
 #[test]
-fn failures_are_told_in_upstreams_words() {
+fn failures_are_reported_in_upstreams_words() {
     let gone = "unable to get metrics for resource cpu: unable to fetch metrics from resource metrics API: the server could not find the requested resource (get pods.metrics.k8s.io)";
     let seen = seen(json!({"metrics": [cpu()]}), 3, vec![Err(gone.to_owned())]);
     let decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
@@ -163,7 +163,7 @@ fn bounds_come_before_metrics() {
     let of = |asked| {
         let seen = seen(json!({"metrics": [cpu()]}), asked, Vec::new());
         let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
-        decision.told(Err("no".to_owned()));
+        decision.record_rescale(Err("no".to_owned()));
         (
             decision.rescale.as_ref().map(|rescale| rescale.to),
             told(&decision).lines().last().unwrap().to_owned(),
@@ -174,7 +174,8 @@ fn bounds_come_before_metrics() {
     assert_eq!(of(0), (None, "ScalingActive False ScalingDisabled: scaling is disabled since the replica count of the target is zero".to_owned()));
 }
 
-/// Any metrics, some unknown: the size stays within the bounds, and a metric that is not known never scales in.
+/// For random metrics, some of them unknown, the size stays within the bounds, and an unknown metric never causes a
+/// scale-down.
 #[test]
 fn a_metric_that_is_not_known_never_scales_in() {
     for seed in 0..3000 {
@@ -214,8 +215,8 @@ fn a_wake_up_releases_requests_only_once_the_old_pods_are_deleted() {
         Arc::make_mut(&mut seen.hpa).status = Some(draft.status);
         (seen.pods, seen.services, seen.is_in_use) = (Ok(pods(old_pods)), vec!["web".into()], true);
         let mut decision = decide(&seen, &mut Memory::default(), &Tuning::default(), AT, now());
-        assert_eq!(decision.rescale.as_ref().map(|it| it.to), Some(1));
-        decision.told(Ok(()));
+        assert_eq!(decision.rescale.as_ref().map(|rescale| rescale.to), Some(1));
+        decision.record_rescale(Ok(()));
         assert_eq!(decision.sleep.is_asleep, is_asleep);
     }
 }

@@ -1,5 +1,5 @@
-//! Rates and windows as upstream's tests have them (`TestScaleUpOneMetricEmpty` and on, `TestNormalizeDesiredReplicas`,
-//! `TestScalingWithRules`), and what always holds.
+//! Upstream's cases for rates and windows (`TestScaleUpOneMetricEmpty` and the following,
+//! `TestNormalizeDesiredReplicas`, `TestScalingWithRules`), and invariants for random inputs.
 
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -284,8 +284,8 @@ fn with_rules() {
     }
 }
 
-/// Whatever is wanted and remembered: inside the bounds, and with rules never past what is wanted. (Without any, upstream
-/// goes on to the highest recent recommendation, even from below.)
+/// For any recommendation and history, the size is within the bounds, and with rules it never overshoots the
+/// recommendation. Without rules, upstream scales to the highest recent recommendation, even from below.
 #[test]
 fn bounds_hold() {
     for seed in 0..5000 {

@@ -78,10 +78,11 @@ pub(super) fn counting<'a>(
 const USUAL: (f64, f64) = (0.1, 0.1);
 
 #[test]
-fn utilization_as_upstream_reckons_it() {
+fn utilization_is_computed_as_in_upstream() {
     let tuning = tuning();
     let uneven: &[&str] = &["0.9", "1", "1.1"];
-    // What; replicas asked for; pods; requests of each container; usage of each container; target in percent; tolerance; replicas, percent.
+    // The case, `spec.replicas`, the pods, each container's request and usage, the target in percent, the tolerance,
+    // and the expected replicas and percent.
     for (what, asked, kinds, requests, levels, target, tolerance, want) in [
         (
             "scale up",
@@ -373,7 +374,7 @@ fn utilization_as_upstream_reckons_it() {
 }
 
 #[test]
-fn averages_and_values_as_upstream_reckons_them() {
+fn averages_and_values_are_computed_as_in_upstream() {
     let tuning = tuning();
     for (what, asked, kinds, levels, target, tolerance, want) in [
         (
@@ -511,7 +512,7 @@ fn averages_and_values_as_upstream_reckons_them() {
 }
 
 #[test]
-fn what_cannot_be_reckoned_says_why() {
+fn a_failed_calculation_gives_its_reason() {
     let tuning = tuning();
     let (none, some) = (pods("", &["1"]), pods("RR", &["1"]));
     let of = |pods: &[Outline<Pod>], samples: Samples, container: Option<&str>| {
@@ -536,7 +537,7 @@ fn what_cannot_be_reckoned_says_why() {
     );
 }
 
-/// Whatever is measured, and of whichever pods: not knowing some never scales in further than if they were on target.
+/// For any measurements, pods with missing metrics never cause a larger scale-down than if they were on target.
 #[test]
 fn nothing_is_scaled_in_because_data_is_missing() {
     let tuning = tuning();

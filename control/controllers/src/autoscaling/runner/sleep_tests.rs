@@ -70,7 +70,9 @@ async fn scale_by_hand(scene: &Scene, replicas: i32) {
 async fn asleep(behavior: &str) -> Scene {
     let scene = site(behavior).await;
     scene.queue("0");
-    scene.until("zero", |it| replicas(it) == 0).await;
+    scene
+        .until("zero", |snapshot| replicas(snapshot) == 0)
+        .await;
     scene
 }
 
@@ -89,7 +91,7 @@ async fn a_metric_scales_to_zero_and_back() {
     );
     scene.queue("25");
     scene
-        .until("awake", |it| state(it, "web") == Some("awake"))
+        .until("awake", |snapshot| state(snapshot, "web") == Some("awake"))
         .await;
     assert_eq!(
         condition(&scene.store.snapshot(), "web", "ScaledToZero"),
@@ -108,9 +110,11 @@ async fn a_request_wakes_under_a_new_leader_without_metrics_and_only_through_a_r
     assert_eq!(replicas(&scene.store.snapshot()), 0);
     let scene = scene.change_leader().await;
     request(&scene, "web", true);
-    assert!(scene.until("one", |it| replicas(it) == 1).await <= 1);
+    assert!(scene.until("one", |snapshot| replicas(snapshot) == 1).await <= 1);
     scene.queue("0");
-    let awake = scene.until("zero", |it| replicas(it) == 0).await;
+    let awake = scene
+        .until("zero", |snapshot| replicas(snapshot) == 0)
+        .await;
     assert!((300..330).contains(&awake), "{awake}");
     scene.end().await;
 }
@@ -120,7 +124,9 @@ async fn the_last_pod_stops_only_after_a_drain_without_requests() {
     let scene = site("behavior: {scaleDown: {stabilizationWindowSeconds: 0, policies: [{type: Percent, value: 100, periodSeconds: 1}]}}").await;
     scene.queue("0");
     scene
-        .until("draining", |it| state(it, "web") == Some("asleep"))
+        .until("draining", |snapshot| {
+            state(snapshot, "web") == Some("asleep")
+        })
         .await;
     for _ in 0..20 {
         request(&scene, "web", false);
@@ -128,7 +134,9 @@ async fn the_last_pod_stops_only_after_a_drain_without_requests() {
         assert_eq!(state(&scene.store.snapshot(), "web"), Some("awake"));
     }
     assert!(scene.api.told.lock().is_empty());
-    scene.until("zero", |it| replicas(it) == 0).await;
+    scene
+        .until("zero", |snapshot| replicas(snapshot) == 0)
+        .await;
     scene.end().await;
 }
 
@@ -138,13 +146,13 @@ async fn what_a_person_scaled_to_zero_stays_there() {
     scale_by_hand(&scene, 2).await;
     scene.queue("20");
     scene
-        .until("awake", |it| state(it, "web") == Some("awake"))
+        .until("awake", |snapshot| state(snapshot, "web") == Some("awake"))
         .await;
     scale_by_hand(&scene, 0).await;
     request(&scene, "web", true);
     assert!(
         scene
-            .until("released", |it| state(it, "web").is_none())
+            .until("released", |snapshot| state(snapshot, "web").is_none())
             .await
             <= 1
     );

@@ -80,7 +80,7 @@ impl Scene {
         );
     }
 
-    /// Waits for something, however long it takes by the jumping clock, and says how long that was.
+    /// Waits on the paused clock until `holds`, and returns the seconds that passed.
     pub async fn until(&self, what: &str, holds: impl Fn(&Snapshot) -> bool) -> u64 {
         let begun = Instant::now();
         while !holds(&self.store.snapshot()) {
@@ -142,7 +142,7 @@ async fn it_scales_out_at_once_and_in_after_the_window() {
         .await;
     assert!((280..=330).contains(&took), "{took}");
     assert_eq!(*scene.api.told.lock(), [3, 4, 1]);
-    // What cannot be read changes nothing, and is said.
+    // An unreadable metric changes nothing, and is reported.
     scene.queue("NaN");
     scene
         .until("it is said", |cluster| {
