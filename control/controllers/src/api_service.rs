@@ -1,4 +1,5 @@
-//! Keeps a Local APIService for each group version that the servers serve themselves. One that names a Service is left alone.
+//! Maintains a Local APIService for each group version that the API server serves itself. An APIService that names a
+//! Service is left alone.
 //!
 //! Follows kube-aggregator's autoregister controller.
 
@@ -23,7 +24,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "autoregister",
     identity: "system:apiserver",
     workers: 1,
-    // Namespaces, because a new cluster has neither of the others.
+    // Namespaces trigger the first reconcile, because a new cluster has neither of the other kinds.
     wakes: &[
         on::<APIService>(all),
         on::<CustomResourceDefinition>(all),
@@ -32,7 +33,7 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// A metrics API that is deleted comes back only after this, so that its replacement can be created.
+/// The deleted APIService of a metrics API is recreated only after this delay, so that an add-on can create its own.
 const PAUSE: Duration = Duration::from_secs(30);
 
 fn all(_: &Changed<'_>) -> Vec<ObjectName> {
@@ -63,7 +64,7 @@ fn reconcile(
         missing.insert(*served, 100);
     }
     for api in &existing {
-        // Releases up to 0.4.0 left the label on an entry that an add-on took over.
+        // Releases up to 0.4.0 left the label on an APIService that an add-on took over.
         if answered.contains(&group_version(api)) && has_managed_label(api) && !is_managed(api) {
             let mut repaired = (**api).clone();
             remove_managed_label(&mut repaired);

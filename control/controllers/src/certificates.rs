@@ -11,7 +11,8 @@ pub mod signing;
 
 /// The cluster's CA and its authorizer.
 pub trait Issuer: Send + Sync {
-    /// The certificate in PEM for a request that its signer accepts, or why there can be none.
+    /// Signs a request that its signer has accepted. Returns the certificate in PEM, or the reason
+    /// for the failure.
     fn sign(
         &self,
         request: &Request,

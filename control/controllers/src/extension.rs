@@ -1,6 +1,7 @@
-//! Kinds that users define: which names they get, and what becomes of their objects when a definition goes.
+//! The controllers of CustomResourceDefinitions: one accepts a CRD's names, and one deletes its objects when the CRD is
+//! deleted.
 //!
-//! Both write a definition's status as it is stored: a definition can be large, and its types are of no use here.
+//! Both edit the CRD as JSON, because a CRD can be large and they need none of its schemas.
 
 use caravel_api::definition::Definition;
 use caravel_api::{Kind, ObjectName, time};
@@ -14,7 +15,7 @@ use crate::engine::action::Action;
 pub mod cleanup;
 pub mod names;
 
-/// What a controller says of a definition.
+/// A condition that a controller wants a CRD to have.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct CrdCondition {
     kind: &'static str,
@@ -42,8 +43,8 @@ impl CrdCondition {
         if self.holds { "True" } else { "False" }
     }
 
-    /// Does the definition say so already?
-    fn stands_in(&self, definition: &Definition) -> bool {
+    /// Whether the CRD already has exactly this condition.
+    fn is_set_in(&self, definition: &Definition) -> bool {
         let mut conditions = definition.status.conditions.iter().flatten();
         conditions.any(|known| {
             known.kind == self.kind
@@ -53,7 +54,7 @@ impl CrdCondition {
         })
     }
 
-    /// Writes it into the status; the time changes only with the condition.
+    /// Writes the condition into a status. `lastTransitionTime` changes only if the condition's status does.
     fn write(&self, status: &mut Value, now: Timestamp) {
         if !status["conditions"].is_array() {
             status["conditions"] = json!([]);
@@ -80,7 +81,7 @@ impl CrdCondition {
     }
 }
 
-/// The stored definition with its status changed.
+/// An update that applies `change` to the stored CRD's status, or `None` if nothing changes.
 fn with_status(
     cluster: &Cluster,
     name: &ObjectName,

@@ -1,4 +1,5 @@
-//! Keeps the default FlowSchemas and priority levels, and reports schemas whose level does not exist.
+//! Maintains the default FlowSchemas and PriorityLevelConfigurations, and reports FlowSchemas whose priority level does
+//! not exist.
 //!
 //! Follows `pkg/registry/flowcontrol/ensurer` and the status updates of `apiserver/pkg/util/flowcontrol`.
 
@@ -19,7 +20,7 @@ pub const CONTROLLER: Controller = Controller {
     name: "priority-and-fairness-config",
     identity: "system:apiserver",
     workers: 1,
-    // Namespaces, because a new cluster has neither of the others.
+    // Namespaces trigger the first reconcile, because a new cluster has neither of the other kinds.
     wakes: &[
         on::<FlowSchema>(all),
         on::<PriorityLevelConfiguration>(all),
@@ -57,6 +58,7 @@ fn reconcile(
     Ok(plan)
 }
 
+/// Creates a missing default object, or resets a changed one if its auto-update annotation is `true`.
 fn restore<K: Kind>(cluster: &Cluster, default: &K, reset: impl Fn(&mut K)) -> Option<Action> {
     let key = K::resource_type().key("", default.metadata().name());
     let Some(entry) = cluster.entry(&key) else {
@@ -93,11 +95,11 @@ fn dangling(cluster: &Cluster, schema: &FlowSchema, now: Timestamp) -> Option<Ac
         .get_or_insert_default();
     if conditions
         .iter()
-        .any(|it| it.type_ == "Dangling" && it.message == message)
+        .any(|condition| condition.type_ == "Dangling" && condition.message == message)
     {
         return None;
     }
-    conditions.retain(|it| it.type_ != "Dangling");
+    conditions.retain(|condition| condition.type_ != "Dangling");
     conditions.push(FlowSchemaCondition {
         type_: "Dangling".to_owned(),
         status: Some(status.to_owned()),

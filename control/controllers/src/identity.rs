@@ -1,4 +1,5 @@
-//! Controllers that give each namespace what its pods need to speak to the API server.
+//! The controllers of default ServiceAccounts, token Secrets, the root CA's ConfigMap and
+//! aggregated ClusterRoles.
 
 pub mod account_token;
 pub mod cluster_roles;

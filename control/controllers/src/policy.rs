@@ -1,4 +1,5 @@
-//! Keeps the status of quotas and disruption budgets, which the API server enforces.
+//! The controllers that maintain the status of ResourceQuotas, PodDisruptionBudgets and
+//! ValidatingAdmissionPolicies. The API server enforces them.
 
 pub mod disruption_budget;
 pub mod quota;

@@ -55,10 +55,12 @@ fn expire<K: Kind>(
     Ok(plan)
 }
 
-/// An hour after a request was issued, denied or failed, or when its certificate expires; a day after its last progress otherwise.
+/// A request expires an hour after it was issued, denied or failed, or earlier if its certificate expires. A request
+/// without a certificate expires a day after its approval or creation.
 fn expiry(request: &CertificateSigningRequest, created: Timestamp) -> Timestamp {
     let since = |kind| {
-        condition(request, kind).map(|it| it.last_update_time.as_ref().map_or(created, |at| at.0))
+        condition(request, kind)
+            .map(|found| found.last_update_time.as_ref().map_or(created, |at| at.0))
     };
     if let Some(at) = since("Denied").or_else(|| since("Failed")) {
         return time::after(at, HOUR);

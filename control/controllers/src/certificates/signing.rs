@@ -27,7 +27,7 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// Seconds until RBAC is asked again about a request that it did not allow.
+/// The seconds until a request that RBAC did not allow is checked again.
 const RETRY: i64 = 30;
 
 fn reconcile(
@@ -58,10 +58,10 @@ fn reconcile(
         .and_then(|request| signers::check(signer, &request, usages).map(|()| request));
     let mut next = (*object).clone();
     if has("Approved") {
-        let asked = spec
+        let requested = spec
             .expiration_seconds
             .map(|seconds| Duration::from_secs(seconds.unsigned_abs().into()));
-        let lifetime = asked.map_or(LEAF_VALIDITY, |asked| asked.min(LEAF_VALIDITY));
+        let lifetime = requested.map_or(LEAF_VALIDITY, |requested| requested.min(LEAF_VALIDITY));
         match request.and_then(|request| issuer.sign(&request, usages, lifetime)) {
             Ok(pem) => {
                 next.status.get_or_insert_default().certificate = Some(ByteString(pem.into()))
@@ -86,7 +86,7 @@ fn reconcile(
     Ok(plan)
 }
 
-/// The kind of kubelet certificate that the requester may have without a person's approval.
+/// Describes the kubelet certificate if the requester is authorized to get it without manual approval.
 fn approval(
     spec: &CertificateSigningRequestSpec,
     request: &Request,

@@ -1,6 +1,7 @@
-//! Deletes Events an hour after they last happened, in bounded batches: in the log, so that replicas agree.
+//! Deletes Events once `--event-ttl` has passed since they last occurred, in bounded batches. The deletions are
+//! ordinary writes to the Raft log, so that all replicas agree.
 //!
-//! Upstream leaves this to etcd's leases (`--event-ttl`). There is one key; it is reconciled once a minute.
+//! Upstream leaves this to etcd's leases. There is one key, which is reconciled once a minute.
 
 use std::sync::Arc;
 
@@ -16,10 +17,10 @@ use crate::query::time_index;
 
 pub const CONTROLLER: Controller = Controller {
     name: "event-expiry",
-    // Exempt from webhooks and policies, which could otherwise keep Events for ever.
+    // This identity is exempt from webhooks and policies, which could otherwise keep Events for ever.
     identity: "system:apiserver",
     workers: 1,
-    // There is always a namespace, so the first reconcile comes at the start.
+    // A Namespace always exists, so this wakes the single key at the start.
     wakes: &[on::<Namespace>(|_| vec![ObjectName::cluster("events")])],
     reconcile,
 };
@@ -64,7 +65,8 @@ fn reconcile(
     Ok(plan)
 }
 
-/// What cannot be read as an Event was last seen when it was made.
+/// When the Event last occurred. It is `None` for one that has no such time or cannot be decoded, which expires by its
+/// creation time.
 fn last_seen(entry: &Arc<Entry>) -> Option<Timestamp> {
     let event = entry.decode::<Event>().ok()?;
     let series = event
@@ -83,7 +85,7 @@ mod tests {
     use crate::testing::plan;
 
     #[tokio::test]
-    async fn old_events_go() {
+    async fn old_events_are_deleted() {
         let event = |name: &str, created: &str, last: &str| {
             format!(
                 "{{apiVersion: v1, kind: Event, metadata: {{name: {name}, namespace: a, uid: {name}, creationTimestamp: {created}}}, involvedObject: {{}}, lastTimestamp: {last}}}"

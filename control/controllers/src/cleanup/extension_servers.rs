@@ -20,7 +20,8 @@ pub const CONTROLLER: Controller = Controller {
 
 const SWEEP_SECONDS: i64 = 15;
 
-/// The operation, if the cluster has an extension server that may hold objects. Those of the metrics APIs hold none.
+/// The action for `operation`, if the cluster has an extension API server that may store objects. Servers of the
+/// metrics APIs store none.
 pub(crate) fn operation(
     cluster: &Cluster,
     context: &ReconcileContext<'_>,

@@ -1,10 +1,8 @@
-//! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground
-//! and orphan deletion.
+//! The garbage collector: deletes objects whose owners no longer exist, and carries out foreground and orphan deletion.
 //!
-//! Follows `pkg/controller/garbagecollector`. The name in a work queue key is a UID. An owner is
-//! absent only if no object has its UID, since names are reused. An owner of an unknown kind is
-//! never taken as absent. Nor is a namespaced owner of a cluster-scoped object: it cannot be looked
-//! up, so the object stays.
+//! Follows `pkg/controller/garbagecollector`. The name in a work queue key is a UID. An owner is absent only if no
+//! object has its UID, since names are reused. An owner of an unknown kind never counts as absent. Nor does a
+//! namespaced owner of a cluster-scoped object: it cannot be looked up, so the object stays.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,41 +26,43 @@ pub const CONTROLLER: Controller = Controller {
     workers: 8,
     wakes: &[
         on_any(concerned),
-        on::<CustomResourceDefinition>(of_defined_kind),
+        on::<CustomResourceDefinition>(dependents_of_new_kind),
     ],
     reconcile,
 };
 
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
-/// Dependents dealt with by one plan.
+/// The maximum number of dependents that one plan handles.
 const BATCH: usize = 200;
-/// The entry of `Plan::tried` that counts the refused dependents before a batch.
+/// The entry of `Plan::tried` that counts the dependents to skip, because their actions were refused in earlier
+/// batches.
 const SKIPPED: &str = "skipped";
 const RETRY_SKIPPED_SECONDS: i64 = 30;
-/// Objects looked at for a circle of owners.
-const CIRCLE: usize = 1000;
+/// The maximum number of objects that the search for an ownership cycle visits.
+const MAX_CYCLE_SEARCH: usize = 1000;
 
-/// In the object's namespace, so that namespaces take turns in the queue.
+/// The key for a UID. It has the object's namespace, so that the queue is fair between namespaces.
 fn key(changed: &Changed<'_>, uid: &str) -> ObjectName {
     let found = changed.cluster.by_uid(uid);
     let meta = found.as_ref().map_or(changed.meta(), |entry| &entry.meta);
     ObjectName::new(meta.namespace.clone(), uid)
 }
 
+/// Wakes the changed object and its owners, if the change may require a deletion or unblock one.
 fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let meta = changed.meta();
     if meta.uid.is_empty() {
         return Vec::new();
     }
-    // A dependent with living owners has nothing to collect. Their deletion wakes their own keys.
+    // A dependent whose owners all exist needs no reconcile. The deletion of an owner wakes the owner's key.
     let is_alive = |owner: &Owner| {
         let found = changed.cluster.by_uid(&owner.uid);
         found.is_some_and(|found| {
             found.meta.namespace == meta.namespace && !found.meta.is_terminating()
         })
     };
-    let is_held = meta
+    let has_live_owners = meta
         .owners
         .iter()
         .all(|owner| !meta.namespace.is_empty() && is_alive(owner));
@@ -70,13 +70,13 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     if changed.deleted {
         keys.push(key(changed, &meta.uid));
         keys.extend(meta.owners.iter().map(|owner| key(changed, &owner.uid)));
-    } else if !is_held
+    } else if !has_live_owners
         || (meta.is_terminating()
-            && (holds(changed.entry, FOREGROUND) || holds(changed.entry, ORPHAN)))
+            && (has_finalizer(changed.entry, FOREGROUND) || has_finalizer(changed.entry, ORPHAN)))
     {
         keys.push(key(changed, &meta.uid));
     }
-    // An owner that waits for its dependents may go once this one does not block it any more.
+    // Wake the owners that this object no longer blocks: their foreground deletion may now finish.
     let before = changed.previous.map(|previous| &previous.meta.owners);
     let unblocked = before.into_iter().flatten().filter(|old| {
         old.block_owner_deletion
@@ -92,8 +92,9 @@ fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     keys
 }
 
-/// The dependents of missing owners of a custom kind, which were left alone while it was not served.
-fn of_defined_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// When a CRD changes, wakes the dependents of missing owners of its kind. They were skipped while the kind was
+/// unknown.
+fn dependents_of_new_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
     // A CRD is established by an update. When the controllers start, every dependent is woken anyway.
     if changed.deleted || changed.previous.is_none() {
         return Vec::new();
@@ -115,12 +116,12 @@ fn of_defined_kind(changed: &Changed<'_>) -> Vec<ObjectName> {
         .collect()
 }
 
-/// Events wake nothing here, so nothing may wait for one.
+/// Whether the object is an Event. Events do not wake this controller, so no owner may wait for one.
 fn is_event(entry: &Entry) -> bool {
     entry.key.kind_prefix() == Event::resource_type().prefix(None).start.as_str()
 }
 
-fn holds(entry: &Entry, finalizer: &str) -> bool {
+fn has_finalizer(entry: &Entry, finalizer: &str) -> bool {
     entry.meta.finalizers.iter().any(|held| held == finalizer)
 }
 
@@ -132,13 +133,14 @@ fn reconcile(
     let mut plan = Plan::nothing();
     match cluster.by_uid(&key.name) {
         None => {
-            // Its namespace is not known any more; each dependent is judged by itself.
+            // The object is gone and its namespace is unknown, so each object that refers to its UID is checked
+            // individually.
             collect_all(cluster, cluster.owned_by(&key.name), context, &mut plan);
         }
-        Some(entry) if entry.meta.is_terminating() && holds(&entry, ORPHAN) => {
-            let_go(cluster, &entry, context, &mut plan)
+        Some(entry) if entry.meta.is_terminating() && has_finalizer(&entry, ORPHAN) => {
+            orphan_dependents(cluster, &entry, context, &mut plan)
         }
-        Some(entry) if entry.meta.is_terminating() && holds(&entry, FOREGROUND) => {
+        Some(entry) if entry.meta.is_terminating() && has_finalizer(&entry, FOREGROUND) => {
             wait_for_dependents(cluster, &entry, context, &mut plan)
         }
         Some(entry) => collect(cluster, &entry, &mut plan),
@@ -148,17 +150,18 @@ fn reconcile(
 
 /// The state of an owner, as one of its dependents sees it.
 enum OwnerState {
+    /// The owner exists and does not wait for the dependent, or its kind is unknown.
     Solid,
     Absent,
-    /// In another namespace, where it owns nothing.
+    /// The owner is in another namespace, so it counts as absent.
     Elsewhere,
-    /// Of a namespaced kind, while the dependent is in no namespace.
+    /// The owner's kind is namespaced, but the dependent is cluster-scoped.
     Nowhere,
-    /// Being deleted in the foreground: it waits for the dependent.
+    /// The owner is being deleted in the foreground, and waits for its dependents.
     Waits,
 }
 
-fn standing(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerState {
+fn owner_state(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerState {
     let catalog = cluster.catalog();
     let Some(kind) = catalog.by_api_version(&owner.api_version, &owner.kind) else {
         return OwnerState::Solid;
@@ -169,15 +172,15 @@ fn standing(cluster: &Cluster, dependent: &Entry, owner: &Owner) -> OwnerState {
     match cluster.by_uid(&owner.uid) {
         None => OwnerState::Absent,
         Some(found) if !OwnerId::of(&found.meta).may_own(&dependent.meta) => OwnerState::Elsewhere,
-        Some(found) if found.meta.is_terminating() && holds(&found, FOREGROUND) => {
+        Some(found) if found.meta.is_terminating() && has_finalizer(&found, FOREGROUND) => {
             OwnerState::Waits
         }
         Some(_) => OwnerState::Solid,
     }
 }
 
-/// Tells of an owner that cannot be one.
-fn misplaced(cluster: &Cluster, entry: &Entry, owner: &Owner) -> Option<Action> {
+/// The warning Event for an owner reference that crosses a namespace boundary.
+fn invalid_namespace_event(cluster: &Cluster, entry: &Entry, owner: &Owner) -> Option<Action> {
     let catalog = cluster.catalog();
     let resource_type = catalog.by_key(&entry.key)?;
     let text = |text: &str| Some(text.to_owned()).filter(|text| !text.is_empty());
@@ -202,7 +205,7 @@ fn misplaced(cluster: &Cluster, entry: &Entry, owner: &Owner) -> Option<Action> 
     )))
 }
 
-/// As [`collect`], for the dependents of an owner: so many as one plan takes. The next batch begins after those that were refused.
+/// Runs [`collect`] on one batch of an owner's dependents. The next batch skips those whose actions were refused.
 fn collect_all<'a>(
     cluster: &Cluster,
     dependents: impl Iterator<Item = &'a Arc<Entry>>,
@@ -224,7 +227,7 @@ fn collect_all<'a>(
             last: context.now,
         };
         plan.tried.insert(SKIPPED.to_owned(), position);
-        // A dependent that is only terminating does not wake its owner for the next batch.
+        // Requeue for the next batch: a dependent that is only terminating does not wake its owner.
         plan.again(time::after(context.now, 1));
     } else if skipped > 0 {
         plan.again(time::after(context.now, RETRY_SKIPPED_SECONDS));
@@ -232,24 +235,26 @@ fn collect_all<'a>(
     plan.isolate_each(batch.into_iter().flatten());
 }
 
-/// Deletes a dependent that has no solid owner left, or takes the others off it.
+/// Deletes a dependent that has no solid owner. If it has one, removes its references to absent and waiting owners.
 fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     if entry.meta.owners.is_empty() || entry.meta.is_terminating() {
         return;
     }
     let (mut solid, mut waits, mut nowhere, mut absent) = (0, 0, false, BTreeSet::new());
     for owner in &entry.meta.owners {
-        match standing(cluster, entry, owner) {
+        match owner_state(cluster, entry, owner) {
             OwnerState::Solid => solid += 1,
             OwnerState::Absent => {
                 absent.insert(owner.uid.to_string());
             }
             OwnerState::Elsewhere => {
-                plan.actions.extend(misplaced(cluster, entry, owner));
+                plan.actions
+                    .extend(invalid_namespace_event(cluster, entry, owner));
                 absent.insert(owner.uid.to_string());
             }
             OwnerState::Nowhere => {
-                plan.actions.extend(misplaced(cluster, entry, owner));
+                plan.actions
+                    .extend(invalid_namespace_event(cluster, entry, owner));
                 nowhere = true;
             }
             OwnerState::Waits => {
@@ -264,9 +269,9 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     let action = match (solid, absent.is_empty()) {
         (_, true) => None,
         (0, _) => {
-            let propagation = if holds(entry, ORPHAN) {
+            let propagation = if has_finalizer(entry, ORPHAN) {
                 Propagation::Orphan
-            } else if holds(entry, FOREGROUND)
+            } else if has_finalizer(entry, FOREGROUND)
                 || (waits > 0
                     && OwnerId::of(&entry.meta)
                         .dependents(cluster)
@@ -286,8 +291,14 @@ fn collect(cluster: &Cluster, entry: &Arc<Entry>, plan: &mut Plan) {
     plan.actions.extend(action);
 }
 
-/// Takes the owner off each dependent, then lets the owner go: a refusal before that ends the plan.
-fn let_go(cluster: &Cluster, owner: &Arc<Entry>, context: &ReconcileContext<'_>, plan: &mut Plan) {
+/// Removes the owner's reference from each dependent, and then its `orphan` finalizer. A refusal before that stops the
+/// plan.
+fn orphan_dependents(
+    cluster: &Cluster,
+    owner: &Arc<Entry>,
+    context: &ReconcileContext<'_>,
+    plan: &mut Plan,
+) {
     let uid = owner.meta.uid.as_str();
     let dependents = OwnerId::of(&owner.meta).dependents(cluster).take(BATCH);
     plan.actions.extend(dependents.filter_map(|dependent| {
@@ -310,7 +321,8 @@ fn let_go(cluster: &Cluster, owner: &Arc<Entry>, context: &ReconcileContext<'_>,
     }
 }
 
-/// Deletes the dependents; the owner goes when none is left that blocks it.
+/// Foreground deletion: deletes the dependents, and removes the owner's finalizer once none with `blockOwnerDeletion`
+/// is left.
 fn wait_for_dependents(
     cluster: &Cluster,
     owner: &Arc<Entry>,
@@ -333,7 +345,7 @@ fn wait_for_dependents(
     collect_all(cluster, dependents(), context, plan);
 }
 
-/// Whether objects that own each other wait for each other: none would ever go.
+/// Whether the owner is in a cycle of foreground deletions that block each other, and so would never finish.
 fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
     let mut known = BTreeSet::new();
     let mut ahead = vec![OwnerId::of(&owner.meta)];
@@ -344,13 +356,13 @@ fn waits_for_itself(cluster: &Cluster, owner: &Entry) -> bool {
                 .owners
                 .iter()
                 .any(|owner| owner.uid == next.uid && owner.block_owner_deletion);
-            if !blocks || !meta.is_terminating() || !holds(dependent, FOREGROUND) {
+            if !blocks || !meta.is_terminating() || !has_finalizer(dependent, FOREGROUND) {
                 continue;
             }
             if meta.uid == owner.meta.uid {
                 return true;
             }
-            if known.len() < CIRCLE && known.insert(meta.uid.clone()) {
+            if known.len() < MAX_CYCLE_SEARCH && known.insert(meta.uid.clone()) {
                 ahead.push(OwnerId::of(meta));
             }
         }
@@ -372,7 +384,7 @@ fn delete(cluster: &Cluster, entry: &Entry, propagation: Propagation) -> Option<
     })
 }
 
-/// The object with its metadata changed; nothing for what is no object of a known kind.
+/// A deferred update of the object's metadata, or `None` if its kind is unknown.
 fn edit(
     cluster: &Cluster,
     entry: &Arc<Entry>,
@@ -390,7 +402,7 @@ fn edit(
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
         change(&mut object["metadata"]);
         if resource_type.made.is_some() {
-            // It may lie in a version that is not served any more.
+            // A custom resource may be stored in a version that is no longer served.
             object["apiVersion"] = resource_type.api_version().into();
         }
         Action::Update {
@@ -408,7 +420,7 @@ fn without_owners(metadata: &mut Value, uids: &BTreeSet<String>) {
     }
 }
 
-/// Lets its owners go before it.
+/// Clears `blockOwnerDeletion` in all owner references.
 fn without_blocks(metadata: &mut Value) {
     for owner in metadata["ownerReferences"]
         .as_array_mut()

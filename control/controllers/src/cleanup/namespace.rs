@@ -23,35 +23,36 @@ pub const CONTROLLER: Controller = Controller {
     workers: 2,
     wakes: &[
         on::<Namespace>(itself),
-        on::<APIService>(all_dying),
-        on_any(content_of_dying),
+        on::<APIService>(all_terminating),
+        on_any(terminating_namespace_of),
     ],
     reconcile,
 };
 
 const FINALIZER: &str = "kubernetes";
 const DELETION_FAILED: &str = "ContentDeletionFailed";
-/// Objects of each kind that one plan deletes.
+/// The maximum number of objects of each kind that one plan deletes.
 const BATCH: usize = 500;
-/// Upstream's pause before it begins. `kubectl delete -f` relies on it for a manifest that starts with its Namespace.
+/// Upstream's delay before it starts deleting. `kubectl delete -f` relies on it for a manifest that starts with its
+/// Namespace.
 const PAUSE_SECONDS: i64 = 5;
 
 static TERMINATING: Index<Namespace> =
     Index::of_meta(|meta| meta.deletion.map(|_| String::new()).into_iter().collect());
 
-fn all_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let dying = changed.cluster.lookup(&TERMINATING, None, "");
-    dying.map(|entry| entry.key.object()).collect()
+fn all_terminating(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let terminating = changed.cluster.lookup(&TERMINATING, None, "");
+    terminating.map(|entry| entry.key.object()).collect()
 }
 
-fn content_of_dying(changed: &Changed<'_>) -> Vec<ObjectName> {
+fn terminating_namespace_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     let namespace = &changed.meta().namespace;
-    let dying = !namespace.is_empty()
+    let terminating = !namespace.is_empty()
         && changed
             .cluster
             .entry(&Namespace::resource_type().key("", namespace))
             .is_some_and(|entry| entry.meta.is_terminating());
-    if dying {
+    if terminating {
         vec![ObjectName::cluster(namespace.clone())]
     } else {
         Vec::new()
@@ -76,7 +77,7 @@ fn reconcile(
     let Some(deleted) = deleted.filter(|_| finalizers.clone().any(holds)) else {
         return Ok(plan);
     };
-    // The time is rounded down. One from a clock that was far ahead delays nothing.
+    // The deletion time is rounded down. A time far in the future, from a wrong clock, causes no delay.
     if (context.now.as_second() - deleted.0.as_second()).abs() <= PAUSE_SECONDS {
         plan.again(time::after(deleted.0, PAUSE_SECONDS + 1));
         return Ok(plan);
@@ -114,7 +115,7 @@ fn reconcile(
     let mut others = namespace.metadata.finalizers.iter().flatten();
     let is_held = others.next().is_some() || !finalizers.clone().all(holds);
     let stays = !content.is_empty() || failure.is_some() || is_held;
-    // A refusal's text may differ each time, and writing it would start the next attempt at once.
+    // A refusal's message may differ each time. Writing it would wake this key, and so bypass the back-off.
     let repeats_failure =
         failure.is_some() && reported_failure_recently(cluster, &namespace, context);
     if stays && known != Some(&conditions) && !repeats_failure {
@@ -127,7 +128,7 @@ fn reconcile(
         plan.actions.extend(finalize(&namespace, &key.name));
         return Ok(plan);
     }
-    // What runs may still need its configuration while it ends.
+    // Pods are deleted first, because they may still need their ConfigMaps and Secrets while they terminate.
     let is_pod = |resource_type: &ResourceTypeRef| **resource_type == *Pod::resource_type();
     if content
         .iter()
@@ -139,7 +140,7 @@ fn reconcile(
         let living = entries.iter().filter(|entry| !entry.meta.is_terminating());
         living.take(BATCH).map(|entry| delete(resource_type, entry))
     }));
-    // Already now, since a finalizer here may wait for an object there.
+    // Extension API servers are emptied at the same time, since a local finalizer may wait for one of their objects.
     plan.actions.extend(extensions);
     Ok(plan)
 }
@@ -215,7 +216,7 @@ fn conditions(
         .into_iter()
         .map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"))
         .collect();
-    let told = [
+    let own_conditions = [
         (
             "NamespaceDeletionDiscoveryFailure",
             false,
@@ -282,9 +283,11 @@ fn conditions(
             .iter()
             .flat_map(|status| status.conditions.iter().flatten())
     };
-    let is_foreign = |old: &&NamespaceCondition| told.iter().all(|own| own.0 != old.type_);
+    let is_foreign =
+        |old: &&NamespaceCondition| own_conditions.iter().all(|own| own.0 != old.type_);
     let foreign = Vec::from_iter(old().filter(is_foreign).cloned());
-    told.into_iter()
+    own_conditions
+        .into_iter()
         .map(|(kind, holds, reason, message)| {
             let status = if holds { "True" } else { "False" };
             let since = old()
@@ -347,7 +350,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_namespace_is_emptied_before_it_goes() {
+    async fn a_namespace_is_emptied_before_it_is_finalized() {
         let alive = NAMESPACE.replace(", deletionTimestamp: 2026-01-01T00:00:00Z", "");
         let recent = NAMESPACE.replace("00:00:00Z", "00:00:55Z");
         let future = NAMESPACE.replace("2026", "2027");

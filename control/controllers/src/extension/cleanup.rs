@@ -1,7 +1,7 @@
-//! Deletes the objects of a definition that goes, and only then lets it go.
+//! Deletes the custom resources of a terminating CRD, and then removes its finalizer.
 //!
-//! Follows `apiextensions-apiserver/pkg/controller/finalizer`. What its objects owned goes before the definition does: the garbage
-//! collector takes no owner for gone whose kind it does not know.
+//! Follows `apiextensions-apiserver/pkg/controller/finalizer`. The CRD also waits until the dependents of those
+//! resources are deleted, because the garbage collector never treats an owner of an unknown kind as absent.
 
 use caravel_api::definition::Definition;
 use caravel_api::{Kind, ObjectName, ResourceTypeRef, time};
@@ -18,16 +18,19 @@ pub const CONTROLLER: Controller = Controller {
     name: "definition-cleanup",
     identity: "system:apiserver",
     workers: 4,
-    wakes: &[on::<CustomResourceDefinition>(itself), on_any(last_ones)],
+    wakes: &[
+        on::<CustomResourceDefinition>(itself),
+        on_any(terminating_crd_of),
+    ],
     reconcile,
 };
 
 const FINALIZER: &str = "customresourcecleanup.apiextensions.k8s.io";
-/// Objects deleted by one plan.
+/// The maximum number of objects that one plan deletes.
 const BATCH: usize = 500;
 
-/// The definition on its way out to which an object belonged that is gone.
-fn last_ones(changed: &Changed<'_>) -> Vec<ObjectName> {
+/// When a custom resource is deleted, wakes its CRD if that is terminating.
+fn terminating_crd_of(changed: &Changed<'_>) -> Vec<ObjectName> {
     if !changed.deleted {
         return Vec::new();
     }
@@ -64,10 +67,12 @@ fn reconcile(
         let range = resource_type.prefix(None);
         if cluster.count_of(&resource_type, None) > 0 {
             let doing = "CustomResource deletion is in progress";
-            let said = CrdCondition::new("Terminating", true, "InstanceDeletionInProgress", doing);
-            if !said.stands_in(definition) {
-                let say = |status: &mut Value| said.write(status, context.now);
-                plan.actions.extend(with_status(cluster, key, say));
+            let condition =
+                CrdCondition::new("Terminating", true, "InstanceDeletionInProgress", doing);
+            if !condition.is_set_in(definition) {
+                let set_condition = |status: &mut Value| condition.write(status, context.now);
+                plan.actions
+                    .extend(with_status(cluster, key, set_condition));
             }
             let doomed = cluster
                 .contents_to_delete(&range)
@@ -77,7 +82,7 @@ fn reconcile(
                     .take(BATCH)
                     .map(|entry| delete(&resource_type, entry)),
             );
-            // Objects that are only terminating wake nothing.
+            // Requeue for the next batch: objects that are only terminating do not wake this key.
             if plan.actions.len() >= BATCH {
                 plan.again(time::after(context.now, 1));
             }
@@ -88,7 +93,7 @@ fn reconcile(
             return Ok(plan);
         }
     }
-    plan.actions.extend(let_go(cluster, key));
+    plan.actions.extend(remove_finalizer(cluster, key));
     Ok(plan)
 }
 
@@ -105,7 +110,7 @@ fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
     }
 }
 
-/// Is there anything left that objects of this kind owned, and that is to go with them?
+/// Whether the garbage collector has yet to delete an object whose owners are all deleted resources of this kind.
 fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
     let (group, kind) = (
         &definition.spec.group,
@@ -126,7 +131,7 @@ fn has_orphans(cluster: &Cluster, definition: &Definition) -> bool {
     })
 }
 
-fn let_go(cluster: &Cluster, name: &ObjectName) -> Option<Action> {
+fn remove_finalizer(cluster: &Cluster, name: &ObjectName) -> Option<Action> {
     let resource_type = CustomResourceDefinition::resource_type();
     let entry = cluster.entry(&resource_type.key("", &name.name))?;
     let mut object: Value = serde_json::from_slice(&entry.json).ok()?;
@@ -156,7 +161,7 @@ mod tests {
     const DEPENDENT: &str = "{apiVersion: v1, kind: ConfigMap, metadata: {name: m, namespace: a, uid: m, ownerReferences: [{apiVersion: e.com/v1, kind: X, name: o, uid: o}]}}";
 
     #[tokio::test]
-    async fn a_definition_goes_last() {
+    async fn a_crd_is_deleted_after_its_objects() {
         let go = "update customresourcedefinition xs.e.com\n";
         for (objects, expected) in [
             (vec![definition("False")], go),

@@ -1,7 +1,8 @@
-//! Gives a definition the names that nobody else in its group has. With all of them its kind is served.
+//! Accepts those of a CRD's names that no other resource in its API group uses. The CRD is established, and so served,
+//! once all are accepted.
 //!
-//! Follows `apiextensions-apiserver/pkg/controller/{status,establish,apiapproval}`. Names of built-in kinds are taken as well:
-//! their objects are not to be reached, or deleted, by another way.
+//! Follows `apiextensions-apiserver/pkg/controller/{status,establish,apiapproval}`. The names of built-in kinds count
+//! as used too, so that their objects cannot be read or deleted through a CRD.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub const CONTROLLER: Controller = Controller {
     reconcile,
 };
 
-/// The definition, and those of its group that may wait for a name of it.
+/// Wakes the changed CRD, and the CRDs of its group that may be waiting for one of its names.
 fn concerned(changed: &Changed<'_>) -> Vec<ObjectName> {
     let name = changed.name();
     let group = name.name.split_once('.').map_or("", |(_, group)| group);
@@ -54,14 +55,16 @@ fn reconcile(
     };
     let (names, conditions) = judge(definition, &UsedNames::by_others(&catalog, definition));
     if names == definition.status.accepted_names
-        && conditions.iter().all(|said| said.stands_in(definition))
+        && conditions
+            .iter()
+            .all(|condition| condition.is_set_in(definition))
     {
         return Ok(Plan::nothing());
     }
     let action = with_status(cluster, key, |status| {
         status["acceptedNames"] = serde_json::to_value(&names).unwrap_or_default();
-        for said in &conditions {
-            said.write(status, context.now);
+        for condition in &conditions {
+            condition.write(status, context.now);
         }
     });
     Ok(Plan::of(action.into_iter().collect()))
@@ -117,30 +120,30 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
     let (resources, kinds) = (&taken.resources, &taken.kinds);
     let mut names = had.clone();
     names.categories.clone_from(&asked.categories);
-    // Of several conflicts the last is told.
+    // If several names conflict, the last conflict is reported.
     let mut conflict = None;
     let mut check = |reason, message: Option<String>| {
         conflict = message.map(|message| (reason, message)).or(conflict.take());
     };
     check(
         "PluralConflict",
-        settle(&asked.plural, &mut names.plural, resources),
+        accept(&asked.plural, &mut names.plural, resources),
     );
     check(
         "SingularConflict",
-        settle(&asked.singular, &mut names.singular, resources),
+        accept(&asked.singular, &mut names.singular, resources),
     );
     let short = short_conflict(asked, had, resources);
     if short.is_none() {
         names.short_names.clone_from(&asked.short_names);
     }
     check("ShortNamesConflict", short);
-    check("KindConflict", settle(&asked.kind, &mut names.kind, kinds));
+    check("KindConflict", accept(&asked.kind, &mut names.kind, kinds));
     check(
         "ListKindConflict",
-        settle(&asked.list_kind, &mut names.list_kind, kinds),
+        accept(&asked.list_kind, &mut names.list_kind, kinds),
     );
-    let mut said = vec![match &conflict {
+    let mut conditions = vec![match &conflict {
         None => CrdCondition::new("NamesAccepted", true, "NoConflicts", "no conflicts found"),
         Some((reason, message)) => {
             CrdCondition::new("NamesAccepted", false, reason, message.as_str())
@@ -152,7 +155,7 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
         .any(|condition| condition.kind == "Established");
     if !definition.has("Established") && conflict.is_none() {
         let why = "the initial names have been accepted";
-        said.push(CrdCondition::new(
+        conditions.push(CrdCondition::new(
             "Established",
             true,
             "InitialNamesAccepted",
@@ -160,14 +163,14 @@ fn judge(definition: &Definition, taken: &UsedNames) -> (Names, Vec<CrdCondition
         ));
     } else if !is_known {
         let why = "not all names are accepted";
-        said.push(CrdCondition::new("Established", false, "NotAccepted", why));
+        conditions.push(CrdCondition::new("Established", false, "NotAccepted", why));
     }
-    said.extend(approval(definition));
-    (names, said)
+    conditions.extend(approval(definition));
+    (names, conditions)
 }
 
-/// Gives the name, or says that it is taken.
-fn settle(asked: &String, had: &mut String, taken: &BTreeSet<String>) -> Option<String> {
+/// Accepts the name `asked` by copying it to `had`, or returns a message if another resource uses it.
+fn accept(asked: &String, had: &mut String, taken: &BTreeSet<String>) -> Option<String> {
     if asked != had && taken.contains(asked) {
         return Some(format!("{asked:?} is already in use"));
     }
@@ -217,7 +220,7 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    /// A definition that asks for some names and has others.
+    /// A CRD with the names `asked` in its spec, and the accepted names `had`.
     fn definition(plural: &str, asked: [&str; 3], had: [&str; 3], established: bool) -> Definition {
         let names = |[singular, short, kind]: [&str; 3], plural: &str| json!({"plural": plural, "singular": singular, "shortNames": [short], "kind": kind, "listKind": format!("{kind}List")});
         let status = if established {

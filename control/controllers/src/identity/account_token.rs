@@ -1,8 +1,8 @@
-//! Fills Secrets of type `kubernetes.io/service-account-token`, by which somebody outside of the cluster acts as a service account, and
-//! takes them away with it.
+//! Fills Secrets of type `kubernetes.io/service-account-token` with a long-lived token, and deletes them when their
+//! ServiceAccount is deleted.
 //!
-//! Follows `pkg/controller/serviceaccount/tokens_controller.go`. The token has no end of its own: it is bound to its Secret, and is
-//! refused once that is gone.
+//! Follows `pkg/controller/serviceaccount/tokens_controller.go`. The token is not meant to expire: it is bound to its
+//! Secret, and is refused once that is deleted.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -60,7 +60,7 @@ struct Annotated {
 
 static BY_ACCOUNT: Index<Secret> = Index::of_entry(|secret| Vec::from_iter(account_of(secret)));
 
-/// The account that a Secret is to hold a token of.
+/// The name of the ServiceAccount that a token Secret is for. `None` for any other Secret.
 fn account_of(secret: &Entry) -> Option<String> {
     let mut outline: Outline = serde_json::from_slice(&secret.json).ok()?;
     let account = outline.metadata.annotations.remove(ACCOUNT);
@@ -150,7 +150,7 @@ mod tests {
     use crate::testing::{cluster, decide};
 
     #[tokio::test]
-    async fn a_secret_gets_its_accounts_token_and_goes_with_it() {
+    async fn a_secret_gets_its_accounts_token_and_is_deleted_with_it() {
         let settings = Settings {
             root_ca: "CA".to_owned(),
             signer: Some(Signer(Arc::new(|spec| {

@@ -32,7 +32,8 @@ fn selectors(role: &ClusterRole) -> impl Iterator<Item = Selector> {
     written.filter_map(|selector| Selector::from_label_selector(Some(selector)).ok())
 }
 
-/// The changed role if it aggregates, and those that it has entered or left or is part of.
+/// Wakes the changed role if it aggregates, and the aggregated roles that select it now or selected
+/// it before.
 fn aggregating(changed: &Changed<'_>) -> Vec<ObjectName> {
     let selects = |selector: Selector| {
         let mut versions = entries(changed).into_iter().flatten();

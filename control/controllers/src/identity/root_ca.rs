@@ -1,6 +1,7 @@
-//! Publishes the cluster's CA as the ConfigMap `kube-root-ca.crt` in each namespace.
+//! Publishes the cluster's CA as the ConfigMap `kube-root-ca.crt` in each namespace, and reverts
+//! changes to it.
 //!
-//! Follows `pkg/controller/certificates/rootcacertpublisher`: what was changed is put right.
+//! Follows `pkg/controller/certificates/rootcacertpublisher`.
 
 use std::collections::BTreeMap;
 

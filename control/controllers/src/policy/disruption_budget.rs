@@ -56,7 +56,8 @@ fn selecting_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
     budgets
 }
 
-/// The budgets of the pods of a workload whose replicas may now count differently.
+/// When a workload's spec or owners change, wakes the budgets of its pods, whose expected number
+/// may have changed.
 fn scaled(changed: &Changed<'_>) -> Vec<ObjectName> {
     let (cluster, meta) = (changed.cluster, changed.meta());
     let same =
@@ -111,7 +112,7 @@ fn reconcile(
                 plan.again(time::after(since.0, DELETION_TIMEOUT));
             }
         }
-        // The last counts stay: they decide whether an unready pod may be evicted.
+        // The previous counts are kept, because they decide whether an unready pod may be evicted.
         Err(why) => {
             allow(&mut status, 0, "SyncFailed", &why, context.now);
             let message = format!("Failed to calculate the number of expected pods: {why}");
@@ -151,7 +152,8 @@ fn warning(about: &impl Kind, reason: &'static str, message: String) -> EventRec
     EventRecord::warning(reference(about), CONTROLLER.identity, reason, message)
 }
 
-/// Also removes from `disruptedPods` those that were deleted, or were not deleted in time.
+/// Counts the healthy pods. Also removes from `disruptedPods` those that were deleted, or were not
+/// deleted in time.
 fn count_healthy(
     budget: &ObjectName,
     pods: &[&Arc<Entry>],
@@ -213,7 +215,7 @@ fn allow(
     *known = condition;
 }
 
-/// Warns of the first pod that has a second budget.
+/// A warning for the first pod that more than one budget selects.
 fn overlap(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Option<EventRecord> {
     let mut seen = BTreeSet::new();
     let pod = pods

@@ -1,6 +1,7 @@
-//! Counts what a namespace uses of each quota. Follows `pkg/controller/resourcequota`.
+//! Computes each ResourceQuota's `status.used`. Follows `pkg/controller/resourcequota`.
 //!
-//! Admission raises `status.used` together with each object, so a count that missed one is refused as stale.
+//! Admission raises `status.used` in the same transaction that writes an object, so an update that was computed without
+//! that object is refused as stale.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -47,7 +48,7 @@ static BY_EXPIRY: Index<Pod> = Index::of_entry(|entry| {
     term.into_iter().collect()
 });
 
-/// Claims that ask for devices.
+/// The ResourceClaims that request devices.
 static WITH_REQUESTS: Index<ResourceClaim> = Index::new(|claim| {
     let devices = claim.spec.as_ref().and_then(|spec| spec.devices.as_ref());
     let requests = devices.and_then(|devices| devices.requests.as_ref());
@@ -158,7 +159,8 @@ fn pod_totals(cluster: &Cluster, namespace: &str, now: Timestamp, plan: &mut Pla
     totals
 }
 
-/// Anyone can mark a claim as made for a pod, so a pod pays for one at most.
+/// The usage of the namespace's ResourceClaims as extended resources. Anyone can mark a claim as created for a pod, so
+/// at most one claim is attributed to each pod.
 fn as_extended(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceList {
     let (mut used, mut paid) = (ResourceList::new(), HashSet::new());
     let class = |name: &str| cluster.get(&ObjectName::cluster(name)).ok().flatten();
@@ -167,7 +169,7 @@ fn as_extended(cluster: &Cluster, namespace: &str, now: Timestamp) -> ResourceLi
         let pod = uid.and_then(|uid| {
             cluster
                 .by_uid(uid)
-                .filter(|it| Pod::resource_type().prefix(None).contains(&it.key))?
+                .filter(|entry| Pod::resource_type().prefix(None).contains(&entry.key))?
                 .decode::<Pod>()
                 .ok()
         });

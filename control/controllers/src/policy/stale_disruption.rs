@@ -1,5 +1,5 @@
-//! Takes back the condition `DisruptionTarget` of a pod that was not deleted after all, because a leader fell between the two writes.
-//! A Job that ignores disruptions would otherwise ignore that pod's own failure.
+//! Resets the condition `DisruptionTarget` of a pod that was not deleted after all, for example because the leader
+//! failed between the two writes. A Job that ignores disruptions would otherwise ignore that pod's own failure.
 //!
 //! Follows `syncStalePodDisruption` of `pkg/controller/disruption`.
 
@@ -46,7 +46,7 @@ fn reconcile(
     let Some(pod) = cluster.get::<Pod>(key)?.filter(|pod| is_active(pod)) else {
         return Ok(plan);
     };
-    // A node ends a pod without deleting it.
+    // A kubelet terminates a pod without deleting it, so its condition is not stale.
     if !condition(&pod, TARGET).is_some_and(|target| {
         target.status == "True" && target.reason.as_deref() != Some("TerminationByKubelet")
     }) {
@@ -89,7 +89,7 @@ mod tests {
         status: {phase: Running, conditions: [{type: DisruptionTarget, status: 'True', reason: PreemptionByScheduler}]}}";
 
     #[tokio::test]
-    async fn a_pod_that_lives_on_is_no_target_after_two_minutes() {
+    async fn the_condition_of_a_surviving_pod_is_reset_after_two_minutes() {
         for (seconds, (from, to), expected) in [
             (119, ("", ""), "again at 2026-01-01T00:01:01Z\n"),
             (120, ("", ""), "status pod a/p\n"),

@@ -34,7 +34,8 @@ pub fn needs_controllers(spec: &PodDisruptionBudgetSpec) -> bool {
     spec.max_unavailable.is_some() || matches!(spec.min_available, Some(IntOrString::String(_)))
 }
 
-/// The replicas that the pods' controllers want. A Deployment speaks for its ReplicaSets.
+/// The total desired replicas of the pods' controllers. A ReplicaSet of a Deployment is represented
+/// by that Deployment.
 fn scale(cluster: &Cluster, pods: &[&Arc<Entry>]) -> Result<i32, String> {
     let mut owners = BTreeMap::new();
     let siblings = pods.chunk_by(|a, b| a.meta.controller() == b.meta.controller());

@@ -15,18 +15,19 @@ use crate::query::mentions;
 
 const NANO: i128 = 1_000_000_000;
 
-/// The usage of all objects of kind `K`: by namespace, by what a quota's scopes can tell apart, and by resource name.
+/// The usage of all objects of kind `K`, by namespace, by the properties that a quota's scopes select on, and by
+/// resource name.
 ///
-/// Terminating pods count in full, since a view knows no clock.
+/// Terminating pods count in full, since a view does not know the time.
 #[derive(Clone)]
 pub struct Totals<K>(OrdMap<(String, ScopeFacts, String), Sum>, PhantomData<K>);
 
-/// Exact, unlike a sum of quantities, which saturates and so cannot be undone.
+/// An exact sum. A sum of quantities would saturate, and its terms could then not be subtracted again.
 #[derive(Clone, Copy, Default)]
 struct Sum {
     nanos: i128,
     terms: i128,
-    /// Terms written in powers of two, as `1Gi`.
+    /// The number of terms with a binary suffix, such as `1Gi`.
     binary_terms: i128,
 }
 
@@ -49,7 +50,7 @@ impl<K> Default for Totals<K> {
 }
 
 impl<K: Kind> Totals<K> {
-    /// What a quota with these scopes covers.
+    /// The namespace's usage that a quota with these scopes covers.
     pub fn of(&self, namespace: &str, scopes: &[Scope]) -> ResourceList {
         let first = (namespace.to_owned(), ScopeFacts::Other, String::new());
         let sums = self.0.range(first..);
@@ -65,6 +66,7 @@ impl<K: Kind> Totals<K> {
         used
     }
 
+    /// Adds an object's usage to the totals, or subtracts it if `sign` is -1.
     fn charge(&mut self, entry: &Arc<Entry>, sign: i128) {
         let (facts, used) = match entry.decode::<K>() {
             Ok(object) => (ScopeFacts::of(&*object), in_full(&*object)),
@@ -94,7 +96,8 @@ fn in_full<K: Kind>(object: &K) -> ResourceList {
     usage::of_object(K::resource_type(), object, Timestamp::MIN)
 }
 
-/// Whether two revisions of a pod surely use the same. In its first generation, its spec has not changed and it is not being resized.
+/// Whether two revisions of a pod certainly have the same usage, judged without decoding them. In its first generation,
+/// a pod's spec has not changed and it is not being resized.
 pub fn is_same_usage(old: &Entry, new: &Entry) -> bool {
     let is_plain = |pod: &Entry| {
         pod.meta.generation == 1
@@ -125,7 +128,7 @@ impl<K: Kind> View for Totals<K> {
 }
 
 impl Totals<Pod> {
-    /// Stops counting a pod whose grace period has expired, as anything but an object.
+    /// Stops counting the resources of a pod whose grace period has expired. It still counts as an object.
     pub fn release(&mut self, entry: &Arc<Entry>) {
         let Ok(pod) = entry.decode::<Pod>() else {
             return;
