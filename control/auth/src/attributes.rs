@@ -1,11 +1,11 @@
-//! What a request wants to do, as authorizers see it, and the sentence that refuses it.
+//! The attributes of a request that authorizers decide on, and the message of the 403 that denies it.
 //!
 //! Follows upstream's `apiserver/pkg/authorization/authorizer` and `endpoints/handlers/responsewriters/errors.go`.
 
 use crate::user::UserInfo;
 use caravel_api::selector::FieldRequirement;
 
-/// One request. Empty means "not given", as on the wire; a request is for a path if `resource` is empty.
+/// One request. An empty string means "not given". If `resource` is empty, it is a non-resource request for `path`.
 #[derive(Clone, Debug)]
 pub struct Attributes<'a> {
     pub user: &'a UserInfo,
@@ -18,7 +18,7 @@ pub struct Attributes<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
     pub path: &'a str,
-    /// The terms of a collection's field selector (`spec.nodeName=n`), all of which hold for what it is about.
+    /// The requirements of the field selector, such as `spec.nodeName=n`. Every selected object meets all of them.
     pub fields: &'a [FieldRequirement],
 }
 
@@ -45,7 +45,7 @@ impl<'a> Attributes<'a> {
         }
     }
 
-    /// A request for a path that is no resource, such as `/healthz`.
+    /// A non-resource request, such as one for `/healthz`.
     pub fn path(user: &'a UserInfo, verb: &'a str, path: &'a str) -> Self {
         Self {
             path,
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn refusals_read_as_upstreams() {
+    fn forbidden_messages_match_upstream() {
         let jane = UserInfo::new("jane", &[]);
         let cases = [
             (

@@ -1,6 +1,6 @@
-//! Who is asking: client certificate, then bearer token, then front proxy, else anonymous.
+//! Authenticates a request, trying in turn a front proxy's headers, a client certificate and a bearer token.
 //!
-//! A credential that is given and wrong is refused (401), never taken for anonymous. Follows upstream's
+//! An invalid credential is rejected with 401, and never treated as anonymous. Follows upstream's
 //! `apiserver/pkg/authentication/request/{x509,bearertoken,headerrequest,websocket}` and the service-account validator.
 
 use crate::authority::Authority;
@@ -21,7 +21,7 @@ use std::time::{Duration, SystemTime};
 
 /// The message of every 401, as upstream's.
 pub const UNAUTHORIZED: &str = "Unauthorized";
-/// Which certificate or token it was, for the audit log.
+/// The key in a user's `extra` that identifies the certificate or token, for the audit log.
 const CREDENTIAL: &str = "authentication.kubernetes.io/credential-id";
 
 /// Why a credential was refused. It is logged; the client is only told [`UNAUTHORIZED`].
@@ -41,7 +41,7 @@ pub enum AuthnError {
     Subprotocol(&'static str),
 }
 
-/// What verification must look up: uids of what lives now. `None` is "does not exist".
+/// Looks up the objects that a service account token is bound to. `None` means that the object does not exist.
 pub trait IdentityView {
     fn service_account_uid(&self, namespace: &str, name: &str) -> Option<String>;
     /// The pod's uid and, if it is being deleted, since when (seconds since 1970).
@@ -56,7 +56,7 @@ pub struct BoundObject {
     pub deleted: Option<u64>,
 }
 
-/// How somebody proved who they are: for audit, and for what only certificates may do.
+/// How a request was authenticated. It is used for auditing, and by operations that require a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Method {
     Certificate,
@@ -69,7 +69,7 @@ pub enum Method {
 pub struct Authenticated {
     pub user: UserInfo,
     pub method: Method,
-    /// Of the token, those that were asked for (TokenReview's `status.audiences`).
+    /// The requested audiences that the token is valid for (TokenReview's `status.audiences`).
     pub audiences: Vec<String>,
 }
 
@@ -133,7 +133,7 @@ impl Authenticator {
         refused.map_or(Ok(None), Err)
     }
 
-    /// A token on its own, for the given audiences (empty: the API server's), as TokenReview asks.
+    /// Authenticates a token for the given audiences, as a TokenReview does. Empty means the API server's audiences.
     pub fn authenticate_token(
         &self,
         token: &str,
@@ -147,25 +147,29 @@ impl Authenticator {
         } else {
             audiences.to_vec()
         };
-        let met: Vec<String> = wanted
+        let matched: Vec<String> = wanted
             .iter()
             .filter(|a| claims.aud.contains(a))
             .cloned()
             .collect();
-        if met.is_empty() {
+        if matched.is_empty() {
             return Err(AuthnError::Audience(claims.aud, wanted));
         }
-        self.still_lives(&claims, view)?;
+        self.check_bound_objects(&claims, view)?;
         Ok(Authenticated {
             user: token_user(&claims),
             method: Method::ServiceAccountToken,
-            audiences: met,
+            audiences: matched,
         })
     }
 
-    fn still_lives(&self, claims: &Claims, view: &dyn IdentityView) -> Result<(), AuthnError> {
-        let k = &claims.kubernetes;
-        let (ns, account) = (&k.namespace, &k.serviceaccount);
+    fn check_bound_objects(
+        &self,
+        claims: &Claims,
+        view: &dyn IdentityView,
+    ) -> Result<(), AuthnError> {
+        let private = &claims.kubernetes;
+        let (ns, account) = (&private.namespace, &private.serviceaccount);
         if claims.sub != crate::user::service_account_name(ns, &account.name) {
             return Err(AuthnError::Gone(
                 "the token's subject is not its service account".into(),
@@ -195,19 +199,20 @@ impl Authenticator {
                 Some(live) if live.uid != claimed.uid => Err(AuthnError::Gone(format!(
                     "the {kind}'s UID does not match claim"
                 ))),
-                // Upstream leaves a dying object's token a minute to clean up with.
+                // As upstream, a token stays valid for a minute after its object's deletion timestamp, to allow
+                // cleanup.
                 Some(live) if live.deleted.is_some_and(|at| at + 60 < self.now()) => Err(
                     AuthnError::Gone(format!("the token's {kind} has been deleted")),
                 ),
                 Some(_) => Ok(()),
             };
-        if let Some(pod) = &k.pod {
+        if let Some(pod) = &private.pod {
             return check("pod", pod, view.pod(ns, &pod.name));
         }
-        if let Some(secret) = &k.secret {
+        if let Some(secret) = &private.secret {
             return check("secret", secret, view.secret(ns, &secret.name));
         }
-        match &k.node {
+        match &private.node {
             Some(node) => check("node", node, view.node(&node.name)),
             None => Ok(()),
         }
@@ -240,7 +245,8 @@ pub const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io.";
 /// `Authorization: Bearer T`, or the sub-protocol by which browsers' WebSockets carry a token.
 pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     let header = headers.get(http::header::AUTHORIZATION);
-    if let Some((scheme, token)) = header.and_then(|it| it.to_str().ok()?.trim().split_once(' '))
+    if let Some((scheme, token)) =
+        header.and_then(|value| value.to_str().ok()?.trim().split_once(' '))
         && scheme.eq_ignore_ascii_case("bearer")
     {
         return Ok(Some(token.trim().to_owned()));
@@ -264,7 +270,7 @@ pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
     Err(AuthnError::Subprotocol(why))
 }
 
-/// CN is the user, each O a group. The caller has verified the chain.
+/// The user that a certificate names: CN is the name, and each O a group. The caller has verified the chain.
 pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnError> {
     let (_, cert) = x509_parser::parse_x509_certificate(leaf)
         .map_err(|e| AuthnError::Certificate(e.to_string()))?;
@@ -286,11 +292,15 @@ pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnErro
         .map(str::to_owned)
         .collect();
     groups.push(AUTHENTICATED.to_owned());
-    let print = hex::encode(Sha256::digest(leaf));
+    let fingerprint = hex::encode(Sha256::digest(leaf));
     let mut user = UserInfo {
         name: name.to_owned(),
         groups,
-        extra: [(CREDENTIAL.to_owned(), vec![format!("X509SHA256={print}")])].into(),
+        extra: [(
+            CREDENTIAL.to_owned(),
+            vec![format!("X509SHA256={fingerprint}")],
+        )]
+        .into(),
         ..UserInfo::default()
     };
     if Machine::of(&user).is_some() {
@@ -303,7 +313,7 @@ pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnErro
     Ok(user)
 }
 
-/// `X-Remote-User` and its companions, believed only from our own proxy's certificate.
+/// The user in the `X-Remote-*` headers. The caller has verified that the peer has a front proxy certificate.
 fn front_proxy_user(headers: &HeaderMap) -> Option<UserInfo> {
     // Names need not be ASCII.
     let text = |value: &HeaderValue| String::from_utf8(value.as_bytes().to_vec()).ok();
@@ -320,11 +330,11 @@ fn front_proxy_user(headers: &HeaderMap) -> Option<UserInfo> {
             .collect(),
         ..UserInfo::default()
     };
-    // Who came to the proxy without credentials does not gain any by it.
-    let told = [AUTHENTICATED, UNAUTHENTICATED]
+    // A user who was anonymous at the proxy must not join `system:authenticated` here.
+    let has_auth_group = [AUTHENTICATED, UNAUTHENTICATED]
         .iter()
         .any(|group| user.in_group(group));
-    if !told && !user.is_anonymous() {
+    if !has_auth_group && !user.is_anonymous() {
         user.groups.push(AUTHENTICATED.to_owned());
     }
     for (key, value) in headers {
@@ -338,18 +348,21 @@ fn front_proxy_user(headers: &HeaderMap) -> Option<UserInfo> {
 }
 
 fn token_user(claims: &Claims) -> UserInfo {
-    let k = &claims.kubernetes;
-    let mut user =
-        UserInfo::service_account(&k.namespace, &k.serviceaccount.name, &k.serviceaccount.uid);
+    let private = &claims.kubernetes;
+    let mut user = UserInfo::service_account(
+        &private.namespace,
+        &private.serviceaccount.name,
+        &private.serviceaccount.uid,
+    );
     let mut extra = |key: &str, value: String| user.extra.insert(key.to_owned(), vec![value]);
     if !claims.jti.is_empty() {
         extra(CREDENTIAL, format!("JTI={}", claims.jti));
     }
-    if let Some(pod) = &k.pod {
+    if let Some(pod) = &private.pod {
         extra("authentication.kubernetes.io/pod-name", pod.name.clone());
         extra("authentication.kubernetes.io/pod-uid", pod.uid.clone());
     }
-    if let Some(node) = &k.node {
+    if let Some(node) = &private.node {
         extra(NODE_EXTRA, node.name.clone());
         extra("authentication.kubernetes.io/node-uid", node.uid.clone());
     }
@@ -420,7 +433,7 @@ mod tests {
                 .unwrap()
                 .is_none()
         );
-        // A front proxy's certificate names nobody by itself, and only it is believed about others.
+        // A front proxy's certificate is not a user itself, and no other certificate may set the `X-Remote-*` headers.
         let proxy =
             crate::certificate::parse_pem(&authority.issue_front_proxy_client().unwrap().cert_pem);
         assert!(
@@ -456,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_die_with_what_they_are_bound_to() {
+    fn tokens_are_invalid_once_their_bound_object_is_deleted() {
         let authority = Arc::new(Authority::create(crate::authority::DEFAULT_ISSUER).unwrap());
         let authenticator = Authenticator::new(authority.clone()).unwrap();
         let spec = TokenSpec {
@@ -560,7 +573,7 @@ mod tests {
             );
             let found = authenticator.authenticate_token(&token, &[], &View("", None));
             assert_eq!(
-                found.ok().map(|it| it.audiences),
+                found.ok().map(|value| value.audiences),
                 accepted.map(list),
                 "{before} to {after}"
             );

@@ -1,8 +1,10 @@
-//! The secrets that make a cluster: its two certificate authorities and the key that signs service-account tokens.
+//! A cluster's signing keys: the cluster CA, the front proxy CA, and the key that signs service account tokens.
 //!
-//! Made once, at the first start of the first server; kept as one sealed record in the store and never on a disk in
-//! the clear. Two authorities, because a front proxy's certificate may name any user and a client's may not. A rotation
-//! replaces both CAs while the server runs: keep the [`Authority`], never what it returns.
+//! The first server generates them at its first start. They are one record in the datastore, encrypted at rest. The CAs
+//! are separate because a front proxy's certificate may act as any user, and a client's may not.
+//!
+//! A rotation replaces both CAs while the server runs, so hold on to the [`Authority`], and never cache what it
+//! returns.
 
 mod lineage;
 
@@ -36,7 +38,7 @@ pub enum AuthorityError {
     Tls(#[from] TlsError),
 }
 
-/// Everything secret of an [`Authority`], as stored (sealed) in the cluster's state.
+/// The certificates and keys of an [`Authority`], as the datastore holds them (encrypted at rest).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AuthorityPem {
     pub cluster_cert: String,
@@ -58,7 +60,7 @@ impl AuthorityPem {
         self.cluster_predecessors.trusted.is_some()
     }
 
-    /// Without the previous CAs.
+    /// The record that finishes a rotation: the previous CAs are no longer trusted.
     #[must_use]
     pub fn finished(mut self) -> Self {
         self.cluster_predecessors.trusted = None;
@@ -106,11 +108,12 @@ impl Cas {
 const CLUSTER_CA: &str = "caravel-cluster-ca";
 const FRONT_PROXY_CA: &str = "caravel-front-proxy-ca";
 
-/// Common name (with the server's number) and organisation of a peer certificate. They give no right at the API.
+/// The prefix of the common name of a peer certificate, with which servers authenticate to each other. The server's ID
+/// follows it. Neither this name nor [`PEER_GROUP`] has any permission at the API.
 pub const PEER_PREFIX: &str = "caravel:server:";
 pub const PEER_GROUP: &str = "caravel:servers";
 
-/// Where the names of peer certificates lie. No resolver knows it.
+/// The domain of the DNS names in peer certificates. These names are only compared, never resolved.
 pub const PEER_DOMAIN: &str = "peer.caravel.internal";
 
 /// The DNS name under which a server's peer certificate is checked.
@@ -210,7 +213,7 @@ impl Authority {
         self.reload(pem, self.tokens().config.clone())
     }
 
-    /// Call it before anything that can [`replace`](Self::replace) the keys runs.
+    /// Sets the token issuer. Call it before starting anything that can [`replace`](Self::replace) the keys.
     pub fn set_issuer(&self, config: &IssuerConfig) -> Result<(), AuthorityError> {
         if self.tokens().config == *config {
             return Ok(());
@@ -228,12 +231,12 @@ impl Authority {
         self.cas.borrow().clone()
     }
 
-    /// Changes with each step of a rotation.
+    /// A receiver that is notified at each step of a rotation.
     pub fn changes(&self) -> watch::Receiver<Arc<Cas>> {
         self.cas.subscribe()
     }
 
-    /// Resolves when a client's chain was valid and its CA is dropped. Never for any other chain.
+    /// Resolves when a rotation stops trusting the CA of a valid client chain. For any other chain it stays pending.
     pub fn revoked(
         &self,
         chain: Arc<[CertificateDer<'static>]>,
@@ -275,7 +278,8 @@ impl Authority {
         self.cas().cluster.ca.clone()
     }
 
-    /// What clients and nodes trust, in PEM: `ca.crt`, `certificate-authority-data`. Two certificates during a rotation.
+    /// The CA bundle in PEM, as in `ca.crt` and `certificate-authority-data`. It has two certificates during a
+    /// rotation.
     pub fn ca_pem(&self) -> String {
         self.cas().cluster.bundle()
     }
@@ -344,17 +348,17 @@ impl Authority {
         self.issue(&profile)
     }
 
-    /// For the administrator's kubeconfig.
+    /// The client certificate of the administrator's kubeconfig.
     pub fn issue_admin(&self) -> Result<Issued, CertificateError> {
         self.issue_client("kubernetes-admin", Some(user::MASTERS))
     }
 
-    /// With which the API server calls nodes (`system:kubelet-api-admin`, held through `kubeadm:cluster-admins`' like).
+    /// The client certificate with which the API server calls the kubelet API of nodes.
     pub fn issue_kubelet_client(&self) -> Result<Issued, CertificateError> {
         self.issue_client("kube-apiserver-kubelet-client", Some(user::MASTERS))
     }
 
-    /// With which the API server calls aggregated API servers.
+    /// The client certificate with which the API server calls aggregated API servers.
     pub fn issue_front_proxy_client(&self) -> Result<Issued, CertificateError> {
         let profile = Profile::Client {
             name: "front-proxy-client".into(),
@@ -367,12 +371,12 @@ impl Authority {
         Ok(proxy.chained(issued))
     }
 
-    /// Signs a server's key for the port on which servers agree: it calls its like and is called by them.
+    /// Signs a server's peer certificate, which it uses both as client and as server on the Raft port.
     pub fn sign_peer(&self, server: u64, csr_pem: &str) -> Result<String, CertificateError> {
         self.sign(csr_pem, &peer(server), NotBefore::Epoch)
     }
 
-    /// A server's certificate for the port on which servers agree.
+    /// Issues a server's peer certificate for the Raft port, with a new key.
     pub fn issue_peer(&self, server: u64) -> Result<Issued, CertificateError> {
         self.issue(&peer(server))
     }
@@ -407,7 +411,7 @@ impl Authority {
         self.sign(csr_pem, &profile, NotBefore::Epoch)
     }
 
-    /// Signs a node's key as the server behind its port 10250.
+    /// Signs the serving certificate of a node's kubelet API (port 10250).
     pub fn sign_node_server(
         &self,
         node: &str,

@@ -1,4 +1,4 @@
-//! May they: the chain of authorizers, in order. The first that decides wins; nobody deciding is a refusal.
+//! The chain of authorizers. The first one that allows or denies wins. If none has an opinion, the request is denied.
 //!
 //! Follows upstream's union authorizer with `--authorization-mode=Node,RBAC`.
 
@@ -11,7 +11,7 @@ pub enum Decision {
     /// The reason is kept for audit: `RBAC: allowed by ...`.
     Allow(String),
     Deny(String),
-    /// Nobody allowed it; the reason goes into the 403.
+    /// No authorizer allowed the request. The reason becomes part of the 403.
     NoOpinion(String),
 }
 

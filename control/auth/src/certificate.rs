@@ -1,7 +1,7 @@
-//! X.509: makes certificate authorities and issues certificates from them.
+//! Creates X.509 CAs and issues certificates from them.
 //!
-//! ECDSA P-256 throughout. What a certificate is allowed to say is fixed by its [`Profile`]: of a signing request
-//! only the public key is believed. Validity begins in the past: see [`NotBefore`].
+//! All generated keys are ECDSA P-256. A certificate's subject, names and usages come from its [`Profile`]: only the
+//! public key is taken from a signing request. Certificates are backdated: see [`NotBefore`].
 
 mod approved;
 
@@ -15,7 +15,7 @@ use rustls_pki_types::CertificateDer;
 use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
-/// kubeadm's: ten years for authorities, one for what they sign.
+/// As in kubeadm, a CA is valid for ten years, and a leaf certificate for one.
 pub const CA_VALIDITY: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 pub const LEAF_VALIDITY: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// The attribute of a subject in which Kubernetes expects the user's UID.
@@ -37,11 +37,11 @@ pub enum CertificateError {
     NoPem(&'static str),
 }
 
-fn while_(what: &'static str) -> impl FnOnce(rcgen::Error) -> CertificateError {
+fn failed_to(what: &'static str) -> impl FnOnce(rcgen::Error) -> CertificateError {
     move |source| CertificateError::Make { what, source }
 }
 
-/// A certificate with the key that was made for it.
+/// A certificate and its newly generated private key.
 #[derive(Clone, Debug)]
 pub struct Issued {
     pub cert_pem: String,
@@ -53,11 +53,11 @@ pub struct Issued {
 pub enum NotBefore {
     /// In 1970, so that no clock is too far behind for it.
     Epoch,
-    /// Five minutes ago, for holders that renew at a share of the period.
+    /// Five minutes ago, for clients that renew after a fraction of the validity period.
     Recent,
 }
 
-/// What a leaf certificate says.
+/// The subject, names and usages of a leaf certificate.
 #[derive(Clone, Debug)]
 pub enum Profile {
     /// A user: CN = name, O = group.
@@ -68,14 +68,14 @@ pub enum Profile {
         group: Option<String>,
         uid: String,
     },
-    /// A server answering under these names and addresses.
+    /// A serving certificate for these DNS names and addresses.
     Server {
         name: String,
         group: Option<String>,
         dns: Vec<String>,
         ips: Vec<IpAddr>,
     },
-    /// A server that is also a client of its like (a control plane to its nodes).
+    /// A certificate for both serving and client authentication, as servers use between each other.
     Peer {
         name: String,
         group: Option<String>,
@@ -84,7 +84,7 @@ pub enum Profile {
     },
 }
 
-/// An authority that can sign.
+/// A CA with its private key.
 pub struct Ca {
     cert_pem: String,
     key_pem: String,
@@ -101,10 +101,10 @@ impl std::fmt::Debug for Ca {
 impl Ca {
     pub fn create(name: &str, now: SystemTime) -> Result<Self, CertificateError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .map_err(while_("generate a CA key"))?;
+            .map_err(failed_to("generate a CA key"))?;
         let cert = ca_params(name, now)
             .self_signed(&key)
-            .map_err(while_("sign a CA certificate"))?;
+            .map_err(failed_to("sign a CA certificate"))?;
         Self::load(&cert.pem(), &key.serialize_pem())
     }
 
@@ -121,7 +121,7 @@ impl Ca {
         params.use_authority_key_identifier_extension = true;
         let cross_certificate = params
             .signed_by(next.issuer.key(), &self.issuer)
-            .map_err(while_("cross-sign the new CA"))?;
+            .map_err(failed_to("cross-sign the new CA"))?;
         Ok((next, cross_certificate.pem()))
     }
 
@@ -134,17 +134,17 @@ impl Ca {
         };
         let name = name().ok_or(CertificateError::NoPem("the CA"))?;
         let renewed = ca_params(&name, now).self_signed(self.issuer.key());
-        Ok(renewed.map_err(while_("renew the CA"))?.pem())
+        Ok(renewed.map_err(failed_to("renew the CA"))?.pem())
     }
 
     pub fn load(cert_pem: &str, key_pem: &str) -> Result<Self, CertificateError> {
-        let key = KeyPair::from_pem(key_pem).map_err(while_("read a CA key"))?;
+        let key = KeyPair::from_pem(key_pem).map_err(failed_to("read a CA key"))?;
         let der = parse_pem(cert_pem)
             .into_iter()
             .next()
             .ok_or(CertificateError::NoPem("the CA certificate"))?;
         let issuer =
-            Issuer::from_ca_cert_der(&der, key).map_err(while_("read a CA certificate"))?;
+            Issuer::from_ca_cert_der(&der, key).map_err(failed_to("read a CA certificate"))?;
         Ok(Self {
             cert_pem: cert_pem.to_owned(),
             key_pem: key_pem.to_owned(),
@@ -172,13 +172,13 @@ impl Ca {
         ttl: Duration,
     ) -> Result<Issued, CertificateError> {
         let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
-            .map_err(while_("generate a key"))?;
+            .map_err(failed_to("generate a key"))?;
         let cert = params(profile, NotBefore::Epoch, now, ttl)?
             .signed_by(&key, &self.issuer)
-            .map_err(while_("sign a certificate"))?;
+            .map_err(failed_to("sign a certificate"))?;
         let key_pem = match profile {
             Profile::Client { .. } | Profile::Machine { .. } => {
-                ec_private_key(&key).map_err(while_("encode a key"))?
+                ec_private_key(&key).map_err(failed_to("encode a key"))?
             }
             Profile::Server { .. } | Profile::Peer { .. } => key.serialize_pem(),
         };
@@ -188,7 +188,7 @@ impl Ca {
         })
     }
 
-    /// Signs the key of a request whose signature proves that the sender has it; its subject and extensions are ignored.
+    /// Signs the public key of a CSR, after verifying the CSR's signature. Its subject and extensions are ignored.
     pub fn sign_request(
         &self,
         csr_pem: &str,
@@ -202,23 +202,25 @@ impl Ca {
         request.params = params(profile, start, now, ttl)?;
         Ok(request
             .signed_by(&self.issuer)
-            .map_err(while_("sign a request"))?
+            .map_err(failed_to("sign a request"))?
             .pem())
     }
 }
 
-/// A new key and a request for it: what a joining node sends.
+/// Generates a private key and a CSR for it, both in PEM. A joining node sends the CSR.
 pub fn signing_request(name: &str) -> Result<(String, String), CertificateError> {
-    let key =
-        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(while_("generate a key"))?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .map_err(failed_to("generate a key"))?;
     let mut params = CertificateParams::default();
     params.distinguished_name = subject(name, None);
     let request = params
         .serialize_request(&key)
-        .map_err(while_("create a signing request"))?;
+        .map_err(failed_to("create a signing request"))?;
     Ok((
         key.serialize_pem(),
-        request.pem().map_err(while_("encode a signing request"))?,
+        request
+            .pem()
+            .map_err(failed_to("encode a signing request"))?,
     ))
 }
 

@@ -1,6 +1,6 @@
-//! Nobody grants what they do not hold: the checks on writing roles and bindings.
+//! Prevents privilege escalation: a user may write a role or a binding only if they hold every permission it grants.
 //!
-//! The verbs `escalate` (on the role) and `bind` (on the role that a binding names) are the ways around it. Follows
+//! The verbs `escalate` (on the role) and `bind` (on the role that a binding names) lift this restriction. Follows
 //! upstream's `pkg/registry/rbac/{role,rolebinding}/policybased` and `pkg/registry/rbac/validation`.
 
 use crate::attributes::Attributes;
@@ -16,7 +16,7 @@ pub enum Escalation {
     /// 403 on the object that was to be written, with this after `is forbidden: `.
     #[error("{0}")]
     Forbidden(String),
-    /// 404: the role that the binding names does not exist, and the user may not bind it unseen.
+    /// 404: the role that the binding names does not exist, and the user lacks the `bind` verb for it.
     #[error("{resource}.{GROUP} {name:?} not found")]
     NoSuchRole {
         resource: &'static str,
@@ -24,7 +24,7 @@ pub enum Escalation {
     },
 }
 
-/// Whether `user` may write a role with these rules. `resource` is `roles` or `clusterroles`; `name` of the role.
+/// Whether `user` may write the role `name` with these rules. `resource` is `roles` or `clusterroles`.
 pub fn check_role<V: RbacView + NodeView + ?Sized>(
     user: &UserInfo,
     resource: &str,
@@ -37,10 +37,10 @@ pub fn check_role<V: RbacView + NodeView + ?Sized>(
     if user.is_master() || Authorizer.authorize(&escalate, view).is_allowed() {
         return Ok(());
     }
-    confirm(user, namespace, rules, view)
+    confirm_no_escalation(user, namespace, rules, view)
 }
 
-/// Whether `user` may write a ClusterRole with an aggregation rule: only who holds everything may.
+/// Whether `user` may write a ClusterRole with an aggregation rule, which requires holding every permission.
 pub fn check_aggregation<V: RbacView + NodeView + ?Sized>(
     user: &UserInfo,
     name: &str,
@@ -87,10 +87,10 @@ pub fn check_binding<V: RbacView + NodeView + ?Sized>(
         resource,
         name: role.name.clone(),
     })?;
-    confirm(user, namespace, &rules, view)
+    confirm_no_escalation(user, namespace, &rules, view)
 }
 
-fn confirm<V: RbacView + ?Sized>(
+fn confirm_no_escalation<V: RbacView + ?Sized>(
     user: &UserInfo,
     namespace: &str,
     wanted: &[PolicyRule],
@@ -116,7 +116,7 @@ fn confirm<V: RbacView + ?Sized>(
     Err(Escalation::Forbidden(message))
 }
 
-/// The parts of `wanted`, each one verb on one thing, that no rule of `held` covers.
+/// Splits `wanted` into atoms, rules with one verb and one target, and returns those that `held` does not cover.
 fn lacking(held: &[PolicyRule], wanted: &[PolicyRule]) -> Vec<PolicyRule> {
     wanted
         .iter()
@@ -184,7 +184,7 @@ fn covers(held: &PolicyRule, atom: &PolicyRule) -> bool {
     has(held.api_groups.as_deref().unwrap_or_default(), &group) && resource_held && name_held
 }
 
-/// Joins the verbs of parts that speak of the same thing.
+/// Merges atoms that differ only in their verb, to shorten the message.
 fn compact(atoms: Vec<PolicyRule>) -> Vec<PolicyRule> {
     type RuleField = Option<Vec<String>>;
     let mut joined: BTreeMap<(RuleField, RuleField, RuleField), Vec<String>> = BTreeMap::new();
@@ -252,7 +252,7 @@ mod tests {
     use crate::rbac::tests::rule;
 
     #[test]
-    fn what_is_not_held_is_named() {
+    fn the_error_lists_the_missing_permissions() {
         let held = [
             rule(&[""], &["pods"], &[], &["*"]),
             rule(&["apps"], &["*/scale"], &[], &["get"]),

@@ -1,7 +1,7 @@
-//! Acting as somebody else (`kubectl --as`): reads the `Impersonate-*` headers and asks whether that is allowed.
+//! Impersonation (`kubectl --as`): parses the `Impersonate-*` headers and authorizes them.
 //!
 //! Follows upstream's `apiserver/pkg/endpoints/filters/impersonation.go`. The impersonated identity replaces the
-//! real one for everything after; audit keeps both.
+//! real one for the rest of the request. The audit log records both.
 
 use crate::attributes::Attributes;
 use crate::authz::Authorizer;
@@ -24,7 +24,7 @@ pub enum ImpersonationError {
     Unreadable(String),
 }
 
-/// Whom the request wants to be, if anybody.
+/// The identity that the headers request, if any.
 pub fn requested(headers: &HeaderMap) -> Result<Option<UserInfo>, ImpersonationError> {
     let mut wanted = UserInfo::default();
     let mut others = Vec::new();
@@ -62,7 +62,8 @@ pub fn requested(headers: &HeaderMap) -> Result<Option<UserInfo>, ImpersonationE
     }
 }
 
-/// The identity that `real` becomes. Each part of it must be allowed: user or service account, every group, uid, extra value.
+/// The identity that `real` assumes. It needs the `impersonate` verb for the user or service account, for every group,
+/// for the UID and for every extra value.
 pub fn impersonate<V: RbacView + NodeView + ?Sized>(
     real: &UserInfo,
     mut wanted: UserInfo,
@@ -75,40 +76,42 @@ pub fn impersonate<V: RbacView + NodeView + ?Sized>(
             request.forbidden_message(decision.reason()),
         )),
     };
-    let ask = |group, resource, namespace| {
+    let request_for = |group, resource, namespace| {
         Attributes::resource(real, "impersonate", group, resource, namespace)
     };
     match wanted.as_service_account() {
-        Some((namespace, name)) => check(&ask("", "serviceaccounts", namespace).named(name))?,
-        None => check(&ask("", "users", "").named(&wanted.name))?,
+        Some((namespace, name)) => {
+            check(&request_for("", "serviceaccounts", namespace).named(name))?
+        }
+        None => check(&request_for("", "users", "").named(&wanted.name))?,
     }
     for group in &wanted.groups {
-        check(&ask("", "groups", "").named(group))?;
+        check(&request_for("", "groups", "").named(group))?;
     }
     if !wanted.uid.is_empty() {
-        check(&ask(AUTHN, "uids", "").named(&wanted.uid))?;
+        check(&request_for(AUTHN, "uids", "").named(&wanted.uid))?;
     }
     for (key, values) in &wanted.extra {
         for value in values {
-            check(&ask(AUTHN, "userextras", "").sub(key).named(value))?;
+            check(&request_for(AUTHN, "userextras", "").sub(key).named(value))?;
         }
     }
     if let (Some((namespace, _)), true) = (wanted.as_service_account(), wanted.groups.is_empty()) {
         let own = format!("{SERVICE_ACCOUNTS}:{namespace}");
         wanted.groups.extend([SERVICE_ACCOUNTS.to_owned(), own]);
     }
-    let everybody = if wanted.name == ANONYMOUS {
+    let implicit_group = if wanted.name == ANONYMOUS {
         UNAUTHENTICATED
     } else {
         AUTHENTICATED
     };
     if !wanted.in_group(AUTHENTICATED) && !wanted.in_group(UNAUTHENTICATED) {
-        wanted.groups.push(everybody.to_owned());
+        wanted.groups.push(implicit_group.to_owned());
     }
     Ok(wanted)
 }
 
-/// Percent-decoding of an extra's key; what is no escape stays as it is.
+/// Percent-decodes the key of an extra. Invalid escapes are left as they are.
 pub(crate) fn unescape(key: &str) -> String {
     let bytes = key.as_bytes();
     let mut out = Vec::with_capacity(bytes.len());
@@ -129,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_say_whom() {
+    fn impersonation_headers_are_parsed() {
         let mut headers = HeaderMap::new();
         assert_eq!(requested(&headers), Ok(None));
         headers.append("impersonate-group", "dev".parse().unwrap());

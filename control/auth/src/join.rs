@@ -1,7 +1,8 @@
-//! Join tokens: how a machine that has nothing proves that it may join, and knows that the cluster is the right one.
+//! Join tokens, with which a new machine and the cluster authenticate each other.
 //!
-//! `K10<SHA-256 of the cluster CA>::<id>:<secret>`, as k3s' secure token: the joiner pins the CA by its hash before it
-//! sends the secret. The cluster keeps only a salted hash of the secret; losing its database loses no token.
+//! The format is `K10<SHA-256 of the cluster CA>::<id>:<secret>`, like k3s' secure token. The joining machine checks
+//! the CA against the hash before it sends the secret. The cluster stores only a salted hash of the secret, so a leaked
+//! database reveals no token.
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -17,9 +18,9 @@ const PREFIX: &str = "K10";
 pub const SECRET_TYPE: &str = "caravel.dev/join-token";
 pub const SECRET_NAMESPACE: &str = "kube-system";
 const SECRET_KEY: &str = "token.json";
-/// Most bytes of a description.
+/// The maximum length of a description, in bytes.
 pub const DESCRIPTION: usize = 256;
-/// How long a token is good for unless somebody says otherwise, as kubeadm's.
+/// The default lifetime of a token, as in kubeadm.
 pub const TTL_HOURS: u64 = 24;
 
 /// Name of the Secret that keeps the token with this id.
@@ -33,7 +34,7 @@ pub fn secret_name(id: &str) -> String {
 )]
 pub struct MalformedToken;
 
-/// What a person copies to the joining machine.
+/// A token in full, as the administrator copies it to the joining machine.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     /// SHA-256 of the cluster CA's certificate (DER), lower-case hex.
@@ -75,19 +76,19 @@ impl FromStr for JoinToken {
     }
 }
 
-/// What a token's holder may become.
+/// The role in which a machine may join with a token.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
     #[default]
     Node,
     Server,
-    /// The administrator's own token, as k3s'.
+    /// Either role, like k3s' server token.
     Any,
 }
 
 impl Scope {
-    /// Whether a token of this scope serves for `wanted`.
+    /// Whether a token of this scope may be used to join as `wanted`.
     pub fn covers(self, wanted: Scope) -> bool {
         self == Scope::Any || self == wanted
     }
@@ -103,11 +104,12 @@ impl fmt::Display for Scope {
     }
 }
 
-/// What the cluster keeps of a token.
+/// A token as the cluster stores it, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredToken {
     pub id: String,
-    /// Hex of salt, and of SHA-256(salt || secret). The secret has 128 random bits, so one round is enough.
+    /// `salt` and `hash` are in hex, and `hash` is SHA-256(salt || secret). The secret has 128 random bits, so one
+    /// round is enough.
     pub salt: String,
     pub hash: String,
     /// Seconds since 1970; absent: does not expire.
@@ -133,7 +135,7 @@ impl StoredToken {
         })
     }
 
-    /// `None` for a Secret that keeps no token, or one that does not fit its name.
+    /// `None` if the Secret holds no token, or if its name does not match the token's ID.
     pub fn from_secret(secret: &Secret) -> Option<Self> {
         let bytes = secret
             .data
@@ -144,7 +146,7 @@ impl StoredToken {
         (secret.metadata.name.as_deref() == Some(&secret_name(&token.id))).then_some(token)
     }
 
-    /// Compares in constant time.
+    /// Whether `secret` is correct and the token has not expired. The comparison takes constant time.
     pub fn admits(&self, secret: &str, now: u64) -> bool {
         let hash = digest(&self.salt, secret);
         let differs = hash
@@ -157,7 +159,7 @@ impl StoredToken {
     }
 }
 
-/// A new token: what to print once, and what to keep.
+/// Generates a token. The first value is printed once, and the second is stored.
 pub fn create(
     ca_hash: &str,
     scope: Scope,
@@ -173,7 +175,7 @@ pub fn create(
     (token, stored)
 }
 
-/// What to keep of a token whose secret the administrator chose (`--token`).
+/// The stored form of a token, such as one whose secret the administrator chose (`--token`).
 pub fn store(
     token: &JoinToken,
     scope: Scope,
@@ -211,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_serves_for_what_it_was_made() {
+    fn a_token_is_valid_only_for_its_scope() {
         for (scope, node, server) in [
             (Scope::Node, true, false),
             (Scope::Server, false, true),
@@ -223,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_survives_paper_and_opens_only_its_own_lock() {
+    fn a_token_round_trips_as_text_and_admits_only_its_secret() {
         let (token, stored) = create(&"ab".repeat(32), Scope::Node, Some(100), "for n1");
         assert_eq!(token.to_string().parse::<JoinToken>().as_ref(), Ok(&token));
         assert!(stored.admits(&token.secret, 99));

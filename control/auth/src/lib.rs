@@ -1,12 +1,11 @@
-//! Who is asking, and may they: identities, certificates, tokens and authorization of the API.
+//! Authentication and authorization for the API server: identities, certificates, tokens and RBAC.
 //!
-//! Everything here decides and nothing here stores: the state of the cluster is read through the small
+//! This crate only decides, and stores nothing. It reads the state of the cluster through the small
 //! view traits [`IdentityView`], [`RbacView`] and [`NodeView`], which the API server implements over a
 //! snapshot. Follows upstream's `apiserver/pkg/authentication`, `plugin/pkg/auth` and `pkg/serviceaccount`.
 //!
-//! The parts, in the order in which a request meets them: [`tls`] (the handshake), [`authn`] (who),
-//! [`impersonation`], [`authz`] (may they: [`node_authorizer`], then [`rbac`]), [`node_restriction`] and
-//! [`escalation`] (admission of what only some may write).
+//! A request passes through [`tls`] (the handshake), [`authn`], [`impersonation`], [`authz`] ([`node_authorizer`], then
+//! [`rbac`]), and at admission through [`node_restriction`] and [`escalation`].
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod attributes;

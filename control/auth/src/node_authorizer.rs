@@ -1,4 +1,4 @@
-//! What a node may do: its own Node, its pods, and of secrets, config maps and claims only those that its pods use.
+//! The Node authorizer: a node may access its own Node, its pods, and the Secrets, ConfigMaps and claims they use.
 //!
 //! Follows upstream's `plugin/pkg/auth/authorizer/node` (with selectors). It is first in the chain and never denies:
 //! what it does not allow may still be allowed by RBAC.
@@ -30,7 +30,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     let Some(node) = request.user.as_node() else {
         return Decision::NoOpinion(String::new());
     };
-    let no = |reason: &str| Decision::NoOpinion(reason.to_owned());
+    let no_opinion = |reason: &str| Decision::NoOpinion(reason.to_owned());
     let allow_if = |is_related: bool| {
         if is_related {
             Decision::Allow(String::new())
@@ -40,7 +40,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ))
         }
     };
-    // A node creates mirror pods itself, so they relate it to nothing.
+    // A node creates mirror pods itself, so their references must not grant it access to anything.
     let used_anywhere = |uses: &dyn Fn(&Pod) -> bool| {
         view.any_pod_on(node, None, &|pod| !is_mirror(pod) && uses(pod))
     };
@@ -59,16 +59,16 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     match (request.group, request.resource) {
         ("", resource @ ("secrets" | "configmaps")) => {
             if !request.is_read_only() {
-                return no("can only read resources of this type");
+                return no_opinion("can only read resources of this type");
             }
             if !request.subresource.is_empty() {
-                return no("cannot read subresource");
+                return no_opinion("cannot read subresource");
             }
             if request.namespace.is_empty() {
-                return no("can only read namespaced object of this type");
+                return no_opinion("can only read namespaced object of this type");
             }
             if request.name.is_empty() {
-                return no("No Object name found");
+                return no_opinion("No Object name found");
             }
             let kind = if resource == "secrets" {
                 Reference::Secret
@@ -85,8 +85,8 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ("get", "") | ("update" | "patch", "status") => allow_if(used_in_namespace(&|pod| {
                 refers(pod, Reference::Claim, request.name)
             })),
-            (_, "status") => no("can only get/update/patch this type"),
-            _ => no("can only get individual resources of this type"),
+            (_, "status") => no_opinion("can only get/update/patch this type"),
+            _ => no_opinion("can only get individual resources of this type"),
         },
         ("", "persistentvolumes") => match (request.verb, request.subresource) {
             ("get", "") => allow_if(used_anywhere(&|pod| {
@@ -95,20 +95,20 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
                     view.volume_of_claim(namespace, &claim).as_deref() == Some(request.name)
                 })
             })),
-            ("get", _) => no("cannot get subresource"),
-            _ => no("can only get individual resources of this type"),
+            ("get", _) => no_opinion("cannot get subresource"),
+            _ => no_opinion("can only get individual resources of this type"),
         },
-        // Credential provider plugins are given its annotations.
+        // The node passes the ServiceAccount's annotations to credential provider plugins.
         ("", "serviceaccounts") if request.verb == "get" && request.subresource.is_empty() => {
             allow_if(used_in_namespace(&|pod| {
                 service_account(pod) == request.name
             }))
         }
         ("", "serviceaccounts") if request.verb != "create" || request.name.is_empty() => {
-            no("can only create tokens for individual service accounts")
+            no_opinion("can only create tokens for individual service accounts")
         }
         ("", "serviceaccounts") if request.subresource != "token" => {
-            no("can only create token subresource of serviceaccount")
+            no_opinion("can only create token subresource of serviceaccount")
         }
         ("", "serviceaccounts") => allow_if(used_in_namespace(&|pod| {
             service_account(pod) == request.name
@@ -126,20 +126,22 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
                 Decision::Allow(String::new())
             }
             "get" | "update" | "patch" | "delete" => {
-                no("can only access node lease with the same name as the requesting node")
+                no_opinion("can only access node lease with the same name as the requesting node")
             }
-            _ => no("can only get, create, update, patch, or delete a node lease"),
+            _ => no_opinion("can only get, create, update, patch, or delete a node lease"),
         },
         ("storage.k8s.io", "csinodes") => match request.verb {
-            _ if !request.subresource.is_empty() => no("cannot authorize CSINode subresources"),
+            _ if !request.subresource.is_empty() => {
+                no_opinion("cannot authorize CSINode subresources")
+            }
             "create" => Decision::Allow(String::new()),
             "get" | "update" | "patch" | "delete" if request.name == node => {
                 Decision::Allow(String::new())
             }
             "get" | "update" | "patch" | "delete" => {
-                no("can only access CSINode with the same name as the requesting node")
+                no_opinion("can only access CSINode with the same name as the requesting node")
             }
-            _ => no("can only get, create, update, patch, or delete a CSINode"),
+            _ => no_opinion("can only get, create, update, patch, or delete a CSINode"),
         },
         ("storage.k8s.io", "volumeattachments") => own(&["get"]),
         ("certificates.k8s.io", "podcertificaterequests") => {
@@ -150,10 +152,10 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             ("get", "") => allow_if(used_in_namespace(&|pod| {
                 assigned::uses_claim(pod, request.name)
             })),
-            _ => no("can only get individual resources of this type"),
+            _ => no_opinion("can only get individual resources of this type"),
         },
         ("", "nodes") => match (request.verb, request.subresource) {
-            // Which node is left to admission: the name of a create is not known here.
+            // NodeRestriction admission checks which Node is written, because a create has no name yet at this point.
             ("create" | "update" | "patch", "") | ("update" | "patch", "status") => {
                 Decision::Allow(String::new())
             }
@@ -167,7 +169,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
                 "node '{node}' cannot read '{}', only its own Node object",
                 request.name
             )),
-            _ => no(""),
+            _ => no_opinion(""),
         },
         ("", "pods") => match (request.verb, request.subresource) {
             ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => {
@@ -181,10 +183,10 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
                 if own || is_own_pod() {
                     Decision::Allow(String::new())
                 } else {
-                    no("can only list/watch pods with spec.nodeName field selector")
+                    no_opinion("can only list/watch pods with spec.nodeName field selector")
                 }
             }
-            _ => no(""),
+            _ => no_opinion(""),
         },
         _ => {
             static RULES: OnceLock<Vec<k8s_openapi::api::rbac::v1::PolicyRule>> = OnceLock::new();
@@ -192,7 +194,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             if rules.iter().any(|rule| rbac::rule_allows(request, rule)) {
                 Decision::Allow(String::new())
             } else {
-                no("")
+                no_opinion("")
             }
         }
     }

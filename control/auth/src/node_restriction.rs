@@ -1,6 +1,7 @@
-//! Admission for nodes: a node changes only its own objects, and only the fields that a kubelet needs to.
+//! NodeRestriction admission: a node changes only its own objects, and only the fields that a kubelet needs to.
 //!
-//! Follows upstream's `plugin/pkg/admission/noderestriction`, a row per resource. The returned text goes after `is forbidden: `.
+//! Follows upstream's `plugin/pkg/admission/noderestriction`, with one rule for each resource. The text of an error
+//! follows `is forbidden: ` in the response.
 
 mod change;
 mod claim;

@@ -1,4 +1,5 @@
-//! What lets others check our tokens: the OIDC discovery document and the key set. Public facts only.
+//! The OIDC discovery document and the key set, with which other services verify service account tokens. Both are
+//! public.
 //! Also the flags by which the API server trusts the tokens of another issuer.
 //!
 //! Follows upstream's `pkg/serviceaccount/openidmetadata.go`.

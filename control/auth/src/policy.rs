@@ -1,6 +1,7 @@
 //! The default roles and bindings that every cluster starts with, and the aggregation of ClusterRoles.
 //!
-//! Tables in upstream's words (`plugin/pkg/auth/authorizer/rbac/bootstrappolicy`), built into objects on request. At
+//! The tables follow upstream's `plugin/pkg/auth/authorizer/rbac/bootstrappolicy`, and are built into objects on
+//! demand. At
 //! start-up the server creates what is missing and adds rules and subjects that were removed, unless an object carries
 //! `rbac.authorization.kubernetes.io/autoupdate: "false"`.
 
@@ -14,7 +15,7 @@ mod table;
 pub use aggregate::aggregate;
 pub use roles::node_rules;
 
-/// Everything that must exist.
+/// The default roles and bindings.
 #[derive(Clone, Debug, Default)]
 pub struct Bootstrap {
     pub cluster_roles: Vec<ClusterRole>,
@@ -29,7 +30,7 @@ pub fn bootstrap() -> Bootstrap {
     let (roles, bindings) = controllers::bootstrap();
     all.cluster_roles.extend(roles);
     all.cluster_role_bindings.extend(bindings);
-    // An aggregated role may be a part of another (view of edit, edit of admin): again until nothing changes.
+    // Aggregation nests (view into edit, edit into admin), so repeat until nothing changes.
     loop {
         let changed: Vec<(usize, Vec<PolicyRule>)> = (all.cluster_roles.iter().enumerate())
             .filter_map(|(i, role)| {

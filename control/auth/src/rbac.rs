@@ -1,6 +1,6 @@
-//! Role-based access: which rules hold for a user, and does one of them allow the request.
+//! The RBAC authorizer: finds the rules that apply to a user, and checks whether one of them allows the request.
 //!
-//! Reads roles and bindings through [`RbacView`] at every request, so a change holds at once. Follows upstream's
+//! Reads roles and bindings through [`RbacView`] at every request, so a change applies at once. Follows upstream's
 //! `plugin/pkg/auth/authorizer/rbac` and `pkg/registry/rbac/validation/rule.go`, reasons included.
 
 use crate::attributes::Attributes;
@@ -20,7 +20,7 @@ pub const GROUP: &str = "rbac.authorization.k8s.io";
 pub trait RbacView {
     fn cluster_role(&self, name: &str) -> Option<Arc<ClusterRole>>;
     fn role(&self, namespace: &str, name: &str) -> Option<Arc<Role>>;
-    /// At least the bindings that have a subject among [`user_terms`], by name.
+    /// The bindings that have a subject among [`user_terms`], ordered by name. Other bindings may be included.
     fn cluster_role_bindings(&self, user: &UserInfo) -> Vec<Arc<ClusterRoleBinding>>;
     fn role_bindings(&self, namespace: &str, user: &UserInfo) -> Vec<Arc<RoleBinding>>;
 }
@@ -83,7 +83,7 @@ pub fn authorize<V: RbacView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     }
 }
 
-/// All rules that hold for `user` in `namespace` ("" = cluster-wide only), and the roles that bindings name in vain.
+/// All rules that apply to `user` in `namespace` ("" = cluster-wide only), and an error for each missing role.
 pub fn rules_for<V: RbacView + ?Sized>(
     user: &UserInfo,
     namespace: &str,
@@ -155,7 +155,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
     }
 }
 
-/// The rules of the role that a binding in `namespace` names, or the words that say it is missing.
+/// The rules of the role that a binding in `namespace` names, or an error message if the role is missing.
 pub fn role_rules<V: RbacView + ?Sized>(
     role: &RoleRef,
     namespace: &str,
@@ -280,7 +280,7 @@ fn resource_matches(rule: &str, resource: &str, subresource: &str) -> bool {
     }
 }
 
-/// `*` alone, or a trailing `*` as a prefix.
+/// Whether a rule's non-resource URL matches `path`. A trailing `*` matches any suffix.
 pub(crate) fn url_covers(rule: &str, path: &str) -> bool {
     rule == "*"
         || rule == path

@@ -1,4 +1,4 @@
-//! The review kinds' answers: may somebody do something, and what may I do.
+//! Computes the status of SubjectAccessReviews and SelfSubjectRulesReviews.
 //!
 //! Follows upstream's `pkg/registry/authorization`. Decides only; nothing is stored.
 
@@ -13,7 +13,7 @@ use k8s_openapi::api::authorization::v1::{
     SubjectAccessReviewStatus, SubjectRulesReviewStatus,
 };
 
-/// The status of a (Self/Local)SubjectAccessReview. The caller has validated that one of the two is given.
+/// The status of a (Self/Local)SubjectAccessReview. The caller has validated that `resource` or `path` is given.
 pub fn access<V: RbacView + NodeView + ?Sized>(
     user: &UserInfo,
     resource: Option<&ResourceAttributes>,

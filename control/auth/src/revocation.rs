@@ -6,7 +6,7 @@
 use crate::user::{DNS_SERVER, INGRESS_PROXY, UserInfo};
 use caravel_api::Key;
 
-/// No kind is stored here, so no API request can read or remove a revocation.
+/// The datastore prefix of revocations. It belongs to no API resource, so no API request can read or remove one.
 pub const PREFIX: &str = "/registry/caravel/revocations/";
 pub(crate) const NODE_EXTRA: &str = "authentication.kubernetes.io/node-name";
 pub(crate) const MACHINE_EXTRA: &str = "caravel.io/machine-uid";
@@ -29,7 +29,8 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// For a node, its DNS server, its Ingress proxy, and a token that is bound to it or to one of its pods.
+    /// The machine behind a user: a node, its DNS server, its Ingress proxy, or a token that is bound to the node or to
+    /// one of its pods. `None` for any other user.
     pub fn of(user: &UserInfo) -> Option<Self> {
         let extra = |key: &str| user.extra.get(key)?.first().cloned();
         let node = (user.as_node())
@@ -47,7 +48,7 @@ impl Machine {
         })
     }
 
-    /// `required` is the UID in the revocation of its name, if there is one.
+    /// Fails if this machine is revoked. `required` is the UID in the revocation of its node name, if there is one.
     pub fn check(&self, required: Option<&str>) -> Result<(), Revoked> {
         if required.is_some_and(|uid| uid != self.uid) {
             return Err(Revoked(self.node.clone()));

@@ -1,4 +1,5 @@
-//! The time by which a server dates the cluster's own certificates: the wall clock, unless that is behind (docs/adr/048).
+//! The signing time, from which a server dates the cluster's own certificates (docs/adr/048). It is the wall clock,
+//! unless that went backwards: then it continues from the latest trusted time.
 //!
 //! It only makes certificates last longer. Never verify by it: a clock that was once ahead would lock users out.
 
@@ -10,7 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 const DAY: Duration = Duration::from_secs(86_400);
 /// 1 January 2025, before the first release.
 const EARLIEST: Duration = Duration::from_secs(1_735_689_600);
-/// A clock that went back is trusted after this: the later time may have been the wrong one.
+/// A clock that went backwards is trusted again after this long, because the later time may have been the wrong one.
 const DISTRUST: Duration = DAY;
 
 /// The latest trusted time, and when it was seen.
@@ -21,7 +22,7 @@ pub fn now() -> SystemTime {
     observe(clock::system())
 }
 
-/// Takes a time that the clock shows, or showed in an earlier run. Returns the time to sign by.
+/// Records a reading of the wall clock, from this run or an earlier one, and returns the signing time.
 pub fn observe(time: SystemTime) -> SystemTime {
     let mut latest = LATEST.lock().unwrap_or_else(PoisonError::into_inner);
     let age = latest.1.elapsed();
@@ -32,7 +33,7 @@ pub fn observe(time: SystemTime) -> SystemTime {
     time
 }
 
-/// Forgets a later time, which a majority of the servers has never seen.
+/// Sets the signing time back to `time`, discarding a later time that a majority of the servers has never seen.
 pub fn reset(time: SystemTime) {
     *LATEST.lock().unwrap_or_else(PoisonError::into_inner) = (time, Instant::now());
 }
@@ -42,12 +43,13 @@ pub fn clock_is_behind() -> bool {
     now() > clock::system() + DAY
 }
 
-/// Whether a server renews a certificate of its own that it issued then.
+/// Whether one of the server's own certificates, issued at `issued`, is due for renewal.
 pub fn is_due(issued: SystemTime) -> bool {
     is_due_at(issued, now())
 }
 
-/// At half its life, which leaves six months to copies of the kubeconfig and to clients whose clock is ahead.
+/// A certificate is due at half its lifetime, which leaves six months to copies of the kubeconfig and to clients whose
+/// clock is ahead. It is also due if it was issued more than a day in the future.
 fn is_due_at(issued: SystemTime, now: SystemTime) -> bool {
     now >= issued + crate::certificate::LEAF_VALIDITY / 2 || issued > now + DAY
 }

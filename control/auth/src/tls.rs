@@ -1,6 +1,6 @@
-//! The TLS side of authentication: asks for a client certificate and lets everyone finish the handshake.
+//! The TLS side of authentication: requests a client certificate, and completes the handshake with any or none.
 //!
-//! Whether a certificate is believed is decided later, by [`crate::authn`], so that a bad one is answered with a 401
+//! [`crate::authn`] verifies the certificate later, so that an invalid one is rejected with a 401
 //! that `kubectl` can show, not with a broken connection. The handshake still proves that the peer owns its key.
 
 use rustls::client::danger::HandshakeSignatureValid;
@@ -70,7 +70,7 @@ pub fn resolving_server_config(
     Ok(Arc::new(config))
 }
 
-/// Believes clients whose certificate chains to one of `cas`.
+/// A verifier that accepts client certificates which chain to one of `cas`.
 pub fn chain_verifier(
     cas: &[CertificateDer<'static>],
 ) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {

@@ -1,6 +1,6 @@
 //! Service-account tokens: ES256 JWTs bound to a service account and, mostly, to the pod that holds them.
 //!
-//! A signature alone proves little: [`crate::authn`] also asks whether the account and the bound object still
+//! A valid signature is not enough: [`crate::authn`] also checks that the account and the bound object still
 //! exist with the same uid. Claims are upstream's (`pkg/serviceaccount/claims.go`), so any OIDC client can read them.
 
 mod es256;
@@ -12,10 +12,11 @@ pub use keys::{KEY_ID, KeyRotation, PublicKey, key_id_of};
 use serde::{Deserialize, Serialize};
 use verified::Verified;
 
-/// Upstream refuses shorter ones (`expirationSeconds` >= 10 minutes) and clips at 2^32 seconds.
+/// The limits of `expirationSeconds`, as upstream's: at least 10 minutes and at most 2^32 seconds.
 pub const MIN_TTL: u64 = 600;
 pub const MAX_TTL: u64 = 1 << 32;
-/// The token of the volume that every pod gets: asked for an hour and 7 s, valid for a year while clients learn to rotate.
+/// The lifetime that every pod's default token volume requests. As upstream, such a token is really valid for
+/// [`EXTENDED_TTL`], for clients that do not reload it.
 pub const POD_VOLUME_TTL: u64 = 3607;
 pub const EXTENDED_TTL: u64 = 365 * 24 * 3600;
 
@@ -33,10 +34,10 @@ pub enum TokenError {
     NotYet,
 }
 
-/// The object with whose life the token's ends.
+/// The object that a token is bound to. Deleting the object invalidates the token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Bound {
-    /// With the pod's node, if it runs on one.
+    /// `node` is the name and UID of the pod's node, if it is scheduled.
     Pod {
         name: String,
         uid: String,
@@ -52,7 +53,7 @@ pub enum Bound {
     },
 }
 
-/// What to sign.
+/// The parameters of a token to issue.
 #[derive(Clone, Debug)]
 pub struct TokenSpec {
     pub namespace: String,
@@ -68,7 +69,7 @@ pub struct TokenSpec {
 #[derive(Clone, Debug)]
 pub struct IssuedToken {
     pub token: String,
-    /// Seconds since 1970: `status.expirationTimestamp`. May be earlier than the token's own end, so that clients rotate.
+    /// `status.expirationTimestamp` in Unix time. It may be earlier than the token's `exp`, so that clients rotate.
     pub expires: u64,
 }
 
@@ -185,7 +186,8 @@ impl Tokens {
         }
     }
 
-    /// The audiences that mean the API server in a verified token. Its own issuer is one, so that it outlives a change of the setting.
+    /// The audiences that stand for the API server in a verified token. They include the token's own issuer, so that
+    /// the token stays valid when the issuer setting changes.
     pub(crate) fn api_audiences(&self, claims: &Claims) -> Vec<String> {
         let mut audiences = self.config.issuers.clone();
         for issuer in [&self.default_issuer, &claims.iss] {
@@ -223,7 +225,7 @@ impl Tokens {
         })
     }
 
-    /// Signs. `now` is seconds since 1970.
+    /// Signs a token. `now` is seconds since 1970.
     pub fn issue(&self, spec: &TokenSpec, now: u64) -> Result<IssuedToken, TokenError> {
         self.issue_for_machine(spec, String::new(), now)
     }
@@ -261,7 +263,8 @@ impl Tokens {
             Some(Bound::Secret { name, uid }) => kubernetes.secret = object(name, uid),
             Some(Bound::Node { name, uid }) => kubernetes.node = object(name, uid),
         }
-        // Upstream's --service-account-extend-token-expiration: the default pod volume's token lives on after its date, with a warning time.
+        // As with upstream's --service-account-extend-token-expiration, the token of the default pod volume stays valid
+        // after its reported expiry, which becomes `warnafter`.
         let extended = spec.ttl == POD_VOLUME_TTL
             && spec.audiences.is_empty()
             && matches!(spec.bound, Some(Bound::Pod { .. }));
@@ -316,7 +319,7 @@ impl Tokens {
         if now >= claims.exp {
             return Err(TokenError::Expired);
         }
-        // A server whose clock is behind the signer's by less than this accepts the token, as upstream's minute of leeway.
+        // Like upstream, allow this server's clock to be up to a minute behind the signer's.
         if claims.nbf > now + 60 {
             return Err(TokenError::NotYet);
         }
@@ -360,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_what_was_signed_and_ends() {
+    fn a_token_carries_its_claims_and_expires() {
         let tokens = Tokens::create("https://issuer").unwrap();
         let issued = tokens.issue(&spec(700), 1000).unwrap();
         let claims = tokens.verify(&issued.token, 1699).unwrap();
@@ -398,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pod_volumes_token_outlives_its_date() {
+    fn the_default_pod_token_is_valid_past_its_reported_expiry() {
         let tokens = Tokens::create("https://issuer").unwrap();
         let issued = tokens.issue(&spec(POD_VOLUME_TTL), 1000).unwrap();
         assert_eq!(issued.expires, 4607);

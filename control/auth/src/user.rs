@@ -1,4 +1,4 @@
-//! The identity behind a request. A value only: it never says what that identity may do.
+//! The identity behind a request. It carries no permissions: authorizers decide those.
 //!
 //! Follows upstream's `apiserver/pkg/authentication/user`.
 
@@ -14,7 +14,7 @@ pub const SERVICE_ACCOUNTS: &str = "system:serviceaccounts";
 pub(crate) const NODE_PREFIX: &str = "system:node:";
 const SERVICE_ACCOUNT_PREFIX: &str = "system:serviceaccount:";
 
-/// A process of every node with an identity of its own: the user `GROUP:NODE` in the group `GROUP`.
+/// A process that runs on every node under its own identity: the user `GROUP:NODE` in the group `GROUP`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeService {
     pub group: &'static str,
@@ -33,7 +33,7 @@ impl NodeService {
     }
 }
 
-/// `status.userInfo` of a SelfSubjectReview, in the same words.
+/// A user. It serializes as the `status.userInfo` of a SelfSubjectReview.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserInfo {
     #[serde(rename = "username")]
@@ -55,12 +55,12 @@ impl UserInfo {
         }
     }
 
-    /// Who sends neither certificate nor token.
+    /// The user of a request with neither a certificate nor a token.
     pub fn anonymous() -> Self {
         Self::new(ANONYMOUS, &[UNAUTHENTICATED])
     }
 
-    /// The control plane's own identity for what no controller does (`system:apiserver` upstream).
+    /// The identity of the API server itself, for work that belongs to no controller.
     pub fn apiserver() -> Self {
         Self::new("system:apiserver", &[MASTERS, AUTHENTICATED])
     }
@@ -100,12 +100,12 @@ impl UserInfo {
         self.name == ANONYMOUS
     }
 
-    /// May do everything; RBAC is not asked.
+    /// Whether the user is in `system:masters`, which bypasses authorization.
     pub fn is_master(&self) -> bool {
         self.in_group(MASTERS)
     }
 
-    /// The node that this identity is, if it is one: the name's prefix alone is not enough.
+    /// The node's name, if this user is a node. That requires both the name prefix and the group `system:nodes`.
     pub fn as_node(&self) -> Option<&str> {
         self.name
             .strip_prefix(NODE_PREFIX)

@@ -8,12 +8,12 @@ use std::time::{Duration, SystemTime};
 pub struct Validity {
     pub not_before: SystemTime,
     pub not_after: SystemTime,
-    /// From the serial number, so that a restart does not change it.
+    /// Spreads renewals over time. It comes from the serial number, so that a restart does not change it.
     jitter: u8,
 }
 
 impl Validity {
-    /// Of the first certificate.
+    /// The validity of the first certificate in `pem`.
     pub fn of_pem(pem: &str) -> Option<Self> {
         Self::of_der(parse_pem(pem).first()?)
     }
@@ -28,7 +28,7 @@ impl Validity {
         })
     }
 
-    /// Of a client's chain, leaf first, if one of the CAs in `ca_pem` signed it. It need not be valid now.
+    /// The validity of a client's chain, leaf first, if one of the CAs in `ca_pem` signed it. It need not be valid now.
     pub fn of_signed(chain: &[CertificateDer<'_>], ca_pem: &str) -> Option<Self> {
         let (leaf, rest) = chain.split_first()?;
         let validity = Self::of_der(leaf)?;
@@ -50,7 +50,7 @@ impl Validity {
         since.unwrap_or(Duration::ZERO).as_secs()
     }
 
-    /// Before its start, and after 70 to 90 % of its life as in pkg/kubelet/certificate.
+    /// Whether renewal is due: before `not_before`, or after 70 to 90 % of the lifetime, as in pkg/kubelet/certificate.
     pub fn is_due(&self, now: SystemTime) -> bool {
         let life = self.not_after.duration_since(self.issued());
         let tenth = life.unwrap_or_default() / 10;

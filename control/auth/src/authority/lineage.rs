@@ -1,7 +1,13 @@
-//! One CA with what is left of its predecessors (docs/adr/029).
+//! A lineage is the current CA together with the certificates that rotations keep of its predecessors (docs/adr/029).
 //!
-//! A new CA is cross-signed by the old one, and every certificate that it issues carries that cross-certificate. Whoever still
-//! trusts only the old CA therefore accepts it. The reverse never holds: once the old CA is dropped, nothing chains to it.
+//! A new CA is cross-signed by the old one, and every certificate that it issues carries that cross-certificate. A
+//! client that still trusts only the old CA therefore accepts it. The reverse never holds: once the old CA is dropped,
+//! its certificates are rejected. After a rotation from CA 1 to CA 2:
+//!
+//! ```text
+//! issued chain:   leaf (signed by CA 2), CA 2 (signed by CA 1)
+//! trust bundle:   CA 2 and CA 1 until the rotation is finished, then only CA 2
+//! ```
 
 use crate::certificate::{Ca, CertificateError, Issued, parse_pem};
 use crate::tls::{self, TlsError};
@@ -14,7 +20,7 @@ use std::time::SystemTime;
 /// A client that never reloads its CA survives this many rotations. Verifiers limit the length of a chain.
 const CROSS_CERTIFICATES: usize = 3;
 
-/// What rotations left of a CA's predecessors, in PEM. It never holds a key.
+/// The certificates that are kept of a CA's predecessors, in PEM. Their keys are never kept.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Predecessors {
     /// The previous CA, trusted until the rotation is finished.

@@ -3,7 +3,7 @@
 //! rcgen keeps one value per subject attribute, and a user may be in several groups. So the certificate is built with
 //! a placeholder subject, which is replaced by the request's own before the CA signs.
 
-use super::{Ca, CertificateError, NotBefore, subject, validity, while_};
+use super::{Ca, CertificateError, NotBefore, failed_to, subject, validity};
 use base64::Engine as _;
 use rcgen::{
     CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyUsagePurpose, SanType, SigningKey as _,
@@ -15,12 +15,12 @@ use x509_parser::asn1_rs::{Any, FromDer as _};
 
 const SEQUENCE: u8 = 0x30;
 const BIT_STRING: u8 = 0x03;
-/// After version, serial number, algorithm, issuer and validity.
+/// The index of the subject in a TBSCertificate: after version, serial number, algorithm, issuer and validity.
 const SUBJECT: usize = 5;
 
 /// The contents of a leaf certificate.
 pub struct Approved<'a> {
-    /// DER.
+    /// The subject's distinguished name in DER.
     pub subject: &'a [u8],
     /// SubjectPublicKeyInfo in DER.
     pub public_key: &'a [u8],
@@ -43,15 +43,15 @@ impl Ca {
     ) -> Result<String, CertificateError> {
         let malformed =
             || CertificateError::Request("its certificate cannot be encoded".to_owned());
-        let mut params = params(approved).map_err(while_("copy the requested names"))?;
+        let mut params = params(approved).map_err(failed_to("copy the requested names"))?;
         validity(&mut params, NotBefore::Recent, now, ttl);
         let (_, ca) = x509_parser::parse_x509_certificate(&self.der).map_err(|_| malformed())?;
         params.not_after = params.not_after.min(ca.validity().not_after.to_datetime());
         let key = SubjectPublicKeyInfo::from_der(approved.public_key)
-            .map_err(while_("read the requested key"))?;
+            .map_err(failed_to("read the requested key"))?;
         let draft = params
             .signed_by(&key, &self.issuer)
-            .map_err(while_("sign a request"))?;
+            .map_err(failed_to("sign a request"))?;
 
         let Some(&[body, algorithm, _]) = elements(draft.der()).as_deref() else {
             return Err(malformed());
@@ -63,7 +63,7 @@ impl Ca {
             .issuer
             .key()
             .sign(&body)
-            .map_err(while_("sign a request"))?;
+            .map_err(failed_to("sign a request"))?;
         let signature = encoded(BIT_STRING, &[&[0], &signature]);
         Ok(pem(&encoded(SEQUENCE, &[&body, algorithm, &signature])))
     }

@@ -1,4 +1,4 @@
-//! Kinds whose objects belong to one node by `spec.nodeName`, and the device claims of a node's pods.
+//! Authorizes a node for objects that `spec.nodeName` assigns to it, and for the ResourceClaims of its pods.
 
 use crate::attributes::Attributes;
 use k8s_openapi::api::core::v1::Pod;
@@ -14,7 +14,7 @@ pub(super) const EVERY_VERB: &[&str] = &[
     "watch",
 ];
 
-/// Allows `verbs` on the node's own objects. Which node a new object names is left to admission.
+/// Allows `verbs` on the node's own objects. Admission checks the `spec.nodeName` of a new object.
 pub(super) fn check(
     request: &Attributes<'_>,
     node: &str,
@@ -43,17 +43,18 @@ pub(super) fn check(
     })
 }
 
-/// Generated claims are named in the status, in fields that NodeRestriction keeps a node from changing.
+/// Whether the pod uses the ResourceClaim `name`. Generated claims are named in the pod's status, in fields that
+/// NodeRestriction keeps a node from changing.
 pub(super) fn uses_claim(pod: &Pod, name: &str) -> bool {
     let (spec, status) = (pod.spec.iter(), pod.status.iter());
-    let named = spec.flat_map(|it| &it.resource_claims).flatten();
+    let named = spec.flat_map(|spec| &spec.resource_claims).flatten();
     let generated = status
         .clone()
-        .flat_map(|it| &it.resource_claim_statuses)
+        .flat_map(|status| &status.resource_claim_statuses)
         .flatten();
-    let extended = status.flat_map(|it| &it.extended_resource_claim_status);
-    (named.filter_map(|it| it.resource_claim_name.as_ref()))
-        .chain(generated.filter_map(|it| it.resource_claim_name.as_ref()))
-        .chain(extended.map(|it| &it.resource_claim_name))
-        .any(|it| it == name)
+    let extended = status.flat_map(|status| &status.extended_resource_claim_status);
+    (named.filter_map(|claim| claim.resource_claim_name.as_ref()))
+        .chain(generated.filter_map(|claim| claim.resource_claim_name.as_ref()))
+        .chain(extended.map(|claim| &claim.resource_claim_name))
+        .any(|claim_name| claim_name == name)
 }

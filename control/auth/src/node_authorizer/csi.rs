@@ -15,28 +15,28 @@ fn sources<V: NodeView + ?Sized>(
     claims_of(pod).filter_map(|claim| view.csi_source(namespace, &claim))
 }
 
-/// The secrets of the driver's controller are not the node's to read.
+/// Whether the pod's CSI volumes need the requested Secret on the node. The CSI controller's Secrets do not count.
 pub(super) fn needs_secret<V: NodeView + ?Sized>(
     pod: &Pod,
     request: &Attributes<'_>,
     view: &V,
 ) -> bool {
-    let references = sources(pod, view).flat_map(|it| {
+    let references = sources(pod, view).flat_map(|source| {
         [
-            it.node_stage_secret_ref,
-            it.node_publish_secret_ref,
-            it.node_expand_secret_ref,
+            source.node_stage_secret_ref,
+            source.node_publish_secret_ref,
+            source.node_expand_secret_ref,
         ]
     });
-    references.flatten().any(|it| {
-        it.namespace.as_deref() == Some(request.namespace)
-            && it.name.as_deref() == Some(request.name)
+    references.flatten().any(|secret| {
+        secret.namespace.as_deref() == Some(request.namespace)
+            && secret.name.as_deref() == Some(request.name)
     })
 }
 
 pub(crate) fn needs_audience<V: NodeView + ?Sized>(pod: &Pod, audience: &str, view: &V) -> bool {
-    let volumes = pod.spec.iter().flat_map(|it| &it.volumes).flatten();
-    let inline = volumes.filter_map(|it| Some(it.csi.as_ref()?.driver.clone()));
-    let drivers = inline.chain(sources(pod, view).map(|it| it.driver));
-    (drivers.flat_map(|it| view.audiences_of_driver(&it))).any(|it| it == audience)
+    let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
+    let inline = volumes.filter_map(|volume| Some(volume.csi.as_ref()?.driver.clone()));
+    let drivers = inline.chain(sources(pod, view).map(|source| source.driver));
+    (drivers.flat_map(|driver| view.audiences_of_driver(&driver))).any(|needed| needed == audience)
 }

@@ -1,4 +1,4 @@
-//! What decisions about a node's requests need to know of the cluster.
+//! The cluster state that the Node authorizer and NodeRestriction admission read.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub trait NodeView {
     fn pod_on(&self, node: &str, namespace: &str, name: &str) -> Option<Arc<Pod>>;
     /// The PersistentVolume that a claim is bound to.
     fn volume_of_claim(&self, namespace: &str, claim: &str) -> Option<String>;
-    /// The CSI source of that volume.
+    /// The CSI source of the PersistentVolume that a claim is bound to.
     fn csi_source(&self, _namespace: &str, _claim: &str) -> Option<CSIPersistentVolumeSource> {
         None
     }

@@ -1,4 +1,4 @@
-//! The write that a rule judges, and its objects by type.
+//! The write that a NodeRestriction rule checks, with typed access to its old and new object.
 
 use crate::node_authorizer::NodeView;
 use crate::rbac::RbacView;
@@ -52,7 +52,7 @@ impl Request<'_> {
     }
 }
 
-/// An object that a rule cannot inspect is refused, never waved through.
+/// Downcasts an object. A missing object or one of another type is an error, so that the write is denied.
 fn typed<T: Any>(object: Option<&dyn Any>) -> Result<&T, String> {
     object
         .and_then(<dyn Any>::downcast_ref)

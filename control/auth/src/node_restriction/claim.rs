@@ -19,7 +19,7 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     ))
 }
 
-/// The claim without what a node may change.
+/// A copy of the claim in which the fields that a node may change are cleared.
 fn protected(claim: &PersistentVolumeClaim) -> PersistentVolumeClaim {
     let mut claim = claim.clone();
     claim.metadata.resource_version = None;

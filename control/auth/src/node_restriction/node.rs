@@ -62,15 +62,17 @@ fn changed(old: &BTreeMap<String, String>, new: &BTreeMap<String, String>) -> Ve
     keys
 }
 
-/// Whether a node can match `selector` with labels that it may set. It can shed the others by deleting its Node and registering again.
+/// Whether a node can make itself match `selector`. It can set the labels that `may_label` allows, and can remove any
+/// other label by deleting its Node and registering again.
 pub fn can_match_itself(selector: &Selector) -> bool {
     let mut requirements = selector.requirements.iter();
-    requirements.all(|it| may_label(&it.key) || it.matches(&BTreeMap::new()))
+    requirements.all(|term| may_label(&term.key) || term.matches(&BTreeMap::new()))
 }
 
-/// Labels outside Kubernetes' own domains are free; of its own only the kubelet's, and never those kept for isolation.
+/// Whether a node may set this label on itself. Within `kubernetes.io` and `k8s.io` it may set only the kubelet's
+/// labels, and never one under `node-restriction.kubernetes.io`.
 pub(super) fn may_label(label: &str) -> bool {
-    const OWN: &[&str] = &[
+    const KUBELET_LABELS: &[&str] = &[
         "beta.kubernetes.io/arch",
         "beta.kubernetes.io/instance-type",
         "beta.kubernetes.io/os",
@@ -97,5 +99,7 @@ pub(super) fn may_label(label: &str) -> bool {
     if !within("kubernetes.io") && !within("k8s.io") {
         return true;
     }
-    OWN.contains(&label) || within("kubelet.kubernetes.io") || within("node.kubernetes.io")
+    KUBELET_LABELS.contains(&label)
+        || within("kubelet.kubernetes.io")
+        || within("node.kubernetes.io")
 }

@@ -41,13 +41,14 @@ fn node_of(pod: &Pod) -> &str {
     node.unwrap_or_default()
 }
 
-/// Labels would attract a Service's traffic, and claim statuses would relate the node to other claims.
+/// Checks a status update. Changed labels could attract a Service's traffic, and changed claim statuses would give the
+/// node access to other ResourceClaims.
 fn status(node: &str, old: &Pod, new: &Pod) -> Result<(), String> {
     let labels = |pod: &Pod| pod.metadata.labels.clone().unwrap_or_default();
     let claims = |pod: &Pod| {
         pod.status
             .as_ref()
-            .and_then(|it| it.resource_claim_statuses.clone())
+            .and_then(|status| status.resource_claim_statuses.clone())
             .unwrap_or_default()
     };
     let extended = |pod: &Pod| pod.status.as_ref()?.extended_resource_claim_status.clone();

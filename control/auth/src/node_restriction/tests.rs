@@ -1,4 +1,4 @@
-//! What the node `n1` may write: a table of cases for each row of the rules.
+//! Tests what the node `n1` may write, with a table of cases for each rule.
 
 use super::node::may_label;
 use super::*;
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::any::Any;
 use std::sync::Arc;
 
-/// One pod on n1; who is bound to the one role may ask for tokens for `vault`.
+/// A cluster with one pod on `n1`, and one role that allows requesting tokens for the audience `vault`.
 struct View(Arc<Pod>);
 
 fn object<T: serde::de::DeserializeOwned>(value: serde_json::Value) -> T {

@@ -37,7 +37,8 @@ pub(super) fn admit(request: &Request<'_>) -> Result<(), String> {
     }
 }
 
-/// A node asks for the audiences that its pods' volumes name, so that one that is taken over cannot speak for them to anybody else.
+/// A node may request only an audience that the pod's volumes need or that RBAC grants it, so that a compromised node
+/// cannot act as its pods towards other services.
 fn admit_audience(
     change: &Change<'_>,
     request: &TokenRequest,
@@ -56,7 +57,7 @@ fn admit_audience(
         .flatten()
         .filter_map(|source| source.service_account_token.as_ref())
         .any(|token| token.audience.as_deref().unwrap_or_default() == audience);
-    let asked = Attributes::resource(
+    let audience_request = Attributes::resource(
         change.user,
         "request-serviceaccounts-token-audience",
         change.group,
@@ -66,7 +67,7 @@ fn admit_audience(
     if named
         || crate::node_authorizer::csi::needs_audience(pod, audience, view)
         || Authorizer
-            .authorize(&asked.named(change.name), view)
+            .authorize(&audience_request.named(change.name), view)
             .is_allowed()
     {
         return Ok(());

@@ -1,7 +1,8 @@
-//! The default roles for people, nodes and components, and who has them.
+//! The default roles for people, nodes and components, and their bindings.
 //!
 //! Upstream's `bootstrappolicy/policy.go` and `namespace_policy.go`, with Caravel's own at the end of each table:
-//! a node here is also its kube-proxy, so nodes have `system:node-proxier` and `caravel:node`. Its DNS server and Ingress proxy have less.
+//! a node here is also its kube-proxy, so nodes have `system:node-proxier` and `caravel:node`. A node's DNS server and
+//! Ingress proxy have narrower roles of their own.
 
 use super::Bootstrap;
 use super::table::{
@@ -113,9 +114,9 @@ const ROLES: &[(&str, Labels, &[RuleSpec])] = &[
     ("system:node-proxier", &[], &[
         ("list watch", "core", "services endpoints"), (READ, "core", "nodes"), EVENTS, ("list watch", "discovery.k8s.io", "endpointslices"), (READ, "networking.k8s.io", "servicecidrs"),
     ]),
-    // As metrics-server's manifests bring it.
+    // The same role as in metrics-server's manifests.
     ("system:aggregated-metrics-reader", &[TO_VIEW, TO_EDIT, TO_ADMIN], &[(READ, "metrics.k8s.io", "pods nodes")]),
-    // Stays when metrics-server is uninstalled and takes that one with it.
+    // Uninstalling metrics-server deletes the role above. This one remains.
     ("caravel:metrics-reader", &[TO_VIEW], &[(READ, "metrics.k8s.io", "pods nodes")]),
     ("caravel:node", &[], &[(READ, "core", "namespaces"), (READ, "networking.k8s.io", "networkpolicies"), ("get", "url", "/caravel/v1/network-policy"), (READ, "networking.k8s.io", "ingresses ingressclasses"), ("get", "url", "/caravel/v1/ingress-certificates"), ("get", "url", "/caravel/v1/tunnel")]),
     ("caravel:dns-server", &[], &[("list watch", "core", "nodes services"), ("list watch", "discovery.k8s.io", "endpointslices")]),
@@ -133,7 +134,7 @@ const AGGREGATED: &[(&str, Labels, Labels)] = &[
     ("view", &[TO_EDIT], &[TO_VIEW]),
 ];
 
-/// (name of binding and role unless given, subjects)
+/// (name of the binding, name of the role, subjects)
 #[rustfmt::skip] // a table
 const BINDINGS: &[(&str, &str, &str)] = &[
     ("cluster-admin", "cluster-admin", "group:system:masters"),
@@ -148,7 +149,7 @@ const BINDINGS: &[(&str, &str, &str)] = &[
     ("system:volume-scheduler", "system:volume-scheduler", "user:system:kube-scheduler"),
     ("system:service-account-issuer-discovery", "system:service-account-issuer-discovery", "group:system:serviceaccounts"),
     ("system:cluster-trust-bundle-discovery", "system:cluster-trust-bundle-discovery", "group:system:serviceaccounts"),
-    // Who checks our tokens from outside has no identity here; the documents are public facts.
+    // External verifiers of tokens have no identity in the cluster, and the discovery documents are public.
     ("caravel:service-account-issuer-discovery", "system:service-account-issuer-discovery", "group:system:unauthenticated"),
     ("caravel:node-proxier", "system:node-proxier", "group:system:nodes"),
     ("caravel:node", "caravel:node", "group:system:nodes"),

@@ -1,4 +1,9 @@
-//! How the tables of default policy are written: one tuple a rule, one word a verb, group or resource.
+//! The notation of the default policy's tables, and its conversion to RBAC objects.
+//!
+//! ```text
+//! ("R delete", "core apps", "pods [web]")
+//! verbs: get, list, watch, delete    apiGroups: "", apps    resources: pods    resourceNames: web
+//! ```
 
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, RoleRef, Subject,

@@ -47,7 +47,7 @@ pub struct KeyRotation {
     pub previous: Option<PublicKey>,
 }
 
-/// The key that an ES256 token names. Nothing is verified.
+/// The key ID in the header of an ES256 token. The token is not verified.
 pub fn key_id_of(token: &[u8]) -> Option<String> {
     let header = jsonwebtoken::decode_header(token).ok()?;
     header.kid.filter(|_| header.alg == Algorithm::ES256)

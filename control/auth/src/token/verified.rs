@@ -1,6 +1,6 @@
-//! Remembers the tokens whose signature was verified, which costs more than most requests.
+//! Caches the tokens whose signature was verified, because verification costs more than most requests.
 //!
-//! Only the signature is remembered. Times, audiences and bound objects are checked on every use.
+//! Only the signature check is cached. Times, audiences and bound objects are checked on every use.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
