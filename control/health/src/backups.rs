@@ -1,4 +1,5 @@
-//! Judges a volume's backups and a class's backup settings. The diagnosis, the prediction of failures and the metrics share it.
+//! Finds faults in a volume's backups and in a StorageClass's backup settings. The diagnosis, the failure prediction
+//! and the metrics all use these checks.
 
 use crate::report::Severity;
 use crate::scan::{GRACE, Scan};
@@ -12,10 +13,10 @@ use k8s_openapi::api::core::v1::{PersistentVolume, Secret};
 use k8s_openapi::api::storage::v1::StorageClass;
 
 const PREFIX: &str = "caravel.io/backup-";
-/// Seconds for which a running operation may report the same progress.
+/// A running backup or verification is stuck if it reports no progress for this many seconds.
 const STUCK: i64 = 300;
 
-/// A volume can have several. The diagnosis shows the first in this order.
+/// The kind of a fault. A volume can have several, and the diagnosis shows the first in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     BackupFailed,
@@ -32,7 +33,7 @@ pub enum Reason {
 
 pub struct Fault {
     pub reason: Reason,
-    /// For a volume, it continues a sentence whose subject is "the last backup".
+    /// For a volume, this text completes a sentence that begins with "The last backup".
     pub cause: String,
 }
 
@@ -47,7 +48,7 @@ impl Reason {
     }
 }
 
-/// Where a class's backups go today.
+/// The repository and password that a StorageClass's backups currently use.
 pub struct Destination {
     policy: Policy,
     password: Password,
@@ -81,7 +82,7 @@ impl Destination {
         Self::new(policy, secret.as_deref())
     }
 
-    /// `claim` is the volume's, if it is known.
+    /// The faults of a volume's backups, in the order of [`Reason`]. `claim` is the volume's claim, if it is known.
     pub fn faults(
         &self,
         volume: &PersistentVolume,
@@ -122,7 +123,7 @@ impl Destination {
             (
                 Reason::BackupUnverified,
                 last_backup(volume)
-                    .and_then(|_| self.doubt(&status))
+                    .and_then(|_| self.why_unverified(&status))
                     .map(|why| format!("is unverified: {why}.")),
             ),
             (
@@ -169,7 +170,7 @@ impl Destination {
     }
 
     /// Why it is unknown whether the last backup can be restored.
-    fn doubt(&self, status: &Status) -> Option<&'static str> {
+    fn why_unverified(&self, status: &Status) -> Option<&'static str> {
         let Some(last) = status.last.as_ref().filter(|last| last.checked.is_some()) else {
             return Some("an earlier release made it, and did not check the repository");
         };
@@ -185,7 +186,8 @@ impl Destination {
     }
 }
 
-/// Only the operation records a cancellation, or a failure under a leader of 0.5.0.
+/// Describes the last backup's failure, if it failed. The operation is read before the status, because only the
+/// operation records a cancellation, or a failure under a leader of 0.5.0.
 fn failed(status: &Status, operation: Option<&Operation>) -> Option<String> {
     let failed = operation.filter(|operation| {
         operation.request == Request::Backup && operation.phase == Phase::Failed

@@ -1,4 +1,5 @@
-//! Finds certificates of TLS Secrets that expire, and those of Ingresses and Gateways that are invalid or cannot be issued.
+//! Finds expiring certificates in TLS Secrets, and frontends (Ingresses and Gateways) whose certificate is invalid or
+//! cannot be issued.
 
 use crate::events;
 use crate::object::AnyObject;
@@ -8,7 +9,8 @@ use caravel_api::time;
 use caravel_store::Entry;
 use jiff::Timestamp;
 
-/// Within 30 days and the last fifth of its lifetime, any automatic renewal is overdue.
+/// A certificate is reported once it is both within 30 days of its expiry and in the last fifth of its lifetime. Any
+/// automatic renewal is overdue by then.
 const SOON: i64 = 30 * 86_400;
 const LAST_PART: i64 = 5;
 /// Prefixes of the reasons of events about certificates.

@@ -1,4 +1,5 @@
-//! Checks what the API's conventions say about any kind, custom ones included: its conditions, and a deletion that does not finish.
+//! Checks that apply to any kind, including custom resources: unhealthy conditions, and deletions that do not finish.
+//! The conditions of Nodes have a check of their own here.
 
 use crate::object::{AnyObject, AnyStatus, Condition, Conditions, Object};
 use crate::report::Finding;
@@ -9,19 +10,19 @@ use caravel_store::Entry;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 
-/// Seconds by which a deletion may be overdue.
+/// An object is reported if it still exists this many seconds after its deletion timestamp.
 pub(crate) const TERMINATING: i64 = 300;
 
 const OUT_OF_SERVICE: &str = "node.kubernetes.io/out-of-service";
 
-/// The built-in kinds that only their conditions describe.
+/// The built-in kinds that have no dedicated check, and are judged by their conditions like custom resources.
 const BUILT_IN: [&str; 3] = [
     "HorizontalPodAutoscaler",
     "APIService",
     "CustomResourceDefinition",
 ];
 
-/// A condition's type, its unhealthy statuses, and the seconds for which they are tolerated.
+/// A condition's type, its unhealthy statuses, the seconds for which they are tolerated, and the finding's severity.
 const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
     ("AbleToScale", &["False"], BRIEF, Problem),
     // New pods have no metrics at first.
@@ -42,7 +43,7 @@ const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
 #[serde(default, rename_all = "camelCase")]
 struct Status {
     conditions: Conditions,
-    /// Of a Gateway.
+    /// The status of each listener, if the object is a Gateway.
     listeners: Vec<AnyStatus>,
 }
 
@@ -159,7 +160,7 @@ fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding>
                 .iter()
                 .find(|(name, ..)| *name == condition.r#type)?;
             let age = age(scan, entry, condition);
-            // An autoscaler is disabled on purpose, by scaling its target to zero.
+            // `ScalingDisabled` is intentional: somebody scaled the autoscaler's target to zero.
             let is_unhealthy = statuses.contains(&condition.status.as_str())
                 && condition.reason != "ScalingDisabled";
             let reason = if condition.reason.is_empty() {

@@ -1,4 +1,4 @@
-//! Reads Events, by their object or because they have repeated.
+//! Looks up Events through a datastore index: those about one object, and the warnings that keep repeating.
 
 use crate::scan::{GRACE, Index, Scan};
 use caravel_store::Entry;
@@ -74,7 +74,8 @@ impl Event {
         times.map_or(0, |(first, last)| last.as_second() - first.as_second())
     }
 
-    /// The seconds of silence after which a repeated warning is over.
+    /// The seconds without a repetition after which the warning counts as resolved: twice its mean interval, within
+    /// limits.
     pub fn timeout(&self) -> i64 {
         let shortest = if self.count() >= BURST {
             FILTERED_INTERVAL
@@ -115,7 +116,7 @@ pub(crate) fn of(scan: &Scan<'_>, object: &Entry) -> Vec<Event> {
     events
 }
 
-/// The warnings that have repeated, whether or not they are over.
+/// The warnings that have repeated, including those that have since stopped.
 pub(crate) fn repeated<'a>(scan: &Scan<'a>) -> Vec<&'a Arc<Entry>> {
     scan.search("events", scan.request.namespace, INDEX, REPEATED)
 }

@@ -1,6 +1,7 @@
-//! Predicts what the failure of each machine would cost, and names what a failed one has stranded.
+//! Predicts the impact of each machine's failure on the quorum, on workloads and on volumes. For a machine that is
+//! already down, it reports what is stranded there.
 //!
-//! A prediction is no finding: a healthy cluster may well have a single copy of something.
+//! Predictions are kept apart from findings, because a healthy cluster may well have a single copy of something.
 
 mod data;
 mod machine;
@@ -21,15 +22,15 @@ const MAX_IMPACTS: usize = 5000;
 const MAX_OF_A_MACHINE: usize = 500;
 
 pub struct Question<'a> {
-    /// `None` for each machine in turn.
+    /// The machine whose failure is assumed. `None` predicts the failure of each machine in turn.
     pub machine: Option<&'a str>,
     pub voters: &'a [Voter],
     pub scheduler: &'a Config,
-    /// For simulated scheduling only. The other checks go on after it.
+    /// Limits only the simulated scheduling. The other checks continue after it has passed.
     pub deadline: Deadline,
 }
 
-/// The viewer must be allowed to list all nodes and pods. Blocks until `request` is overdue, at most.
+/// The viewer must be allowed to list all nodes and pods. Blocks, at most until `request.is_overdue` returns true.
 pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'_>) -> Report {
     let catalog = snapshot.catalog();
     let scan = Scan::new(snapshot, &catalog, request);
@@ -40,7 +41,7 @@ pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'
     machines.sort_by_key(|machine| !machine.is_down);
     let mut simulation = Simulation::new(snapshot, question.scheduler, question.deadline);
     let mut reports = Vec::new();
-    let mut room = MAX_IMPACTS;
+    let mut impacts_left = MAX_IMPACTS;
     for machine in &machines {
         let quorum = quorum::impact(machine, question.voters);
         let has_quorum = quorum
@@ -53,8 +54,8 @@ pub fn predict(snapshot: &Snapshot, request: &Request<'_>, question: &Question<'
         if scan.is_exhausted() {
             break;
         }
-        let report = MachineReport::new(machine, impacts, room.min(MAX_OF_A_MACHINE));
-        room -= report.impacts.len();
+        let report = MachineReport::new(machine, impacts, impacts_left.min(MAX_OF_A_MACHINE));
+        impacts_left -= report.impacts.len();
         reports.push(report);
     }
     let gaps = scan.into_gaps();

@@ -120,7 +120,7 @@ pub(crate) fn check<'a>(scan: &Scan<'a>, pods: &Pods<'a>) {
         pods.append_failure(scan, &job, &mut finding);
         scan.add(finding);
     }
-    // A CronJob keeps its first finding, and a failed Job matters more than one that retries.
+    // Only the first finding about a CronJob is kept, so failed Jobs were added before those that still retry.
     for finding in retrying {
         scan.add(finding);
     }

@@ -1,6 +1,8 @@
 //! Finds the objects whose actual state differs from the desired one, for `caravel doctor` and the web UI's Overview (ADR 88).
 //!
-//! A diagnosis is a pure function of a snapshot, the viewer's rights and the time. A change that is still in progress is no finding.
+//! A *diagnosis* is a pure function of a snapshot, the time, and the permissions of the *viewer*, the user who
+//! requested it. Its result is a list of *findings*, at most one for each object. A change that is still in progress is
+//! not a finding.
 
 pub mod backups;
 mod certificates;
@@ -26,7 +28,7 @@ pub use scan::{Certificate, Request};
 pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Report {
     let catalog = snapshot.catalog();
     let scan = scan::Scan::new(snapshot, &catalog, request);
-    // An object keeps its first finding, so the specific checks come before the general ones.
+    // Only the first finding about an object is kept, so the specific checks come before the general ones.
     conditions::check_nodes(&scan);
     let pods = pods::Pods::read(&scan);
     let idle_templates = workloads::check(&scan, &pods);

@@ -1,4 +1,5 @@
-//! Groups the pods that are not healthy by their workload. Healthy pods cost nothing: an index holds the others.
+//! Groups the pods that are not healthy by their workload. A datastore index selects them, so healthy pods are not
+//! read.
 
 mod cause;
 mod state;
@@ -25,7 +26,7 @@ struct Group<'a> {
     is_starting: bool,
     is_stopping: bool,
     newest_failed: Option<&'a Arc<Entry>>,
-    /// The pods that failed soon after their creation.
+    /// The number of pods that failed soon after their creation.
     short_lived: usize,
     /// Whether one of them failed so recently that its replacement may fail too.
     may_fail_again: bool,
@@ -104,7 +105,7 @@ impl<'a> Pods<'a> {
     }
 
     /// The finding about a workload whose pods keep failing and being replaced, as by evictions.
-    /// While its controller `is_backing_off`, a time without failures is no recovery.
+    /// While its controller `is_backing_off`, a period without failures does not count as recovery.
     pub fn failure_loop(
         &self,
         scan: &Scan<'a>,
@@ -144,7 +145,8 @@ impl<'a> Pods<'a> {
     }
 }
 
-/// Whether an event counts so few failures of the pod's readiness probe that the probe also passed in between.
+/// Whether the pod's readiness is flapping: the event counts so few probe failures that the probe must also have
+/// passed.
 pub(crate) fn is_flapping<'a>(scan: &Scan<'a>, entry: &'a Entry, event: &Event) -> bool {
     event.message.starts_with("Readiness probe")
         && scan.parse::<Pod>(entry).is_some_and(|pod| {

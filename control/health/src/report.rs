@@ -26,7 +26,7 @@ pub struct Report {
 pub enum Severity {
     /// Something has failed.
     Problem,
-    /// Something is late, or may be intended.
+    /// Something is overdue, or looks wrong but may be intended.
     Warning,
 }
 
@@ -51,14 +51,14 @@ pub struct Finding {
     pub fix: Fix,
 }
 
-/// The next step, and its object.
+/// The next step that is suggested to the user, and the object to apply it to.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(tag = "action", content = "to", rename_all = "lowercase")]
 pub enum Fix {
     Describe(Reference),
     Edit(Reference),
     Logs(Reference),
-    /// Ask the scheduler why the pod is pending.
+    /// Show the scheduler's explanation of why the pod is pending.
     Explain(Reference),
     /// Follow a request through the route.
     Follow(Reference),
@@ -89,7 +89,7 @@ pub(crate) fn count(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
-/// Tenants choose the length of reasons and messages.
+/// Cuts `text` to `max_bytes` and appends an ellipsis. Tenants control the length of reasons and messages.
 pub(crate) fn truncated(text: &str, max_bytes: usize) -> String {
     if text.len() <= max_bytes {
         return text.to_owned();

@@ -1,4 +1,12 @@
-//! The checks' access to the snapshot. It enforces the viewer's rights, the budget of work and the report's limits.
+//! A [`Scan`] is one pass of the checks over a snapshot. Checks read objects and add findings only through it, so that
+//! it can enforce the viewer's permissions, the work budget and the report's limits.
+//!
+//! The *budget* bounds the work of a scan, in total and for each namespace. Parsing an object is charged to its
+//! namespace. Once a namespace has used up its budget, its other objects are skipped, and the report says so:
+//!
+//! ```text
+//! incomplete: namespace shop has too many objects
+//! ```
 
 use crate::report::{Finding, Reference, Report, truncated};
 use caravel_api::{Catalog, Kind, ObjectName, ResourceType, Selector};
@@ -9,20 +17,20 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Seconds for which a reported failure may be a race between objects that were applied together.
+/// Seconds for which a failure is ignored, because it may be a race between objects that were applied together.
 pub(crate) const BRIEF: i64 = 10;
-/// Seconds for which a controller may be silent about a difference.
+/// Seconds that a controller gets to act on a difference between spec and status.
 pub(crate) const GRACE: i64 = 60;
 /// Seconds that pulling an image, or provisioning something, can take.
 pub(crate) const STARTING: i64 = 120;
 
-/// Work is counted in bytes of parsed JSON.
+/// The budget of a whole scan. Work is counted in bytes of parsed JSON.
 const BUDGET: usize = 256 << 20;
 const NAMESPACE_BUDGET: usize = 32 << 20;
 /// The cost of visiting an object without parsing it.
 pub(crate) const VISIT: usize = 64;
 const MAX_FINDINGS: usize = 500;
-/// In a report on all namespaces, so that one tenant's findings do not hide the others'.
+/// The most findings of one namespace in a cluster-wide report, so that one tenant's do not hide the others'.
 const MAX_OF_A_NAMESPACE: usize = 50;
 const MAX_INCOMPLETE: usize = 10;
 pub(crate) const MAX_REASON: usize = 64;
@@ -34,7 +42,7 @@ pub struct Request<'a> {
     pub now: Timestamp,
     /// Whether the viewer may list a kind: in `namespace`, if the kind is namespaced.
     pub may_list: &'a dyn Fn(&ResourceType) -> bool,
-    /// Ends the diagnosis early. The budget cannot count all work, such as that of a selector that matches nothing.
+    /// Ends the scan early once it returns true. The budget misses some work, such as a selector that matches nothing.
     pub is_overdue: &'a dyn Fn() -> bool,
     pub certificates: &'a [Certificate],
     /// The Services for which every proxied request of the last minute got a 5xx response.
@@ -55,7 +63,7 @@ pub(crate) struct Scan<'a> {
     pub request: &'a Request<'a>,
     snapshot: &'a Snapshot,
     catalog: &'a Catalog,
-    /// By resource, each with whether the viewer may list it.
+    /// The kinds in scope by resource name, each with the cached result of `may_list`.
     kinds: BTreeMap<String, (&'a ResourceType, OnceCell<bool>)>,
     spent: Cell<usize>,
     spent_by_namespace: RefCell<BTreeMap<&'a str, usize>>,
@@ -66,7 +74,7 @@ pub(crate) struct Scan<'a> {
 
 impl<'a> Scan<'a> {
     pub fn new(snapshot: &'a Snapshot, catalog: &'a Catalog, request: &'a Request<'a>) -> Self {
-        // Nodes explain the state of any namespace.
+        // Nodes are in scope even for one namespace, because their state explains that of its pods.
         let in_scope = catalog.stored().filter(|kind| {
             request.namespace.is_none() || kind.is_namespaced() || kind.group_resource() == "nodes"
         });
@@ -97,7 +105,7 @@ impl<'a> Scan<'a> {
             .then_some(*kind)
     }
 
-    /// `None` if the kind is not installed, or is forbidden, which the report then says.
+    /// `None` if the kind is not installed, or if the viewer may not list it. The latter is noted in the report.
     pub fn kind(&self, resource: &str) -> Option<&'a ResourceType> {
         let kind = self.if_allowed(resource);
         if kind.is_none() && self.kinds.contains_key(resource) {
@@ -152,7 +160,8 @@ impl<'a> Scan<'a> {
             .next()
     }
 
-    /// The objects in the namespace of `beside` that match. `None` if they are forbidden, or the budget is spent.
+    /// The objects in the namespace of `beside` that match `selector`. `None` if the viewer may not list them, or the
+    /// budget is spent.
     pub fn select(
         &self,
         resource: &str,
@@ -251,7 +260,7 @@ impl<'a> Scan<'a> {
         self.spend(entry, entry.decoded_size())
     }
 
-    /// A report that only says what was forbidden or incomplete.
+    /// A report without findings, in which `forbidden` and `incomplete` are filled in.
     pub fn into_gaps(self) -> Report {
         self.report.into_inner()
     }
@@ -312,19 +321,20 @@ impl<'a> Scan<'a> {
         self.report.borrow_mut().in_progress += 1;
     }
 
-    /// Ignores a second finding about the same object.
+    /// Adds a finding, unless there already is one about the same object.
     pub fn add(&self, mut finding: Finding) {
         if !self.reported.borrow_mut().insert(finding.about.clone()) {
             return;
         }
         finding.reason = truncated(&finding.reason, MAX_REASON);
         finding.cause = truncated(&finding.cause, MAX_CAUSE);
-        let is_own = self.request.namespace == Some(finding.about.namespace.as_str());
+        let is_requested_namespace =
+            self.request.namespace == Some(finding.about.namespace.as_str());
         let mut findings = self.findings.borrow_mut();
         let of_namespace = findings.entry(finding.about.namespace.clone()).or_default();
         let position = of_namespace.partition_point(|other| other.severity <= finding.severity);
         of_namespace.insert(position, finding);
-        of_namespace.truncate(if is_own {
+        of_namespace.truncate(if is_requested_namespace {
             MAX_FINDINGS
         } else {
             MAX_OF_A_NAMESPACE
@@ -337,7 +347,7 @@ impl<'a> Scan<'a> {
             report.kinds += 1;
             report.objects += self.entries(kind).count();
         }
-        // Namespaces take turns for the places in the report.
+        // The report's limited places go round-robin to the namespaces, problems first.
         let mut ranked = Vec::from_iter(
             self.findings
                 .take()

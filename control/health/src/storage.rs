@@ -73,8 +73,8 @@ pub(crate) fn check(scan: &Scan<'_>) {
     }
 }
 
-/// Returns where each class with valid settings sends its backups. Once backups are turned off, nothing replaces a volume's records,
-/// so the volumes of other classes are not judged.
+/// Reports wrong backup settings, and returns the destination of each StorageClass with valid ones. The volumes of
+/// other classes are not checked, because nothing updates their backup records once backups are turned off.
 fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
     let mut destinations = BTreeMap::new();
     for entry in scan.list("storageclasses.storage.k8s.io") {

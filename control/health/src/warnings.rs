@@ -9,7 +9,8 @@ use caravel_api::time;
 use caravel_store::Entry;
 use std::collections::BTreeSet;
 
-/// Reports the faults that no other check knows. The warnings about `explained` objects are left out.
+/// Reports repeating warnings about objects that have no other finding. Those about `explained` objects, whose pods are
+/// starting or stopping, are left out.
 pub(crate) fn check(scan: &Scan<'_>, explained: &BTreeSet<Reference>) {
     for entry in events::repeated(scan) {
         if let Some(finding) = repeating(scan, entry, explained) {
@@ -42,7 +43,7 @@ fn repeating<'a>(
         [target.meta.namespace.as_str(), "default", "kube-system"].contains(&namespace);
     let reference = scan.reference(target);
     let about = scan.workload_of(target);
-    // Such a pod alternates between seeming to start and seeming to be repaired.
+    // A flapping pod always seems to be either starting or just repaired, so it is exempt from both tests below.
     let is_flapping =
         resource == "pods" && event.count() >= BURST && pods::is_flapping(scan, target, &event);
     // An autoscaler's conditions say whether its warnings still hold.
@@ -58,7 +59,7 @@ fn repeating<'a>(
     {
         return None;
     }
-    // A later change may have been the repair, unless it is a node's heartbeat.
+    // A change after the last warning may have repaired the fault, unless that change is a node's heartbeat.
     let changed = scan.parse::<AnyObject>(target).and_then(|object| {
         let written = object.metadata.changed().filter(|_| resource != "nodes");
         written.max(object.status.conditions.changed())

@@ -1,4 +1,4 @@
-//! Compares each workload's replicas with its spec. A difference is a finding once no pod is starting or stopping to close it.
+//! Compares each workload's replicas with its spec. A difference is reported once no pod is starting or stopping.
 
 use crate::events;
 use crate::object::{Conditions, Labels, Object};
@@ -178,8 +178,10 @@ fn evaluate<'a>(
     Some(Finding { extent, ..finding })
 }
 
-/// The finding about a workload that differs from its spec and has been `unchanged` for some seconds.
-/// Unless its controller has warned since, it is `allowed` some seconds more, and then gets the given reason and cause.
+/// The finding about a workload that differs from its spec and has not changed for `unchanged` seconds.
+///
+/// If there was a Warning event since that change, the event gives the reason and cause. Otherwise the workload counts
+/// as in progress for `allowed` seconds, and then gets the given `reason` and `cause`.
 pub(crate) fn stuck(
     scan: &Scan<'_>,
     entry: &Entry,

@@ -15,25 +15,25 @@ use k8s_openapi::api::storage::v1::StorageClass;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Stands for the interval of a class that has none.
+/// The backup interval, in seconds, that is assumed for a StorageClass without one.
 const DAY: u64 = 86_400;
 
 struct Volume {
     claim: Reference,
     object: Arc<PersistentVolume>,
-    is_export: bool,
+    is_nfs_export: bool,
 }
 
 #[derive(Default)]
 pub(super) struct Volumes {
-    /// By machine and claim.
+    /// The volumes that only one machine stores, by machine name and claim.
     stored: BTreeMap<String, BTreeMap<ObjectName, Volume>>,
     /// The claims that no other node can use while an old pod has them.
     exclusive: BTreeSet<ObjectName>,
 }
 
 impl Volumes {
-    /// Adds the deleted nodes that claims still depend on to `machines`.
+    /// Finds the machine that stores each volume. Deleted nodes that claims still depend on are added to `machines`.
     pub fn read(scan: &Scan<'_>, machines: &mut Vec<Machine>) -> Self {
         let mut names = BTreeMap::new();
         for machine in &*machines {
@@ -44,7 +44,7 @@ impl Volumes {
                     .map(|address| (address.clone(), machine.name.clone())),
             );
         }
-        // A node chooses its addresses, and must not take another's name that way.
+        // Names override addresses: a node reports its own addresses, and must not claim another's name that way.
         names.extend(
             machines
                 .iter()
@@ -106,7 +106,7 @@ impl Volumes {
                 let volume = Volume {
                     claim: scan.reference(claim),
                     object,
-                    is_export: server.is_some(),
+                    is_nfs_export: server.is_some(),
                 };
                 volumes
                     .stored
@@ -147,7 +147,8 @@ impl Volumes {
     }
 }
 
-/// Ceph and GlusterFS place their own copies, which the API does not show.
+/// The volume's NFS server, if it has exactly one. Ceph and GlusterFS are left out, because the API does not show where
+/// they place their replicas.
 fn nfs_server(spec: &PersistentVolumeSpec) -> Option<String> {
     if let Some(nfs) = &spec.nfs {
         return Some(nfs.server.clone());
@@ -187,7 +188,7 @@ impl Volume {
             )
         });
         let reason = doubt.as_ref().map(|fault| fault.reason);
-        // The class no longer leads to the backup, but a person can point it there again.
+        // The StorageClass no longer points to the backup's repository, but an operator can point it there again.
         let is_detached = age.is_some()
             && invalid.is_none()
             && (policy.is_none() || reason == Some(Reason::BackupRepositoryChanged));
@@ -200,7 +201,7 @@ impl Volume {
         };
         let mut detail = match age {
             Some(age) => format!("Its last backup is {} old.", time::human(age)),
-            None if self.is_export => {
+            None if self.is_nfs_export => {
                 "This machine is its NFS server, so its pods hang on all nodes.".to_owned()
             }
             None => "Its data is only on this machine, and no backup of it is recorded.".to_owned(),

@@ -14,7 +14,7 @@ pub struct Voter {
 
 pub(super) struct Machine {
     pub name: String,
-    /// `None` for a server only, or a deleted node that still has volumes.
+    /// `None` for a server that is not a node, and for a deleted node that still has volumes.
     pub node: Option<Arc<Node>>,
     /// Its name, host names and IP addresses.
     pub addresses: Vec<String>,

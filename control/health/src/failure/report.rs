@@ -17,9 +17,9 @@ pub struct Report {
 #[serde(rename_all = "camelCase")]
 pub struct MachineReport {
     pub name: String,
-    /// It has failed already, so the impacts are facts.
+    /// The machine is already down, so the impacts are facts and not predictions.
     pub is_down: bool,
-    /// It also counts the omitted impacts.
+    /// The number of impacts of each outcome, in words. It includes the omitted impacts.
     pub summary: String,
     /// The worst first.
     pub impacts: Vec<Impact>,
@@ -29,12 +29,12 @@ pub struct MachineReport {
 #[derive(Debug, Deserialize, Serialize)]
 pub struct Impact {
     pub outcome: Outcome,
-    /// `None` if the cluster copes.
+    /// `None` if the outcome is harmless.
     pub severity: Option<Severity>,
-    /// A server has no `resource`.
+    /// The affected workload, claim or server. For a server, `resource` is empty.
     pub about: Reference,
     pub detail: String,
-    /// It may be empty. Commands stand in backticks, and contain only names that the API has validated.
+    /// What an operator can do, or empty. Commands are in backticks, and contain only names that the API has validated.
     pub remedy: String,
 }
 

@@ -60,7 +60,7 @@ pub(super) fn impacts(
     workloads.into_values().filter_map(impact).collect()
 }
 
-/// A workload has the verdict of its worst pod.
+/// Combines the verdicts of one workload's pods. The worst one decides.
 fn impact(pods: Vec<(&Resident, Verdict)>) -> Option<Impact> {
     let here = count(pods.len(), "pod");
     let ready_here = pods

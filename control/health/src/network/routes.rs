@@ -21,7 +21,7 @@ const REDIRECTS: [&str; 2] = [
     "nginx.ingress.kubernetes.io/temporal-redirect",
 ];
 
-/// It has the fields of all three kinds.
+/// An Ingress, HTTPRoute or GRPCRoute: `Spec` and `Status` have the fields of all three.
 type Route = Object<Spec, Status>;
 
 #[derive(Default, Deserialize)]

@@ -30,7 +30,7 @@ struct ServicePort {
     target_port: IntOrString,
 }
 
-/// Of an EndpointSlice or a backend. A backend has either a name or a number.
+/// A port of an EndpointSlice or of a route's backend. A backend's port has either a name or a number.
 #[derive(Clone, Default, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
 #[serde(default)]
 pub(super) struct Port {
@@ -125,7 +125,7 @@ fn without_pods<'a>(
     {
         return None;
     }
-    // Such a workload is scaled to zero, or has its own finding.
+    // A matching workload without ready pods is either scaled to zero, or has its own finding.
     let mut templates = idle.get(&entry.meta.namespace).into_iter().flatten();
     if templates
         .any(|labels| !scan.spend(entry, VISIT * spec.selector.len()) || selector.matches(labels))
@@ -144,7 +144,8 @@ fn without_pods<'a>(
     })
 }
 
-/// Charts often name a port that only some pods have, so one port that resolves is enough.
+/// Reports a Service none of whose named target ports exists on its pods. One that resolves is enough, because charts
+/// often name a port that only some pods have.
 fn without_ports<'a>(scan: &Scan<'a>, entry: &'a Entry, service: &Service) -> Option<Finding> {
     let Service { metadata, spec, .. } = service;
     let is_named = |port: &ServicePort| matches!(port.target_port, IntOrString::String(_));
@@ -250,7 +251,7 @@ pub(super) fn backend_failure(
         .flat_map(|slice| slice.ports.iter().flatten())
         .any(|target| target.name == port.name)
     {
-        // The rates cover a minute, so they may be from before a repair.
+        // The error rates cover the last minute, so they may predate a recent repair.
         let is_failing = unchanged > GRACE && scan.request.failing_services.contains(backend);
         let cause = format!(
             "Every request to Service {name} in the last minute got a 5xx response: check its targetPort, its pods' logs and NetworkPolicies."

@@ -107,7 +107,7 @@ impl Spec {
         intervals.max().unwrap_or(0).into()
     }
 
-    /// The seconds that its probes allow for a start.
+    /// The seconds that the pod's probes allow for startup.
     fn startup_seconds(&self) -> i64 {
         let allowed = self.all_containers().map(|container| {
             let startup = &container.startup_probe;
@@ -160,7 +160,8 @@ impl ContainerStatus {
             .any(|part| self.state.waiting.reason.contains(part))
     }
 
-    /// The seconds of its last run, if that was short. A node's reboot, which leaves the reason unknown, is no crash.
+    /// The seconds of the container's last run, if that was shorter than [`STABLE`]. An exit with an unknown reason, as
+    /// after a node's reboot, does not count as a crash.
     fn short_run(&self) -> Option<i64> {
         let exit = self
             .last_exit()
@@ -198,12 +199,12 @@ pub(super) enum State<'a> {
     Healthy,
     Starting,
     Stopping,
-    /// It has failed, and its controller replaces it or reports that.
+    /// The pod has failed, and its controller either replaces it or reports the failure.
     Replaced,
     Unhealthy(Severity, &'a str),
 }
 
-/// Whether the pod is healthy at any time.
+/// Whether the pod is healthy whatever the current time is, so that the index can leave it out.
 pub(super) fn is_settled(Pod { status, .. }: &Pod) -> bool {
     let may_loop = status
         .all_containers()
@@ -231,7 +232,7 @@ pub(super) fn of<'p>(
     }
     let age = scan.age(status.conditions.changed().max(entry.meta.created));
     if spec.node_name.is_empty() {
-        // Whoever set a gate holds the pod back on purpose.
+        // A scheduling gate holds the pod back on purpose.
         let is_gated = status
             .conditions
             .iter()

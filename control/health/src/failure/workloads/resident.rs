@@ -1,4 +1,13 @@
-//! Decides what the controllers do about each pod of a failed node, before scheduling is considered.
+//! Decides what the controllers would do about each pod of a failed node, before scheduling is considered.
+//!
+//! A *resident* is a pod that the failure affects: it runs on the machine, or needs a volume that is stored there. Its
+//! [`Recovery`] says whether and when it is replaced. For example, with the default tolerations:
+//!
+//! ```text
+//! pod without a controller    NoController
+//! pod of a Deployment         Evicted(300)
+//! pod of a StatefulSet        NeedsProof("name"), or Fenced(seconds) if the node's Lease covers it
+//! ```
 
 use crate::failure::data::Volumes;
 use crate::failure::machine::Machine;
@@ -29,25 +38,31 @@ const BY_CLAIM: Index = ("health-claims", |entry| {
 pub(super) struct Resident {
     pub pod: Arc<Pod>,
     pub workload: Reference,
-    /// Of the workload, on all nodes.
+    /// The workload's ready replicas, on all nodes.
     pub ready_replicas: Option<usize>,
     pub recovery: Recovery,
 }
 
 pub(super) enum Recovery {
     NoController,
+    /// The controller is not built in, or the viewer may not list it.
     OtherController,
+    /// The pod template sets `nodeName` to this machine.
     NamesNode,
-    /// The machine stores this claim.
+    /// The pod needs this claim, whose data is stored on the machine.
     NeedsData(String),
+    /// The pod tolerates an unreachable node without a time limit, so it is never evicted.
     Tolerates,
-    /// Its replacement tolerates the taint with this key, and so may be bound to the failed node.
+    /// The pod's replacement tolerates the taint with this key, and so may be bound to the failed node.
     Returns(String),
-    /// It holds something that only one pod may have.
+    /// The pod holds something exclusive, such as a StatefulSet name, so it is replaced only once it is known to have
+    /// stopped.
     NeedsProof(&'static str),
+    /// The pod was evicted but cannot terminate, which blocks a rollout with the Recreate strategy.
     BlocksRollout,
-    /// After these seconds.
+    /// The pod is fenced after this many seconds, and then replaced.
     Fenced(i64),
+    /// The pod is evicted this many seconds after the node is tainted as unreachable, and then replaced.
     Evicted(i64),
 }
 
@@ -63,7 +78,7 @@ impl Resident {
     }
 }
 
-/// Leaves out the pods that serve only their node, have finished, or were replaced already.
+/// The machine's residents. DaemonSet pods, mirror pods, and pods that have finished or were replaced are left out.
 pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<Resident> {
     let lease = scan
         .kind(LEASES)
@@ -105,9 +120,8 @@ pub(super) fn all(scan: &Scan<'_>, machine: &Machine, volumes: &Volumes) -> Vec<
             (Some(owner), ..) if owner["spec"]["template"]["spec"]["nodeName"] == machine.name => {
                 Recovery::NamesNode
             }
-            (.., Some(coverage)) if !is_held => {
-                returns(&pod, &[fenced()]).unwrap_or(Recovery::Fenced(coverage.seconds.into()))
-            }
+            (.., Some(coverage)) if !is_held => may_return_to_node(&pod, &[fenced()])
+                .unwrap_or(Recovery::Fenced(coverage.seconds.into())),
             (Some(owner), ..) => unfenced(&pod, &workload.kind, &owner["spec"], is_held)?,
         };
         let ready = if workload.kind == "Job" {
@@ -149,7 +163,7 @@ fn affected<'a>(
     pods.filter(|(_, pod)| !is_terminal(pod)).collect()
 }
 
-/// Ephemeral volumes are left out: a replacement gets new ones.
+/// The pod's claims. Ephemeral volumes are left out, because a replacement gets new ones.
 fn claims(pod: &Pod) -> impl Iterator<Item = ObjectName> {
     let sources = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
     sources.filter_map(|volume| {
@@ -160,7 +174,8 @@ fn claims(pod: &Pod) -> impl Iterator<Item = ObjectName> {
     })
 }
 
-/// `kind` and `spec` are its workload's.
+/// The recovery of a pod that fencing does not release. `kind` and `spec` are its workload's. `None` if the pod was
+/// already evicted and blocks nothing.
 fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> Option<Recovery> {
     let is_evicted = pod.metadata.deletion_timestamp.is_some();
     let taint = unreachable("NoExecute");
@@ -179,13 +194,14 @@ fn unfenced(pod: &Pod, kind: &str, spec: &Value, has_exclusive_volume: bool) -> 
     } else if is_evicted {
         (spec["strategy"]["type"] == "Recreate").then_some(Recovery::BlocksRollout)
     } else {
-        returns(pod, &[unreachable("NoSchedule"), taint])
+        may_return_to_node(pod, &[unreachable("NoSchedule"), taint])
             .or(Some(Recovery::Evicted(seconds.max(0))))
     }
 }
 
-/// `taints` are those that the failed node has when the replacement is scheduled.
-fn returns(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
+/// [`Recovery::Returns`] if the pod tolerates all `taints`, which the failed node has when the replacement is
+/// scheduled.
+fn may_return_to_node(pod: &Pod, taints: &[Taint]) -> Option<Recovery> {
     let tolerations = pod.spec.as_ref()?.tolerations.as_ref()?;
     let is_tolerated = |taint: &Taint| {
         tolerations
