@@ -1,4 +1,5 @@
-//! The cluster's account at the CA: registered for the first order, and kept in a Secret of `kube-system` for each directory.
+//! The cluster's ACME account. It is registered with the first order, and stored in a Secret in `kube-system`, one for
+//! each directory URL.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ use crate::ledger::MAX_RETRY_AFTER;
 use crate::transport::Session;
 
 const URL: &str = "url";
-/// P-256, as PKCS #8 in DER.
+/// The Secret's entry for the account key: P-256, as PKCS #8 in DER.
 const KEY: &str = "key";
 const EMAIL: &str = "email";
 
@@ -43,7 +44,7 @@ fn set(secret: &mut Secret, key: &str, value: impl AsRef<[u8]>) {
 pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Account, Failure> {
     let config = &ca.config;
     let email = config.email.as_deref().unwrap_or_default();
-    let contact = config.email.as_ref().map(|it| format!("mailto:{it}"));
+    let contact = config.email.as_ref().map(|email| format!("mailto:{email}"));
     let contacts = Vec::from_iter(contact.as_deref());
     let secret = match stored(context, config) {
         Some(secret) => secret,
@@ -61,7 +62,7 @@ pub async fn open(context: &Context, ca: &Ca, session: &Session) -> Result<Accou
     if field(&secret, EMAIL) != email.as_bytes() {
         let mut updated = (*secret).clone();
         set(&mut updated, EMAIL, email);
-        // Certificates matter more, and the next order tries again.
+        // A failure to change the email must not block certificates. The next order tries again.
         match account.update_contacts(&contacts).await {
             Ok(()) => _ = context.apply(Action::update(&updated)).await,
             Err(error) => tracing::warn!(%error, "cannot change the email of the ACME account"),
@@ -80,7 +81,7 @@ async fn register(
     if let Some(secret) = stored(context, config) {
         return Ok(secret);
     }
-    if let Some((until, failure)) = refusal.as_ref().filter(|it| it.0 > Instant::now()) {
+    if let Some((until, failure)) = refusal.as_ref().filter(|entry| entry.0 > Instant::now()) {
         return Err(Failure {
             retry_after: Some(*until - Instant::now()),
             ..failure.clone()
@@ -98,10 +99,12 @@ async fn register(
     let (account, credentials) = created.await.map_err(|error| {
         let mut failure = Failure::from(error);
         failure.message = format!("cannot register an account: {}", failure.message);
-        // No tenant can repair this, so none should wait for a day once it is repaired.
+        // Tenants cannot fix this, so avoid the day-long back-off of a refusal, which would outlast the operator's fix.
         failure.is_refusal = false;
         let until = |pause| Instant::now() + MAX_RETRY_AFTER.min(pause);
-        *refusal = failure.retry_after.map(|it| (until(it), failure.clone()));
+        *refusal = failure
+            .retry_after
+            .map(|delay| (until(delay), failure.clone()));
         failure
     })?;
     let (mut secret, name) = (Secret::default(), name(config));
@@ -125,9 +128,10 @@ async fn register(
     Ok(secret.into())
 }
 
-/// After the CA has lost the account, as a test CA does when it restarts. The next order registers another.
+/// Deletes the stored account after the CA has lost it, as a test CA does on restart. The next order registers anew.
 pub async fn forget(context: &Context, config: &Config, account: &Account) {
-    let stored = stored(context, config).filter(|it| field(it, URL) == account.id().as_bytes());
+    let stored =
+        stored(context, config).filter(|secret| field(secret, URL) == account.id().as_bytes());
     if let Some(secret) = stored {
         _ = context.apply(Action::delete(&*secret)).await;
     }

@@ -1,4 +1,4 @@
-//! The CA, the account at it, and each namespace's share of the CA's rate limits.
+//! The ACME settings: the CA, the account, and each namespace's share of the CA's rate limits.
 
 use std::path::{Path, PathBuf};
 
@@ -12,13 +12,13 @@ use url::Url;
 pub struct Config {
     pub directory: Url,
     pub email: Option<String>,
-    /// PEM. Trusted beside the system's CAs, for connections to the directory.
+    /// A PEM file of CAs that are trusted, besides the system's, for connections to the directory.
     pub ca_file: Option<PathBuf>,
     pub external_account: Option<ExternalAccount>,
     pub profile: Option<String>,
-    /// Of one namespace, in three hours.
+    /// The most orders that one namespace may place in three hours.
     pub max_orders: usize,
-    /// New ones of one namespace, for each domain and week.
+    /// The most new certificates that one namespace may get under one domain in a week. Renewals do not count.
     pub max_certificates: usize,
 }
 
@@ -40,14 +40,14 @@ fn read(flag: &'static str, path: &Path) -> Result<Vec<u8>, ConfigError> {
 
 impl Config {
     /// # Errors
-    /// What is known to be wrong without contacting the CA.
+    /// A setting is invalid in a way that can be detected without contacting the CA.
     pub fn check(&self) -> Result<(), ConfigError> {
         let url = &self.directory;
         if url.scheme() != "https" || !url.username().is_empty() || url.password().is_some() {
             let why = "must start with https://, and hold no login";
             return Err(ConfigError("acme-directory", why.to_owned()));
         }
-        if let Some(email) = self.email.as_ref().filter(|it| !is_email(it)) {
+        if let Some(email) = self.email.as_ref().filter(|email| !is_email(email)) {
             let why = format!("{email:?} is not an email address");
             return Err(ConfigError("acme-email", why));
         }
@@ -55,7 +55,8 @@ impl Config {
         self.client().map(drop)
     }
 
-    /// Of one certificate, by Let's Encrypt's limits. Another CA's profile of the same name may allow more.
+    /// The most hosts in one certificate, by Let's Encrypt's limits. Another CA's profile of the same name may allow
+    /// more.
     pub(crate) fn max_hosts(&self) -> usize {
         let host = self.directory.host_str().unwrap_or_default();
         match self.profile.as_deref() {
@@ -74,7 +75,8 @@ impl Config {
             roots,
             ..Tls::default()
         };
-        let builder = caravel_http::client(&tls).map_err(|it| ConfigError(FLAG, describe(&it)))?;
+        let builder =
+            caravel_http::client(&tls).map_err(|error| ConfigError(FLAG, describe(&error)))?;
         let client = builder.https_only(true).build();
         client.map_err(|error| ConfigError(FLAG, describe(&error)))
     }

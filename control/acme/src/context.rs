@@ -1,4 +1,4 @@
-//! What all reconciles under one leader share.
+//! The state that all reconciles share during one leadership.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::failure::Failure;
 use crate::transport::Transport;
 
-/// Of its writes and events.
+/// The name under which the controller writes objects and records events.
 pub const IDENTITY: &str = "acme-controller";
 
 pub struct Context {
@@ -26,16 +26,18 @@ pub struct Context {
     pub epoch: Epoch,
     pub events: mpsc::Sender<EventRecord>,
     pub clock: Box<dyn Fn() -> Timestamp + Send + Sync>,
-    /// `None` without an account.
+    /// `None` if ACME is not configured.
     pub ca: Option<Ca>,
 }
 
 pub struct Ca {
     pub config: Config,
     pub transport: Arc<dyn Transport>,
-    /// Before validation: for the proxy of a first Ingress to start, and for a new port's rules.
+    /// The delay between publishing challenges and requesting validation. It lets the proxy of a first Ingress start,
+    /// and the rules for a new port take effect.
     pub settle: Duration,
-    /// Held while the account is written. Its value is a refusal to register, and when that expires.
+    /// Held while the account is registered. After the CA has requested a delay, it holds the delay's end and the
+    /// failure.
     pub registration: tokio::sync::Mutex<Option<(Instant, Failure)>>,
     /// The hosts of running orders.
     pub ordering: Mutex<HashSet<String>>,
@@ -62,7 +64,7 @@ impl Context {
         self.store.snapshot().into()
     }
 
-    /// Returns once [`Context::cluster`] shows the write.
+    /// Applies a write, and returns once [`Context::cluster`] shows it.
     pub async fn apply(&self, action: Action) -> Result<(), ApiError> {
         let applied = self.executor.apply(self.epoch, IDENTITY, action).await?;
         let mut revisions = self.store.revisions();
@@ -71,7 +73,7 @@ impl Context {
     }
 }
 
-/// Part of the stored formats.
+/// The first 8 bytes of the SHA-256 of `parts`, in hex. Digests are stored, so this function must not change.
 pub fn digest<T: AsRef<[u8]>>(parts: impl IntoIterator<Item = T>) -> String {
     let mut hash = Sha256::new();
     for part in parts {

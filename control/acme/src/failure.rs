@@ -1,4 +1,4 @@
-//! Why an order failed, in the CA's words, and what that means for the next one.
+//! Why an order failed, and what that means for the next attempt: resume the order, place a new one, or back off.
 
 use std::time::Duration;
 
@@ -8,9 +8,9 @@ use http::{Response, StatusCode};
 use instant_acme::{Error, Problem};
 
 const ERROR_PREFIX: &str = "urn:ietf:params:acme:error:";
-/// It is stored, and shown in events.
+/// The most bytes of a message, which is stored in the ledger and shown in events.
 const MAX_MESSAGE: usize = 600;
-/// After a rate limit that names no time.
+/// The pause after a rate limit without a `Retry-After` header.
 const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(3600);
 
 #[derive(Clone, Debug, Default, thiserror::Error)]
@@ -19,12 +19,12 @@ pub struct Failure {
     pub message: String,
     /// The same order will fail again until somebody changes something.
     pub is_refusal: bool,
-    /// It says nothing about the order, which the next attempt can resume.
+    /// The failure did not invalidate the order, so the next attempt can resume it.
     pub is_resumable: bool,
     pub is_account_unknown: bool,
     pub is_bad_nonce: bool,
     pub retry_after: Option<Duration>,
-    /// Those whose validation failed.
+    /// The hosts whose validation failed.
     pub hosts: Vec<String>,
 }
 
@@ -69,7 +69,7 @@ impl Failure {
         }
     }
 
-    /// Of a response with an error status.
+    /// Classifies a response with an error status.
     pub fn of_response(response: &Response<Bytes>) -> Self {
         let status = response.status();
         let mut failure = match serde_json::from_slice::<Problem>(response.body()) {
@@ -96,7 +96,10 @@ fn kind(problem: &Problem) -> &str {
 }
 
 pub fn describe(problem: &Problem) -> String {
-    let details = problem.subproblems.iter().map(|it| &it.detail);
+    let details = problem
+        .subproblems
+        .iter()
+        .map(|subproblem| &subproblem.detail);
     let details = std::iter::once(&problem.detail).chain(details).flatten();
     let details = Vec::from_iter(details.map(String::as_str));
     format!("{}: {}", kind(problem), details.join("; "))
@@ -111,7 +114,8 @@ impl From<Error> for Failure {
                 Err(other) => Self::transient(other.to_string()),
             },
             Error::Json(error) => Self {
-                // A maintenance page passes, but an order that cannot be decoded stays so.
+                // A response that is not JSON, such as a maintenance page, is temporary. JSON of the wrong shape is
+                // not.
                 is_resumable: !error.is_data(),
                 ..Self::transient(format!(
                     "the CA's response is not ACME; is acme-directory right? {error}"

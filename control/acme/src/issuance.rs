@@ -20,15 +20,16 @@ use crate::secret::{self, Content, Leaf};
 use crate::transport::Session;
 use crate::wanted::Wanted;
 
-/// Of one attempt. Then other orders get their turn.
+/// The time limit of one attempt, after which other orders get their turn.
 const DEADLINE: Duration = Duration::from_secs(240);
 const CLEANUP: Duration = Duration::from_secs(30);
-/// After conflicts with other writers of the Secret.
+/// How often the write of the tenant's Secret is tried if it conflicts with other writers.
 const STORE_ATTEMPTS: u32 = 5;
-/// Of one namespace's open orders together. Every proxy reads them.
+/// The most challenges that one namespace publishes for all its open orders. Every proxy reads them.
 const MAX_CHALLENGES: usize = 256;
 
-/// No two orders for one host run at once: the CA would give both the same token, and one's proof to both.
+/// One attempt, which reserves its hosts until it is dropped. Two orders for one host must not run at once: the CA
+/// would give both the same token, and accept one's proof for both.
 pub struct Issuance<'a> {
     context: &'a Context,
     ca: &'a Ca,
@@ -36,7 +37,7 @@ pub struct Issuance<'a> {
     wanted: &'a Wanted,
     session: Session,
     started: Timestamp,
-    /// Once it is placed or resumed.
+    /// The order, once it is placed or resumed.
     order: Option<Order>,
 }
 
@@ -48,7 +49,7 @@ impl Drop for Issuance<'_> {
 }
 
 impl<'a> Issuance<'a> {
-    /// `None` while another order has one of the hosts, or has left its challenge behind.
+    /// Reserves the hosts. `None` while another order has one of them, or still has a challenge published for it.
     pub fn reserve(
         context: &'a Context,
         ca: &'a Ca,
@@ -105,13 +106,13 @@ impl<'a> Issuance<'a> {
                     .record_failure(wanted, failure, renewal.expires, context.now());
             }
         }
-        if !result.as_ref().is_err_and(|it| it.is_resumable) {
+        if !result.as_ref().is_err_and(|failure| failure.is_resumable) {
             records.orders.remove(&wanted.secret);
         }
         records.write(context).await?;
         let open = records.orders.get(&wanted.secret);
-        if open.is_none_or(|it| it.chain.is_some())
-            && !result.is_err_and(|it| it.retry_after.is_some())
+        if open.is_none_or(|open| open.chain.is_some())
+            && !result.is_err_and(|failure| failure.retry_after.is_some())
             && let Some(order) = &mut self.order
         {
             _ = timeout(CLEANUP, order.deactivate()).await;
@@ -139,7 +140,10 @@ impl<'a> Issuance<'a> {
             replaces: renewal.replaces.as_deref(),
         };
         let result = Box::pin(self.place_or_resume(&account, &request, records)).await;
-        if result.as_ref().is_err_and(|it| it.is_account_unknown) {
+        if result
+            .as_ref()
+            .is_err_and(|failure| failure.is_account_unknown)
+        {
             account::forget(context, &self.ca.config, &account).await;
         }
         let (mut order, key) = result?;
@@ -190,18 +194,24 @@ impl<'a> Issuance<'a> {
         Ok((order, key))
     }
 
-    /// Keeps the challenges of other open orders, which the CA may still fetch.
+    /// Publishes the challenges for the proxies to serve. Those of other open orders stay, since the CA may still fetch
+    /// them.
     async fn publish(&self, tokens: &[Token], orders: &OpenOrders) -> Result<(), Failure> {
         if tokens.is_empty() {
             return Ok(());
         }
         let mut challenges = Vec::from_iter(tokens.iter().map(|token| self.challenge(token)));
-        if challenges.iter().any(|it| it.frontends.is_empty()) {
+        if challenges
+            .iter()
+            .any(|challenge| challenge.frontends.is_empty())
+        {
             return Err(Failure::resumable(self.wanted.unreachable));
         }
         let mut record = Record::challenges(&self.context.cluster(), &self.secret.namespace);
         let mut others: Vec<Challenge> = record.read();
-        others.retain(|it| !self.wanted.hosts.contains_key(&it.host) && orders.reserves(&it.host));
+        others.retain(|challenge| {
+            !self.wanted.hosts.contains_key(&challenge.host) && orders.reserves(&challenge.host)
+        });
         challenges.extend(others);
         challenges.truncate(MAX_CHALLENGES);
         let published = record.write(self.context, &challenges).await;

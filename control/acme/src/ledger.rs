@@ -1,7 +1,17 @@
-//! A namespace's recent orders, back-offs and proved hosts, from which its limits follow. Pure.
+//! The ledger of a namespace: its recent orders, back-offs and proved hosts, from which its rate limits are computed.
+//! Pure.
 //!
-//! It is stored where the tenant cannot write (ADR 61). An order is recorded as failed before it is placed, so that no change of
-//! leader forgets one.
+//! All namespaces share one ACME account, so the ledger keeps each within a share of the CA's limits. A *back-off*
+//! follows a failure, and the tenant can reset it by changing the hosts or the retry annotation. A *limit* counts
+//! orders in a time window, and cannot be reset. For example, with at most 2 orders in three hours:
+//!
+//! ```text
+//! 10:00  the first order fails     back-off until 10:01
+//! 10:01  the second order fails    back-off until 10:05, limit until 13:00
+//! ```
+//!
+//! The ledger is stored where the tenant cannot write (ADR 61). An order is recorded as failed before it is placed, so
+//! that it still counts if the leader changes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,13 +33,15 @@ pub const DAY: i64 = 24 * HOUR;
 /// The windows of Let's Encrypt's limits.
 const ORDER_WINDOW: i64 = 3 * HOUR;
 const WEEK: i64 = 7 * DAY;
-/// Of one host in an hour. Let's Encrypt allows an account five, so one is left for another namespace.
+/// Failed validations of one host in an hour. Let's Encrypt allows five, so one is left for another namespace.
 const MAX_FAILED_VALIDATIONS: usize = 4;
-/// Certificates for one set of hosts in a week, as Let's Encrypt allows. From the fourth on, each waits as long as it takes to refill one.
+/// Certificates for one set of hosts in a week, as Let's Encrypt allows. From the fourth on, each waits for
+/// `DUPLICATE_PAUSE`, the time in which the CA's limit refills by one.
 const MAX_DUPLICATES: usize = 5;
 const QUICK_DUPLICATES: usize = 3;
 const DUPLICATE_PAUSE: i64 = 34 * HOUR;
-/// A proof outlasts a gap in its request for this long. An older one could take back a host that has moved.
+/// How long a namespace keeps its proof of a host that it no longer requests. A longer time would let it take back a
+/// host that has moved to another namespace.
 const MAX_GAP: i64 = HOUR;
 const INTERRUPTED: &str = "the order was interrupted";
 pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
@@ -38,12 +50,13 @@ pub const MAX_RETRY_AFTER: Duration = Duration::from_secs(WEEK.unsigned_abs());
 #[serde(default, rename_all = "camelCase")]
 pub struct Ledger {
     pub directory: String,
-    /// Those that the namespace has proved and still requests. No other gets a certificate for them.
+    /// The hosts that the namespace has proved and still requests. No other namespace gets a certificate for them.
     pub hosts: BTreeSet<String>,
-    /// When it stopped requesting a proved host, by the host's digest. Others may take such a host.
+    /// When the namespace stopped requesting a proved host, by the host's digest. Other namespaces may take such a
+    /// host.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     released: BTreeMap<String, Timestamp>,
-    /// Both by the name of the Secret.
+    /// This map and `backoffs` are keyed by the name of the tenant's Secret.
     pub issued: BTreeMap<String, Issued>,
     pub backoffs: BTreeMap<String, Backoff>,
     /// The oldest first.
@@ -54,17 +67,17 @@ pub struct Ledger {
 #[serde(default, rename_all = "camelCase")]
 pub struct Issued {
     pub at: Timestamp,
-    /// A digest.
+    /// A digest of the hosts.
     pub hosts: String,
-    /// As RFC 9773 identifies the certificate.
+    /// The certificate's identifier for renewal information (RFC 9773).
     pub id: Option<String>,
-    /// When the CA suggests to renew, and when it is asked again.
+    /// The time of renewal that the CA suggests. `check_at` is when its suggestion is requested again.
     pub renew_at: Option<Timestamp>,
     pub check_at: Timestamp,
-    /// Transient failures in a row of that request.
+    /// Consecutive transient failures of the request for renewal information.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check_failures: Option<u32>,
-    /// The middle of its lifetime. The Secret cannot tell, because the tenant writes it.
+    /// The middle of the certificate's lifetime. It is not read from the Secret, because the tenant can write that.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub half_life: Option<Timestamp>,
 }
@@ -90,14 +103,14 @@ impl Backoff {
 #[serde(default, rename_all = "camelCase")]
 struct Order {
     at: Timestamp,
-    /// A digest.
+    /// A digest of the hosts.
     hosts: String,
     /// Digests of the domains under which it got a new certificate, and of the hosts that failed validation.
     domains: BTreeSet<String>,
     failed: BTreeSet<String>,
     /// From the CA's `Retry-After`.
     retry_at: Option<Timestamp>,
-    /// It got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
+    /// The order got one of the last [`MAX_DUPLICATES`] certificates for its hosts.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     issued: bool,
 }
@@ -146,7 +159,8 @@ impl Ledger {
         });
     }
 
-    /// Drops what no limit needs any more, and what was written by a clock that was far ahead. `leaf` reads a Secret's certificate.
+    /// Drops the entries that no limit needs any more, and those written by a clock that was far ahead. `leaf` reads a
+    /// Secret's certificate.
     pub fn prune(
         &mut self,
         wanted: &[Wanted],
@@ -162,14 +176,15 @@ impl Ledger {
                 ..Self::default()
             };
         }
-        let secrets = BTreeMap::from_iter(wanted.iter().map(|it| (&it.secret, it)));
+        let secrets = BTreeMap::from_iter(wanted.iter().map(|wanted| (&wanted.secret, wanted)));
         let tomorrow = after(now, DAY);
         let mut unwanted = 0;
         self.issued.retain(|secret, issued| {
             if secrets.contains_key(secret) {
                 return issued.at <= tomorrow;
             }
-            let is_stored = leaf(secret).is_some_and(|it| it.id == issued.id && it.not_after > now);
+            let is_stored =
+                leaf(secret).is_some_and(|stored| stored.id == issued.id && stored.not_after > now);
             unwanted += usize::from(is_stored);
             is_stored && unwanted <= MAX_SECRETS_OF_NAMESPACE
         });
@@ -190,10 +205,10 @@ impl Ledger {
     /// CAs do not count a certificate for the same hosts as new.
     fn is_renewal(&self, wanted: &Wanted) -> bool {
         let issued = self.issued.get(&wanted.secret);
-        issued.is_some_and(|it| it.hosts == wanted.hosts_digest())
+        issued.is_some_and(|issued| issued.hosts == wanted.hosts_digest())
     }
 
-    /// The only limit that also applies to resuming an order.
+    /// The delay that the CA requested for these hosts. It is the only limit that also applies to resuming an order.
     pub fn retry_after(&self, wanted: &Wanted, now: Timestamp) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let same = self.orders.iter().filter(|order| order.hosts == hosts);
@@ -201,7 +216,7 @@ impl Ledger {
         (until > now).then(|| (until, "the CA requested a delay".to_owned()))
     }
 
-    /// Until when a limit forbids an order, and which. The tenant can end a back-off, but none of these.
+    /// If a limit forbids a new order now: the time until which it does, and a description of the limit.
     pub fn limit(
         &self,
         wanted: &Wanted,
@@ -209,7 +224,7 @@ impl Ledger {
         now: Timestamp,
     ) -> Option<(Timestamp, String)> {
         let mut limits = Vec::from_iter(self.retry_after(wanted, now));
-        if let Some(at) = self.room_at(config.max_orders, ORDER_WINDOW, |_| true) {
+        if let Some(at) = self.below_limit_at(config.max_orders, ORDER_WINDOW, |_| true) {
             let count = config.max_orders;
             let why = format!(
                 "this namespace has placed {count} orders in 3 hours (acme-namespace-orders)"
@@ -219,12 +234,14 @@ impl Ledger {
         limits.extend(self.duplicate_limit(wanted));
         for host in wanted.hosts.keys() {
             let (own, parent) = (digest([host]), digest([domain(host)]));
-            let failed = self.room_at(MAX_FAILED_VALIDATIONS, HOUR, |it| it.failed.contains(&own));
+            let failed = self.below_limit_at(MAX_FAILED_VALIDATIONS, HOUR, |order| {
+                order.failed.contains(&own)
+            });
             let why =
                 || format!("{host} has failed {MAX_FAILED_VALIDATIONS} validations in an hour");
             limits.extend(failed.map(|at| (at, why())));
             let count = config.max_certificates;
-            let full = self.room_at(count, WEEK, |it| it.domains.contains(&parent));
+            let full = self.below_limit_at(count, WEEK, |order| order.domains.contains(&parent));
             if let Some(at) = full.filter(|_| !self.is_renewal(wanted)) {
                 let why = format!(
                     "this namespace got {count} new certificates under {} in a week (acme-namespace-certificates)",
@@ -236,21 +253,22 @@ impl Ledger {
         limits.into_iter().max().filter(|(at, _)| *at > now)
     }
 
-    /// It ends when the Secret's certificate is due, so it never delays a renewal.
+    /// The limit on certificates for the same hosts. It expires at the latest when the Secret's certificate is due, so
+    /// it never delays a renewal.
     fn duplicate_limit(&self, wanted: &Wanted) -> Option<(Timestamp, String)> {
         let hosts = wanted.hosts_digest();
         let is_same = |order: &Order| order.issued && order.hosts == hosts;
-        let quick = self.room_at(QUICK_DUPLICATES, WEEK, is_same)?;
-        let paused = self.room_at(1, DUPLICATE_PAUSE, is_same)?.min(quick);
-        let full = self.room_at(MAX_DUPLICATES, WEEK, is_same);
+        let quick = self.below_limit_at(QUICK_DUPLICATES, WEEK, is_same)?;
+        let paused = self.below_limit_at(1, DUPLICATE_PAUSE, is_same)?.min(quick);
+        let full = self.below_limit_at(MAX_DUPLICATES, WEEK, is_same);
         let until = full.map_or(paused, |at| at.max(paused));
         let issued = self
             .issued
             .get(&wanted.secret)
-            .filter(|it| it.hosts == hosts);
+            .filter(|issued| issued.hosts == hosts);
         let due = issued
             .into_iter()
-            .flat_map(|it| [it.half_life, it.renew_at]);
+            .flat_map(|issued| [issued.half_life, issued.renew_at]);
         let count = self.orders.iter().filter(|order| is_same(order)).count();
         let why = format!(
             "this namespace got {count} certificates for the same hosts in a week, and CAs allow about {MAX_DUPLICATES}. Keep the Secret instead of deleting it"
@@ -258,8 +276,9 @@ impl Ledger {
         Some((due.flatten().fold(until, Timestamp::min), why))
     }
 
-    /// When fewer than `max` of the orders that count are within the window.
-    fn room_at(
+    /// The time from which fewer than `max` of the orders that `counts` selects are within `window`. `None` if there
+    /// are fewer than `max` altogether.
+    fn below_limit_at(
         &self,
         max: usize,
         window: i64,
@@ -294,7 +313,7 @@ impl Ledger {
         backoff
     }
 
-    /// The reason of an earlier failure stays until this attempt has a result.
+    /// Counts an attempt as failed in advance. The message of an earlier failure stays until this attempt has a result.
     fn count_attempt(&mut self, wanted: &Wanted) -> &mut Backoff {
         let backoff = self.backoff(wanted);
         if backoff.failures == 0 {
@@ -304,14 +323,14 @@ impl Ledger {
         backoff
     }
 
-    /// `expires` is that of the certificate which the order renews.
+    /// Records a new order before it is placed. `expires` is the expiry of the certificate that it renews.
     pub fn begin(&mut self, wanted: &Wanted, expires: Option<Timestamp>, now: Timestamp) {
         self.push_order(wanted, now);
         let backoff = self.count_attempt(wanted);
         backoff.until = after(now, delay(backoff.failures, false, expires, now));
     }
 
-    /// An order counts once, however often it is resumed.
+    /// Records an attempt to resume an order. The order itself counts only once.
     pub fn resume(&mut self, wanted: &Wanted, placed: Timestamp, now: Timestamp) {
         if self
             .last_order(wanted)
@@ -322,12 +341,12 @@ impl Ledger {
         self.count_attempt(wanted);
     }
 
-    /// The order can be resumed, so the next leader need not wait.
+    /// Lifts the back-off once the order is stored, so that a new leader can resume it at once.
     pub fn record_placed(&mut self, wanted: &Wanted) {
         self.backoff(wanted).until = Timestamp::UNIX_EPOCH;
     }
 
-    /// Keeps the reason for metrics and `doctor`, unless a failure has given one. It delays nothing.
+    /// Records why a limit delays the order, for metrics and `doctor`. A failure's message takes precedence.
     pub fn record_delay(&mut self, wanted: &Wanted, why: &str) {
         let backoff = self.backoff(wanted);
         if backoff.failures == 0 || !backoff.has_failed() {
@@ -341,7 +360,7 @@ impl Ledger {
         }
     }
 
-    /// The CA has accepted the CSR, and counts the certificate whether or not it is ever fetched.
+    /// Records that the CA has accepted the CSR. The CA counts the certificate whether or not it is ever fetched.
     pub fn record_finalized(&mut self, wanted: &Wanted) {
         let domains = self.new_domains(wanted);
         if let Some(order) = self.last_order(wanted) {
@@ -356,7 +375,7 @@ impl Ledger {
         }
     }
 
-    /// The certificate has been fetched, whether or not it can be stored.
+    /// Records that the certificate was fetched, whether or not it can be stored.
     pub fn record_issued(&mut self, wanted: &Wanted, leaf: &Leaf, now: Timestamp) {
         self.record_finalized(wanted);
         self.hosts.extend(wanted.hosts.keys().cloned());
@@ -372,7 +391,7 @@ impl Ledger {
         self.issued.insert(wanted.secret.clone(), issued);
     }
 
-    /// Of the last order for these hosts.
+    /// Records the failure of the last order for these hosts, and sets the back-off.
     pub fn record_failure(
         &mut self,
         wanted: &Wanted,
@@ -380,7 +399,7 @@ impl Ledger {
         expires: Option<Timestamp>,
         now: Timestamp,
     ) {
-        let pause = failure.retry_after.map(|it| it.min(MAX_RETRY_AFTER));
+        let pause = failure.retry_after.map(|pause| pause.min(MAX_RETRY_AFTER));
         let retry_at = pause.map(|pause| after(now, pause.as_secs().cast_signed()));
         self.record_failed_validations(wanted, &failure.hosts);
         if let Some(order) = self.last_order(wanted) {
@@ -398,7 +417,8 @@ impl Ledger {
     }
 }
 
-/// In seconds: 1, 4, 16 minutes and so on. It shrinks as a certificate nears its expiry, and grows as slowly afterwards.
+/// The back-off in seconds: 1, 4, 16 minutes and so on, up to an hour, or a day after a refusal. It is also capped at a
+/// quarter of the time to or since the certificate's expiry, but is at least a minute.
 fn delay(failures: u32, is_refusal: bool, expires: Option<Timestamp>, now: Timestamp) -> i64 {
     let longest = if is_refusal { DAY } else { HOUR };
     let distance = expires.map(|at| (at.as_second() - now.as_second()).abs());

@@ -1,7 +1,10 @@
 //! Certificates for Ingresses and Gateways from an ACME CA, by HTTP-01 (docs/workloads/ingress.md, ADRs 61 and 79). It runs on the leader.
 //!
-//! `runner` wakes a namespace, and `reconcile` takes one step in it: `wanted` and `secret` observe, `plan` decides with the `ledger`,
-//! and `issuance` orders. All tenants share one account, so nothing that the CA remembers of it may count as one tenant's proof.
+//! `runner` queues a namespace, and `reconcile` takes one step in it: `wanted` and `secret` observe, `plan` decides
+//! with the `ledger`, and `issuance` places the order.
+//!
+//! A *tenant* is a namespace. It has *proved* a host once its own order for that host was validated. All tenants share
+//! one ACME account, so an authorization that the CA has cached for the account never counts as a tenant's proof.
 
 mod account;
 mod config;

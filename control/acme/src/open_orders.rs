@@ -18,9 +18,9 @@ use crate::context::{Context, digest};
 use crate::ledger::DAY;
 use crate::wanted::Wanted;
 
-/// Its value is the namespace.
+/// The label of these Secrets. Its value is the tenant's namespace.
 const LABEL: &str = "acme.caravel.io/orders";
-/// Of one namespace. With the largest chains, they still fit in a Secret.
+/// The most open orders of one namespace. Even with the largest chains, they fit in a Secret.
 const MAX_ORDERS: usize = 16;
 const MAX_AGE: i64 = DAY;
 
@@ -31,11 +31,11 @@ static BY_RESERVED_HOST: Index<Secret> = Index::of_entry(|entry| {
         .collect()
 });
 
-/// It has no `Debug`, which would print the key.
+/// An order that was placed and is not finished. It does not implement `Debug`, which would print the key.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct OpenOrder {
     pub url: String,
-    /// PEM.
+    /// The certificate's private key in PEM.
     pub key: String,
     pub placed: Timestamp,
     /// A digest of the directory, the profile and the hosts.
@@ -93,7 +93,7 @@ fn parse(entry: &Arc<Entry>) -> BTreeMap<String, OpenOrder> {
     })
 }
 
-/// Those that have open orders.
+/// The namespaces that have open orders.
 pub fn namespaces(snapshot: &Snapshot) -> impl Iterator<Item = &String> {
     let secrets = snapshot.list(&Secret::resource_type().prefix(Some(NAMESPACE)));
     secrets.filter_map(|entry| entry.meta.labels.get(LABEL))
@@ -104,7 +104,7 @@ pub fn is_reserved_by_other(cluster: &Cluster, host: &str, namespace: &str) -> b
     all.any(|entry| entry.meta.name != name(namespace))
 }
 
-/// By the name of the tenant's Secret.
+/// A namespace's open orders, by the name of the tenant's Secret.
 #[derive(Default)]
 pub struct OpenOrders(BTreeMap<String, OpenOrder>);
 
@@ -122,7 +122,7 @@ impl OpenOrders {
         self.0.get(secret)
     }
 
-    /// At the limit, it replaces the oldest.
+    /// Adds an order. At [`MAX_ORDERS`], it replaces the oldest.
     pub fn insert(&mut self, secret: &str, order: OpenOrder) {
         if self.0.len() >= MAX_ORDERS
             && let Some((oldest, _)) = self.0.iter().min_by_key(|(_, order)| order.placed)
@@ -149,17 +149,17 @@ impl OpenOrders {
             .any(|order| order.reserved.contains(&digest([host])))
     }
 
-    /// Drops those that are too old, or whose hosts the namespace no longer requests or may no longer have.
+    /// Drops the orders that are too old, or whose hosts the namespace no longer requests or may no longer have.
     pub fn prune(&mut self, wanted: &[Wanted], config: &Config, now: Timestamp) {
         self.0.retain(|secret, order| {
-            let wanted = wanted.iter().find(|it| it.secret == *secret);
-            wanted.is_some_and(|it| request(it, config) == order.request)
+            let wanted = wanted.iter().find(|wanted| wanted.secret == *secret);
+            wanted.is_some_and(|wanted| request(wanted, config) == order.request)
                 && after(now, -MAX_AGE) < order.placed
                 && order.placed <= after(now, DAY)
         });
     }
 
-    /// Without orders, it deletes the Secret.
+    /// Stores the orders, or deletes the Secret if there are none.
     pub async fn write(&self, context: &Context, namespace: &str) -> Result<(), ApiError> {
         let stored =
             stored(&context.cluster(), namespace).and_then(|entry| entry.decode::<Secret>().ok());
@@ -195,7 +195,7 @@ mod tests {
             let order = OpenOrder::new("", String::new(), &Wanted::default(), &config(), placed);
             orders.insert(&second.to_string(), order);
         }
-        let kept = BTreeSet::from_iter(orders.0.values().map(|it| it.placed.as_second()));
+        let kept = BTreeSet::from_iter(orders.0.values().map(|wanted| wanted.placed.as_second()));
         assert_eq!(kept, BTreeSet::from_iter(4..20));
     }
 }

@@ -1,7 +1,7 @@
 //! One ACME order (RFC 8555, section 7.4). Each step starts from the status at the CA, so it can be repeated.
 //!
-//! A CA remembers that the account has proved a host, and would issue to the next tenant without a challenge. So an order accepts
-//! only authorizations that nobody has answered yet, and deactivates its own afterwards.
+//! A CA caches the account's authorization for a host, and would issue to the next tenant without a challenge. So an
+//! order accepts only authorizations whose challenges nobody has answered yet, and deactivates its own afterwards.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -52,10 +52,10 @@ pub fn identifier(text: &str) -> Option<CertificateIdentifier<'_>> {
 fn is_unanswered(authorization: &AuthorizationState) -> bool {
     let mut challenges = authorization.challenges.iter();
     authorization.status == AuthorizationStatus::Pending
-        && challenges.all(|it| it.status == ChallengeStatus::Pending)
+        && challenges.all(|challenge| challenge.status == ChallengeStatus::Pending)
 }
 
-/// A certificate's key, as PEM.
+/// Generates a certificate's private key, in PEM.
 pub fn new_key() -> Result<String, Failure> {
     let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256);
     let key = key.map_err(|error| Failure::transient(format!("cannot generate a key: {error}")))?;
@@ -63,7 +63,8 @@ pub fn new_key() -> Result<String, Failure> {
 }
 
 impl Order {
-    /// `failed` gets the hosts whose pending authorization had to be deactivated, which Let's Encrypt counts as a failed validation.
+    /// Places an order with a fresh challenge for every host. `failed` receives the hosts whose pending authorization
+    /// had to be deactivated, which Let's Encrypt counts as a failed validation.
     pub async fn place(
         account: &Account,
         session: &Session,
@@ -79,7 +80,7 @@ impl Order {
                 continue;
             }
             let tokens = order.tokens().await?;
-            let hosts = BTreeSet::from_iter(tokens.iter().map(|it| &it.host));
+            let hosts = BTreeSet::from_iter(tokens.iter().map(|token| &token.host));
             if hosts == BTreeSet::from_iter(request.hosts) {
                 return Ok(order);
             }
@@ -89,7 +90,7 @@ impl Order {
         ))
     }
 
-    /// Only for an order from [`Order::place`] whose hosts have been reserved ever since.
+    /// Loads an order. It must come from [`Order::place`], and its hosts must have been reserved ever since.
     pub async fn resume(account: &Account, session: &Session, url: &str) -> Result<Self, Failure> {
         Ok(Self {
             order: account.order(url.to_owned()).await?,
@@ -110,7 +111,7 @@ impl Order {
         matches!(self.status(), OrderStatus::Processing | OrderStatus::Valid)
     }
 
-    /// Returns whether there was any such authorization.
+    /// Deactivates the authorizations that were answered before, and returns whether there were any.
     async fn deactivate_answered(&mut self, failed: &mut Vec<String>) -> Result<bool, Failure> {
         let mut authorizations = self.order.authorizations();
         let mut is_any_answered = false;
@@ -132,7 +133,7 @@ impl Order {
         Ok(is_any_answered)
     }
 
-    /// Those that the CA may still fetch.
+    /// The HTTP-01 tokens that the CA may still fetch.
     pub async fn tokens(&mut self) -> Result<Vec<Token>, Failure> {
         let mut tokens = Vec::new();
         if self.status() != OrderStatus::Pending {
@@ -220,7 +221,8 @@ impl Order {
         }
     }
 
-    /// The reason is in the challenge, not in the order. If the order ends, every host that is not valid yet counts as failed.
+    /// Adds the reason for a failed validation, which is in the challenge and not in the order. Unless the order can be
+    /// resumed, every host that is not valid yet counts as failed.
     async fn explain(&mut self, failure: Failure) -> Result<Failure, Error> {
         let mut authorizations = self.order.authorizations();
         let mut reason = None;
@@ -230,8 +232,12 @@ impl Order {
             let state = authorization.refresh().await?;
             if state.status != AuthorizationStatus::Valid {
                 let host = state.identifier().to_string();
-                let problem = state.challenges.iter().find_map(|it| it.error.as_ref());
-                let explained = |it| format!("the CA cannot validate {host}: {}", describe(it));
+                let problem = state
+                    .challenges
+                    .iter()
+                    .find_map(|challenge| challenge.error.as_ref());
+                let explained =
+                    |problem| format!("the CA cannot validate {host}: {}", describe(problem));
                 reason = reason.or(problem.map(explained));
                 hosts.push(host);
             }
@@ -276,7 +282,7 @@ impl Order {
         chain.ok_or_else(|| Failure::resumable("the CA is still signing the certificate"))
     }
 
-    /// Best effort: the next order for a host notices what is left.
+    /// Deactivates the order's authorizations. Errors are ignored, because the next order for a host handles leftovers.
     pub async fn deactivate(&mut self) {
         let mut authorizations = self.order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {

@@ -9,7 +9,8 @@ use crate::ledger::{DAY, HOUR, Issued, Ledger};
 use crate::secret::{Content, Leaf};
 use crate::wanted::{PENDING, Wanted};
 
-/// Let's Encrypt advises renewing such a certificate at half of its lifetime, and others at two thirds.
+/// Let's Encrypt advises renewing a certificate with a shorter lifetime than this at half of it, and others at two
+/// thirds.
 const SHORT_LIFETIME: i64 = 10 * DAY;
 
 #[derive(Clone, Debug, PartialEq)]
@@ -18,9 +19,9 @@ pub enum Step {
     Order(Renewal),
     /// Asks the CA when to renew the certificate with this identifier (RFC 9773).
     CheckRenewal(String),
-    /// Until then, or until something changes.
+    /// An order is needed, but must wait until the given time, or until something changes.
     Wait(Option<Timestamp>, Vec<EventRecord>),
-    /// The Secret needs no order until then, so earlier failures no longer matter.
+    /// The Secret needs no order until the given time, so earlier failures no longer matter.
     Idle(Option<Timestamp>, Vec<EventRecord>),
 }
 
@@ -53,13 +54,16 @@ pub fn next(
             let issued = ledger
                 .issued
                 .get(&wanted.secret)
-                .filter(|it| it.id == leaf.id);
-            let (due, id) = (renew_at(leaf, issued), issued.and_then(|it| it.id.clone()));
+                .filter(|issued| issued.id == leaf.id);
+            let (due, id) = (
+                renew_at(leaf, issued),
+                issued.and_then(|issued| issued.id.clone()),
+            );
             if !has_open_order
                 && due > now
                 && wanted.hosts.keys().all(|host| leaf.hosts.contains(host))
             {
-                return match issued.map(|it| it.check_at).zip(id) {
+                return match issued.map(|issued| issued.check_at).zip(id) {
                     Some((check_at, id)) if check_at <= now => Step::CheckRenewal(id),
                     Some((check_at, _)) => Step::Idle(Some(due.min(check_at)), Vec::new()),
                     None => Step::Idle(Some(due), Vec::new()),
@@ -76,7 +80,7 @@ pub fn next(
     if let Some(backoff) = ledger
         .backoffs
         .get(&wanted.secret)
-        .filter(|it| it.until > now)
+        .filter(|backoff| backoff.until > now)
     {
         let until = limit.map_or(backoff.until, |(at, _)| at.max(backoff.until));
         let message = format!(

@@ -1,4 +1,4 @@
-//! One step in one namespace: reports what is wrong, and works on at most one order. So a namespace runs one order at a time.
+//! Reconciles one namespace: reports problems as events, and works on at most one order.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -22,11 +22,12 @@ use crate::renewal_info;
 use crate::secret::{self, Content};
 use crate::wanted::{self, NOT_OWNED, Owner, Ownership, PENDING, Wanted};
 
-/// Events expire after an hour, and the clock may be corrected.
+/// Seconds between repeated events, and at most between reconciles: events expire after an hour, and the clock may be
+/// corrected.
 const REPEAT: i64 = 30 * MINUTE;
-/// Nothing wakes a namespace when another one releases a host or a port.
+/// Seconds between reconciles of a namespace that waits for a host or a port, since their release triggers none.
 const RECHECK: i64 = 15;
-/// New ones in one step.
+/// The most events that one reconcile sends.
 const MAX_EVENTS: usize = 128;
 /// A namespace whose objects take longer than this to read then rests for `PAUSE` times as long.
 const SLOW: Duration = Duration::from_millis(50);
@@ -37,7 +38,7 @@ const RESERVED: &str = "waiting for an unfinished order that has one of its host
 const NO_ACCOUNT: &str = "the cluster has no ACME account, so no certificate is ordered. \
     Set acme-directory (such as letsencrypt) and acme-email in each server's config.yaml, and restart it";
 
-/// When each lasting event was last sent, by its digest.
+/// When each event about a lasting condition was last sent, by the event's digest.
 #[derive(Default)]
 pub struct Reported(HashMap<String, Timestamp>);
 
@@ -68,7 +69,7 @@ fn observe(cluster: &Cluster, namespace: &str, config: &Config, now: Timestamp) 
     let mut records = Records::read(cluster, namespace);
     let Records { ledger, orders, .. } = &mut records;
     let is_ordered = |host: &str| records::is_ordered_by_other(cluster, host, namespace);
-    let is_held = |host: &str| records::holders(cluster, host).any(|it| it != namespace);
+    let is_held = |host: &str| records::holders(cluster, host).any(|holder| holder != namespace);
     let is_taken = |host: &str| is_held(host) || is_ordered(host);
     ledger.hold(&wanted::requested(&requesters), is_taken, now);
     let ownership = |host: &str| Ownership {
@@ -153,7 +154,11 @@ pub async fn reconcile(
         let requesters = caravel_host::blocking(|| requesters(&cluster, namespace));
         let event =
             |object| EventRecord::warning(object, IDENTITY, "AcmeNotConfigured", NO_ACCOUNT);
-        let events = Vec::from_iter(requesters.into_iter().map(|it| event(it.object)));
+        let events = Vec::from_iter(
+            requesters
+                .into_iter()
+                .map(|requester| event(requester.object)),
+        );
         let again = (!events.is_empty()).then(|| after(now, REPEAT));
         reported.send(context, events, now);
         return Ok(again);
@@ -176,13 +181,13 @@ pub async fn reconcile(
     }
     if events
         .iter()
-        .any(|it| [PENDING, NOT_OWNED].contains(&it.reason.as_str()))
+        .any(|event| [PENDING, NOT_OWNED].contains(&event.reason.as_str()))
     {
         again = again.min(after(now, RECHECK));
     }
     let is_idle = steps.is_empty() && events.is_empty() && records.ledger.is_empty();
     reported.send(context, events, now);
-    // Renewals first, by expiry: they must not wait for new certificates, or for the CA's advice.
+    // Renewals go first, by expiry: they must not wait for new certificates, or for requests for renewal information.
     steps.sort_by_key(|(_, step)| match step {
         Step::Order(renewal) => (0, renewal.expires.unwrap_or(Timestamp::MAX)),
         _ => (1, now),

@@ -1,5 +1,5 @@
-//! The two ConfigMaps of `kube-system` that a namespace has: its ledger, and the challenges of its open orders.
-//! [`Records`] holds them together with its open orders.
+//! Each namespace has two ConfigMaps in `kube-system`: its ledger, and the challenges of its open orders. [`Records`]
+//! reads and writes them together with the open orders.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::context::Context;
 use crate::ledger::Ledger;
 use crate::open_orders::{self, OpenOrders};
 
-/// Its value is the namespace, as for [`CHALLENGES`].
+/// The label of a ledger's ConfigMap. Its value is the tenant's namespace, as for [`CHALLENGES`].
 const LEDGER: &str = "acme.caravel.io/ledger";
 
 static BY_PROVED_HOST: Index<ConfigMap> =
@@ -37,14 +37,15 @@ fn parse<T: DeserializeOwned + Default>(entry: &Arc<Entry>, label: &str) -> T {
     parsed.inspect_err(log).unwrap_or_default()
 }
 
-/// Those that have a record.
+/// The namespaces that have a ledger, challenges or open orders.
 pub fn namespaces(snapshot: &Snapshot) -> impl Iterator<Item = &String> {
     let all = snapshot.list(&ConfigMap::resource_type().prefix(Some(NAMESPACE)));
-    all.filter_map(|it| {
-        it.meta
+    all.filter_map(|entry| {
+        entry
+            .meta
             .labels
             .get(LEDGER)
-            .or(it.meta.labels.get(CHALLENGES))
+            .or(entry.meta.labels.get(CHALLENGES))
     })
     .chain(open_orders::namespaces(snapshot))
 }
@@ -71,7 +72,7 @@ pub struct FailingOrder {
     pub message: String,
 }
 
-/// Those in a ledger. Any other ConfigMap has none.
+/// The failing orders in a ledger. Any other ConfigMap has none.
 pub fn failing_orders(entry: &Arc<Entry>) -> Vec<FailingOrder> {
     let Some(namespace) = entry.meta.labels.get(LEDGER) else {
         return Vec::new();
@@ -104,7 +105,8 @@ impl Records {
         }
     }
 
-    /// Writes what has changed, the ledger first: an order is forgotten only once its result counts. Challenges end with the last order.
+    /// Writes what has changed. The ledger goes first, so that an order is only removed once its result is recorded.
+    /// The challenges are deleted when no open order needs any of them.
     pub async fn write(&mut self, context: &Context) -> Result<(), ApiError> {
         if self.ledger.is_empty() {
             self.record.delete(context).await?;
@@ -115,7 +117,10 @@ impl Records {
         self.orders.write(context, namespace).await?;
         let mut record = Record::challenges(&context.cluster(), namespace);
         let challenges: Vec<Challenge> = record.read();
-        if !challenges.iter().any(|it| self.orders.reserves(&it.host)) {
+        if !challenges
+            .iter()
+            .any(|challenge| self.orders.reserves(&challenge.host))
+        {
             record.delete(context).await?;
         }
         Ok(())
@@ -149,7 +154,7 @@ impl Record {
         record
     }
 
-    /// `acme-ledger.shop`
+    /// The ConfigMap's name, such as `acme-ledger.shop`.
     fn name(&self) -> ObjectName {
         let kind = self.label.rsplit('/').next().unwrap_or_default();
         ObjectName::new(NAMESPACE, format!("acme-{kind}.{}", self.namespace))

@@ -31,7 +31,7 @@ pub async fn check(context: &Context, ca: &Ca, id: &str, issued: &mut Issued) {
             let start = info.suggested_window.start.unix_timestamp();
             let end = info.suggested_window.end.unix_timestamp();
             if start < end {
-                // Random, but the same at each check.
+                // Pick a pseudo-random time in the window, which is the same at each check.
                 let draw = i64::from_str_radix(&digest([id])[..15], 16).unwrap_or_default();
                 issued.renew_at = Timestamp::from_second(start + draw % (end - start)).ok();
             }

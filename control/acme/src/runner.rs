@@ -24,12 +24,13 @@ use crate::reconcile::{Reported, reconcile};
 use crate::records;
 use crate::transport::Network;
 
-/// The queue adds as many for namespaces that have none, so twice this many run at once.
+/// The queue allows as many again for namespaces with no running reconcile, so up to twice this many run at once.
 const WORKERS: usize = 16;
-/// Changes within this time make one reconcile.
+/// Changes within this time are batched into one reconcile.
 const GATHER: Duration = Duration::from_secs(1);
 
-/// Runs for one leadership, and returns only if one of its loops has failed. Without a `config`, it only reports that on annotated objects.
+/// Runs during one leadership, and returns only if one of its loops has failed. Without a `config`, it only warns on
+/// annotated objects that ACME is not configured.
 pub async fn run(
     store: Store,
     executor: Arc<dyn Executor>,
@@ -59,10 +60,10 @@ pub async fn run(
 /// When to reconcile again, or `Err` after a failure.
 type Outcome = Result<Option<Timestamp>, ()>;
 
-/// Never returns.
+/// The controller's loop: watches for changes, and hands namespaces to workers. It never returns.
 pub(crate) async fn control(context: Arc<Context>) {
     let (mut queue, mut workers) = (Queue::default(), JoinSet::new());
-    // The namespaces whose Secrets matter.
+    // The namespaces that request certificates or have records. Only their Secrets trigger a reconcile.
     let mut active = HashMap::<String, Reported>::new();
     let key = |namespace: &str| ObjectName::new(namespace, "");
     loop {
@@ -79,8 +80,8 @@ pub(crate) async fn control(context: Arc<Context>) {
                 .into_iter()
                 .flatten();
             let requesting = requesters
-                .filter(|it| may_request(it))
-                .map(|it| &it.meta.namespace);
+                .filter(|entry| may_request(entry))
+                .map(|entry| &entry.meta.namespace);
             let all = requesting.chain(records::namespaces(&snapshot));
             all.chain(active.keys())
                 .for_each(|namespace| queue.add(key(namespace)));
@@ -90,7 +91,11 @@ pub(crate) async fn control(context: Arc<Context>) {
             queue.wake(Instant::now());
             while let Some(key) = queue.take(WORKERS) {
                 let reported = std::mem::take(active.entry(key.namespace.clone()).or_default());
-                workers.spawn(monitored(guarded(context.clone(), key, reported)));
+                workers.spawn(monitored(reconcile_catching_panics(
+                    context.clone(),
+                    key,
+                    reported,
+                )));
             }
             let due = queue.next_due();
             let (item, is_secret) = tokio::select! {
@@ -125,7 +130,7 @@ pub(crate) async fn control(context: Arc<Context>) {
     }
 }
 
-/// Of annotated Ingresses and Gateways, and of Secrets.
+/// Starts the watches of annotated Ingresses, annotated Gateways, and Secrets.
 async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
     let _round = caravel_supervisor::busy();
     let is_annotated = |event: &Event| {
@@ -144,7 +149,7 @@ async fn watch(store: &Store, snapshot: &Snapshot) -> Option<[Watch; 3]> {
     ])
 }
 
-async fn guarded(
+async fn reconcile_catching_panics(
     context: Arc<Context>,
     key: ObjectName,
     mut reported: Reported,

@@ -1,4 +1,4 @@
-//! A tenant's TLS Secret. Only one that still holds what was issued here is ever overwritten.
+//! Reads and writes a tenant's TLS Secret. It is overwritten only while it still holds what this controller stored.
 
 use std::collections::BTreeSet;
 
@@ -16,15 +16,15 @@ use x509_parser::extensions::GeneralName;
 
 use crate::context::digest;
 
-/// Of `tls.crt` and `tls.key`.
+/// The annotation with a digest of `tls.crt` and `tls.key`, which reveals changes by others.
 const CHECKSUM: &str = "caravel.io/acme-checksum";
 const DIRECTORY: &str = "caravel.io/acme-directory";
 
 #[derive(Clone, Debug, PartialEq)]
 pub enum Content {
-    /// There is no Secret, or it holds a certificate of another CA that was issued here.
+    /// There is no Secret, or this controller got its certificate from a different CA.
     Nothing,
-    /// Why it is left alone.
+    /// Somebody else created or changed the Secret, so it is left alone. The text says why.
     Foreign(&'static str),
     Certificate(Leaf),
 }
@@ -34,7 +34,7 @@ pub struct Leaf {
     pub hosts: BTreeSet<String>,
     pub not_before: Timestamp,
     pub not_after: Timestamp,
-    /// As RFC 9773 identifies it.
+    /// The certificate's identifier for renewal information (RFC 9773).
     pub id: Option<String>,
 }
 
@@ -84,10 +84,10 @@ pub fn content(secret: Option<&Secret>, directory: &str) -> Content {
     }
 }
 
-/// Keeps the other keys and the metadata of `stored`.
+/// The write that stores a chain and its key. It keeps the other keys and the metadata of `stored`.
 ///
 /// # Errors
-/// Why the proxies could not use the chain.
+/// The proxies could not use the chain. The text says why.
 pub fn write(
     name: &ObjectName,
     stored: Option<&Secret>,

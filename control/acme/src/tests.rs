@@ -66,7 +66,7 @@ impl World {
         self.ca.now.store(START + seconds, Ordering::Relaxed);
     }
 
-    /// As a new leader has it.
+    /// A fresh context, like that of a new leader.
     fn context(&self, config: Option<Config>) -> (Context, mpsc::Receiver<EventRecord>) {
         let ((events, received), now) = (mpsc::channel(64), self.ca.now.clone());
         let context = Context {
@@ -217,7 +217,7 @@ async fn a_proof_that_the_ca_remembers_is_not_accepted() {
     );
     assert!(world.secret("shop").is_none());
 
-    // As a leader leaves it that dies before it cleans up.
+    // The state that a leader leaves behind if it crashes before cleaning up.
     let world = World::new().await;
     let proved = [("a.test".to_owned(), "valid")];
     world.ca.state.lock().authorizations = proved.into();

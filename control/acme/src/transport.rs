@@ -20,7 +20,7 @@ use crate::failure::Failure;
 /// For a whole request and its response.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_RESPONSE: usize = 1 << 20;
-/// How often the ACME client signs one request.
+/// The most times that the ACME client signs one request, each time with a new nonce.
 const MAX_NONCES: u32 = 3;
 
 pub type SendError = Box<dyn std::error::Error + Send + Sync>;
@@ -29,7 +29,7 @@ pub trait Transport: Send + Sync {
     fn send(&self, request: Request<Bytes>) -> BoxFuture<'_, Result<Response<Bytes>, SendError>>;
 }
 
-/// The client, or why there is none.
+/// The real transport: the HTTP client, or the error from building it.
 pub struct Network(pub Result<reqwest::Client, String>);
 
 impl Transport for Network {
@@ -55,7 +55,7 @@ fn explain(error: &SendError) -> String {
     }
 }
 
-/// The requests of one attempt, one at a time.
+/// Sends and retries the requests of one attempt, one at a time.
 #[derive(Clone)]
 pub struct Session {
     transport: Arc<dyn Transport>,
@@ -82,7 +82,7 @@ impl Session {
         Account::builder_with_http(Box::new(self.clone()))
     }
 
-    /// Of the last successful response.
+    /// The `Retry-After` of the last successful response.
     pub fn retry_after(&self) -> Option<Duration> {
         self.state.lock().retry_after
     }
@@ -108,7 +108,7 @@ impl Session {
                 Err(failure) => failure,
             };
             if failure.is_bad_nonce {
-                // The failure that used up the nonces is the reason.
+                // Report the failure that caused the retries, not the `badNonce` that they led to.
                 let state = std::mem::take(&mut *self.state.lock());
                 return Err(state.failure.unwrap_or(failure));
             }

@@ -1,4 +1,5 @@
-//! Turns the requests of a namespace's objects into one certificate for each Secret, with the hosts that it may have. Pure.
+//! Computes the certificates that a namespace's Ingresses and Gateways (the *requesters*) need: one for each Secret,
+//! with the hosts that the namespace may have. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,9 +14,9 @@ use k8s_openapi::api::core::v1::ObjectReference;
 use crate::context::{IDENTITY, digest};
 
 pub const MAX_HOSTS_OF_NAMESPACE: usize = 2048;
-/// Of one host, and objects that get the events of one certificate.
+/// The most frontends of one host, and the most objects that get the events of one certificate.
 const MAX_SHARERS: usize = 4;
-/// Of one object.
+/// The most events about one object.
 const MAX_EVENTS: usize = 8;
 
 pub const PENDING: &str = "CertificatePending";
@@ -25,7 +26,7 @@ const INVALID: &str = "InvalidCertificateRequest";
 #[derive(Clone, Debug, Default)]
 pub struct Wanted {
     pub secret: String,
-    /// Each with where its challenge is answered.
+    /// The certificate's hosts, each with the frontends that serve its challenge.
     pub hosts: BTreeMap<String, BTreeSet<Frontend>>,
     /// Why a host has no frontend.
     pub unreachable: &'static str,
@@ -44,11 +45,11 @@ pub enum Owner {
 /// Which namespace a host belongs to.
 #[derive(Clone, Copy, Debug)]
 pub struct Ownership {
-    /// By the routing table.
+    /// The owner according to the Ingress routing table.
     pub ingress: Owner,
-    /// By a listener or a route that named it before any Ingress did.
+    /// The owner of a Gateway listener or route that named the host before any Ingress did.
     pub gateway: Owner,
-    /// By having proved it to the CA, and still requesting it.
+    /// The namespace that has proved the host to the CA, and still requests it.
     pub certificate: Owner,
 }
 
@@ -83,9 +84,9 @@ impl Wanted {
 /// The hosts that the objects name, whether or not they can have them now.
 pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
     let mut all = Vec::from_iter(requesters);
-    // So the bound leaves out no host that `collect` takes.
-    all.sort_by_key(|it| it.refusal.is_some() || !it.is_served);
-    let secrets = all.into_iter().flat_map(|it| &it.secrets);
+    // Valid requesters go first, so that the limit below drops no host that `collect` uses.
+    all.sort_by_key(|requester| requester.refusal.is_some() || !requester.is_served);
+    let secrets = all.into_iter().flat_map(|requester| &requester.secrets);
     let hosts = secrets.flat_map(|(_, hosts)| hosts).map(String::as_str);
     hosts.take(MAX_HOSTS_OF_NAMESPACE).collect()
 }
@@ -93,7 +94,8 @@ pub fn requested(requesters: &[Requester]) -> BTreeSet<&str> {
 /// An event's reason and message.
 type Problem = (&'static str, String);
 
-/// A host that cannot be had is left out with an event, so that the others are still renewed.
+/// The wanted certificates, and events about invalid requests. A host that the namespace may not have is left out, so
+/// that the others are still renewed.
 pub fn collect(
     requesters: &[Requester],
     max_hosts: usize,
@@ -112,8 +114,12 @@ pub fn collect(
             events.push(EventRecord::normal(object(), IDENTITY, PENDING, why));
             continue;
         }
-        let mut problems =
-            Vec::from_iter(requester.problems.iter().map(|it| (INVALID, it.clone())));
+        let mut problems = Vec::from_iter(
+            requester
+                .problems
+                .iter()
+                .map(|problem| (INVALID, problem.clone())),
+        );
         let secrets = requester.secrets.iter();
         for (secret, host) in secrets.flat_map(|it| it.1.iter().map(|host| (&it.0, host))) {
             let known = all.get(secret.as_str());
@@ -124,7 +130,9 @@ pub fn collect(
                 break;
             }
             budget -= 1;
-            let is_full = |it: &Wanted| it.hosts.len() >= max_hosts && !it.hosts.contains_key(host);
+            let is_full = |wanted: &Wanted| {
+                wanted.hosts.len() >= max_hosts && !wanted.hosts.contains_key(host)
+            };
             let too_many = || {
                 (
                     INVALID,
@@ -168,7 +176,8 @@ fn name_problem(secret: &str, host: &str) -> Option<Problem> {
     }
 }
 
-/// A proof comes first, then the earliest claim: on the nodes' addresses, the CA's request reaches whoever asks.
+/// Why the requester may not have this host. A proof takes precedence, and then the earliest claim. The challenge alone
+/// cannot decide, because on the nodes' shared addresses any namespace could answer it.
 fn ownership_problem(requester: &Requester, host: &str, owners: Ownership) -> Option<Problem> {
     let is_ingress = requester.object.kind.as_deref() == Some("Ingress");
     let by_ingress = "an Ingress of another namespace has it";
@@ -266,7 +275,10 @@ mod tests {
             );
             let (wanted, events) = collect(&[requester], max_hosts, own);
             assert_eq!(
-                (wanted.len(), wanted.iter().map(|it| it.hosts.len()).sum()),
+                (
+                    wanted.len(),
+                    wanted.iter().map(|wanted| wanted.hosts.len()).sum()
+                ),
                 expected
             );
             assert_eq!(events.len(), 1);
