@@ -1,4 +1,5 @@
-//! The cluster's authority: made once, kept as one record in the (encrypted) state, and the certificates this server needs from it.
+//! Stores the cluster's [`Authority`] (its CAs and token key) as one datastore record, encrypted at rest, and builds
+//! this server's TLS configurations from it.
 
 pub(crate) mod clocks;
 mod live;
@@ -19,14 +20,14 @@ use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
-/// No kind lies here, so that no API request ever reads it.
+/// The record's key. It belongs to no API resource, so no API request can read it.
 const KEY: &str = "/registry/caravel/authority/authority";
 
 #[derive(Serialize, Deserialize)]
 struct Record {
     #[serde(skip_serializing_if = "Option::is_none")]
     authority: Option<AuthorityPem>,
-    /// In place of `authority` during a rotation, so that an older release, which would refuse the old CA, does not start.
+    /// Replaces `authority` during a rotation. An older release, which would reject the old CA, then fails to start.
     #[serde(skip_serializing_if = "Option::is_none")]
     rotating: Option<AuthorityPem>,
 }
@@ -70,13 +71,13 @@ pub(crate) fn stored(snapshot: &Snapshot) -> Result<Option<(AuthorityPem, Revisi
     Ok(Some((pem, entry.revision)))
 }
 
-/// The authority as this replica has it, without asking anybody.
+/// The authority in this server's replica, which may be stale. It needs no quorum.
 pub(crate) fn local(store: &Store) -> Result<Option<Authority>> {
     let load = |(pem, _)| Authority::load(&pem, DEFAULT_ISSUER);
     Ok(stored(&store.snapshot())?.map(load).transpose()?)
 }
 
-/// A new certificate for the peers' port.
+/// Issues a peer certificate, with which server `id` authenticates on the Raft port.
 pub(crate) fn peer(authority: &Authority, id: u64) -> Result<PeerTls> {
     let issued = authority.issue_peer(id)?;
     Ok(PeerTls {
@@ -94,11 +95,11 @@ pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
         if let Some(known) = local(store)? {
             return Ok(known);
         }
-        let made = Authority::create(DEFAULT_ISSUER)?;
-        let txn = Txn::create(key.clone(), encoded(made.to_pem())?);
+        let generated = Authority::create(DEFAULT_ISSUER)?;
+        let txn = Txn::create(key.clone(), encoded(generated.to_pem())?);
         match store.commit(txn).await {
-            Ok(_) => return Ok(made),
-            // Another server was first: take its.
+            Ok(_) => return Ok(generated),
+            // Another server created the record first. The next iteration loads it.
             Err(CommitError::Conflict(..)) => {}
             Err(error) => return Err(error).context("store the cluster's new CA"),
         }
@@ -106,7 +107,7 @@ pub(crate) async fn load_or_create(store: &Store) -> Result<Authority> {
     anyhow::bail!("the cluster's CA was created by another server but cannot be found")
 }
 
-/// The serving side: a certificate that renews itself, for every name this server is reached by.
+/// The API's TLS configuration. Its certificate renews itself, and has every name and address of this server.
 pub(crate) fn serving(
     authority: &Arc<Authority>,
     config: &ServerConfig,
@@ -142,21 +143,22 @@ pub(crate) fn serving(
     dns.dedup();
     ips.sort();
     ips.dedup();
-    let certificate = live::certificate(authority, move |it| it.issue_server(&dns, &ips))?;
+    let certificate =
+        live::certificate(authority, move |current| current.issue_server(&dns, &ips))?;
     Ok(tls::resolving_server_config(certificate)?)
 }
 
-/// How this server speaks with nodes.
+/// The TLS configuration for requests to nodes.
 pub(crate) fn kubelet_client(authority: &Arc<Authority>) -> Result<Arc<rustls::ClientConfig>> {
     client(authority, Authority::issue_kubelet_client)
 }
 
-/// How this server hands a user's request to another one.
+/// The TLS configuration for forwarding a user's request to another server, as a front proxy.
 pub(crate) fn proxy_client(authority: &Arc<Authority>) -> Result<Arc<rustls::ClientConfig>> {
     client(authority, Authority::issue_front_proxy_client)
 }
 
-/// Believes the cluster's CA and shows a certificate of its own.
+/// A client configuration that trusts the cluster's CA, and presents the certificate that `issue` returns.
 fn client(
     authority: &Arc<Authority>,
     issue: fn(&Authority) -> Result<Issued, CertificateError>,

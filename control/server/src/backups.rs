@@ -1,4 +1,7 @@
-//! Snapshots of the datastore: listing, saving by a schedule, proving by a trial restore, and restoring (ADR 95).
+//! Snapshots of the datastore: listing, scheduled saving, verification and restore (ADR 95).
+//!
+//! A *trial restore* restores a snapshot into a scratch directory and opens the result. If that succeeds, the snapshot
+//! is *proven*. Only a proven snapshot lets retention delete older ones that may be good.
 
 mod proof;
 mod restore;
@@ -24,7 +27,7 @@ use std::fs;
 use std::io::BufReader;
 use std::path::{Path, PathBuf};
 
-/// How file names end.
+/// The suffix of a snapshot's file name.
 const SUFFIX: &str = ".snapshot";
 
 /// A backup on disk.
@@ -32,7 +35,7 @@ const SUFFIX: &str = ".snapshot";
 pub struct BackupFile {
     pub path: PathBuf,
     pub bytes: u64,
-    /// `None`: it cannot be read.
+    /// The file's header, or `None` if it cannot be read.
     pub head: Option<BackupHead>,
     pub proof: Proof,
 }
@@ -76,7 +79,7 @@ pub fn file_name(head: &BackupHead) -> String {
     format!("caravel-{}-{}{SUFFIX}", head.created, head.revision)
 }
 
-/// The number of objects that a restore has written, and the number of all.
+/// A callback that gets the number of objects restored so far, and the total.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// Starts to read a backup, with the key ring in the directory `keys`.

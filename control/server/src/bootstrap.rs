@@ -1,7 +1,8 @@
-//! What every cluster has from its first start on: namespaces, default policy, the service network, the Services of the API and of
-//! DNS, classes of volumes and priorities, and what extension servers must trust.
+//! Creates the built-in objects: namespaces, default RBAC policy, the ServiceCIDR, the `kubernetes` and `kube-dns`
+//! Services, the StorageClass and PriorityClasses, and the CAs that extension API servers must trust.
 //!
-//! Level-triggered: run at every start, it makes what is missing and leaves alone what is there, but for what upstream restores too.
+//! It runs at every start and creates what is missing. Of existing objects it updates only the default RBAC policy, as
+//! upstream does, and the ServiceCIDR.
 
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
@@ -26,7 +27,7 @@ use std::sync::Arc;
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
-/// Makes everything.
+/// Creates or reconciles all built-in objects.
 pub(crate) async fn bootstrap(
     api: &Arc<ApiServer>,
     config: &ServerConfig,
@@ -89,7 +90,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     let mut wanted: ConfigMap = caravel_codec::from_value(&extension_authentication(authority))?;
     wanted.metadata.namespace = Some("kube-system".to_owned());
     let found = snapshot.get::<ConfigMap>(&name(&wanted))?;
-    restore(&verbs, &wanted, found.as_deref(), |found| {
+    create_or_update(&verbs, &wanted, found.as_deref(), |found| {
         let (before, data) = (found.data.clone(), found.data.get_or_insert_default());
         let all = wanted.data.clone().into_iter().flatten();
         data.extend(all.filter(|(key, _)| key.ends_with("ca-file")));
@@ -107,7 +108,7 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     };
     annotate(&mut wanted);
     let found = snapshot.get::<ClusterTrustBundle>(&name(&wanted))?;
-    restore(&verbs, &wanted, found.as_deref(), |found| {
+    create_or_update(&verbs, &wanted, found.as_deref(), |found| {
         let before = found.clone();
         found.spec = wanted.spec.clone();
         annotate(found);
@@ -131,14 +132,15 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
     Ok(())
 }
 
-/// The default ServiceCIDR. A second IP family may be added to a cluster; its first one stays. It also tells nodes whether to encrypt.
+/// Reconciles the default ServiceCIDR. A second IP family may be added, but the first cannot change. Its annotations
+/// carry cluster-wide settings to the nodes, such as pod encryption.
 async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
-    let wanted = Vec::from_iter(config.service_cidr.iter().map(|it| it.to_string()));
+    let wanted = Vec::from_iter(config.service_cidr.iter().map(|range| range.to_string()));
     let stored = (store.snapshot()).get::<ServiceCIDR>(&ObjectName::cluster("kubernetes"))?;
     let has = stored
         .as_ref()
-        .and_then(|it| it.spec.as_ref()?.cidrs.clone());
-    let families = |all: &[String]| Vec::from_iter(all.iter().map(|it| it.contains(':')));
+        .and_then(|object| object.spec.as_ref()?.cidrs.clone());
+    let families = |all: &[String]| Vec::from_iter(all.iter().map(|cidr| cidr.contains(':')));
     if let Some(has) = has.filter(|has| !wanted.starts_with(has)) {
         anyhow::ensure!(
             families(&has[..1]) == families(&wanted[..1]),
@@ -168,7 +170,7 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
     };
     set_encryption(&mut object);
     set_node_settings(&mut object, store);
-    restore(verbs, &object, stored.as_deref(), |found| {
+    create_or_update(verbs, &object, stored.as_deref(), |found| {
         let has_changed = set_embedded_registry(found, config.embedded_registry);
         let is_switched = set_encryption(found);
         let is_published = set_node_settings(found, store);
@@ -195,7 +197,7 @@ fn set_node_settings(object: &mut ServiceCIDR, store: &Store) -> bool {
     annotations.insert(caravel_rpc::NODE_SETTINGS.into(), value.clone()) != Some(value)
 }
 
-/// Every node watches the default ServiceCIDR, so it carries the setting to them. Whether that changed it.
+/// Publishes the setting on the default ServiceCIDR, which every node watches. Returns whether that changed the object.
 fn set_embedded_registry(object: &mut ServiceCIDR, is_on: bool) -> bool {
     let key = caravel_net::node::EMBEDDED_REGISTRY;
     let annotations = &mut object.metadata.annotations;
@@ -207,7 +209,7 @@ fn set_embedded_registry(object: &mut ServiceCIDR, is_on: bool) -> bool {
     annotations.is_some_and(|all| all.remove(key).is_some())
 }
 
-/// The class of directories on nodes: the default one, unless the cluster has another by now.
+/// Creates the `local-path` StorageClass, as the default unless the cluster already has one.
 async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
     let mut default = true;
     for class in store.snapshot().all::<StorageClass>(None) {
@@ -237,7 +239,7 @@ async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
     ensure(verbs, group, "clusterrolebindings", "", binding).await
 }
 
-/// Nodes read the stub zones and fixed hosts of cluster DNS.
+/// Lets nodes read the `kube-dns` ConfigMap, which has the stub zones and fixed hosts of cluster DNS.
 async fn dns_settings_reader(verbs: &Internal) -> Result<()> {
     let (group, name) = ("rbac.authorization.k8s.io", "caravel:node-dns");
     let rule = json!({"apiGroups": [""], "resources": ["configmaps"], "resourceNames": ["kube-dns"], "verbs": ["get", "list", "watch"]});
@@ -251,7 +253,7 @@ async fn dns_settings_reader(verbs: &Internal) -> Result<()> {
     ensure(verbs, group, "rolebindings", "kube-system", binding).await
 }
 
-/// For the life of the server, if its own address is one that the cluster hands out.
+/// Warns, until the next restart, if the server's own address is in the pod or Service range.
 fn warn_of_overlap(config: &ServerConfig) {
     static WARNED: PerHost<std::sync::Once> = PerHost::new(std::sync::Once::new);
     let mut ranges = config.cluster_cidr.iter().chain(config.service_cidr.iter());
@@ -265,7 +267,7 @@ fn warn_of_overlap(config: &ServerConfig) {
     }
 }
 
-/// How the server behind an APIService knows our proxy, and the user that it speaks for.
+/// The ConfigMap from which aggregated API servers learn to authenticate the front proxy and the user behind it.
 fn extension_authentication(authority: &Authority) -> Value {
     json!({
         "metadata": { "name": "extension-apiserver-authentication" },
@@ -286,7 +288,7 @@ fn resource_type(group: &str, plural: &str) -> Result<&'static ResourceType> {
         .with_context(|| format!("{plural} is not a resource of this server"))
 }
 
-/// Would it go through a little later? No leader was there, or it was lost, or another server was faster.
+/// Whether a retry may succeed: there was no quorum, the server was busy, or another server wrote first.
 pub(crate) fn is_temporary(error: &anyhow::Error) -> bool {
     error.downcast_ref::<NoQuorum>().is_some()
         || error
@@ -294,7 +296,7 @@ pub(crate) fn is_temporary(error: &anyhow::Error) -> bool {
             .is_some_and(|error| matches!(error.code, 409 | 429 | 503 | 504))
 }
 
-/// Creates an object unless it is there.
+/// Creates an object unless it exists.
 pub(crate) async fn ensure(
     verbs: &Internal,
     group: &str,
@@ -347,33 +349,33 @@ fn services(config: &ServerConfig) -> (Value, Value) {
     (api, dns)
 }
 
-/// Upstream's default roles and bindings: what is missing is made, what was removed from them is put back.
+/// Creates upstream's default roles and bindings, and restores rules and subjects that were removed from them.
 async fn default_policy(verbs: &Internal, store: &Store) -> Result<()> {
     let wanted = policy::bootstrap();
     for role in &wanted.cluster_roles {
         let found = store.snapshot().get::<ClusterRole>(&name(role))?;
-        restore(verbs, role, found.as_deref(), |found| {
+        create_or_update(verbs, role, found.as_deref(), |found| {
             add_rules(&mut found.rules, &role.rules)
         })
         .await?;
     }
     for role in &wanted.roles {
         let found = store.snapshot().get::<Role>(&name(role))?;
-        restore(verbs, role, found.as_deref(), |found| {
+        create_or_update(verbs, role, found.as_deref(), |found| {
             add_rules(&mut found.rules, &role.rules)
         })
         .await?;
     }
     for binding in &wanted.cluster_role_bindings {
         let found = store.snapshot().get::<ClusterRoleBinding>(&name(binding))?;
-        restore(verbs, binding, found.as_deref(), |found| {
+        create_or_update(verbs, binding, found.as_deref(), |found| {
             add_subjects(&mut found.subjects, &binding.subjects)
         })
         .await?;
     }
     for binding in &wanted.role_bindings {
         let found = store.snapshot().get::<RoleBinding>(&name(binding))?;
-        restore(verbs, binding, found.as_deref(), |found| {
+        create_or_update(verbs, binding, found.as_deref(), |found| {
             add_subjects(&mut found.subjects, &binding.subjects)
         })
         .await?;
@@ -386,7 +388,7 @@ fn name<K: Kind>(object: &K) -> ObjectName {
     ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
 
-async fn restore<K: Kind>(
+async fn create_or_update<K: Kind>(
     verbs: &Internal,
     wanted: &K,
     found: Option<&K>,
@@ -458,7 +460,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lost_leader_is_no_reason_to_end() {
+    fn losing_the_leader_is_a_temporary_error() {
         let of = |code: u16| {
             let error: Result<(), ApiError> = Err(ApiError::new(code, "Reason", "message"));
             is_temporary(&error.context("create namespaces default").unwrap_err())

@@ -1,4 +1,5 @@
-//! Keeps this server on the CAs that the store names, and the leader's published copies of them current. Renews what is due.
+//! Keeps this server on the CAs in the datastore, and renews certificates that are due. On the leader, it also updates
+//! the published copies of the CAs.
 //!
 //! The peer certificate is replaced last, after it is on disk: other servers take it as proof that this one has switched.
 
@@ -49,7 +50,7 @@ impl CaFollower {
                 tracing::warn!("{message}: {remedy}");
                 Warning::problem(message, remedy)
             });
-            // At once, because another server may already sign tokens with a new key.
+            // Wake as soon as the record changes, because another server may already sign tokens with a new key.
             let _ = tokio::time::timeout(PERIOD, authority::changed(store, seen)).await;
         }
     }
@@ -65,11 +66,11 @@ impl CaFollower {
             self.adopt().await?;
             (*adopted, *published) = (revision, None);
         }
-        let leads = store.leadership().borrow().is_some();
-        if leads {
+        let is_leader = store.leadership().borrow().is_some();
+        if is_leader {
             renewal::renew_ca_if_due(store).await?;
         }
-        if leads
+        if is_leader
             && (self.authority.was_rotated() || self.authority.tokens().rotated_key_id().is_some())
             && published.is_none_or(|at| at.elapsed() > REPUBLISH)
         {
@@ -94,7 +95,7 @@ impl CaFollower {
         let ca = self.authority.ca_pem();
         let tls = match old.ca == ca {
             true => None,
-            // Only one file changes, so a power failure cannot part the certificate from its key.
+            // Only the CA bundle changes, so a power failure cannot leave a certificate without its key.
             false if hash_of_first(&old.ca) == hash_of_first(&ca) => Some(PeerTls { ca, ..old }),
             false => Some(authority::peer(&self.authority, store.identity().node)?),
         };

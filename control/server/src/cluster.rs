@@ -1,4 +1,5 @@
-//! The cluster's own service for tools: members, health and events, and changing who belongs. Whoever leads carries it out.
+//! The `Cluster` gRPC service, which the CLI calls: members, health, events, snapshots, join tokens and key rotations.
+//! The leader carries out membership changes.
 
 mod events;
 mod recent;
@@ -40,23 +41,23 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 use view::{LocalStatus, View};
 
-/// How often a watch of events looks.
-const LOOK: Duration = Duration::from_millis(500);
-/// Watches of events at once.
+/// How often a watch of events checks for changes.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The most concurrent watches of events.
 const WATCHES: usize = 64;
 
 #[derive(Clone)]
 pub(crate) struct ClusterService {
     membership: Membership,
     name: String,
-    /// Where the server's data lies.
+    /// The server's data directory.
     data_dir: PathBuf,
     shared_flags: Vec<String>,
     shared_url: Option<String>,
     server_token: Option<JoinToken>,
     flushes: Arc<Recent>,
     watches: Arc<Semaphore>,
-    /// Watches end with the server.
+    /// Stops the watches when the server shuts down.
     stop: CancellationToken,
 }
 
@@ -87,7 +88,7 @@ impl ClusterService {
         self.membership.store()
     }
 
-    /// How far the others are, by whoever leads; empty if it cannot be asked.
+    /// The replication progress of each server, according to the leader. Empty if the leader cannot be reached.
     async fn replication(&self) -> Vec<Replication> {
         let seen = self.store().status();
         if seen.leads {
@@ -104,7 +105,7 @@ impl ClusterService {
             return Vec::new();
         };
         match self.membership.transport().observe(&leader).await {
-            Ok(told) => told
+            Ok(observed) => observed
                 .replicas
                 .into_iter()
                 .map(|replica| Replication {
@@ -120,7 +121,7 @@ impl ClusterService {
         }
     }
 
-    /// Everything as of now; `lags` as the leader tells.
+    /// The current state of the cluster. `lags` comes from the leader.
     fn view(&self, lags: &[Replication]) -> Result<View, Status> {
         let snapshot = self.store().snapshot();
         let known = roster::all(&snapshot).map_err(|error| Status::internal(error.to_string()))?;
@@ -158,7 +159,7 @@ impl ClusterService {
         })
     }
 
-    /// Bytes of the file system with the data, and those that are free; zero where it cannot be asked.
+    /// The total and free bytes of the data directory's file system, or zeros if they cannot be read.
     fn disk(&self) -> (u64, u64) {
         let Ok(seen) = caravel_host::blocking(|| nix::sys::statvfs::statvfs(&self.data_dir)) else {
             return (0, 0);
@@ -213,7 +214,7 @@ struct EventWatch {
 }
 
 impl EventWatch {
-    /// The next event; `None` when the server ends.
+    /// The next event, or `None` when the server shuts down.
     async fn next(mut self) -> Option<(Result<WatchEventsResponse, Status>, Self)> {
         let stop = self.service.stop.clone();
         loop {
@@ -318,7 +319,7 @@ impl Cluster for ClusterService {
             })
         }));
         let store = self.store().clone();
-        // Once all of it was taken.
+        // Record the snapshot only after the client has received all of it.
         let noted = async move {
             if let Err(error) = last_backup::note(&store, &head).await {
                 tracing::warn!(
@@ -376,7 +377,7 @@ impl Cluster for ClusterService {
             Status::resource_exhausted(format!("{WATCHES} watches of events are open already"))
         })?;
         let first = self.view(&self.replication().await)?;
-        let mut tick = interval(LOOK);
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let began = WatchEventsResponse {
             unix_ms: now_ms(),
@@ -423,7 +424,9 @@ impl Cluster for ClusterService {
         request: Request<FinishCaRotationRequest>,
     ) -> Result<Response<FinishCaRotationResponse>, Status> {
         let peer = request.extensions().get::<caravel_apiserver::Peer>();
-        let caller = peer.map(|it| it.certificates.clone()).unwrap_or_default();
+        let caller = peer
+            .map(|peer| peer.certificates.clone())
+            .unwrap_or_default();
         authority::rotation::finish(&self.membership, &caller, request.get_ref().force).await?;
         Ok(Response::new(FinishCaRotationResponse {}))
     }
@@ -486,7 +489,7 @@ impl Cluster for ClusterService {
             .map_err(|error| Status::internal(error.to_string()))?;
         let next = agreed.and_then(|(agreed, _)| Some(agreed.next?.id));
         let replicas = self.store().members().list();
-        let asked = replicas.into_iter().map(|replica| {
+        let requests = replicas.into_iter().map(|replica| {
             let name = view
                 .members
                 .iter()
@@ -497,13 +500,13 @@ impl Cluster for ClusterService {
         Ok(Response::new(SealingResponse {
             key: view.key,
             next: next.unwrap_or(0),
-            members: join_all(asked).await,
+            members: join_all(requests).await,
         }))
     }
 }
 
 impl ClusterService {
-    /// By which keys one member encrypts.
+    /// The state of one member's encryption keys.
     async fn encryption_of(&self, id: u64, address: String, name: String) -> MemberSealing {
         if id == self.store().identity().node {
             let encryption = self.store().encryption_status();

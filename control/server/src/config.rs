@@ -1,4 +1,4 @@
-//! What a server is told: plain data, made by the program from its file, flags and environment.
+//! A server's configuration: plain data, which the program builds from its file, flags and environment.
 
 use caravel_adapter::PrometheusConfig;
 use caravel_api::Selector;
@@ -21,21 +21,23 @@ use tokio::sync::watch;
 pub struct ServerConfig {
     /// `/var/lib/caravel/server`: the database (`db/`) and what must survive a restart.
     pub data_dir: PathBuf,
-    /// `/etc/caravel`: what must not lie beside the data: the key ring (`keys/`), the administrator's kubeconfig, a join token.
+    /// `/etc/caravel`: secrets that are kept apart from the data: the key ring (`keys/`), the admin kubeconfig, a join
+    /// token.
     pub etc_dir: PathBuf,
     /// Where the API listens.
     pub listen: SocketAddr,
-    /// Port on which servers agree among themselves, on the same address.
+    /// The Raft port, on the same address as `listen`.
     pub peer_port: u16,
-    /// Servers of a cluster to join, `https://IP:6443`; a cluster of its own where none is named. Only a first start heeds it.
+    /// The servers of a cluster to join, as `https://IP:6443`. `None` creates a new cluster. Only the first start uses
+    /// it.
     pub join: Option<Vec<String>>,
     /// The token to join with.
     pub join_token: Option<String>,
-    /// Time between two backups on this server's disk; zero: none. How many are kept; where.
+    /// The time between scheduled snapshots; zero disables them. The next two fields say how many are kept, and where.
     pub snapshot_interval: std::time::Duration,
     pub snapshot_retention: usize,
     pub snapshot_dir: Option<PathBuf>,
-    /// Milliseconds between a leader's heartbeats, and the least after which it is taken for dead. The same on all servers.
+    /// Raft's heartbeat interval and minimum election timeout, in milliseconds. They are the same on all servers.
     pub heartbeat_ms: u64,
     pub election_ms: u64,
     /// The address at which nodes and pods reach this server. The default, loopback, is refused: the program finds the machine's own.
@@ -44,23 +46,23 @@ pub struct ServerConfig {
     pub name: String,
     /// Further names and addresses of the serving certificate.
     pub tls_sans: Vec<String>,
-    /// Pods' addresses.
+    /// The pod network.
     pub cluster_cidr: Cidrs,
-    /// Services' addresses.
+    /// The range of Services' cluster IPs.
     pub service_cidr: Cidrs,
     /// The cluster's DNS domain.
     pub domain: String,
-    /// Node ports.
+    /// The port range of NodePort Services.
     pub node_ports: RangeInclusive<u16>,
     /// A join token chosen by the administrator (`K10<hash>::<id>:<secret>`, or `<id>:<secret>`); one is made otherwise.
     pub token: Option<String>,
-    /// A node of this machine joins by the token in [`ServerConfig::node_token_path`].
+    /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
     pub node_beside: bool,
     /// Where the administrator's kubeconfig is written; `<etc>/kubeconfig.yaml` by default.
     pub kubeconfig: Option<PathBuf>,
     /// The server's URL in that file; `https://127.0.0.1:<port>` by default where the server listens there.
     pub kubeconfig_server: Option<String>,
-    /// How long failed nodes are waited for, and what else admission is told.
+    /// The settings of admission, including the grace period for failed nodes.
     pub admission: AdmissionSettings,
     /// OIDC providers.
     pub authentication: caravel_apiserver::AuthenticationSettings,
@@ -79,7 +81,7 @@ pub struct ServerConfig {
     pub service_accounts: IssuerConfig,
     /// Terminated pods above this number are deleted; 0 keeps all.
     pub terminated_pod_threshold: usize,
-    /// Bytes of stored objects that this server can hold. `None` follows its memory.
+    /// Bytes of stored objects that this server can hold. `None` derives the quota from its memory.
     pub datastore_quota: Option<u64>,
     /// Whether the built-in Ingress controller is enabled.
     pub ingress: bool,
@@ -91,7 +93,7 @@ pub struct ServerConfig {
     pub load_balancer: Option<Vec<Pool>>,
     /// Whether all nodes exchange images.
     pub embedded_registry: bool,
-    /// The address that one of the servers holds (`--api-address`).
+    /// A virtual IP for the API, which one server at a time holds (`--api-address`).
     pub api_address: Option<IpAddr>,
     /// `wireguard` or `none`. Without a value, the cluster keeps what it has.
     pub pod_encryption: Option<String>,
@@ -129,7 +131,7 @@ pub struct UiConfig {
     pub doctor: Option<Check>,
 }
 
-/// By default nodes read their pods, and the usual rules make metrics of it.
+/// The sources of custom and external metrics. By default nodes scrape their pods, and the built-in rules apply.
 #[derive(Clone, Debug, Default)]
 pub struct MetricsConfig {
     /// A file of rules in the format of prometheus-adapter.
@@ -163,12 +165,12 @@ pub enum ServerConfigError {
     Issuer(String, &'static str),
     #[error("service-account-jwks-uri {0:?} is not an https URL")]
     JwksUri(String),
-    /// A leader would be taken for dead while it lives.
+    /// The election timeout is so short that a healthy leader would be replaced.
     #[error(
         "election-timeout {election} ms must be at least five times heartbeat-interval {heartbeat} ms, and that at least 10"
     )]
     Timing { heartbeat: u64, election: u64 },
-    /// Nothing else reaches an unspecified or a loopback address; the Endpoints of the API must not name one.
+    /// Other machines cannot reach an unspecified or loopback address, and the API's Endpoints must not name one.
     #[error(
         "advertise-address {0} is not reachable from other machines: use an address of this machine"
     )]
@@ -228,7 +230,7 @@ impl Default for ServerConfig {
 }
 
 impl ServerConfig {
-    /// What can be known to be wrong before anything is started.
+    /// Validates the configuration before anything is started.
     ///
     /// # Errors
     /// See [`ServerConfigError`].
@@ -271,7 +273,10 @@ impl ServerConfig {
                 return Err(ServerConfigError::ClusterSize(cluster, node_bits));
             }
             for pool in self.load_balancer.iter().flatten() {
-                if let Some(range) = [cluster, service].into_iter().find(|it| pool.overlaps(*it)) {
+                if let Some(range) = [cluster, service]
+                    .into_iter()
+                    .find(|range| pool.overlaps(*range))
+                {
                     return Err(ServerConfigError::Pool(*pool, range));
                 }
             }
@@ -348,13 +353,14 @@ impl ServerConfig {
             .unwrap_or_else(|| self.etc_dir.join("kubeconfig.yaml"))
     }
 
-    /// A token with which nodes join: there on the server that began the cluster, and where a node is beside the server.
+    /// The file with a join token for nodes. It exists on the cluster's first server, and on servers that also run a
+    /// node.
     #[must_use]
     pub fn node_token_path(&self) -> PathBuf {
         self.etc_dir.join("node-token")
     }
 
-    /// The URL of this very server, for clients on its machine.
+    /// The URL of this server, for clients on its machine.
     #[must_use]
     pub fn local_url(&self) -> String {
         self.kubeconfig_server.clone().unwrap_or_else(|| {
@@ -373,7 +379,7 @@ impl ServerConfig {
         SocketAddr::new(self.advertise, self.peer_port).to_string()
     }
 
-    /// Where backups lie.
+    /// The directory of local snapshots.
     #[must_use]
     pub fn snapshots(&self) -> PathBuf {
         self.snapshot_dir
@@ -381,7 +387,7 @@ impl ServerConfig {
             .unwrap_or_else(|| self.data_dir.join("snapshots"))
     }
 
-    /// Raft's clock.
+    /// Raft's heartbeat interval and election timeout.
     #[must_use]
     pub fn timing(&self) -> Timing {
         Timing::of(self.heartbeat_ms, self.election_ms)

@@ -8,7 +8,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 const INTERVAL: Duration = Duration::from_millis(200);
 /// A read that waits for a dead leader must not delay the next one, which finds the new leader.
-const PATIENCE: Duration = Duration::from_millis(500);
+const READ_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The last successful read.
 #[derive(Clone, Copy, Debug)]
@@ -16,7 +16,7 @@ pub struct QuorumContact {
     pub began: Instant,
     /// How much longer a read may take because servers are distant.
     pub allowance: Duration,
-    /// Of the cluster (ADR 52).
+    /// The cluster's generation (ADR 52).
     pub generation: u64,
 }
 
@@ -29,13 +29,13 @@ impl Drop for Reporter {
     }
 }
 
-/// Never returns.
+/// Publishes each successful read in `contact`. It never returns.
 pub(crate) async fn follow(store: Store, contact: watch::Sender<Option<QuorumContact>>) {
     let reporter = Reporter(contact);
     loop {
         let began = Instant::now();
         let allowance = store.distance_allowance();
-        let read = timeout(PATIENCE + allowance, store.fresh_snapshot()).await;
+        let read = timeout(READ_TIMEOUT + allowance, store.fresh_snapshot()).await;
         if read.is_ok_and(|read| read.is_ok()) {
             let generation = store.generation();
             reporter.0.send_replace(Some(QuorumContact {

@@ -1,9 +1,15 @@
 //! Replaces a stopped server's datastore with that of a new cluster, atomically (ADR 50).
 //!
-//! The new store is written to `db.part` and opened. Renaming that to `db.committed` commits the replacement: after a crash, whoever locks
-//! the directory next completes the remaining steps. After an error, all steps are undone instead. The old store is never deleted. If `db`
-//! is an empty mount point or symlink, the new store is written to `db/restore.part`, committed as `db/restore.committed`, and its files
-//! are then moved into `db`.
+//! The new store is written to `db.part` and opened. Renaming that to `db.committed` commits the replacement: after a
+//! crash, whoever locks the directory next completes the remaining steps. After an error, all steps are undone instead.
+//! The old store is never deleted.
+//!
+//! ```text
+//! write db.part -> rename it to db.committed -> rename db to db.before-TIME -> rename db.committed to db
+//! ```
+//!
+//! If `db` is an empty mount point or symlink, the new store is written to `db/restore.part`, committed as
+//! `db/restore.committed`, and its files are then moved into `db`.
 
 mod keys;
 mod revision;
@@ -51,7 +57,7 @@ pub(crate) struct Datastore<'a> {
 }
 
 impl<'a> Datastore<'a> {
-    /// Also completes or discards an interrupted replacement.
+    /// Locks the data directory, and completes or discards an interrupted replacement.
     pub fn lock(config: &'a ServerConfig) -> Result<Self> {
         let dir = &config.data_dir;
         let directory = create_dir(dir)
@@ -97,8 +103,8 @@ impl<'a> Datastore<'a> {
         self.store(CURRENT)
     }
 
-    /// Returns the new path of the old store, if there was one. The keys in `keys` become this machine's. `progress` gets the number of
-    /// written objects.
+    /// Replaces the store with the contents of `backup`, and returns the new path of the old store, if there was one.
+    /// The keys in `keys` become this machine's. `progress` gets the number of written objects.
     pub fn replace(
         &self,
         backup: Backup<'_>,
@@ -145,7 +151,7 @@ impl<'a> Datastore<'a> {
         })
     }
 
-    /// Moves the store of a join that was refused away, and forgets the enrollment. Returns the store's new path.
+    /// After a refused join, moves the store aside and deletes the enrollment. Returns the store's new path.
     pub fn abandon(&self) -> Result<PathBuf> {
         let old = if self.is_mount()? || self.path(CURRENT).is_symlink() {
             let name = self.free_name("db/before")?;
@@ -168,7 +174,7 @@ impl<'a> Datastore<'a> {
         keys: Option<&Path>,
         progress: &mut dyn FnMut(u64),
     ) -> Result<String> {
-        // Orders two restores of the same snapshot.
+        // Using the time as the generation orders two restores of the same snapshot.
         backup.min_generation = u64::try_from(caravel_api::time::now().as_second()).unwrap_or(0);
         backup.first_revision = Some(revision::first(
             backup.head.revision,
@@ -232,7 +238,8 @@ impl<'a> Datastore<'a> {
         Ok(old)
     }
 
-    /// Takes the steps back in reverse order, so that a crash meanwhile leaves a state that they passed through.
+    /// Undoes the steps in reverse order, so that a crash meanwhile leaves a state that the replacement also passes
+    /// through.
     fn undo(&self, enrollment: &SavedFiles, keys: &SavedFiles) -> Result<()> {
         let renames = self.renames.take();
         if let Some(((partial, committed), later)) = renames.split_first() {
@@ -262,13 +269,13 @@ impl<'a> Datastore<'a> {
     fn move_up(&self) -> Result<()> {
         let committed = self.path(COMMITTED_INSIDE);
         let names = fs::read_dir(&committed)
-            .and_then(|entries| entries.map(|it| Ok(it?.file_name())).collect());
+            .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());
         let names: Vec<OsString> =
             names.with_context(|| format!("list {}", committed.display()))?;
         let taken = names
             .iter()
             .map(|name| self.path(CURRENT).join(name))
-            .find(|it| it.exists() && !it.ends_with("settings.json"));
+            .find(|path| path.exists() && !path.ends_with("settings.json"));
         if let Some(taken) = taken {
             bail!(
                 "an interrupted restore would replace {}: remove either that store or {}",
@@ -324,7 +331,7 @@ impl<'a> Datastore<'a> {
         Ok(Some(self.path(&name)))
     }
 
-    /// Returns `PREFIX-TIME`.
+    /// An unused name of the form `PREFIX-TIME`.
     fn free_name(&self, prefix: &str) -> Result<String> {
         let seconds = caravel_api::time::now().as_second()..i64::MAX;
         let mut names = seconds.map(|second| format!("{prefix}-{second}"));

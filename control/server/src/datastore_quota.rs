@@ -16,14 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Refusals begin at 80 % at the earliest.
+/// The usage at which a warning is raised. Writes are refused from 80 % at the earliest.
 const WARN_PERCENT: u64 = 60;
 
 /// One server's quota. A server of release 0.4.0 has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 struct Record {
     bytes: u64,
-    /// See [`Limit::baseline`]. It is stored, or each restart would make more room.
+    /// See [`Limit::baseline`]. It is stored, because otherwise each restart would allow more growth.
     baseline: u64,
 }
 
@@ -50,7 +50,7 @@ impl Record {
         }
     }
 
-    /// Within `range`, a new quota leaves the existing data room to grow.
+    /// This server's record. If the quota is new, it is chosen within `range` so that the existing data can still grow.
     fn next(stored: Option<Self>, range: RangeInclusive<u64>, used: u64) -> Self {
         let (min, max) = range.into_inner();
         let with_baseline = |baseline: u64| Self {
@@ -108,7 +108,7 @@ pub(crate) struct QuotaMonitor {
 }
 
 impl QuotaMonitor {
-    /// The quota applies when this returns.
+    /// Creates the monitor. The quota is already enforced when this returns.
     pub fn new(api: Arc<ApiServer>, config: &ServerConfig, registry: &Registry) -> Result<Self> {
         let gauge = |name: &str, help: &str| {
             let gauge = Gauge::new(name, help)?;
@@ -143,7 +143,7 @@ impl QuotaMonitor {
         }
     }
 
-    /// Returns this server's record if it differs from the stored one.
+    /// Applies the smallest quota, and returns this server's record if that differs from the stored one.
     fn apply(&mut self) -> Option<Record> {
         let store = self.api.store();
         let snapshot = store.snapshot();

@@ -8,20 +8,20 @@ use serde::{Deserialize, Serialize};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Below `/etc/caravel`.
+/// The directory of these files, below `/etc/caravel`.
 pub(crate) const DIR: &str = "peer";
 
-/// What this machine knows of its place before it has read its store.
+/// This server's cluster and member ID, which it knows before it opens its store.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Enrollment {
-    /// 32 hexadecimal digits.
+    /// The cluster's ID, as 32 hexadecimal digits.
     pub cluster: String,
     pub id: u64,
-    /// It began the cluster.
+    /// This server created the cluster.
     pub founder: bool,
-    /// Its disk is on the cluster's roster. From then on the disk must be there.
+    /// The cluster's roster has recorded this server's disk. From then on, a missing store is an error.
     pub admitted: bool,
-    /// Number and address of servers that were there when it joined.
+    /// The ID and address of each server that was a member when this one joined.
     pub peers: Vec<(u64, String)>,
     /// The ID of the token that it joins with, until it is admitted. The ID is no secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -29,18 +29,18 @@ pub(crate) struct Enrollment {
 }
 
 impl Enrollment {
-    /// The cluster's number.
+    /// The cluster's ID as a number.
     pub fn cluster(&self) -> Result<u128> {
         u128::from_str_radix(&self.cluster, 16).context("the cluster's ID")
     }
 
-    /// Whether a refusal of this enrollment leads to a new one with the token whose ID is `token`. The same token never does, or a
-    /// server that was removed would return by itself.
+    /// Whether the server may enroll again with the token ID `token` after this enrollment was refused. The same token
+    /// never qualifies, or a removed server would rejoin by itself.
     pub fn gives_way_to(&self, token: &str) -> bool {
         !self.admitted && self.token.as_ref().is_some_and(|used| used != token)
     }
 
-    /// What is written down in `etc`, if anything.
+    /// The enrollment that is saved in `etc`, if any.
     pub fn load(etc: &Path) -> Result<Option<Self>> {
         let path = file(etc, "server.json");
         match fs::read(&path) {
@@ -57,7 +57,7 @@ impl Enrollment {
     }
 }
 
-/// The certificate for the peers' port that lies in `etc`, if all of it does.
+/// The peer certificate, its key and the CA from `etc`, or `None` if any of them is missing.
 pub(crate) fn load_tls(etc: &Path) -> Result<Option<PeerTls>> {
     let [ca, certificate, key] = ["ca.pem", "cert.pem", "key.pem"].map(|name| {
         let path = file(etc, name);
@@ -78,11 +78,11 @@ pub(crate) fn load_tls(etc: &Path) -> Result<Option<PeerTls>> {
 pub(crate) fn save_tls(etc: &Path, tls: &PeerTls) -> Result<()> {
     write(&file(etc, "cert.pem"), tls.certificate.as_bytes())?;
     write(&file(etc, "key.pem"), tls.key.as_bytes())?;
-    // Last: a start takes a newer CA in this file to mean that the other two are complete.
+    // The CA goes last, because a start takes a newer CA in this file to mean that the other two are complete.
     write(&file(etc, "ca.pem"), tls.ca.as_bytes())
 }
 
-/// This machine is no server of any cluster any more.
+/// Deletes the enrollment and the peer certificate, so that this machine no longer belongs to a cluster.
 pub(crate) fn forget(etc: &Path) -> Result<()> {
     let dir = etc.join(DIR);
     match fs::remove_dir_all(&dir) {
@@ -97,7 +97,7 @@ fn file(etc: &Path, name: &str) -> PathBuf {
     etc.join(DIR).join(name)
 }
 
-/// Whole or not at all, for root only, on the disk when this returns.
+/// Writes a file atomically and durably, with mode 0600.
 pub(crate) fn write(path: &Path, bytes: &[u8]) -> Result<()> {
     let dir = path.parent().unwrap_or(Path::new("/"));
     fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
@@ -111,7 +111,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn it_is_written_down_for_root_only() {
+    fn an_enrollment_is_saved_for_its_owner_only() {
         let etc = tempfile::tempdir().unwrap();
         assert_eq!(Enrollment::load(etc.path()).unwrap(), None);
         let place = Enrollment {

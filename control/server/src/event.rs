@@ -1,4 +1,4 @@
-//! Events in `kube-system` about what is not an API object: a manifest file, a backup.
+//! Records Events in `kube-system` about things that are not API objects, such as a manifest file or a backup.
 //!
 //! Every server records its own. The controllers' recorder writes only on the leader.
 

@@ -11,7 +11,7 @@ use caravel_store::Epoch;
 use serde_json::Value;
 use std::sync::Arc;
 
-/// The real hand.
+/// The production [`Executor`], which writes through the in-process API server.
 pub(crate) struct ApiExecutor {
     pub api: Arc<ApiServer>,
 }
@@ -35,7 +35,7 @@ impl ApiExecutor {
     }
 }
 
-/// The service account of a controller. One is called otherwise where it tells of events.
+/// The service account of a controller. The DaemonSet controller records events under a slightly different name.
 fn account(controller: &str) -> &str {
     match controller {
         "daemonset-controller" => "daemon-set-controller",
@@ -43,7 +43,7 @@ fn account(controller: &str) -> &str {
     }
 }
 
-/// A CertificateSigningRequest's name may contain characters that a path may not.
+/// Percent-encodes a name, since that of a CertificateSigningRequest may contain characters that a path may not.
 fn escaped(name: &str) -> String {
     let escape = |byte: u8| match byte.is_ascii_alphanumeric() {
         true => char::from(byte).to_string(),
@@ -200,15 +200,16 @@ impl Executor for ApiExecutor {
     }
 }
 
-/// By the whole request stack, so that whoever serves a path answers: this server, another one, an adapter.
+/// These requests pass the whole request stack, so they reach whatever serves the path: this server, another one, or a
+/// metrics adapter.
 #[async_trait]
 impl Api for ApiExecutor {
     async fn get(&self, path: &str) -> Result<Value, ApiError> {
         let verbs = self
             .api
             .internal(UserInfo::controller(autoscaling::IDENTITY), None);
-        let answer = verbs.read(path).await?;
-        serde_json::from_slice(&answer).map_err(ApiError::internal)
+        let body = verbs.read(path).await?;
+        serde_json::from_slice(&body).map_err(ApiError::internal)
     }
 
     async fn put(&self, epoch: Epoch, path: &str, object: &Value) -> Result<(), ApiError> {

@@ -1,4 +1,4 @@
-//! Gathers the nodes' metrics while this server leads, for the APIs that answer from them (`caravel_metrics_api`).
+//! Scrapes the nodes' metrics while this server is the leader, for the metrics APIs (`caravel_metrics_api`).
 
 mod changes;
 mod inventory;
@@ -24,7 +24,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
-/// What is gathered, shared by the gatherer and the APIs.
+/// The scraped metrics, shared by the gatherer and the APIs.
 #[derive(Clone)]
 pub(crate) struct Gathering {
     store: Store,
@@ -38,7 +38,7 @@ pub(crate) struct Gathering {
 
 impl Gathering {
     /// # Errors
-    /// Rules that cannot be followed, with their line; an address of a Prometheus that is none.
+    /// The metrics rules are invalid (the error names the line), or the Prometheus address is.
     pub(crate) fn new(store: Store, config: &MetricsConfig) -> Result<Self> {
         let hurry = Arc::new(Notify::new());
         Ok(Self {
@@ -57,7 +57,7 @@ impl Gathering {
         self.timelines.clone()
     }
 
-    /// What evaluates queries of custom metrics.
+    /// The adapter that evaluates queries of custom metrics.
     pub(crate) fn adapter(&self) -> Arc<Adapter> {
         self.adapter.clone()
     }
@@ -67,7 +67,7 @@ impl Gathering {
         self.signals.clone()
     }
 
-    /// The API groups that answer from what is gathered.
+    /// The API groups that are served from the scraped metrics.
     pub(crate) fn apis(&self) -> Vec<Arc<dyn ComputedApi>> {
         let custom = |group| CustomMetrics {
             group,
@@ -90,7 +90,7 @@ impl Gathering {
         ]
     }
 
-    /// The nodes' pages that every round reads, each for whom it is.
+    /// The metrics endpoints that every round scrapes on each node.
     fn readings(&self) -> Vec<Arc<dyn Reading>> {
         let mut readings: Vec<Arc<dyn Reading>> = vec![self.usages.clone()];
         let cluster = Arc::new(inventory::Stored(self.store.clone(), Default::default()));
@@ -126,7 +126,7 @@ impl Gathering {
         tasks.spawn("monitors", monitoring.follow());
         let adapter = self.adapter;
         tasks.spawn("prometheus", async move { adapter.follow().await });
-        // The gatherer is no task, so that it has stopped before the next leadership starts another.
+        // The gatherer is not spawned as a task, so that it has stopped before the next leadership starts another.
         tokio::select! {
             never = gatherer.run(nodes(&self.store)) => match never {},
             ended = tasks.first_end() => ended,
@@ -165,16 +165,16 @@ pub(crate) fn adapter(config: &MetricsConfig, hurry: Arc<Notify>) -> Result<Adap
 }
 
 impl MetricsConfig {
-    /// Reads the files that it names.
+    /// Validates the configuration, including the files that it names.
     ///
     /// # Errors
-    /// What would stop a server at its start.
+    /// The error that would stop a server at its start.
     pub fn check(&self) -> Result<()> {
         adapter(self, Arc::default()).map(drop)
     }
 }
 
-/// Where each node is reached now. Only objects that changed are read again.
+/// A function that lists the nodes to scrape, with their addresses. It decodes only the Nodes that have changed.
 fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
     let store = store.clone();
     let mut known: BTreeMap<String, (Revision, Option<Node>)> = BTreeMap::new();
@@ -185,7 +185,7 @@ fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
             let name = entry.meta.name.clone();
             let node = match known.remove(&name) {
                 Some((revision, node)) if revision == entry.revision => node,
-                _ => reached(entry),
+                _ => scrape_target(entry),
             };
             (name, (entry.revision, node))
         });
@@ -197,8 +197,8 @@ fn nodes(store: &Store) -> impl FnMut() -> Vec<Node> + Send + use<> {
     }
 }
 
-/// None for a node that has not told its address yet.
-fn reached(entry: &Arc<Entry>) -> Option<Node> {
+/// `None` for a node that has not reported its address yet.
+fn scrape_target(entry: &Arc<Entry>) -> Option<Node> {
     let object = entry
         .decode::<NodeObject>()
         .inspect_err(|error| tracing::error!(%error, "a node cannot be read"))

@@ -1,7 +1,8 @@
-//! The service by which a machine becomes a node: a join token in, certificates out. Upstream's counterpart is TLS bootstrapping.
+//! The `Join` gRPC service, which exchanges a join token for the certificates of a node or a server. Upstream's
+//! counterpart is TLS bootstrapping.
 //!
-//! The caller has no certificate yet; the token is its only credential, and a wrong one is told nothing more than that.
-//! Later it renews its certificates without a token, by the ones that it has.
+//! The caller has no certificate yet, so the token is its only credential. The error for a bad token does not say what
+//! is wrong with it. Later, a node renews its certificates by presenting the current ones instead of a token.
 
 mod claims;
 mod in_use;
@@ -35,10 +36,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
 
-/// Most addresses that a node's certificate is given.
+/// The most addresses in a node's certificate.
 const ADDRESSES: usize = 16;
 
-/// What joining needs of the server.
+/// The implementation of the `Join` service.
 pub(crate) struct JoinService {
     pub store: Store,
     pub authority: Arc<Authority>,
@@ -53,7 +54,7 @@ pub(crate) struct JoinService {
 }
 
 impl JoinService {
-    /// With the cluster's ID and generation, which the caller checks (ADR 52).
+    /// Wraps a message, adding the cluster's ID and generation, which the caller checks (ADR 52).
     fn response<T>(&self, message: T) -> Response<T> {
         let mut response = Response::new(message);
         let (id, generation) = (self.store.identity().cluster, self.store.generation());
@@ -65,12 +66,12 @@ impl JoinService {
         response
     }
 
-    /// As routes for the API's port.
+    /// This service as gRPC routes, for the API's port.
     pub(crate) fn routes(self) -> tonic::service::Routes {
         tonic::service::Routes::new(JoinServer::new(self).max_decoding_message_size(256 * 1024))
     }
 
-    /// Where the API is served now.
+    /// The API URLs of the current servers.
     fn servers(&self) -> Vec<String> {
         let living = roster::living(&self.store.snapshot()).unwrap_or_default();
         living.into_iter().map(|member| member.api_url).collect()
@@ -94,7 +95,7 @@ impl JoinService {
             check_revocation(&self.store.snapshot(), &user).map_err(|revoked| {
                 Status::unauthenticated(format!("{revoked}: {}", Denial::Deleted.remedy()))
             })?;
-            // Never the stored UID, which only a newer token may yield.
+            // Keep the certificate's UID. Only a newer token may obtain the stored one.
             let uid = user.uid;
             return Ok(Machine { node, uid });
         }
@@ -131,7 +132,8 @@ impl JoinService {
         })
     }
 
-    /// What no node may be taken for. Of the nodes, it has only those that can conflict with the claimed names and addresses.
+    /// The names and addresses that a node's certificate must not cover. Of the other nodes, it includes only those
+    /// that can conflict with the claimed ones.
     fn others(&self, from: Option<IpAddr>, claimed: &[String], addresses: &[IpAddr]) -> InUse {
         let snapshot = self.store.snapshot();
         let (mut names, mut servers) = (self.names.clone(), Vec::from_iter(self.api_address));
@@ -189,7 +191,8 @@ impl JoinService {
         }))
     }
 
-    /// A current snapshot in which the token is valid: a server that is cut off may have missed its deletion.
+    /// Checks a token, and returns an up-to-date snapshot in which it is valid. The local replica is not enough: a
+    /// server that is cut off may have missed the token's deletion.
     async fn admit(
         &self,
         id: &str,
@@ -204,7 +207,7 @@ impl JoinService {
                 .and_then(|kept| StoredToken::from_secret(&kept))
                 .is_some_and(|token| token.scope.covers(scope) && token.admits(secret, now))
         };
-        // A wrong token costs the leader nothing.
+        // Check the local replica first, so that a wrong token causes no request to the leader.
         if !is_valid(&self.store.snapshot()) {
             return Ok(None);
         }
@@ -216,13 +219,13 @@ impl JoinService {
 
 fn refused(refusal: &Refusal) -> Status {
     match refusal.is_temporary() {
-        // The node asks again until the other one is found to be gone.
+        // The node retries until the conflicting node is NotReady.
         true => Status::unavailable(refusal.to_string()),
         false => Status::invalid_argument(refusal.to_string()),
     }
 }
 
-/// A node may renew its own certificates by the ones that it has, and nobody else's.
+/// Whether the caller is this node. A node may renew only its own certificates.
 fn is_node(caller: &UserInfo, node: &str) -> bool {
     caller.name.strip_prefix("system:node:") == Some(node)
         && caller.groups.iter().any(|group| group == user::NODES)
@@ -271,7 +274,7 @@ impl Join for JoinService {
         if renews {
             let holder = Holder {
                 expired,
-                // Not the external ones, which a clone has too.
+                // Only the node's own address counts: a clone has the same external ones.
                 addresses: addresses.get(..1).unwrap_or_default(),
                 boot_id: &request.boot_id,
             };

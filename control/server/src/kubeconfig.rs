@@ -1,4 +1,5 @@
-//! Files for people, written whole and readable by their owner only: the administrator's kubeconfig and the join token.
+//! Writes the admin kubeconfig and keeps it current. Like the join token's file, it is written atomically with mode
+//! 0600.
 
 use crate::config::ServerConfig;
 use anyhow::{Context, Result};
@@ -12,14 +13,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How often it is looked whether servers came or went.
-const LOOK: Duration = Duration::from_secs(5);
+/// How often the list of servers is checked for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The administrator's kubeconfig, as this server wrote it.
 pub(crate) struct Written {
     path: PathBuf,
     kubeconfig: Kubeconfig,
-    /// This server's own URL, where the file names the servers' shared address instead.
+    /// This server's own URL, if the file's main server is the shared `api-address`.
     own: Option<String>,
     issued_at: SystemTime,
 }
@@ -58,7 +59,7 @@ pub(crate) fn write(
     Ok(written)
 }
 
-/// Where the cluster's other servers are; nowhere, if the roster cannot be read.
+/// The fallback URLs: `own`, and those of the other servers. The latter are left out if the roster cannot be read.
 fn others(own: Option<&String>, store: &Store) -> Vec<String> {
     let members = roster::living(&store.snapshot()).unwrap_or_default();
     let me = store.identity().node;
@@ -67,8 +68,8 @@ fn others(own: Option<&String>, store: &Store) -> Vec<String> {
     own.cloned().into_iter().chain(others).collect()
 }
 
-/// Keeps the servers in it true, for ever, so that its user finds another when this one is gone. A file that
-/// somebody else changed is theirs, until a renewal or a CA rotation replaces it as a start does.
+/// Keeps the kubeconfig's list of servers current, so that clients can fail over. It never returns. A file that
+/// somebody else edited is left alone, until a renewal, a CA rotation or a restart replaces it.
 pub(crate) async fn follow(
     written: Arc<tokio::sync::Mutex<Written>>,
     store: Store,
@@ -78,7 +79,7 @@ pub(crate) async fn follow(
     let mut changes = authority.changes();
     let mut warning = None;
     loop {
-        let _ = tokio::time::timeout(LOOK, changes.changed()).await;
+        let _ = tokio::time::timeout(POLL_INTERVAL, changes.changed()).await;
         let others = others(written.own.as_ref(), &store);
         if written.kubeconfig.others == others && !written.is_due(&authority) {
             continue;
@@ -142,7 +143,7 @@ impl Written {
     }
 }
 
-/// Writes a file that only its owner reads, all of it or nothing.
+/// Writes a file atomically, readable only by its owner.
 pub(crate) fn private(path: &Path, text: &str) -> std::io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
@@ -156,7 +157,7 @@ mod tests {
     use std::os::unix::fs::MetadataExt as _;
 
     #[test]
-    fn a_kubeconfig_that_somebody_changed_is_theirs() {
+    fn an_edited_kubeconfig_is_left_alone() {
         let dir = tempfile::tempdir().unwrap();
         let mut written = Written {
             path: dir.path().join("kubeconfig.yaml"),

@@ -9,10 +9,10 @@ use caravel_store::backup::BackupHead;
 use caravel_store::{Change, Expect, Snapshot, Store, Txn};
 use serde_json::{Value, json};
 
-/// No kind lies here, so that no API request ever reads it.
+/// This prefix belongs to no API resource, so no API request can read the records.
 const PREFIX: &str = "/registry/caravel/snapshots/";
 
-/// Writes down that this server saved a backup.
+/// Records that this server saved a backup.
 pub(crate) async fn note(store: &Store, head: &BackupHead) -> Result<()> {
     let server = store.identity().node;
     let record = json!({
@@ -30,7 +30,7 @@ pub(crate) async fn note(store: &Store, head: &BackupHead) -> Result<()> {
     Ok(())
 }
 
-/// The last one of each server, in order of their numbers.
+/// The last backup of each server, ordered by server ID.
 pub(crate) fn all(snapshot: &Snapshot) -> Vec<SavedSnapshot> {
     let records = snapshot.list(&KeyRange::prefix(PREFIX));
     records

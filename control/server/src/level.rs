@@ -1,9 +1,13 @@
-//! Raising the level of log entries (`control/store/src/replication/level.rs`): whoever leads asks every member what it supports, and has
-//! the level raised once all of them support more.
+//! Raises the cluster's feature *level*, the version of the Raft log's entry formats
+//! (`control/store/src/replication/level.rs`). The leader raises it once every member supports a higher one.
 //!
-//! The roster says who may be ready, by what each server wrote down at its last start; each is asked again before it
-//! counts, because it may have gone back to an older release since. A silent member holds the level back: nobody knows
-//! what it supports.
+//! The roster has the level that each server supported at its last start. If all are higher, the leader still queries
+//! each member, because one may have been downgraded since. An unreachable member blocks the raise.
+//!
+//! ```text
+//! level 1, members support 2, 2, 1    stays at 1
+//! level 1, members support 2, 2, 2    rises to 2
+//! ```
 
 use caravel_peers::membership::Membership;
 use caravel_peers::{Member, RosterError, roster};
@@ -11,27 +15,27 @@ use caravel_store::{Level, RaiseError, Target};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// How often it is looked whether the level can rise.
-const LOOK: Duration = Duration::from_secs(2);
+/// How often the leader checks whether the level can rise.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Follows the releases of the members, for ever.
+/// Raises the level whenever that is possible, and logs what blocks it. It never returns.
 pub(crate) async fn follow(membership: Membership) {
-    let mut said = None;
+    let mut logged = None;
     loop {
-        match turn(&membership).await {
+        match try_raise(&membership).await {
             Ok(why) => {
-                if let Some(why) = why.as_ref().filter(|why| said.as_ref() != Some(*why)) {
+                if let Some(why) = why.as_ref().filter(|why| logged.as_ref() != Some(*why)) {
                     tracing::warn!("{why}");
                 }
-                said = why;
+                logged = why;
             }
             Err(error) => tracing::warn!("cannot raise the cluster's level: {error}"),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The member that holds the level back, by what the roster says; whoever is not on it has to be asked.
+/// A member that supports no more than `level`, according to the roster. Members that are not on it are ignored.
 fn held_back(level: Level, members: &[u64], known: &[Member]) -> Option<u64> {
     let on_roster = |id: &&u64| known.iter().find(|one| one.id == **id);
     members
@@ -40,8 +44,8 @@ fn held_back(level: Level, members: &[u64], known: &[Member]) -> Option<u64> {
         .copied()
 }
 
-/// Raises the level if that can be done; why not, if somebody holds it back.
-async fn turn(membership: &Membership) -> Result<Option<RaiseError>, RosterError> {
+/// Raises the level if possible. Returns the reason if a member blocks that.
+async fn try_raise(membership: &Membership) -> Result<Option<RaiseError>, RosterError> {
     let store = membership.store();
     let level = store.level();
     let epoch = *store.leadership().borrow();
@@ -68,7 +72,7 @@ async fn turn(membership: &Membership) -> Result<Option<RaiseError>, RosterError
         }
     }
     Ok(match store.raise(epoch, &reports).await {
-        // Whoever leads now goes on; what was not settled is looked at again.
+        // After a lost leadership or an unknown outcome, the leader's next check tries again.
         Ok(_) | Err(RaiseError::Deposed | RaiseError::Unknown) => None,
         Err(held) => Some(held),
     })
@@ -79,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nobody_is_asked_while_the_roster_says_no() {
+    fn the_roster_names_the_member_that_blocks_a_raise() {
         let known: Vec<Member> = [(1, 2), (2, 0), (3, 1), (4, 2)]
             .into_iter()
             .map(|(id, supports)| Member {

@@ -7,7 +7,7 @@ use caravel_store::Store;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Servers that were admitted and not removed. What cannot be read is left out, and said.
+/// The servers that were admitted and not removed. If the roster cannot be read, this logs a warning and returns none.
 pub(crate) fn servers(store: &Store) -> Vec<Server> {
     let on_roster = roster::living(&store.snapshot()).unwrap_or_else(|error| {
         tracing::warn!(%error, "read the member list");
@@ -29,7 +29,7 @@ pub(crate) fn servers(store: &Store) -> Vec<Server> {
         .collect()
 }
 
-/// Where the API of server `id` is reached.
+/// The API address of server `id`.
 pub(crate) fn address(store: &Store, id: u64) -> Option<SocketAddr> {
     let member = roster::find(&store.snapshot(), id).ok()??;
     api(&member)

@@ -20,10 +20,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Between scans of a directory that has files. A change counts once two scans in a row have seen it.
+/// The interval between scans of a directory that has files. A change counts once two scans in a row have seen it.
 const POLL: Duration = Duration::from_secs(1);
 const IDLE_POLL: Duration = Duration::from_secs(5);
-/// Scans for which a directory that keeps changing delays deletions.
+/// The most scans for which a directory that keeps changing delays deletions.
 const MAX_UNSETTLED: u32 = 30;
 /// How long a file must stay unchanged before objects are deleted: a half-written one may parse.
 const PRUNE_AFTER: Duration = Duration::from_secs(15);
@@ -36,13 +36,13 @@ const REMIND: Duration = Duration::from_secs(600);
 /// Progress with one version of one file.
 struct Tracked {
     found: Scanned,
-    /// `None`: there is nothing left to do.
+    /// When the next attempt is due. `None` if there is nothing left to do.
     due: Option<Instant>,
     since: Instant,
     progress: Progress,
     /// The checksum of its content, once all objects are applied and only pruning is left.
     applied: Option<String>,
-    /// It cannot be read or parsed.
+    /// The file cannot be read or parsed.
     broken: bool,
     failures: u32,
     reported: Option<(String, Instant)>,
@@ -57,7 +57,7 @@ struct Watcher {
     stale: bool,
 }
 
-/// Never returns.
+/// Polls `dir`, and applies and prunes its files. It never returns.
 pub(crate) async fn follow(api: Arc<ApiServer>, server: String, dir: PathBuf) {
     let mut watcher = Watcher {
         dir,
@@ -137,9 +137,9 @@ impl Watcher {
                 continue;
             }
             let members = caravel_peers::roster::living(&store.snapshot())?;
-            let leave = |it: &mut inventory::Inventory| {
-                it.keep_members(&members);
-                it.servers.remove(server);
+            let leave = |record: &mut inventory::Inventory| {
+                record.keep_members(&members);
+                record.servers.remove(server);
             };
             inventory::update(store, &stored.path, leave).await?;
         }
@@ -202,7 +202,7 @@ impl Watcher {
         if finished.is_empty() {
             return;
         }
-        // Only now, when an object that moved has left its old file.
+        // Check for duplicates only after pruning, when an object that moved is no longer listed for its old file.
         let all = inventory::all(&api.store().snapshot()).unwrap_or_default();
         let shared = inventory::shared(&all);
         for (name, place) in finished {

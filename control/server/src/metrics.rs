@@ -1,6 +1,7 @@
-//! What the store tells Prometheus: consensus, disk, state and watchers, read at each scrape.
+//! The store's Prometheus metrics: Raft, disk, objects and watchers, computed at each scrape.
 //!
-//! Names are upstream's or etcd's where those have the thing (`apiserver_storage_objects`); the rest begin with `caravel_`.
+//! A metric that upstream or etcd also has keeps their name (`apiserver_storage_objects`). The rest begin with
+//! `caravel_`.
 
 use crate::last_backup;
 use crate::site_certificates;
@@ -17,7 +18,7 @@ pub(crate) struct StoreMetrics(pub Store);
 
 impl Collector for StoreMetrics {
     fn desc(&self) -> Vec<&Desc> {
-        // Everything is described with what is collected.
+        // The collected families carry their own descriptions.
         Vec::new()
     }
 
@@ -194,7 +195,7 @@ impl Collector for StoreMetrics {
 }
 
 impl StoreMetrics {
-    /// How the others follow; only the leader knows.
+    /// The replication lag of the other servers, which only the leader knows.
     fn replicas(&self) -> Vec<MetricFamily> {
         let status = self.0.status();
         let (end, led) = (status.last_log, status.led);
@@ -222,7 +223,7 @@ impl StoreMetrics {
         known
     }
 
-    /// The backups that servers saved last.
+    /// The time of each server's last snapshot.
     fn saved(&self) -> Option<MetricFamily> {
         let saved = last_backup::all(&self.0.snapshot()).into_iter();
         let metrics: Vec<Metric> = saved
@@ -238,7 +239,7 @@ impl StoreMetrics {
         })
     }
 
-    /// Of Ingresses and Gateways.
+    /// The expiry and failing orders of the certificates of Ingresses and Gateways.
     fn certificates(&self) -> Vec<MetricFamily> {
         let snapshot = self.0.snapshot();
         let sites = site_certificates::served(&snapshot, caravel_api::time::now().as_second());
@@ -356,7 +357,7 @@ impl StoreMetrics {
     }
 }
 
-/// Which release this is.
+/// The Caravel release, as a label.
 fn build() -> MetricFamily {
     family(
         "caravel_build_info",

@@ -1,4 +1,5 @@
-//! Tells whether a server would start, from the files that a start reads. It changes nothing, so it can run beside a running server.
+//! Checks whether a server would start, from the files that a start reads. It changes nothing, so it can run beside a
+//! running server.
 
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};

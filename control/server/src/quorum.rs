@@ -1,7 +1,17 @@
-//! This server's place in the quorum: begin a cluster, join one, or come back to one; and how it leaves for a while.
+//! Makes a starting server a member of the quorum: it creates a cluster, joins one, or returns to one. At shutdown it
+//! transfers the leadership.
 //!
-//! [`open`] decides which of these it is from what the machine remembers, and opens the store accordingly. Nothing here
-//! votes or counts votes; that is the store's.
+//! [`open`] chooses the case from the data directory and the [`Enrollment`], and opens the store accordingly. Raft
+//! itself is in the store's crate. The usual cases:
+//!
+//! ```text
+//! store     enrollment      --join    start
+//! exists    any             any       Return
+//! absent    none            no        Found
+//! absent    any             yes       Ask, then a restart
+//! empty     not admitted    any       Join
+//! absent    admitted        no        error: the disk was lost
+//! ```
 
 mod log_throttle;
 mod registration;
@@ -32,21 +42,21 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep};
 
-const AGAIN: Duration = Duration::from_secs(1);
-/// Neither the disk nor the files beside the keys tell what to show the other servers.
+const RETRY: Duration = Duration::from_secs(1);
+/// The error when neither the store nor the enrollment's files provide a peer certificate.
 const NO_TLS: &str = "the certificate for the other servers is lost: its files are not in the directory peer beside the keys. \
                       Put them back from a backup of the machine, or move the data directory away and join again with --join URL --token TOKEN";
-/// How long a leader that ends tries to hand over.
-const HAND_OVER: Duration = Duration::from_secs(3);
+/// How long a leader that shuts down tries to transfer the leadership.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// What this start is.
+/// How a starting server becomes a member.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Start {
-    /// A cluster of one server.
+    /// Create a new cluster of one server.
     Found,
-    /// With the number got from a cluster that this machine has not been admitted to yet.
+    /// Continue a join: the server has an ID, but is not admitted yet.
     Join(Enrollment),
-    /// Ask a cluster for a number first.
+    /// Begin a join, by requesting an ID from the cluster.
     Ask,
     Return(Option<Enrollment>),
 }
@@ -73,7 +83,7 @@ impl Disk {
     }
 }
 
-/// What to do, from what the machine remembers.
+/// Chooses the kind of start. `join` is whether `--join` is set.
 pub(crate) fn decide(disk: Disk, place: Option<Enrollment>, join: bool) -> Result<Start> {
     Ok(match (disk == Disk::Begun, place) {
         // The data was moved away. The old ID may have been removed, or belong to that disk or to a cluster from before a restore.
@@ -97,7 +107,7 @@ pub(crate) fn decide(disk: Disk, place: Option<Enrollment>, join: bool) -> Resul
     })
 }
 
-/// This server among its like.
+/// This server's membership in the quorum: its open store, and its connections to the other servers.
 pub(crate) struct Quorum {
     pub store: Store,
     pub membership: Membership,
@@ -108,10 +118,10 @@ pub(crate) struct Quorum {
     _raft: DedicatedThread,
 }
 
-/// Opens the store and takes this server's place. Returns once a majority agrees that it has one.
+/// Opens the store and registers this server. Returns once a majority has confirmed its membership.
 ///
 /// # Errors
-/// What cannot be mended by waiting: a damaged or foreign disk, a refused token, a server that was removed.
+/// A failure that waiting cannot fix: a damaged or foreign disk, a refused token, or a server that was removed.
 pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result<Quorum> {
     let etc = &config.etc_dir;
     let datastore = caravel_host::blocking(|| Datastore::lock(config))?;
@@ -127,7 +137,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         Start::Return(place) => place,
         Start::Join(place) => Some(place),
         Start::Ask => {
-            ask(config, &transport).await?;
+            request_id(config, &transport).await?;
             return Err(RestartNeeded.into());
         }
     };
@@ -165,8 +175,8 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         tracing::warn!(old = %old.display(), "the unfinished join was refused: its data was moved away, and the server joins with its new token");
         return Err(RestartNeeded.into());
     }
-    // Before anything is dated. A server that is off must not delay the start for long.
-    Box::pin(renewal.clocks().compare(AGAIN / 2)).await;
+    // Compare clocks before any certificate is dated. A server that is off must not delay the start for long.
+    Box::pin(renewal.clocks().compare(RETRY / 2)).await;
     // The replica is current now: the CA may have been rotated while this server was down.
     let authority = match authority::local(&store)? {
         Some(authority) => authority,
@@ -227,14 +237,14 @@ impl Quorum {
         self.served.certificate()
     }
 
-    /// Hands the leadership over, if there is anybody to take it, and closes the store.
+    /// Transfers the leadership, if there is another voter, and closes the store.
     pub async fn end(self) {
         let status = self.store.status();
         if status.leads && status.voters.len() > 1 {
             let handed = self
                 .store
                 .members()
-                .transfer(None, Instant::now() + HAND_OVER)
+                .transfer(None, Instant::now() + TRANSFER_TIMEOUT)
                 .await;
             match handed {
                 Ok(to) => tracing::info!(to, "transferred the leadership"),
@@ -280,24 +290,24 @@ async fn open_store(
     }
     let opened = match Store::open_with(store.clone(), transport.clone()).await {
         Err(OpenError::Lost(lost)) => {
-            Box::pin(mended(&config, store, &lost, place, transport)).await
+            Box::pin(open_from_peer(&config, store, &lost, place, transport)).await
         }
         opened => opened.map_err(anyhow::Error::from),
     };
     opened.with_context(|| format!("open the store in {}", dir.display()))
 }
 
-/// Opens the store with another server's objects, for as long as it takes to get them.
-async fn mended(
+/// Opens a store whose objects are unreadable, with a copy from another server. It retries until it gets one.
+async fn open_from_peer(
     config: &ServerConfig,
     store: StoreConfig,
     lost: &Lost,
     place: Option<&Enrollment>,
     transport: Arc<GrpcTransport>,
 ) -> Result<Store> {
-    let told = place.map(|place| place.peers.clone()).unwrap_or_default();
+    let enrolled_peers = place.map(|place| place.peers.clone()).unwrap_or_default();
     let mut targets = lost.members.clone();
-    for (id, address) in told {
+    for (id, address) in enrolled_peers {
         if id != lost.identity.node && !targets.iter().any(|target| target.id == id) {
             targets.push(Target { id, address });
         }
@@ -305,36 +315,36 @@ async fn mended(
     tracing::warn!(what = %lost.what, "the objects cannot be read: requesting them from another server");
     let tls = caravel_host::blocking(|| enrollment::load_tls(&config.etc_dir))?.context(NO_TLS)?;
     transport.speak_as(lost.identity, tls);
-    let mut said = LogThrottle::new();
+    let mut throttle = LogThrottle::new();
     loop {
         for target in &targets {
             let received = match transport.state(target).await {
                 Ok(received) => received,
                 Err(status) => {
-                    said.now_and_then(|| {
+                    throttle.now_and_then(|| {
                         tracing::warn!(server = target.id, reason = %status.message(), "cannot get the objects from a peer: start that server, or restore a snapshot if no other has any");
                     });
                     continue;
                 }
             };
             match Store::open_mended(store.clone(), transport.clone(), received).await {
-                // It lags behind what is needed.
+                // That server's copy is too old. Try the next one.
                 Err(OpenError::Lost(_)) => {}
                 opened => return Ok(opened?),
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY).await;
     }
 }
 
-/// What to show peers: a new certificate, where this replica has the authority or founds it.
+/// The peer certificate. It is newly issued if this replica has the CA or creates it, and otherwise the saved one.
 async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> Result<PeerTls> {
     let founds = place.is_none_or(|place| place.founder);
     let saved = || Ok::<_, anyhow::Error>(enrollment::load_tls(etc)?.filter(|_| place.is_some()));
     let authority = match authority::local(store)? {
         Some(authority) => authority,
-        // The replica lost its newest entries to a power cut. A founder's too: others may have joined since, and without its
-        // certificate it reaches none of them.
+        // The replica lost its newest entries in a power failure. Even a founder uses the saved certificate: other
+        // servers may have joined since, and would accept none from a new CA.
         None => match saved()? {
             Some(tls) => return Ok(tls),
             None if founds => authority::load_or_create(store).await?,
@@ -354,8 +364,8 @@ async fn credentials(etc: &Path, store: &Store, place: Option<&Enrollment>) -> R
     Ok(tls)
 }
 
-/// Gets a number, a certificate, the settings and the key ring from a cluster.
-async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
+/// Gets a server ID, a certificate, the settings and the key ring from a cluster.
+async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
     let servers = config.join.clone().unwrap_or_default();
     let token = config.join_token.as_deref().context(
         "joining needs --token: `caravel token create --role server` on a server prints one",
@@ -376,15 +386,15 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
             values: config.settings.given.clone().into_iter().collect(),
         }),
     };
-    let mut said = LogThrottle::new();
+    let mut throttle = LogThrottle::new();
     let answer = loop {
         match join_server(&target, request.clone()).await {
             Ok(answer) => break answer,
             Err(error) if error.is_temporary() => {
-                said.now_and_then(|| {
+                throttle.now_and_then(|| {
                     tracing::warn!("cannot join yet: {error}: {}", error.remedy())
                 });
-                sleep(AGAIN).await;
+                sleep(RETRY).await;
             }
             Err(error) => return Err(error).context("join the cluster"),
         }
@@ -424,7 +434,7 @@ async fn ask(config: &ServerConfig, transport: &GrpcTransport) -> Result<()> {
     copy_keys(transport, &place.peers, &config.etc_dir.join("keys")).await?;
     enrollment::save_tls(&config.etc_dir, &tls)?;
     place.save(&config.etc_dir)?;
-    // Only now: while the directory is absent, a start requests a new ID instead of resuming an older join.
+    // Create the directory last: while it is absent, a start requests a new ID instead of resuming an older join.
     let dir = config.data_dir.join("db");
     let created = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
     created.with_context(|| format!("create {}", dir.display()))?;
@@ -449,7 +459,8 @@ async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Pat
         match transport.keys(&target).await {
             Ok((keys, current)) => {
                 caravel_store::keys::take_over(dir, &keys, current)?;
-                // Already now, since that server may be removed as soon as this one votes. A failure is retried later.
+                // Fetch the retired keys now, since that server may be removed as soon as this one votes. A failure is
+                // retried later.
                 retired_keys::fetch(transport, &target, dir).await;
                 return Ok(());
             }
@@ -467,7 +478,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_start_is() {
+    fn the_kind_of_start_follows_from_disk_and_enrollment() {
         let place = |founder: bool, admitted: bool| Enrollment {
             cluster: String::new(),
             id: 2,
@@ -479,7 +490,7 @@ mod tests {
         let is = |disk, place, join| decide(disk, place, join).ok();
         assert_eq!(is(Disk::Empty, None, false), Some(Start::Found));
         assert_eq!(is(Disk::Empty, None, true), Some(Start::Ask));
-        // It had its number, and was interrupted before it had a disk.
+        // It had its ID, and was interrupted before it had a store.
         let early = place(false, false);
         assert_eq!(
             is(Disk::Empty, Some(early.clone()), true),
@@ -487,7 +498,7 @@ mod tests {
         );
         // Its data was moved away since.
         assert_eq!(is(Disk::Absent, Some(early), true), Some(Start::Ask));
-        // A disk is never left for another cluster by a flag that stayed in a file.
+        // A leftover `join` setting never makes a server abandon its store.
         let member = place(false, true);
         assert_eq!(
             is(Disk::Begun, Some(member.clone()), true),
@@ -528,7 +539,7 @@ mod tests {
         // It writes nothing before it has met the others.
         assert!(authority::local(&store).unwrap().is_none());
 
-        // What an older cluster left on a machine that begins one is not believed.
+        // A server that creates a cluster ignores the certificate that an older cluster left.
         let tls = credentials(etc.path(), &store, None).await.unwrap();
         assert_ne!(tls.certificate, had.certificate);
 

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// The outcome of a reset.
 #[derive(Debug)]
 pub enum Reset {
-    /// The server was the only member already, so repeating the command is harmless.
+    /// The server was already the only member, so nothing was changed.
     NotNeeded,
     Done {
         kept: BackupHead,

@@ -1,10 +1,14 @@
-//! Replacing the key that everything durable is encrypted with, by all servers together.
+//! Rotates the key with which all servers encrypt their data at rest.
 //!
-//! What is agreed on is a record in the state: the key in use and, during a rotation, the next one, by number and
-//! fingerprint; never a key itself. Whoever leads hands the next key to every member over the peers' port, and only when
-//! all of them hold it on their disks does it become the one in use. Each server then follows by itself: it uses the
-//! key, encrypts again what the old one encrypted, and puts the old one aside. Each step can be repeated; a leader that dies
-//! leaves the rotation to the next one.
+//! A replicated record, [`ClusterKeys`], names the current key and, during a rotation, the next one. It has their IDs
+//! and fingerprints, never the keys. The leader sends the next key to every member over the Raft port, and makes it
+//! current once all have it on disk. Each server then switches to it, re-encrypts its data, and retires the old key.
+//! Every step is idempotent, so a new leader continues the rotation.
+//!
+//! ```text
+//! current 1, next 2    the leader distributes key 2
+//! current 2            each server uses key 2, re-encrypts, and retires key 1
+//! ```
 
 use anyhow::{Context as _, Result};
 use caravel_api::{Encoded, Key, KeyRange, Revision};
@@ -20,18 +24,18 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tonic::Code;
 
-/// No kind lies here, so that no API request ever reads it.
+/// This prefix belongs to no API resource, so no API request can read the record.
 const PREFIX: &str = "/registry/caravel/sealing/";
 const KEY: &str = "/registry/caravel/sealing/keys";
-/// How often it is looked whether there is anything to do.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often a server checks for the next step.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Where it lies: what a restored cluster must not take over.
+/// The record's key range, which a restored cluster must not inherit.
 pub(crate) fn range() -> KeyRange {
     KeyRange::prefix(PREFIX)
 }
 
-/// A key, told apart from others of its number.
+/// Identifies a key. The fingerprint distinguishes keys that got the same ID.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Named {
     pub id: u32,
@@ -56,7 +60,7 @@ pub(crate) enum BeginError {
     Failed(anyhow::Error),
 }
 
-/// What is agreed on as this snapshot has it.
+/// The record in this snapshot, with its revision.
 pub(crate) fn agreed(snapshot: &Snapshot) -> Result<Option<(ClusterKeys, Revision)>> {
     let Some(entry) = snapshot.entry(&Key::from(KEY)) else {
         return Ok(None);
@@ -78,7 +82,7 @@ fn write(agreed: &ClusterKeys, expect: Expect) -> Result<Txn> {
     }))
 }
 
-/// Begins a rotation: makes a key, holds it here, and has the servers agree that it is the next one.
+/// Begins a rotation: generates a key, saves it on this server, and records it as the next one.
 pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
     let failed = |error: anyhow::Error| BeginError::Failed(error);
     let snapshot = store
@@ -119,16 +123,16 @@ pub(crate) async fn begin(store: &Store) -> Result<u32, BeginError> {
     let txn = write(&agreed, expect).map_err(failed)?;
     match store.commit(txn).await {
         Ok(_) => Ok(id),
-        // Its key stays here unused, and is put aside with the one in use.
+        // Another rotation began first. The new key stays here unused, and is retired with the current one.
         Err(CommitError::Conflict(..)) => Err(BeginError::UnderWay(id)),
         Err(error) => Err(failed(error.into())),
     }
 }
 
-/// Makes a key that this server holds, numbered `least` or higher.
+/// Generates and saves a key whose ID is at least `least`.
 async fn new_key(store: &Store, least: u32) -> Result<Named> {
     let store = store.clone();
-    let made = caravel_host::try_spawn_blocking(move || -> Result<Named> {
+    let generated = caravel_host::try_spawn_blocking(move || -> Result<Named> {
         let (id, key) = (store.unused_key()?.max(least), random());
         store.hold_key(id, key)?;
         Ok(Named {
@@ -136,26 +140,26 @@ async fn new_key(store: &Store, least: u32) -> Result<Named> {
             fingerprint: fingerprint(&key),
         })
     });
-    made.await.context("generate a key")?
+    generated.await.context("generate a key")?
 }
 
 /// What a server does next about its keys.
 #[derive(Debug, PartialEq, Eq)]
 enum KeyAction {
     Nothing,
-    /// Seal with this one, which is held.
+    /// Encrypt with this key, which this server has.
     Use(u32),
-    /// Get one from another server.
+    /// Fetch this key from another server.
     Fetch(Named),
-    /// Hand the next key, which is held, to every member.
+    /// Send the next key, which this server has, to every member.
     HandRound(Named),
-    /// The number of the next key is taken by another one here.
+    /// Choose another next key, because this server has a different key with that ID.
     Replace(Named),
-    /// Put one aside.
+    /// Retire this key, which no record needs any more.
     Retire(u32),
 }
 
-/// Whether this server's key of some number matches the cluster's.
+/// Whether this server's key with some ID matches the cluster's.
 #[derive(Debug, PartialEq, Eq)]
 enum LocalKey {
     Same,
@@ -170,7 +174,7 @@ fn decide(
     leads: bool,
 ) -> KeyAction {
     if let Some(agreed) = agreed {
-        // Never back to a lower number: that would be a cluster restored to before this server's key.
+        // Never switch to a lower ID, which a cluster names only if it was restored from before this server's key.
         if agreed.current.id > encryption.key {
             return match mine(&agreed.current) {
                 LocalKey::Same => KeyAction::Use(agreed.current.id),
@@ -193,20 +197,20 @@ fn decide(
     }
 }
 
-/// What became of asking every other member for, or to hold, a key.
+/// The members that failed when a key was fetched from, or sent to, all others.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Round {
-    /// Did not answer.
+    /// The members that did not respond.
     silent: Vec<u64>,
-    /// Said no, and will again.
+    /// The members that refused the key, and would refuse it again.
     refused: Vec<u64>,
 }
 
-/// Follows what is agreed on, for ever.
+/// Takes this server's steps in every rotation. It never returns.
 pub(crate) async fn follow(membership: Membership) {
     let mut waits = Vec::new();
     loop {
-        match turn(&membership).await {
+        match reconcile(&membership).await {
             Ok(round) => {
                 if round.silent != waits && !round.silent.is_empty() {
                     tracing::warn!(servers = ?round.silent, "the new encryption key waits for unreachable servers");
@@ -215,11 +219,11 @@ pub(crate) async fn follow(membership: Membership) {
             }
             Err(error) => tracing::warn!("rotating the encryption key: {}", describe(&error)),
         }
-        tokio::time::sleep(LOOK).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-async fn turn(membership: &Membership) -> Result<Round> {
+async fn reconcile(membership: &Membership) -> Result<Round> {
     let store = membership.store();
     let snapshot = store.snapshot();
     let known = agreed(&snapshot)?;
@@ -246,24 +250,24 @@ async fn turn(membership: &Membership) -> Result<Round> {
             tracing::info!(key = id, "no record needs this key any more: it is retired");
         }
         (KeyAction::Fetch(named), known, epoch) => {
-            let (found, asked) = fetch(membership, &named).await;
+            let (found, responses) = fetch(membership, &named).await;
             if let Some(key) = found {
                 hold(store, named.id, key).await?;
-            } else if asked.silent.is_empty()
+            } else if responses.silent.is_empty()
                 && let (Some((agreed, revision)), Some(epoch)) = (&known, epoch)
                 && agreed.next.as_ref() == Some(&named)
             {
-                // Whoever made it is gone for ever, and with it the key.
+                // No member has the key: the server that generated it has left the cluster.
                 replace(store, agreed, *revision, epoch).await?;
             }
-            round = asked;
+            round = responses;
         }
         (KeyAction::HandRound(next), Some((agreed, revision)), Some(epoch)) => {
             let key = held
                 .get(&next.id)
                 .copied()
                 .context("store the new encryption key")?;
-            round = hand_round(membership, next.id, key).await;
+            round = distribute(membership, next.id, key).await;
             if !round.refused.is_empty() {
                 replace(store, &agreed, revision, epoch).await?;
             } else if round.silent.is_empty() {
@@ -282,7 +286,7 @@ async fn turn(membership: &Membership) -> Result<Round> {
         (KeyAction::Replace(_), Some((agreed, revision)), Some(epoch)) => {
             replace(store, &agreed, revision, epoch).await?;
         }
-        // Deposed in between.
+        // This server is no longer the leader.
         (KeyAction::HandRound(_) | KeyAction::Replace(_), ..) => {}
     }
     Ok(round)
@@ -295,7 +299,7 @@ async fn hold(store: &Store, id: u32, key: [u8; 32]) -> Result<(), KeyError> {
     held.unwrap_or(Err(KeyError::Unknown(id)))
 }
 
-/// Another key takes the place of a next one that cannot be had, or whose number is taken somewhere.
+/// Replaces a next key that no member has, or whose ID some member uses for another key.
 async fn replace(
     store: &Store,
     agreed: &ClusterKeys,
@@ -317,7 +321,7 @@ async fn replace(
     Ok(())
 }
 
-async fn hand_round(membership: &Membership, id: u32, key: [u8; 32]) -> Round {
+async fn distribute(membership: &Membership, id: u32, key: [u8; 32]) -> Round {
     let mut round = Round::default();
     for target in others(membership.store()) {
         match membership.transport().hold_key(&target, id, key).await {
@@ -334,7 +338,7 @@ async fn hand_round(membership: &Membership, id: u32, key: [u8; 32]) -> Round {
     round
 }
 
-/// Looks for a key on every other member.
+/// Requests a key from each other member, until one has it.
 async fn fetch(membership: &Membership, named: &Named) -> (Option<[u8; 32]>, Round) {
     let mut round = Round::default();
     for target in others(membership.store()) {
@@ -482,7 +486,7 @@ mod tests {
         assert_eq!(begin(&store).await.unwrap(), 2);
         assert!(matches!(begin(&store).await, Err(BeginError::UnderWay(2))));
         for _ in 0..4 {
-            turn(&membership).await.unwrap();
+            reconcile(&membership).await.unwrap();
         }
         assert_eq!(store.encryption_status().key, 2);
         let (agreed, _) = agreed(&store.snapshot()).unwrap().unwrap();
@@ -490,7 +494,8 @@ mod tests {
         assert_eq!(begin(&store).await.unwrap(), 3);
     }
 
-    /// A backup of in between: the restored cluster uses what its server used, and rotates anew under a number of its own.
+    /// After restoring a backup from the middle of a rotation, the cluster uses its server's key, and rotates with a
+    /// new ID.
     #[tokio::test]
     async fn a_restore_forgets_a_rotation_and_keeps_the_keys() {
         let dir = tempfile::tempdir().unwrap();
@@ -511,7 +516,7 @@ mod tests {
                     "{:?}",
                     store.encryption_status()
                 );
-                turn(&alone(store)).await.unwrap();
+                reconcile(&alone(store)).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -526,15 +531,15 @@ mod tests {
         let (_, pieces) = store.backup(7, None).await.unwrap();
         let file = dir.path().join("one.snapshot");
         std::fs::write(&file, pieces.flatten().collect::<Vec<u8>>()).unwrap();
-        // It goes on, and the key that encrypted the backup is put aside.
+        // The rotation completes, and the key that encrypted the backup is retired.
         settled(&store, 2).await;
         store.shutdown().await;
-        let asked = crate::backups::Restore {
+        let options = crate::backups::Restore {
             file: &file,
             keys: None,
             replace: true,
         };
-        crate::backups::restore(&config, asked, &mut |_, _| ()).unwrap();
+        crate::backups::restore(&config, options, &mut |_, _| ()).unwrap();
         let store = open().await.unwrap();
         assert!(store.snapshot().entry(&at).is_some());
         assert!(agreed(&store.snapshot()).unwrap().is_none());

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// The outcome of a salvage.
 #[derive(Debug)]
 pub struct Salvaged {
-    /// The reason for which the server refused the old datastore.
+    /// Why the server refused to open the old datastore.
     pub damage: String,
     /// The number of objects that were kept.
     pub objects: u64,

@@ -44,7 +44,8 @@ pub(crate) enum SettingsError {
     Config(#[from] ServerConfigError),
 }
 
-/// Ends a first start with `--join`. The caller starts the process again, since the inherited settings decide its privileges.
+/// The error with which a first start with `--join` stops. The caller restarts the process, since the inherited
+/// settings decide its privileges.
 #[derive(Debug, thiserror::Error)]
 #[error("the server must restart with the cluster's settings")]
 pub struct RestartNeeded;
@@ -131,7 +132,8 @@ impl ServerConfig {
         Ok(config)
     }
 
-    /// A server that cannot hold an inherited API address, as with `bind-address`, runs without it.
+    /// The configuration with `values` applied. A server that cannot hold an inherited API address, as with
+    /// `bind-address`, runs without it.
     fn runnable(&self, values: &Values) -> Result<Self, SettingsError> {
         match self.with_values(values) {
             Err(SettingsError::Config(ServerConfigError::ApiAddress(..)))
@@ -186,7 +188,8 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
     }
     if merged.record != before {
         let mut txn = merged.record.replacing(&snapshot)?;
-        // In one transaction with the report, because the next start no longer sees an edit.
+        // This shares the report's transaction, because once the report is stored, the next start no longer sees an
+        // edit.
         if config.settings.given.contains_key(POD_ENCRYPTION)
             && let Some(value) = merged.running.get(POD_ENCRYPTION)
             && let Some(switch) = network::switch_encryption(&snapshot, value)?

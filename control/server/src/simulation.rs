@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 pub use caravel_tunnel::fake::Nodes;
 
 const RETRY: Duration = Duration::from_millis(500);
-/// The default depends on the machine's memory.
+/// A fixed quota, because the default depends on the machine's memory.
 const DATASTORE_QUOTA: u64 = 1 << 30;
 
 pub struct Server(Box<Assembly>);
@@ -51,7 +51,7 @@ impl Server {
         self.0.api.clone()
     }
 
-    /// It lists the components while [`Self::run`] runs.
+    /// The statuses of the components, which are listed while [`Self::run`] runs.
     pub fn statuses(&self) -> Statuses {
         self.0.config.components.clone()
     }

@@ -1,6 +1,6 @@
-//! The start of a server, step by step, and its end.
+//! Starts a server step by step, and shuts it down.
 //!
-//! Each step is one line below. Nothing is served before everything that every cluster has is there.
+//! The API is served only after the built-in objects exist.
 
 use crate::assembly::{Assembly, retry_temporary};
 use crate::cluster::ClusterService;
@@ -19,22 +19,22 @@ use std::time::Instant;
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_util::sync::CancellationToken;
 
-/// Connections that wait to be accepted.
+/// The listen backlog.
 const BACKLOG: u32 = 1024;
 
 /// Runs a server until `shutdown`.
 ///
 /// # Errors
-/// When a step of the start fails, each with what it tried; or when an essential component ends.
+/// A step of the start failed, or an essential component stopped.
 pub async fn run(config: ServerConfig, shutdown: CancellationToken) -> Result<()> {
-    // Of a type that forgets what is inside: the compiler gives up on futures nested this deep.
+    // Boxing erases the future's type, which is nested too deeply for the compiler.
     steps(config, shutdown).boxed_local().await
 }
 
 async fn steps(config: ServerConfig, shutdown: CancellationToken) -> Result<()> {
     let started = Instant::now();
     config.check()?;
-    // Rules that cannot be followed are told before anything is begun.
+    // Report invalid metrics rules before anything is started.
     gathering::adapter(&config.metrics, Arc::default())?;
     directories(&config)?;
     authority::renewal::recall_time(&config.etc_dir);
@@ -100,7 +100,7 @@ async fn serve(
     components::run(list, &config.components, stop).await
 }
 
-/// A step that writes would wait for ever on a server that was removed meanwhile.
+/// Runs `step`, but fails if this server is removed from the cluster meanwhile: its writes would then wait forever.
 async fn unless_removed<T, E: Into<anyhow::Error>>(
     quorum: &Quorum,
     step: impl Future<Output = Result<T, E>>,
@@ -117,12 +117,13 @@ fn directories(config: &ServerConfig) -> Result<()> {
         (config.etc_dir.clone(), 0o755),
         (config.etc_dir.join("keys"), 0o700),
     ] {
-        make(&dir, mode).with_context(|| format!("create the directory {}", dir.display()))?;
+        create_with_mode(&dir, mode)
+            .with_context(|| format!("create the directory {}", dir.display()))?;
     }
     Ok(())
 }
 
-fn make(dir: &Path, mode: u32) -> std::io::Result<()> {
+fn create_with_mode(dir: &Path, mode: u32) -> std::io::Result<()> {
     if dir.is_dir() {
         return Ok(());
     }
@@ -130,15 +131,15 @@ fn make(dir: &Path, mode: u32) -> std::io::Result<()> {
     std::fs::set_permissions(dir, std::fs::Permissions::from_mode(mode))
 }
 
-/// Takes a port early: a program that listens on it already is told of before anything else is done. Until [`listen`] it
-/// refuses connections: a client goes to another server instead of waiting for this one, which may itself wait for a majority.
+/// Binds a port without listening, so that a port conflict is reported early. Until [`listen`], connections are
+/// refused, so clients try another server instead of waiting for this one, which may itself be waiting for a majority.
 fn bind(address: SocketAddr) -> Result<TcpSocket> {
     let socket = match address {
         SocketAddr::V4(_) => TcpSocket::new_v4(),
         SocketAddr::V6(_) => TcpSocket::new_v6(),
     };
     let bound = socket.and_then(|socket| {
-        // Connections of a server that ended a moment ago do not keep the port.
+        // Lingering connections of a server that just exited must not block the port.
         socket.set_reuseaddr(true)?;
         if address.is_ipv6() {
             nix::sys::socket::setsockopt(&socket, nix::sys::socket::sockopt::Ipv6V6Only, &false)?;

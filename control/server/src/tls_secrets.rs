@@ -1,4 +1,4 @@
-//! When the certificates of TLS Secrets expire. The report has names and times, and nothing else of a Secret.
+//! Reports when the certificates of TLS Secrets expire. The report has only names and times, and no Secret's data.
 
 use caravel_api::ObjectName;
 use caravel_store::{Entry, Snapshot, View};
@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 const MAX_REPORTED: usize = 500;
-/// In a report on all namespaces, so that one tenant's expired certificates do not hide the others'.
+/// The most certificates of one namespace in a cluster-wide report, so that one tenant's do not hide the others'.
 const MAX_OF_A_NAMESPACE: usize = 50;
-/// The leaf certificate comes first, and has a few KiB.
+/// How much of `tls.crt` is parsed. The leaf certificate comes first, and has a few KiB.
 const MAX_PEM_BYTES: usize = 32 << 10;
 
 /// Times are seconds since 1970.
@@ -21,7 +21,7 @@ pub(crate) struct Certificate {
     pub name: String,
     pub not_before: i64,
     pub not_after: i64,
-    /// The proxies also serve Secrets of other types.
+    /// Whether the type is `kubernetes.io/tls`. The proxies also serve Secrets of other types.
     #[serde(skip)]
     has_tls_type: bool,
 }
@@ -72,12 +72,12 @@ impl Certificates {
     }
 }
 
-/// Those that expire first, of one namespace or all.
+/// The certificates that expire first, of one namespace or all.
 pub(crate) fn report(snapshot: &Snapshot, namespace: Option<&str>) -> Vec<Certificate> {
     snapshot.view::<Certificates>().first_to_expire(namespace)
 }
 
-/// Those of these Secrets, whatever their type.
+/// The certificates of the given Secrets, whatever their type.
 pub(crate) fn named<'a>(
     snapshot: &Snapshot,
     secrets: impl Iterator<Item = &'a ObjectName>,

@@ -1,4 +1,8 @@
-//! Makes a server on trial the leader, so that its controllers and scheduler have run before the old program is replaced (ADR 76).
+//! Makes a server on trial the leader, so that its controllers and scheduler have run before the old program is
+//! replaced (ADR 76).
+//!
+//! During an upgrade, a server is *on trial* while it runs the new binary and can still go back to the old one. It
+//! passes once it has led for a few seconds, and both its controllers and its scheduler have run without a failure.
 
 use caravel_controllers::engine::progress::Progress;
 use caravel_peers::membership::Membership;
@@ -7,13 +11,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Without an interruption.
+/// How long the server must be the leader without an interruption.
 const MIN_LEADERSHIP: Duration = Duration::from_secs(5);
-/// Between requests for the leadership, since each may pause the cluster's writes.
+/// The interval between requests for the leadership, since each may pause the cluster's writes.
 const RETRY: Duration = Duration::from_secs(5);
 const POLL: Duration = Duration::from_millis(100);
 
-/// What only the leader runs, by name.
+/// The name and progress of the components that only the leader runs: the controllers and the scheduler.
 pub(crate) type Components = [(&'static str, Arc<Progress>); 2];
 
 const REMEDY: &str = "see the server's log. If the old binary has the same fault, upgrade by hand";

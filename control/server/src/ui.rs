@@ -1,4 +1,4 @@
-//! Connects the web UI's reports to the parts that know them: the store, the scheduler, metrics and the program's `doctor`.
+//! Serves the web UI's reports from their sources: the store, the scheduler, metrics and the program's `doctor`.
 
 mod failure;
 mod problems;
@@ -37,7 +37,7 @@ struct Reports {
     adapter: Arc<Adapter>,
     servers: Cached,
     doctor: Cached,
-    /// An explanation reads all pods and nodes: one at a time.
+    /// Allows one scheduling explanation at a time, since each reads all pods and nodes.
     explaining: Arc<Mutex<()>>,
     /// Queries of rates delay those of the autoscalers, so only two run at a time. Namespaces take turns.
     querying: FairSemaphore<String>,

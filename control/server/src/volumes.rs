@@ -1,7 +1,12 @@
 //! Drives the backups, verifications, restores and moves of local volumes, on the leader (ADR 92).
 //!
-//! All state is in the PersistentVolumes' annotations. Each active operation has one task, which is aborted when its record is cancelled
-//! or replaced, and a new leader continues from the recorded phase.
+//! An *operation* is one such request. Its *record* is an annotation on the PersistentVolume, and there is no other
+//! state. Each active operation has one task, which runs *jobs* on nodes and is aborted when the record is cancelled or
+//! replaced. A new leader continues from the recorded phase. A move, for example, passes through these:
+//!
+//! ```text
+//! Running -> Stopping -> Copying -> Switching -> Cleaning -> Succeeded
+//! ```
 
 mod backups;
 mod disruption;
@@ -37,7 +42,7 @@ pub use repository::claim_repository;
 use turns::Turns;
 
 const SCHEDULE_INTERVAL: Duration = Duration::from_secs(5);
-/// Changes of the store are gathered for this long.
+/// Changes of the store are batched for this long.
 const DEBOUNCE: Duration = Duration::from_millis(200);
 
 pub(crate) async fn run(api: Arc<ApiServer>, epoch: Epoch) {

@@ -1,4 +1,4 @@
-//! Compares this server's clock with the other servers', and overrules it while it is wrong (docs/adr/058).
+//! Compares this server's clock with the other servers', and uses their time while it is wrong (docs/adr/058).
 
 mod median;
 
@@ -17,9 +17,10 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::time::{sleep, timeout};
 
 const TICK: Duration = Duration::from_secs(1);
-/// Between comparisons, while the own clock is right.
+/// The interval between comparisons while this server's clock is right.
 const PERIOD: Duration = Duration::from_secs(10);
-/// A server that reaches no other for this long believes its own clock: they may refuse it because they have moved on.
+/// A server that reaches no other for this long trusts its own clock again. The others may be rejecting it because the
+/// time that it took from them is outdated.
 const ALONE: Duration = Duration::from_secs(15);
 const SET_CLOCK: &str = "synchronize the clocks with NTP (systemd-timesyncd or chrony)";
 
@@ -35,7 +36,8 @@ pub(crate) struct Clocks {
     store: Store,
     transport: Arc<GrpcTransport>,
     last_response: Instant,
-    /// Servers whose port is open but whose last call failed, and the cause if it was a date. TLS tells that only at times.
+    /// The servers whose port is open but whose last call failed, each with a message if an expired certificate was the
+    /// cause. The TLS error does not always reveal that.
     failing: BTreeMap<u64, Option<String>>,
     warnings: BTreeMap<String, Warning>,
 }
@@ -58,7 +60,8 @@ impl Clocks {
             drop(round);
             let compared = Instant::now();
             sleep(TICK).await;
-            while compared.elapsed() < PERIOD && !is_overruled() && !self.seeks_cause() {
+            while compared.elapsed() < PERIOD && !is_overruled() && !self.has_unexplained_failure()
+            {
                 sleep(TICK).await;
             }
         }
@@ -103,7 +106,7 @@ impl Clocks {
         self.report(problems);
     }
 
-    fn seeks_cause(&self) -> bool {
+    fn has_unexplained_failure(&self) -> bool {
         self.failing.values().any(Option::is_none)
     }
 
@@ -169,7 +172,7 @@ fn own_problem(has_peers: bool) -> Option<&'static str> {
     }
 }
 
-/// The cause, if a date made the TLS handshake with a server fail.
+/// The warning's text, if the TLS handshake with a server failed because of an expired certificate.
 fn refusal(name: &str, failure: CallFailure) -> Option<String> {
     let (what, theirs, ours) = match failure {
         CallFailure::OwnCertificateExpired => {

@@ -1,4 +1,5 @@
-//! Certificates and trust that are renewed, and follow a CA rotation, inside one rustls configuration, so that its holders need no update.
+//! Certificates and trust roots that update themselves inside a rustls configuration, on renewal and on CA rotation.
+//! The users of the configuration never have to replace it.
 
 use anyhow::Result;
 use caravel_auth::authority::Cas;
@@ -16,52 +17,52 @@ use rustls::{RootCertStore, SignatureScheme};
 use std::sync::Arc;
 use std::time::SystemTime;
 
-type Make<T> = Box<dyn Fn(&Authority) -> Result<Arc<T>> + Send + Sync>;
+type Derive<T> = Box<dyn Fn(&Authority) -> Result<Arc<T>> + Send + Sync>;
 
 /// A value derived from the CAs, and derived again at its first use after they change or renewal is due.
 pub(super) struct Live<T> {
     authority: Arc<Authority>,
-    make: Make<T>,
-    made: Mutex<Made<T>>,
+    derive: Derive<T>,
+    derived: Mutex<Derived<T>>,
 }
 
-struct Made<T> {
+struct Derived<T> {
     cas: Arc<Cas>,
     at: SystemTime,
     value: Arc<T>,
 }
 
-impl<T> Made<T> {
-    fn new(authority: &Authority, make: &Make<T>) -> Result<Self> {
+impl<T> Derived<T> {
+    fn new(authority: &Authority, derive: &Derive<T>) -> Result<Self> {
         Ok(Self {
             cas: authority.cas(),
             at: signing_time::now(),
-            value: make(authority)?,
+            value: derive(authority)?,
         })
     }
 }
 
 impl<T> Live<T> {
-    fn new(authority: &Arc<Authority>, make: Make<T>) -> Result<Arc<Self>> {
+    fn new(authority: &Arc<Authority>, derive: Derive<T>) -> Result<Arc<Self>> {
         Ok(Arc::new(Self {
-            made: Mutex::new(Made::new(authority, &make)?),
+            derived: Mutex::new(Derived::new(authority, &derive)?),
             authority: authority.clone(),
-            make,
+            derive,
         }))
     }
 
     fn get(&self) -> Arc<T> {
-        let mut made = self.made.lock();
+        let mut derived = self.derived.lock();
         let cas = self.authority.cas();
-        if !Arc::ptr_eq(&made.cas, &cas) || signing_time::is_due(made.at) {
-            match Made::new(&self.authority, &self.make) {
-                Ok(new) => *made = new,
+        if !Arc::ptr_eq(&derived.cas, &cas) || signing_time::is_due(derived.at) {
+            match Derived::new(&self.authority, &self.derive) {
+                Ok(new) => *derived = new,
                 Err(error) => {
                     tracing::error!("renew a certificate of this server: {}", describe(&error))
                 }
             }
         }
-        made.value.clone()
+        derived.value.clone()
     }
 }
 
@@ -75,26 +76,26 @@ pub(super) fn certificate(
     authority: &Arc<Authority>,
     issue: impl Fn(&Authority) -> Result<Issued, CertificateError> + Send + Sync + 'static,
 ) -> Result<Arc<Live<CertifiedKey>>> {
-    let make = move |authority: &Authority| {
+    let derive = move |authority: &Authority| {
         let issued = issue(authority)?;
         let key = PrivateKeyDer::from_pem_slice(issued.key_pem.as_bytes())
             .map_err(|error| anyhow::anyhow!("read the key of a new certificate: {error}"))?;
         let key = CertifiedKey::from_der(parse_pem(&issued.cert_pem), key, &tls::provider())?;
         Ok(Arc::new(key))
     };
-    Live::new(authority, Box::new(make))
+    Live::new(authority, Box::new(derive))
 }
 
 /// Accepts the servers that have a certificate of the cluster's CA.
 pub(super) fn verifier(authority: &Arc<Authority>) -> Result<Arc<dyn ServerCertVerifier>> {
-    let make = |authority: &Authority| {
+    let derive = |authority: &Authority| {
         let mut roots = RootCertStore::empty();
         for ca in parse_pem(&authority.ca_pem()) {
             roots.add(ca)?;
         }
         Ok(WebPkiServerVerifier::builder_with_provider(roots.into(), tls::provider()).build()?)
     };
-    let trusted = Live::new(authority, Box::new(make))?;
+    let trusted = Live::new(authority, Box::new(derive))?;
     Ok(caravel_tls::verifier(&tls::provider(), move |presented| {
         presented.at(tls::now()).verify(&*trusted.get())
     }))

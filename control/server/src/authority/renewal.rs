@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// Nothing is dated before the peer certificate of the previous run.
+/// Restores the signing time from the saved peer certificate, so that no new certificate is dated before it.
 pub(crate) fn recall_time(etc: &Path) {
     if let Ok(Some(tls)) = enrollment::load_tls(etc)
         && let Some(validity) = Validity::of_pem(&tls.certificate)
@@ -43,7 +43,7 @@ pub(crate) fn check_clock(warning: &mut Option<Warning>) {
     }
 }
 
-/// This server's certificate for the other servers, and where it is used.
+/// The peer certificate, with the Raft client, the listener and the directory that each hold a copy of it.
 #[derive(Clone)]
 pub(crate) struct PeerCertificate {
     pub store: Store,
@@ -53,20 +53,22 @@ pub(crate) struct PeerCertificate {
 }
 
 impl PeerCertificate {
-    /// Needs no quorum: without a valid certificate there may be none.
+    /// Renews the certificate from the local replica's CA, because there may be no quorum without a valid certificate.
     pub async fn renew_if_due(&self) -> Result<()> {
         let old = self.transport.tls().context("no peer certificate")?;
-        if Validity::of_pem(&old.certificate).is_some_and(|it| !signing_time::is_due(it.issued())) {
+        if Validity::of_pem(&old.certificate)
+            .is_some_and(|validity| !signing_time::is_due(validity.issued()))
+        {
             return Ok(());
         }
-        // A replica that is behind its certificate has no CA yet, or an earlier one.
-        let Some(authority) =
-            local(&self.store)?.filter(|it| old.ca.contains(it.cluster_ca().cert_pem()))
+        // A replica that is older than this certificate has no CA yet, or an earlier one.
+        let Some(authority) = local(&self.store)?
+            .filter(|authority| old.ca.contains(authority.cluster_ca().cert_pem()))
         else {
             return Ok(());
         };
         let tls = peer(&authority, self.store.identity().node)?;
-        // Before it is saved: a full disk must not let it expire.
+        // Use the certificate before saving it, so that a full disk cannot make the old one expire in use.
         self.port.replace(&tls)?;
         self.transport.speak_as(self.store.identity(), tls.clone());
         tracing::info!("renewed the peer certificate");
@@ -78,7 +80,8 @@ impl PeerCertificate {
         Clocks::new(self.store.clone(), self.transport.clone())
     }
 
-    /// Keeps it valid while a starting server waits for the others. The clock may be set meanwhile.
+    /// Awaits `waiting`, and keeps the certificate valid meanwhile. A starting server may wait long for the others, and
+    /// its clock may be set during that time.
     pub async fn during<T>(&self, waiting: impl Future<Output = T>) -> T {
         let mut waiting = Box::pin(waiting);
         let mut clocks = Box::pin(self.clocks().follow());
@@ -115,7 +118,7 @@ pub(crate) async fn renew_ca_if_due(store: &Store) -> Result<()> {
     Ok(())
 }
 
-/// Three years early, for the clients that read the CA only when they start.
+/// The CA is renewed three years before it expires, for clients that read it only when they start.
 fn is_ca_due(not_after: SystemTime, now: SystemTime) -> bool {
     now + CA_VALIDITY / 10 * 3 >= not_after
 }

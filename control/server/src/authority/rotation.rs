@@ -15,10 +15,10 @@ use k8s_openapi::api::core::v1::Node;
 use rustls::pki_types::CertificateDer;
 use tonic::Status;
 
-/// Names in one message.
+/// The most names that one message lists.
 const NAMED: usize = 10;
 
-/// The record and its revision, with the progress of everybody towards it.
+/// The authority's record and its revision, with each server's and node's progress in the rotation.
 struct Observed {
     pem: AuthorityPem,
     revision: Revision,
@@ -39,7 +39,7 @@ pub(crate) async fn start(membership: &Membership) -> Result<(), Status> {
     Ok(())
 }
 
-/// `caller` is the client's certificate chain.
+/// Finishes the rotation. `caller` is the client's certificate chain, which must stay valid unless `force` is set.
 pub(crate) async fn finish(
     membership: &Membership,
     caller: &[CertificateDer<'_>],
@@ -47,7 +47,8 @@ pub(crate) async fn finish(
 ) -> Result<(), Status> {
     let observed = observe(membership).await?;
     let accepts = |pem: &AuthorityPem| {
-        Authority::load(pem, DEFAULT_ISSUER).is_ok_and(|it| it.cas().cluster.accepts(caller))
+        Authority::load(pem, DEFAULT_ISSUER)
+            .is_ok_and(|authority| authority.cas().cluster.accepts(caller))
     };
     let next = observed.pem.clone().finished();
     let locks_out_caller = accepts(&observed.pem) && !accepts(&next);
@@ -121,7 +122,7 @@ fn named(holders: &[CaHolder], pick: impl Fn(State) -> bool) -> Option<String> {
     }
 }
 
-/// Both lists are hashes of CAs, the signing one first.
+/// A server's or node's progress, given the CAs that it trusts. Both lists are hashes of CAs, the signing one first.
 fn state(trusted: &[String], wanted: &[String]) -> State {
     if trusted.first() != wanted.first() {
         State::OldCertificates
@@ -141,11 +142,15 @@ async fn observe(membership: &Membership) -> Result<Observed, Status> {
     let previous = pem.cluster_predecessors.trusted.as_deref();
     let wanted = [hashes(&pem.cluster_cert), hashes(previous.unwrap_or(""))].concat();
     let servers = store.members().list().into_iter();
-    let servers = join_all(servers.map(|it| server(membership, &snapshot, it, &wanted))).await;
+    let servers =
+        join_all(servers.map(|replica| server(membership, &snapshot, replica, &wanted))).await;
     let was_rotated = !pem.cluster_predecessors.cross_certificates.is_empty();
     let nodes = snapshot.all::<Node>(None).map(|node| {
         let meta = &node.map_err(internal)?.metadata;
-        let trusted = meta.annotations.as_ref().and_then(|it| it.get(TRUSTED_CAS));
+        let trusted = meta
+            .annotations
+            .as_ref()
+            .and_then(|annotations| annotations.get(TRUSTED_CAS));
         let state = match trusted {
             _ if !was_rotated => State::Current,
             Some(list) => state(&Vec::from_iter(list.split(',').map(str::to_owned)), &wanted),

@@ -10,7 +10,8 @@ use caravel_rpc::cluster::v1::RotateTokenKeyRequest;
 use caravel_store::{Replica, Target};
 use tonic::Status;
 
-/// Seconds in which any node renews a token of the default lifetime, and its pod reads it.
+/// The seconds for which the old key stays valid, so that nodes renew tokens of the default lifetime and pods reload
+/// them.
 const OVERLAP: i64 = 3600;
 
 pub(crate) async fn rotate(
@@ -46,7 +47,10 @@ fn check_step(
     request: RotateTokenKeyRequest,
     now: i64,
 ) -> Result<(), &'static str> {
-    match (last.filter(|it| it.previous.is_some()), request.finish) {
+    match (
+        last.filter(|rotation| rotation.previous.is_some()),
+        request.finish,
+    ) {
         (Some(_), false) => Err(
             "a rotation of the token key is in progress: `caravel certificate rotate-token-key --finish` completes it",
         ),

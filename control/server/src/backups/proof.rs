@@ -64,10 +64,10 @@ pub(super) fn remove_orphans(dir: &Path) {
         let name = entry.file_name().to_string_lossy().into_owned();
         let snapshot = name
             .strip_prefix('.')
-            .and_then(|it| it.strip_suffix(SUFFIX));
+            .and_then(|rest| rest.strip_suffix(SUFFIX));
         let snapshot = snapshot.filter(|name| name.ends_with(super::SUFFIX));
         if snapshot.is_some_and(|name| matches!(dir.join(name).try_exists(), Ok(false))) {
-            // One that stays only takes space.
+            // A record that cannot be deleted only wastes space.
             _ = fs::remove_file(entry.path());
         }
     }

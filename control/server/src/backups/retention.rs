@@ -1,6 +1,7 @@
 //! Decides which of a server's local snapshots are deleted, and deletes them.
 //!
-//! Only a proven snapshot displaces others, and it always stays. One whose proof failed displaces only those that failed before it.
+//! Only a proven snapshot causes good ones to be deleted, so the newest proven one always stays. A snapshot whose trial
+//! restore failed replaces only earlier failed ones.
 
 use super::{BackupFile, Proof, file_name, list, proof};
 use anyhow::{Context as _, Result};
@@ -20,7 +21,8 @@ pub(super) fn apply(dir: &Path, newest: &BackupHead, is_proven: bool, keep: usiz
     Ok(())
 }
 
-/// The files to delete so that `keep` of `newest`'s schedule remain, always including `newest`. A renamed file is not the schedule's.
+/// The files to delete so that `keep` snapshots of `newest`'s schedule remain, always including `newest`. Renamed files
+/// are never deleted.
 ///
 /// They are ordered by revision, since the clock may have been wrong.
 fn surplus<'a>(
@@ -84,7 +86,7 @@ pub(super) fn remove_partial(dir: &Path) {
     // Earlier releases named them differently.
     for file in fs::read_dir(dir).into_iter().flatten().flatten() {
         let name = file.file_name().to_string_lossy().into_owned();
-        let modified = file.metadata().and_then(|it| it.modified());
+        let modified = file.metadata().and_then(|metadata| metadata.modified());
         let age = modified
             .ok()
             .and_then(|at| caravel_host::clock::kernel().duration_since(at).ok());

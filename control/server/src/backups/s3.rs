@@ -47,7 +47,7 @@ impl Remote {
     pub async fn list(&self) -> Result<Vec<Stored>> {
         let prefix = self.config.key("");
         let objects = self.client.list(&prefix).await;
-        let objects = objects.with_context(|| self.doing("list", ""))?;
+        let objects = objects.with_context(|| self.error_context("list", ""))?;
         let stored = objects.into_iter().filter_map(|(key, bytes)| {
             let name = Name::parse(key.strip_prefix(&prefix)?)?;
             Some(Stored { name, bytes })
@@ -64,7 +64,7 @@ impl Remote {
     pub async fn folders(&self, path: &str) -> Result<Vec<String>> {
         let prefix = self.config.key(path);
         let entries = self.client.list(&prefix).await;
-        let entries = entries.with_context(|| self.doing("list", path))?;
+        let entries = entries.with_context(|| self.error_context("list", path))?;
         let names = entries
             .iter()
             .filter_map(|(key, _)| key.strip_prefix(&prefix)?.strip_suffix('/'));
@@ -82,13 +82,15 @@ impl Remote {
             let sent = self.client.put(&key, file).await?;
             let stored = self.client.size(&key).await?;
             if stored != sent {
-                // It must not pass for a backup.
+                // Delete the truncated object, so that nobody takes it for a backup.
                 let _ = self.client.delete(&key).await;
             }
             ensure!(stored == sent, "the store kept {stored} of {sent} bytes");
             Ok(())
         };
-        upload.await.with_context(|| self.doing("upload", &name))
+        upload
+            .await
+            .with_context(|| self.error_context("upload", &name))
     }
 
     /// Downloads an object, given by its name or its `s3://` URL, to a temporary file.
@@ -104,7 +106,7 @@ impl Remote {
         );
         let file = temporary_file(name)?;
         let done = self.client.get(&self.config.key(name), file.path()).await;
-        done.with_context(|| self.doing("download", name))?;
+        done.with_context(|| self.error_context("download", name))?;
         Ok(file)
     }
 
@@ -114,18 +116,19 @@ impl Remote {
         for name in name::expired(names.collect(), newest, self.config.retention) {
             let name = name.to_string();
             let deleted = self.client.delete(&self.config.key(&name)).await;
-            deleted.with_context(|| self.doing("delete", &name))?;
+            deleted.with_context(|| self.error_context("delete", &name))?;
         }
         Ok(())
     }
 
-    fn doing(&self, verb: &str, name: &str) -> String {
+    fn error_context(&self, verb: &str, name: &str) -> String {
         let endpoint = self.config.endpoint.origin().ascii_serialization();
         format!("cannot {verb} {} at {endpoint}", self.config.url(name))
     }
 }
 
-/// Messages show the file's name, so it ends as `name` does, which is ASCII. A server's name can make that too long for a file.
+/// A temporary file whose name ends like `name`, because messages show it. `name` is ASCII, and is shortened, since a
+/// long server name can exceed the limit of a file name.
 fn temporary_file(name: &str) -> Result<NamedTempFile> {
     let end = &name[name.len().saturating_sub(200)..];
     let file = NamedTempFile::with_suffix(format!("-{}", end.replace('/', "-")));

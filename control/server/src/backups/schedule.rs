@@ -157,7 +157,8 @@ impl Schedule {
                 out.commit()
             };
             write().with_context(|| format!("write {}", file.display()))?;
-            // Already now, so that failed snapshots do not accumulate even if no trial ever returns.
+            // Apply the retention before the trial too, so that failed snapshots do not accumulate if no trial ever
+            // returns.
             retain_unproven(false)
         })
         .await?;

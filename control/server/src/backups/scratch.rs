@@ -10,7 +10,7 @@ use tempfile::TempDir;
 
 const PREFIX: &str = ".caravel-verify-";
 const SUFFIX: &str = ".part";
-/// A trial stops when less is free. It then allocates up to half of this when it closes its datastore.
+/// A trial stops when fewer bytes than this are free. Closing its datastore then allocates up to half of them.
 const RESERVE: u64 = 128 << 20;
 /// A datastore that was just restored takes about this many times the size of its snapshot.
 const GROWTH: u64 = 3;
@@ -67,7 +67,7 @@ pub(super) fn remove_abandoned(parent: &Path) {
         let name = entry.file_name().to_string_lossy().into_owned();
         if name.starts_with(PREFIX)
             && name.ends_with(SUFFIX)
-            && entry.metadata().is_ok_and(|it| it.is_dir() && it.uid() == user)
+            && entry.metadata().is_ok_and(|metadata| metadata.is_dir() && metadata.uid() == user)
             && let Ok(lock) = File::open(entry.path())
             && lock.try_lock().is_ok()
             // An empty one may be about to be locked.

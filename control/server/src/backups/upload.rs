@@ -40,7 +40,7 @@ pub(super) fn newest(dir: &Path, cluster: u128) -> Option<Saved> {
     own.max_by_key(|saved| (saved.head.revision, saved.head.created))
 }
 
-/// Returns when `saved` is closed.
+/// Uploads each snapshot that appears in `saved`, and returns when that channel is closed.
 pub(super) async fn follow(
     config: &S3Config,
     events: &Recorder,
@@ -85,10 +85,13 @@ async fn sync(config: &S3Config, events: &Recorder, newest: Option<Saved>) -> Re
         is_unproven: proof != Proof::Proven,
         ..Name::new(&head, Some(&events.server))
     };
-    let bytes = tokio::fs::metadata(&path).await.ok().map(|it| it.len());
+    let bytes = tokio::fs::metadata(&path)
+        .await
+        .ok()
+        .map(|metadata| metadata.len());
     if !stored
         .iter()
-        .any(|it| it.name == name && Some(it.bytes) == bytes)
+        .any(|object| object.name == name && Some(object.bytes) == bytes)
     {
         let checked = path.clone();
         let checked = caravel_host::try_spawn_blocking(move || check(&checked)).await?;

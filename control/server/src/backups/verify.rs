@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 #[derive(Debug)]
 pub struct Verified {
     pub head: BackupHead,
-    /// The reason for which it could only be read, and not restored.
+    /// Why no trial restore was possible, if the snapshot could only be read.
     pub unproven: Option<String>,
 }
 
@@ -29,14 +29,14 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     let chosen = std::env::var_os("TMPDIR").filter(|dir| !dir.is_empty());
     let usual = ["/var/tmp".into(), file.with_file_name("."), "/tmp".into()];
     let parents = Vec::from_iter(chosen.map(PathBuf::from).into_iter().chain(usual));
-    let of = backup.head.objects;
+    let total = backup.head.objects;
     let verified = rehearse(file, backup, &parents, &mut |objects| {
-        progress(objects, of);
+        progress(objects, total);
         Ok(())
     });
     let proof = match &verified {
         Ok(verified) => verified.unproven.is_none().then_some(Proof::Proven),
-        // Retention would delete it as failed, although the fault may be this machine's.
+        // Do not record a failure: retention would delete the snapshot, although the fault may be this machine's.
         Err(_) => (Proof::load(file) == Proof::Proven).then_some(Proof::Unchecked),
     };
     if is_scheduled && let Some(proof) = proof {
@@ -46,7 +46,8 @@ pub fn verify(file: &Path, keys: &Path, progress: Progress<'_>) -> Result<Verifi
     verified
 }
 
-/// Restores `backup` below the first of `parents` that has space. If none has, it is only read. An error of `progress` stops it.
+/// Runs a trial restore below the first of `parents` that has space. If none has, `backup` is only read. An error from
+/// `progress` stops the trial.
 pub(super) fn rehearse(
     file: &Path,
     mut backup: Backup<'_>,

@@ -1,11 +1,11 @@
-//! What happened to the cluster between two looks at it. Pure; whoever watches keeps looking.
+//! Derives cluster events from the difference between two [`View`]s. Pure: the watcher polls for the views.
 
 use super::view::View;
 use caravel_rpc::cluster::v1::member::Role;
 use caravel_rpc::cluster::v1::watch_events_response::Event;
 use caravel_rpc::cluster::v1::{Alarm, Began, KeyChanged, LeaderChanged, MemberChanged};
 
-/// How things are as a watch begins.
+/// The first event of a watch, with the current state.
 pub(crate) fn began(view: &View) -> Event {
     Event::Began(Began {
         leader: view.leader,
@@ -15,7 +15,7 @@ pub(crate) fn began(view: &View) -> Event {
     })
 }
 
-/// In the order in which they matter: who leads, who belongs, what was done, what is wrong.
+/// The events between two views, in this order: leader, members, snapshots, encryption key, alarms.
 pub(crate) fn between(before: &View, now: &View) -> Vec<Event> {
     let mut events = Vec::new();
     if (before.leader, before.term) != (now.leader, now.term) {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn each_change_is_told_once() {
+    fn each_change_yields_one_event() {
         let before = View {
             leader: 1,
             term: 4,
@@ -142,7 +142,7 @@ mod tests {
                 member(5, Role::Voter),
             ],
             alarms: vec![
-                // The same one, in other words.
+                // The same alarm with a different message.
                 alarm(Kind::MemberSilent, 3, "silent for 5 s"),
                 alarm(Kind::MemberSilent, 4, "four is silent"),
             ],

@@ -1,16 +1,19 @@
-//! The mean of what was counted lately, from counters that only ever grow.
+//! The recent mean of a duration, computed from a cumulative count and sum.
+//!
+//! A *mark* is a copy of both counters. Two marks are kept, and the newer replaces the older once it is a minute old.
+//! The mean covers the time since the older mark.
 
 use caravel_store::latency::Counted;
 use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Lately: since one to two times this.
+/// With frequent calls, the mean covers between one and two of these spans.
 const SPAN: Duration = Duration::from_secs(60);
-/// Fewer tell nothing.
-const ENOUGH: u64 = 10;
+/// The fewest samples for a meaningful mean.
+const MIN_SAMPLES: u64 = 10;
 
-/// Where counting began: the older of two marks, and the newer one that takes its place.
+/// The two marks, which the first call of [`Recent::mean`] sets.
 #[derive(Default)]
 pub(crate) struct Recent(Mutex<Option<Marks>>);
 
@@ -21,7 +24,7 @@ struct Marks {
 }
 
 impl Recent {
-    /// The mean since the older mark; none if there was too little.
+    /// The mean since the older mark, or `None` with too few samples.
     pub fn mean(&self, now: &Counted) -> Option<Duration> {
         let seen = (now.count, now.sum);
         let mut marks = self.0.lock();
@@ -36,7 +39,7 @@ impl Recent {
         }
         let count = seen.0.saturating_sub(marks.older.0);
         let sum = seen.1.saturating_sub(marks.older.1);
-        (count >= ENOUGH).then(|| sum / u32::try_from(count).unwrap_or(u32::MAX))
+        (count >= MIN_SAMPLES).then(|| sum / u32::try_from(count).unwrap_or(u32::MAX))
     }
 }
 
@@ -45,7 +48,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn what_was_long_ago_does_not_count() {
+    async fn old_samples_do_not_count() {
         let counted = |count: u64, millis: u64| Counted {
             count,
             sum: Duration::from_millis(millis),

@@ -1,4 +1,4 @@
-//! Join tokens, for tools: made, listed and revoked by the verbs of the API, under the caller's name.
+//! Creates, lists and revokes join tokens for the CLI. Their Secrets are written through the API, as the caller.
 
 use caravel_api::{ApiError, KeyRange, Kind as _};
 use caravel_apiserver::{ApiServer, DeleteOptions, Internal};
@@ -11,10 +11,10 @@ use k8s_openapi::api::core::v1::Secret;
 use std::sync::Arc;
 use tonic::{Code, Request, Status};
 
-/// Where tokens lie among the Secrets.
+/// The datastore prefix of the Secrets in `kube-system`, which include the tokens.
 const PREFIX: &str = "/registry/core/secrets/kube-system/";
 
-/// The API that a call came to, as its caller.
+/// Access to the API under the identity of a gRPC request's caller.
 pub(super) struct Tokens {
     api: Arc<ApiServer>,
     verbs: Internal,
@@ -34,22 +34,23 @@ impl Tokens {
 
     pub async fn create(
         &self,
-        asked: &CreateJoinTokenRequest,
+        request: &CreateJoinTokenRequest,
     ) -> Result<CreateJoinTokenResponse, Status> {
-        let scope = match asked.role() {
+        let scope = match request.role() {
             JoinRole::Node => Scope::Node,
             JoinRole::Server => Scope::Server,
             JoinRole::Unspecified | JoinRole::Any => {
                 return Err(Status::invalid_argument("role: NODE or SERVER"));
             }
         };
-        if asked.description.len() > DESCRIPTION {
+        if request.description.len() > DESCRIPTION {
             return Err(Status::invalid_argument(format!(
                 "description: more than {DESCRIPTION} bytes"
             )));
         }
-        let expires = Some(expires(super::now(), asked.ttl_seconds));
-        let (token, stored) = join::create(&self.api.ca_hash(), scope, expires, &asked.description);
+        let expires = Some(expires(super::now(), request.ttl_seconds));
+        let (token, stored) =
+            join::create(&self.api.ca_hash(), scope, expires, &request.description);
         let failed = |error: serde_json::Error| Status::internal(error.to_string());
         let secret = caravel_codec::to_value(&stored.to_secret().map_err(failed)?);
         self.verbs
@@ -71,7 +72,7 @@ impl Tokens {
             let secret: Secret = caravel_codec::from_slice(&entry.json).ok()?;
             StoredToken::from_secret(&secret)
         });
-        Ok(stored.map(told).collect())
+        Ok(stored.map(listed_token).collect())
     }
 
     pub async fn delete(&self, id: &str) -> Result<(), Status> {
@@ -88,7 +89,7 @@ impl Tokens {
     }
 }
 
-/// Whoever names no time gets a day, not for ever.
+/// A token's expiry. A TTL of zero means the default of a day, not unlimited.
 fn expires(now: u64, ttl_seconds: u64) -> u64 {
     now.saturating_add(match ttl_seconds {
         0 => join::TTL_HOURS * 3600,
@@ -96,7 +97,7 @@ fn expires(now: u64, ttl_seconds: u64) -> u64 {
     })
 }
 
-fn told(stored: StoredToken) -> JoinToken {
+fn listed_token(stored: StoredToken) -> JoinToken {
     let role = match stored.scope {
         Scope::Node => JoinRole::Node,
         Scope::Server => JoinRole::Server,
@@ -129,26 +130,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_token_ends() {
+    fn a_token_expires() {
         for (ttl, expected) in [(0, 86_500), (5, 105), (u64::MAX, u64::MAX)] {
             assert_eq!(expires(100, ttl), expected, "{ttl}");
         }
     }
 
     #[test]
-    fn what_is_told_of_a_token_is_no_secret() {
+    fn a_listed_token_reveals_no_secret() {
         let (token, stored) = join::create("hash", Scope::Server, Some(7), "for a server");
         let (salt, hash) = (stored.salt.clone(), stored.hash.clone());
-        let told = told(stored);
+        let listed = listed_token(stored);
         assert_eq!(
-            (told.id.as_str(), told.role()),
+            (listed.id.as_str(), listed.role()),
             (token.id.as_str(), JoinRole::Server)
         );
         assert_eq!(
-            (told.expires, told.description.as_str()),
+            (listed.expires, listed.description.as_str()),
             (7, "for a server")
         );
-        let said = format!("{told:?}");
+        let said = format!("{listed:?}");
         for secret in [token.secret, salt, hash] {
             assert!(!said.contains(&secret), "{said}");
         }

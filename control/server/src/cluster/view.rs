@@ -1,4 +1,4 @@
-//! How the cluster is, as one server sees it: members, leader, and what is wrong. Pure.
+//! The state of the cluster as one server sees it: members, leader and alarms. Pure.
 
 use caravel_peers::Member as Known;
 use caravel_rpc::cluster::v1::alarm::Kind;
@@ -9,27 +9,27 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// A server that lacks more entries than this is far behind.
-const FAR: u64 = 10_000;
+const MAX_LAG: u64 = 10_000;
 /// A server that has been silent this long is down.
 const SILENT: Duration = Duration::from_secs(3);
-/// A disk whose flushes take this long on average holds everybody up.
+/// A disk whose flushes take this long on average delays all writes.
 const SLOW: Duration = Duration::from_millis(100);
 /// A disk that takes this long for one write hangs.
 const HUNG: Duration = Duration::from_secs(10);
 /// A file system with less than this left, or less than one part in [`PART`], is nearly full.
-const LITTLE: u64 = 1 << 30;
+const MIN_FREE_BYTES: u64 = 1 << 30;
 const PART: u64 = 50;
 
-/// Everything that is told of, at one moment.
+/// The state that health requests and watches of events report, at one moment.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct View {
-    /// 0: none is known.
+    /// The leader's ID, or 0 if none is known.
     pub leader: u64,
     pub term: u64,
     pub members: Vec<Member>,
     pub alarms: Vec<Alarm>,
     pub snapshots: Vec<SavedSnapshot>,
-    /// The encrypting key agreed on.
+    /// The ID of the cluster's current encryption key.
     pub key: u32,
 }
 
@@ -38,7 +38,7 @@ pub(crate) struct View {
 pub(crate) struct LocalStatus {
     pub id: u64,
     pub stopped: bool,
-    /// Writes are refused for want of room on the disk; why.
+    /// Why writes are refused, if the disk is full.
     pub full: Option<String>,
     pub leader: u64,
     /// The mean of recent flushes, if there were enough of them.
@@ -48,11 +48,11 @@ pub(crate) struct LocalStatus {
     pub distant: BTreeMap<u64, Duration>,
     pub disk_bytes: u64,
     pub disk_free: u64,
-    /// The encrypting key that is being handed round.
+    /// The ID of the encryption key that a rotation is distributing.
     pub next_key: Option<u32>,
 }
 
-/// Roster and membership, put together.
+/// Joins the roster of known servers with Raft's membership and replication progress.
 pub(crate) fn members(
     known: Vec<Known>,
     replicas: &[Replica],
@@ -83,7 +83,7 @@ pub(crate) fn members(
         .collect()
 }
 
-/// What is wrong.
+/// The alarms about this server and the other members.
 pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
     let mut alarms = Vec::new();
     let mut raise = |kind: Kind, member: u64, message: String| {
@@ -123,7 +123,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
             own.id,
             format!("server {}: {why}", own.id),
         );
-    } else if own.disk_bytes > 0 && own.disk_free < LITTLE.max(own.disk_bytes / PART) {
+    } else if own.disk_bytes > 0 && own.disk_free < MIN_FREE_BYTES.max(own.disk_bytes / PART) {
         let message = format!(
             "server {}: {} MiB are free on its data disk",
             own.id,
@@ -143,7 +143,7 @@ pub(crate) fn alarms(members: &[Member], own: &LocalStatus) -> Vec<Alarm> {
                     format!("the new encryption key {key} waits for server {id} ({name})");
                 raise(Kind::RotationWaits, id, message);
             }
-        } else if let Some(lag) = member.lag.filter(|lag| *lag > FAR) {
+        } else if let Some(lag) = member.lag.filter(|lag| *lag > MAX_LAG) {
             let message = format!("server {id} ({name}) is {lag} log entries behind the leader");
             raise(Kind::MemberLags, id, message);
         } else if let Some(round_trip) = own.distant.get(&id).filter(|_| silent.is_some()) {
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn each_fault_raises_its_alarm() {
         let known = |id: u64, removed: bool| Known {
             id,
             name: format!("s{id}"),

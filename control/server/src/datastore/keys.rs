@@ -1,4 +1,5 @@
-//! Makes the keys of a restored snapshot this machine's, so that its server starts, and other snapshots of the cluster can be read.
+//! Copies a restored snapshot's encryption keys to this machine, so that its server starts and other snapshots of the
+//! cluster can be read.
 
 use anyhow::{Context as _, Result, ensure};
 use caravel_store::keys::{self, KeyError, KeyRing};

@@ -8,7 +8,8 @@ use std::time::{SystemTime, UNIX_EPOCH};
 /// The range of the random offset. It is twelve days on the clock's scale.
 const SPREAD: u64 = 1 << 40;
 
-/// The Unix time in microseconds: no cluster writes fast enough to overtake that. `saved` is the snapshot's revision.
+/// Normally the Unix time in microseconds, since no cluster commits more than one revision per microsecond. `saved` is
+/// the snapshot's revision.
 pub(super) fn first(saved: u64, now: SystemTime) -> u64 {
     let elapsed = now.duration_since(UNIX_EPOCH).unwrap_or_default();
     match u64::try_from(elapsed.as_micros()) {

@@ -1,4 +1,4 @@
-//! Takes the changes of load that nodes report between scrapes to the metrics and the autoscalers (ADR 62).
+//! Passes the load changes that nodes report between scrapes on to the metrics and the autoscalers (ADR 62).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use caravel_usage::Usages;
 use k8s_openapi::api::autoscaling::v2::HorizontalPodAutoscaler;
 use k8s_openapi::api::core::v1::Pod;
 
-/// Beyond the wait, for connecting and reading.
+/// The time for connecting and reading, on top of the long poll.
 const SLACK: Duration = Duration::from_secs(5);
 
 pub(super) struct LoadChanges {

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Every node of a round needs the same list of namespaces.
+/// How long the list of Ingress namespaces is cached, since every node of a round needs the same one.
 const FRESH: Duration = Duration::from_secs(1);
 
 static BUILT_IN: Index<Ingress> =
@@ -28,7 +28,12 @@ impl Inventory for Stored {
     }
 
     fn ingress_namespaces(&self) -> Vec<String> {
-        if let Some((_, known)) = self.1.lock().as_ref().filter(|it| it.0.elapsed() < FRESH) {
+        if let Some((_, known)) = self
+            .1
+            .lock()
+            .as_ref()
+            .filter(|cached| cached.0.elapsed() < FRESH)
+        {
             return known.clone();
         }
         let snapshot = self.0.snapshot();

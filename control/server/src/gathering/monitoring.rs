@@ -1,4 +1,5 @@
-//! Hands the pages that ServiceMonitors and PodMonitors select to the adapter, and reports their problems as events.
+//! Passes the endpoints that ServiceMonitors and PodMonitors select to the adapter, and reports their problems as
+//! events.
 
 use caravel_adapter::Adapter;
 use caravel_controllers::EventRecord;
@@ -22,7 +23,7 @@ pub(super) struct Monitoring {
     adapter: Arc<Adapter>,
     events: Sender<EventRecord>,
     monitors: Monitors,
-    /// By the monitor's uid and the message.
+    /// When each problem was last reported, by the monitor's UID and the message.
     reported: HashMap<(Option<String>, String), Instant>,
 }
 
@@ -46,7 +47,7 @@ impl Monitoring {
 
     pub async fn refresh(&mut self) {
         let _round = caravel_supervisor::busy();
-        // Where a Prometheus is the source, the monitors are its own.
+        // If an external Prometheus is the source, it handles the monitors itself.
         let Some(nodes) = self.adapter.nodes() else {
             return;
         };

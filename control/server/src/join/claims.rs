@@ -1,8 +1,14 @@
-//! Which name and addresses a node's serving certificate is made out for: its own, and nobody else's. Pure.
+//! Decides which name and addresses a node's serving certificate may have. Pure.
 //!
-//! Whoever connects to a name or an address believes a certificate that fits it, so none may fit a server, a Service or another
-//! node. What a server or a node that is up has is signed only for who calls from that very machine. Behind NAT,
-//! addresses repeat without a mistake: the certificate then gets a placeholder for the address (ADR 64).
+//! A client trusts any certificate that matches the name or address it connects to, so a node's must not match a
+//! server, a Service or another node. A name or address of a server or of a Ready node is signed only if the request
+//! comes from that machine. Behind NAT, addresses legitimately repeat: the certificate then gets a placeholder for the
+//! address (ADR 64). If the Ready node n1 has 192.168.1.5, and n2 claims it too:
+//!
+//! ```text
+//! from 192.168.1.6    refused: the address is n1's
+//! from 203.0.113.7    signed with a placeholder, if n2 has the address on an interface
+//! ```
 //!
 //! An external address or a SAN may be a router's, so a call from it identifies no machine.
 
@@ -10,16 +16,16 @@ use caravel_auth::authority::PEER_DOMAIN;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
-/// What a node asks for.
+/// The name and addresses that a node requests.
 pub(super) struct Claim<'a> {
     pub node: &'a str,
     /// The node's own address, then its external ones.
     pub addresses: &'a [IpAddr],
     /// The node reports that its own address is on one of its interfaces.
     pub is_local: bool,
-    /// Where the call came from.
+    /// The request's source address.
     pub from: Option<IpAddr>,
-    /// It has shown a valid certificate of this name, and not a join token or an expired one.
+    /// The node has presented a valid certificate of this name, rather than a join token or an expired certificate.
     pub known: bool,
 }
 
@@ -32,7 +38,7 @@ pub(super) struct InUse {
     pub servers: Vec<IpAddr>,
     /// Other addresses at which servers are reached: SANs, and the external IPs of their Nodes.
     pub aliases: Vec<IpAddr>,
-    /// Of pods and Services.
+    /// The pod and Service networks.
     pub networks: Vec<IpNet>,
     /// The cluster's DNS domain.
     pub domain: String,
@@ -69,7 +75,7 @@ pub(super) enum Refusal {
 }
 
 impl Refusal {
-    /// Whether it ends by itself, when the other node is found to be gone.
+    /// Whether the refusal resolves itself once the other node is NotReady.
     pub fn is_temporary(&self) -> bool {
         matches!(self, Self::Up(_) | Self::Taken(..))
     }
@@ -83,7 +89,8 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     let name = claim.node;
     let from = claim.from.map(|from| from.to_canonical());
     let is_servers_name = others.names.iter().any(|other| other == name);
-    // Who is on a server's machine has more than any certificate gives. Its node may also renew through the router.
+    // A caller on a server's machine already has more access than any certificate gives. A server's node may also renew
+    // through the server's router.
     let at_server = from.is_some_and(|from| {
         let is_servers_node = claim.known && is_servers_name && others.aliases.contains(&from);
         from.is_loopback() || others.servers.contains(&from) || is_servers_node
@@ -110,7 +117,7 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     }
     let mut granted = Vec::new();
     for (index, address) in claim.addresses.iter().map(IpAddr::to_canonical).enumerate() {
-        // Every machine has it; nodes of the first release ask for it.
+        // Skip loopback addresses, which every machine has. Nodes of the first release request one.
         if address.is_loopback() {
             continue;
         }
@@ -152,7 +159,8 @@ pub(super) fn granted(claim: &Claim<'_>, others: &InUse) -> Result<Vec<IpAddr>, 
     Ok(granted)
 }
 
-/// A private address, and a call from another subnet. From the same subnet, it is a mistake in `node-ip`.
+/// Whether `address` is private and the request came from another subnet. From the same subnet, a differing address is
+/// a mistake in `node-ip`.
 fn is_behind_nat(address: IpAddr, from: IpAddr) -> bool {
     let (is_private, prefix) = match address {
         IpAddr::V4(address) => {

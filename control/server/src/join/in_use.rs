@@ -1,4 +1,5 @@
-//! Sorts addresses into those that identify a machine, and those that may be a router's.
+//! Collects the names and addresses that other nodes use, separating those that identify a machine from those that may
+//! be a router's.
 
 use super::claims::InUse;
 use caravel_store::{Index, Snapshot};
@@ -28,7 +29,11 @@ pub(super) fn rivals(
     addresses: &[IpAddr],
 ) -> Vec<Arc<Node>> {
     let mut terms = [names, &[CONTROL_PLANE.to_owned()]].concat();
-    terms.extend(addresses.iter().map(|it| it.to_canonical().to_string()));
+    terms.extend(
+        addresses
+            .iter()
+            .map(|address| address.to_canonical().to_string()),
+    );
     let mut found = BTreeMap::new();
     for term in &terms {
         let entries = snapshot.lookup(&BY_CLAIM, None, term);
@@ -39,9 +44,15 @@ pub(super) fn rivals(
 
 pub(super) fn add_node(others: &mut InUse, node: &Node) {
     let addresses = |kind: &str| -> Vec<IpAddr> {
-        let all = node.status.iter().flat_map(|it| &it.addresses).flatten();
-        let of_kind = all.filter(|it| it.type_ == kind);
-        of_kind.filter_map(|it| it.address.parse().ok()).collect()
+        let all = node
+            .status
+            .iter()
+            .flat_map(|status| &status.addresses)
+            .flatten();
+        let of_kind = all.filter(|entry| entry.type_ == kind);
+        of_kind
+            .filter_map(|entry| entry.address.parse().ok())
+            .collect()
     };
     let labels = node.metadata.labels.as_ref();
     if labels.is_some_and(|labels| labels.contains_key(CONTROL_PLANE)) {

@@ -1,4 +1,4 @@
-//! The cluster CA as the signer of CertificateSigningRequests.
+//! Signs CertificateSigningRequests with the cluster CA.
 //!
 //! Clients trust this CA for the API, so a kubelet serving certificate gets only names and addresses that a joining node
 //! would get: never a server's, a Service's or another node's.

@@ -5,16 +5,16 @@ use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Further nodes are only logged.
+/// The most nodes with a warning. Further ones are only logged.
 const MAX_NODES: usize = 20;
-/// Longer than a node waits between attempts.
+/// How long a warning stays. It is longer than a node waits between attempts.
 const LISTED_FOR: Duration = Duration::from_secs(90);
 
 #[derive(Default)]
 pub(crate) struct Refusals(Mutex<BTreeMap<String, (Instant, Warning)>>);
 
 impl Refusals {
-    /// Only for a caller that has presented a certificate of this node.
+    /// Raises a warning. Call it only for a caller that has presented a certificate of this node.
     pub(super) fn record(&self, node: &str, cause: &str, remedy: &str) {
         let message = format!("the certificates of node {node} are not renewed: {cause}");
         let mut listed = self.0.lock();

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 const REGISTRATION: Duration = Duration::from_secs(86_400);
 
 pub(super) struct Holder<'a> {
-    /// Its certificate, if that is not valid now.
+    /// The validity of the caller's certificate, if that is not valid now.
     pub expired: Option<Validity>,
     pub addresses: &'a [IpAddr],
     /// Empty from nodes of earlier releases.
@@ -61,7 +61,8 @@ pub(super) fn check(holder: &Holder<'_>, node: Option<&Node>) -> Result<(), Deni
 
 fn check_is_last(certificate: &Validity, node: &Node) -> Result<(), Denial> {
     let annotations = node.metadata.annotations.as_ref();
-    let reported = annotations.and_then(|it| it.get(CERTIFICATE_EXPIRY)?.parse::<u64>().ok());
+    let reported = annotations
+        .and_then(|annotations| annotations.get(CERTIFICATE_EXPIRY)?.parse::<u64>().ok());
     match (reported, &node.metadata.creation_timestamp) {
         (Some(expiry), _) if certificate.expiry() >= expiry => Ok(()),
         (Some(_), _) => Err(Denial::Superseded),
@@ -86,7 +87,7 @@ mod tests {
     const OWN: &str = "192.0.2.1";
 
     fn node(ready: &str, created: u32, reported: Option<u64>) -> Node {
-        let annotations = reported.map(|it| json!({CERTIFICATE_EXPIRY: it.to_string()}));
+        let annotations = reported.map(|expiry| json!({CERTIFICATE_EXPIRY: expiry.to_string()}));
         let node = json!({
             "metadata": {"creationTimestamp": format!("{created}-01-01T00:00:09Z"), "annotations": annotations},
             "status": {

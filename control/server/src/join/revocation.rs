@@ -33,7 +33,7 @@ pub(crate) fn covers(snapshot: &Snapshot, token: &JoinToken) -> bool {
     revoked.any(|stored| stored.admits(&token.secret, 0))
 }
 
-/// `own_token` is this server's `server-token`.
+/// Revokes the machine that `request` names. `own_token` is this server's `server-token`.
 pub(crate) async fn revoke(
     membership: &Membership,
     request: &RevokeNodeRequest,
@@ -134,7 +134,8 @@ fn plan(
         key,
         expect: Expect::Any,
     });
-    // Tokens that do not fit are deleted first: none may be left that yields the new UID.
+    // If the changes need several transactions, the record goes last: no token may remain that could obtain the new
+    // UID.
     let changes = Vec::from_iter(deletions.chain([record]));
     let batches = changes.rchunks(MAX_CHANGES).rev();
     let txns = batches.map(|batch| Txn::new().with_all(batch.iter().cloned()));
@@ -147,7 +148,8 @@ fn plan(
     ))
 }
 
-/// Fails if it still is one: a member receives every write, and can undo a revocation.
+/// Whether the machine was once a server. Fails if it still is, because a member receives every write and can undo a
+/// revocation.
 fn was_server(snapshot: &Snapshot, name: &str) -> Result<bool, Status> {
     let mut servers = roster::all(snapshot).map_err(|error| Status::internal(error.to_string()))?;
     servers.retain(|server| server.name == name);

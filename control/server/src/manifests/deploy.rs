@@ -11,15 +11,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// After this long, a failing file gives way to the others. Each of its objects may wait for a webhook's time-out.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// After this long, a failing file yields to the others. Each of its objects may wait for a webhook's time-out.
+const TIME_SLICE: Duration = Duration::from_secs(10);
 
 /// Why a file is not applied. The reasons are those of k3s's events.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub reason: &'static str,
     pub why: String,
-    /// It may pass within seconds: another file's namespace or CRD is not there yet, or there is no leader.
+    /// The failure may resolve within seconds: another file's namespace or CRD is missing, or there is no leader.
     pub transient: bool,
 }
 
@@ -83,7 +83,7 @@ pub(super) struct Progress {
 }
 
 impl Progress {
-    /// The items with their positions, from `next` on and around.
+    /// The items with their positions, starting at `next` and wrapping around.
     fn resume<T>(&mut self, items: impl IntoIterator<Item = T>) -> Vec<(usize, T)> {
         let mut items: Vec<_> = items.into_iter().enumerate().collect();
         let start = std::mem::take(&mut self.next).min(items.len());
@@ -112,15 +112,15 @@ impl Deploy<'_> {
             return Ok(Outcome::Incomplete);
         };
         let store = self.api.store();
-        let references = all.iter().map(|it| it.reference.clone()).collect();
+        let references = all.iter().map(|object| object.reference.clone()).collect();
         let members =
             caravel_peers::roster::living(&store.snapshot()).map_err(anyhow::Error::from)?;
         // Recorded first, so that a crash never leaves an object that no inventory lists.
-        let offer = |it: &mut Inventory| {
-            let own = it.servers.remove_entry(self.server);
-            it.keep_members(&members);
-            it.servers.extend(own);
-            it.offer(self.server, &checksum, &references);
+        let offer = |record: &mut Inventory| {
+            let own = record.servers.remove_entry(self.server);
+            record.keep_members(&members);
+            record.servers.extend(own);
+            record.offer(self.server, &checksum, &references);
         };
         if inventory::update(store, self.name, offer).await?.checksum != checksum {
             progress.applied.clear();
@@ -144,7 +144,7 @@ impl Deploy<'_> {
                 &reference,
                 &error,
             ));
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > TIME_SLICE {
                 progress.next = position + 1;
                 break;
             }
@@ -182,14 +182,14 @@ impl Deploy<'_> {
                 continue;
             };
             failures.push(Failure::refused("cannot delete", object, &error));
-            if started.elapsed() > PATIENCE {
+            if started.elapsed() > TIME_SLICE {
                 progress.next = position + 1;
                 break;
             }
         }
-        let forget = |it: &mut Inventory| {
-            if it.checksum == checksum {
-                it.removed.retain(|object| !done.contains(object));
+        let forget = |record: &mut Inventory| {
+            if record.checksum == checksum {
+                record.removed.retain(|object| !done.contains(object));
             }
         };
         inventory::update(store, self.name, forget).await?;

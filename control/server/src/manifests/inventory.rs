@@ -1,4 +1,12 @@
-//! The stored record of each manifest file: its objects, and which server's copy is in force (ADR 30).
+//! The *inventory* of a manifest file: the datastore's record of its objects, and of which copy is *in force* (ADR 30).
+//!
+//! Each server has its own copy of the file, and applies it only while its checksum is the one in force:
+//!
+//! ```text
+//! s1 and s2 have version A    A is in force
+//! s1's copy is edited to B    B is in force, and A is superseded
+//! s2 restarts with A          B stays in force, so s2 applies nothing
+//! ```
 
 use super::parse::Reference;
 use anyhow::{Context as _, Result};
@@ -12,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// No kind is stored here, so no API request reads it.
 const PREFIX: &str = "/registry/caravel/manifests/";
-/// Servers that start together write the same records.
+/// How often an update is tried. Servers that start together conflict on the same records.
 const ATTEMPTS: usize = 8;
 const MAX_SUPERSEDED: usize = 32;
 
@@ -20,14 +28,14 @@ const MAX_SUPERSEDED: usize = 32;
 pub(super) struct Inventory {
     /// Relative to the manifests directory.
     pub path: String,
-    /// Of the content in force.
+    /// The checksum of the copy in force.
     pub checksum: String,
     /// Checksums that were in force before, newest first.
     pub superseded: Vec<String>,
     /// The checksum of each server's copy, by server name.
     pub servers: BTreeMap<String, String>,
     pub objects: BTreeSet<Reference>,
-    /// No longer in the file, and not deleted yet.
+    /// The objects that were removed from the file, and are not deleted yet.
     pub removed: BTreeSet<Reference>,
 }
 
@@ -36,16 +44,16 @@ impl Inventory {
     /// restart, a retry or a new server with an old copy therefore never undoes a newer one. Only an edit leads to deletions.
     pub(super) fn offer(&mut self, server: &str, checksum: &str, objects: &BTreeSet<Reference>) {
         let previous = self.servers.insert(server.into(), checksum.into());
-        let edited = previous.as_ref().is_some_and(|it| it != checksum);
-        let new = previous.is_none() && !self.superseded.iter().any(|it| it == checksum);
-        let orphaned = !self.servers.values().any(|it| *it == self.checksum);
+        let edited = previous.as_ref().is_some_and(|known| known != checksum);
+        let new = previous.is_none() && !self.superseded.iter().any(|known| known == checksum);
+        let orphaned = !self.servers.values().any(|known| *known == self.checksum);
         if self.checksum == checksum || !(edited || new || orphaned) {
             return;
         }
         let replaced = std::mem::replace(&mut self.checksum, checksum.into());
         self.superseded.insert(0, replaced);
         self.superseded
-            .retain(|it| !it.is_empty() && it != checksum);
+            .retain(|known| !known.is_empty() && known != checksum);
         self.superseded.truncate(MAX_SUPERSEDED);
         if edited {
             self.removed.append(&mut self.objects);
@@ -57,7 +65,7 @@ impl Inventory {
     /// Forgets the copies of servers that left the cluster.
     pub(super) fn keep_members(&mut self, members: &[Member]) {
         self.servers
-            .retain(|name, _| members.iter().any(|it| it.name == *name));
+            .retain(|name, _| members.iter().any(|member| member.name == *name));
     }
 }
 
@@ -66,12 +74,17 @@ pub(super) fn shared(all: &[Inventory]) -> BTreeMap<&str, (&Reference, &str)> {
     let (mut first, mut shared) = (BTreeMap::new(), BTreeMap::new());
     for inventory in all {
         let path = inventory.path.as_str();
-        for it in &inventory.objects {
-            let id = (it.group(), &it.kind, &it.namespace, &it.name);
+        for object in &inventory.objects {
+            let id = (
+                object.group(),
+                &object.kind,
+                &object.namespace,
+                &object.name,
+            );
             let other = *first.entry(id).or_insert(path);
             if other != path {
-                shared.insert(path, (it, other));
-                shared.insert(other, (it, path));
+                shared.insert(path, (object, other));
+                shared.insert(other, (object, path));
             }
         }
     }
@@ -122,7 +135,7 @@ pub(super) async fn update(
         let mut after = before.clone().unwrap_or_default();
         path.clone_into(&mut after.path);
         edit(&mut after);
-        if before.as_ref() == Some(&after).filter(|it| !it.servers.is_empty()) {
+        if before.as_ref() == Some(&after).filter(|record| !record.servers.is_empty()) {
             return Ok(after);
         }
         let change = if after.servers.is_empty() {

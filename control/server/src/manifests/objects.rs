@@ -120,7 +120,7 @@ fn not_served(object: &Reference) -> ApiError {
     ApiError::new(404, "NotFound", message)
 }
 
-/// Deletes the object if a manifest applied it; whether it did.
+/// Deletes the object if a manifest applied it, and returns whether it did.
 pub(super) async fn delete(api: &Arc<ApiServer>, at: &Location) -> Result<bool, ApiError> {
     let live = unless_absent(send(api, Method::GET, &at.url, None).await)?;
     let metadata = &live["metadata"];
@@ -141,7 +141,7 @@ fn unless_absent(response: Result<Value, ApiError>) -> Result<Value, ApiError> {
     }
 }
 
-/// JSON that is also YAML, in which these characters are line breaks or invalid unless they are escaped.
+/// Encodes JSON that is also valid YAML, by escaping the characters that YAML takes for line breaks or rejects.
 fn to_yaml(value: &Value) -> String {
     let json = value.to_string();
     let mut text = String::with_capacity(json.len());

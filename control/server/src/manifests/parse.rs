@@ -1,4 +1,4 @@
-//! From a file's bytes to its objects, in the order in which they are applied. Pure.
+//! Parses a manifest file into its objects, in the order in which they are applied. Pure.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -35,7 +35,7 @@ impl Reference {
             && (!namespaced || self.namespace == other.namespace)
     }
 
-    /// What other objects need comes first; what could refuse them comes last.
+    /// The order of applying: what other objects depend on comes first, and admission configuration comes last.
     fn rank(&self) -> u8 {
         match (self.group(), self.kind.as_str()) {
             ("apiextensions.k8s.io", _) | ("", "Namespace") => 0,
@@ -48,7 +48,7 @@ impl Reference {
 
 pub(super) struct Object {
     pub reference: Reference,
-    /// Where its document starts, from 1.
+    /// The line on which its document starts, counted from 1.
     pub line: usize,
     pub value: Value,
 }

@@ -11,7 +11,8 @@ const MAX_ENTRIES: usize = 10_000;
 const MAX_DEPTH: usize = 8;
 const MAX_MIB: u64 = 16;
 
-/// Changes when a file's content may have: device, inode, size and ctime. Immutable systems pin mtime.
+/// A file's device, inode, size and ctime, which change whenever its content may have. The mtime is not used, because
+/// immutable systems pin it.
 pub(super) type Stamp = (u64, u64, u64, i64, i64);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,7 +41,7 @@ pub(super) fn scan(root: &Path) -> Option<Listing> {
 #[derive(Default)]
 struct Walk {
     listing: Listing,
-    /// Symbolic links may reach a directory twice, or form a loop.
+    /// The device and inode of each visited directory, since symbolic links may reach one twice or form a loop.
     visited: BTreeSet<(u64, u64)>,
     entries: usize,
 }
@@ -102,7 +103,9 @@ impl Walk {
 fn is_manifest(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
     let known = ["yaml", "yml", "json"];
-    known.iter().any(|it| extension.eq_ignore_ascii_case(it))
+    known
+        .iter()
+        .any(|suffix| extension.eq_ignore_ascii_case(suffix))
 }
 
 fn stamp(meta: &Metadata) -> Stamp {
@@ -113,7 +116,7 @@ fn stamp(meta: &Metadata) -> Stamp {
 /// The content; `None` if the file is no longer the one that was found.
 pub(super) fn read(path: &Path, found: Stamp) -> io::Result<Option<Vec<u8>>> {
     let mut options = fs::OpenOptions::new();
-    // A FIFO may have taken its place.
+    // Do not block if a FIFO has replaced the file.
     options.read(true).custom_flags(nix::libc::O_NONBLOCK);
     let file = options.open(path)?;
     if file.metadata()?.len() > MAX_MIB << 20 {

@@ -5,7 +5,7 @@ use tokio::time::Instant;
 
 const INTERVAL: Duration = Duration::from_secs(10);
 
-/// Says something at once, and then only now and then.
+/// Lets the first message through, and then at most one per [`INTERVAL`].
 pub(super) struct LogThrottle(Option<Instant>);
 
 impl LogThrottle {

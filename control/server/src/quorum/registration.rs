@@ -18,7 +18,8 @@ const RETRY: Duration = Duration::from_secs(1);
 )]
 pub(super) struct Refused(String);
 
-/// Waits for as long as there is no quorum. `peers` are the servers of the time when this one joined, and `join` is the setting.
+/// Waits for as long as there is no quorum. `peers` are the servers that were members when this one joined, and `join`
+/// is the `--join` setting.
 pub(super) async fn run(
     store: &Store,
     transport: &GrpcTransport,
@@ -46,8 +47,8 @@ async fn register(
     peers: &[(u64, String)],
 ) -> Result<()> {
     loop {
-        take_part(store, transport, me, peers).await?;
-        majority(store, transport).await?;
+        become_voter(store, transport, me, peers).await?;
+        wait_for_majority(store, transport).await?;
         match roster::write(store, me).await {
             Ok(()) if is_voter(store, me) => return Ok(()),
             // A new leader has discarded the entry with this server's address.
@@ -68,7 +69,7 @@ async fn register(
     }
 }
 
-/// At its current address, by the latest membership, which may not be committed.
+/// Whether this server is a voter at its current address, by the latest membership, which may not be committed.
 fn is_voter(store: &Store, me: &Member) -> bool {
     let members = store.members().list();
     members
@@ -76,14 +77,14 @@ fn is_voter(store: &Store, me: &Member) -> bool {
         .any(|member| member.id == me.id && member.voter && member.address == me.peer_address)
 }
 
-/// Asks to be admitted, until this server has a vote.
-async fn take_part(
+/// Requests admission until this server is a voter.
+async fn become_voter(
     store: &Store,
     transport: &GrpcTransport,
     me: &Member,
     peers: &[(u64, String)],
 ) -> Result<()> {
-    let mut said = LogThrottle::new();
+    let mut throttle = LogThrottle::new();
     loop {
         if is_voter(store, me) {
             return Ok(());
@@ -92,7 +93,7 @@ async fn take_part(
         if store.status().leads {
             // Other servers may be changing their addresses too.
             if let Err(error) = store.members().add(me.id, &me.peer_address).await {
-                said.now_and_then(
+                throttle.now_and_then(
                     || tracing::warn!(%error, "this server's new address is not stored yet"),
                 );
                 sleep(RETRY).await;
@@ -117,7 +118,7 @@ async fn take_part(
                 Err(status) if caravel_peers::refuses(&status) => {
                     bail!(Refused(status.message().to_owned()))
                 }
-                Err(status) => said.now_and_then(|| {
+                Err(status) => throttle.now_and_then(|| {
                     tracing::warn!(server = target.id, address = %target.address, reason = %status.message(), "not admitted yet: check that the other servers run, and that the peer port is open in both directions. If their addresses have changed, list the new ones in `join`")
                 }),
             }
@@ -126,7 +127,7 @@ async fn take_part(
     }
 }
 
-/// Whom to ask: the members this replica knows, else those it was told of.
+/// The servers to request admission from: the members that this replica knows, and then `peers`.
 fn targets(store: &Store, peers: &[(u64, String)], me: u64) -> Vec<Target> {
     let known = store.members().list();
     let members = known
@@ -144,8 +145,8 @@ fn targets(store: &Store, peers: &[(u64, String)], me: u64) -> Vec<Target> {
 }
 
 /// Waits until a majority confirms that this replica is current.
-async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
-    let mut said = LogThrottle::new();
+async fn wait_for_majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
+    let mut throttle = LogThrottle::new();
     let removed = transport.removed();
     while store.fresh_snapshot().await.is_err() {
         ensure!(
@@ -154,7 +155,7 @@ async fn majority(store: &Store, transport: &GrpcTransport) -> Result<()> {
         );
         let status = store.status();
         ensure!(status.healthy, "the store has stopped");
-        said.now_and_then(|| {
+        throttle.now_and_then(|| {
             tracing::warn!(
                 voters = ?status.voters,
                 leader = ?status.leader,

@@ -27,7 +27,7 @@ pub(crate) struct Follower {
 }
 
 impl Follower {
-    /// Makes the first check, so that the cache exists before the API is served.
+    /// Runs the first check, so that the cache exists before the API is served.
     pub fn new(store: Store, config: ServerConfig) -> Self {
         let mut follower = Self {
             store,
@@ -171,7 +171,7 @@ fn from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
     found.collect()
 }
 
-/// Servers that disagreed may have allocated pod ranges from different CIDRs.
+/// Reports nodes whose pod range is outside `cluster-cidr`, which servers with differing settings may have allocated.
 pub(super) fn stray_nodes(values: &Values, usage: &Usage) -> Option<Entry> {
     let outside = usage.nodes_outside(values);
     let (name, range) = outside.first()?;

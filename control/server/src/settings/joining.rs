@@ -13,7 +13,8 @@ pub(crate) struct Contradiction {
     remedy: &'static str,
 }
 
-/// `running` has the responding server's values, which stand in for the cluster's during an upgrade. Nothing is inherited then.
+/// Fails if the joining server's `given` values differ from the cluster's. During an upgrade no values are stored or
+/// inherited yet, and the responding server's `running` values are compared instead.
 pub(crate) fn check(
     record: &Record,
     running: &Values,

@@ -1,6 +1,12 @@
 //! Decides how a starting server changes the cluster-wide settings. Pure.
 //!
-//! Only an edit counts: a difference from what the same server was given at its last start. An outdated file thus changes nothing.
+//! Only an *edit* counts: a difference from what the same server was given at its last start. An outdated file thus
+//! changes nothing. With `election-timeout` at 1000 on both servers:
+//!
+//! ```text
+//! s1 restarts with 2000    an edit: the cluster's value becomes 2000
+//! s2 restarts with 1000    not an edit: s2 runs with 2000
+//! ```
 
 use super::Values;
 use super::network::Usage;

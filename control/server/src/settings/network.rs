@@ -1,4 +1,5 @@
-//! The address ranges and the DNS domain: which changes the existing objects allow, and what nodes are told.
+//! Decides which changes of the address ranges and the DNS domain the existing objects allow, and which values nodes
+//! get.
 
 use super::Values;
 use super::table::{self, CLUSTER_CIDR, DOMAIN, SERVICE_CIDR};
@@ -158,7 +159,7 @@ fn covers(cluster: Cidrs, own: Cidrs) -> bool {
         .all(|range| cluster.iter().any(|outer| outer.contains(&range)))
 }
 
-/// A second IP family may be added.
+/// Whether the `service-cidr` of `values` keeps the ranges in use. It may add a second IP family.
 fn keeps_services(values: &Values, used: &[IpNet]) -> bool {
     ranges(values, SERVICE_CIDR).is_some_and(|new| new.iter().collect::<Vec<_>>().starts_with(used))
 }

@@ -1,4 +1,4 @@
-//! The stored record of the cluster-wide settings. No kind has its key, so no API request can read or write it.
+//! The stored record of the cluster-wide settings. Its key belongs to no API resource, so no API request can reach it.
 
 use super::table::POD_ENCRYPTION;
 use super::{Values, network};

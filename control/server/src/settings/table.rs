@@ -275,7 +275,7 @@ pub(super) fn complete(values: &Values) -> Values {
     inherited().map(entry).collect()
 }
 
-/// A value in a message.
+/// A value as messages show it.
 pub(super) fn shown(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }

@@ -20,7 +20,7 @@ pub(super) const MAX_DURATION: Duration = Duration::from_secs(5);
 const RATES_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) struct Problems {
-    /// Namespaces take turns.
+    /// Admits one diagnosis at a time, round-robin between namespaces.
     turns: FairSemaphore<Option<String>>,
     next_start: Arc<Mutex<Instant>>,
 }

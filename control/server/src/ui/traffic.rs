@@ -1,5 +1,7 @@
-//! The rates of the requests that the Ingress proxy passes to a namespace's Services. The default roles may not read custom metrics,
-//! which also hold whatever pods expose, and those have no rate for a pair of a route and a Service.
+//! Reports the rates of the requests that the Ingress proxy passes to a namespace's Services.
+//!
+//! The UI cannot use the custom metrics API for this. The default roles may not read it, since it also has whatever
+//! pods expose, and it has no rate for a pair of a route and a Service.
 
 use caravel_adapter::promql::Value;
 use caravel_adapter::{Adapter, QueryError};
@@ -56,7 +58,7 @@ async fn query(
     namespace: Option<&str>,
     labels: &str,
 ) -> Result<Vec<Rate>, ApiError> {
-    // As the default rules of custom metrics.
+    // The same windows as in the default rules of custom metrics.
     let window = adapter.nodes().map_or("2m", |_| "1m");
     let operator = namespace.map_or("!=", |_| "=");
     let namespace = namespace.unwrap_or_default();
@@ -69,7 +71,7 @@ async fn query(
         Err(error @ (QueryError::TooMany(_) | QueryError::TooLarge)) => {
             return Err(ApiError::too_many_requests(error.to_string(), 60));
         }
-        // Its text is for the operator of that Prometheus, and not for tenants.
+        // The error's text is for the operator of that Prometheus, and not for tenants.
         Err(QueryError::Prometheus(error)) => {
             tracing::debug!(%error, "the query of request rates failed");
             return Err(ApiError::unavailable("the query to Prometheus failed"));

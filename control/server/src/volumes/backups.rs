@@ -24,7 +24,7 @@ pub(super) async fn back_up(
     volume: &PersistentVolume,
     node: &str,
 ) -> Result<(), StepError> {
-    // A wrong setting fails the backup before it waits, and the settings may change meanwhile.
+    // Fail on a wrong setting before waiting for a turn. The settings are read again afterwards, since they may change.
     repository::of(&record.cluster(), volume)?;
     let claim = claim_name(volume).unwrap_or_default();
     let turn = turns.wait(record, &claim, node).await;
@@ -214,7 +214,7 @@ pub(super) async fn list(
         _ => return Err(StepError::Protocol),
     };
     for backup in &mut backups {
-        // The record has no room for these.
+        // Drop these fields to keep the annotation small.
         backup.capacity = None;
         backup.class = None;
         backup.access_modes.clear();
@@ -231,7 +231,7 @@ pub(super) async fn list(
         .write("", |volume, operation| {
             operation.phase = Phase::Succeeded;
             operation.backups.clone_from(&backups);
-            // A backup beside this listing may have removed the recorded one, and saved a newer one.
+            // A concurrent backup may have removed the recorded one, and saved a newer one.
             let is_idle = Operation::of(volume, OPERATION).is_none_or(|other| !other.is_active());
             let mut status = Status::of(volume);
             if let Some(last) = lost.as_ref().filter(|_| is_idle && status.last == lost) {

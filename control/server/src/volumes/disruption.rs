@@ -9,7 +9,7 @@ use caravel_controllers::query::selectors::selecting;
 use caravel_controllers::storage::indexes::pods_of;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 
-/// A tenant chooses how many pods use a claim and how many budgets select each, and only these are considered.
+/// The most pods of a claim, and budgets of a pod, that are considered. Tenants control both numbers.
 const MAX_PODS: usize = 32;
 const MAX_BUDGETS: usize = 8;
 
@@ -31,7 +31,7 @@ pub(super) struct Shortfall {
 }
 
 impl Disruption {
-    /// `node` has the claim's volume.
+    /// What a backup of `claim` would pause. `node` stores the claim's volume.
     pub fn of(cluster: &Cluster, claim: &ObjectName, node: &str) -> Self {
         let mut disruption = Self {
             claim: claim.clone(),
@@ -84,7 +84,8 @@ fn workload(pod: &Meta) -> Option<String> {
     ))
 }
 
-/// With a number as its `minAvailable`, a budget expects only the pods that exist, although their controller may be replacing one.
+/// The `spec.replicas` of the pod's controller. It is needed because a budget with an integer `minAvailable` expects
+/// only the pods that exist, although the controller may be replacing one.
 fn wanted_replicas(cluster: &Cluster, pod: &Meta) -> Option<i32> {
     let owner = cluster.by_uid(&pod.controller()?.uid)?;
     serde_json::from_slice(caravel_codec::splice::find(

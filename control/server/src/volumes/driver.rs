@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_secs(3);
 const DELETE_ATTEMPTS: usize = 20;
 const POD_POLL: Duration = Duration::from_millis(250);
 
-/// Returns when the operation is no longer active.
+/// Runs the operation's steps, and returns when it is no longer active.
 pub(super) async fn run((record, turns): (Record, Turns)) {
     while let Ok((volume, operation)) = record.read() {
         let Err(error) = Box::pin(step(&record, &turns, &volume, &operation)).await else {
@@ -236,7 +236,8 @@ async fn finish(
         .await
 }
 
-/// A claim that was created for a restore leaves an empty directory. A node of 0.5.0 refuses the job, and keeps it.
+/// Deletes the old directory if it is empty, as it is for a claim that was created for a restore. A node of 0.5.0
+/// refuses the job, and keeps the directory.
 async fn delete_if_empty(
     record: &Record,
     volume: &PersistentVolume,
@@ -251,7 +252,8 @@ async fn delete_if_empty(
     Box::pin(jobs.run(node, Work::RemoveEmpty)).await.is_ok()
 }
 
-/// Deletes it only while the target has its copy. Gives up in the end, because an active operation holds back the volume's backups.
+/// Deletes the old directory, but only while the target has its copy. It eventually gives up, because an active
+/// operation blocks the volume's backups.
 async fn delete_source(
     record: &Record,
     volume: &PersistentVolume,

@@ -18,7 +18,7 @@ use tokio_util::io::StreamReader;
 use super::error::StepError;
 use super::record::Record;
 
-/// A node reports every second.
+/// A job counts as interrupted after this long without a report. A node reports every second.
 const SILENCE: Duration = Duration::from_secs(30);
 /// An export sends nothing while it lists a huge directory.
 const EXPORT_SILENCE: Duration = Duration::from_secs(120);
@@ -78,7 +78,7 @@ impl<'a> Jobs<'a> {
         .await
     }
 
-    /// A node chooses only its data directory.
+    /// Validates the path of the copy that a node reports. The node may choose only the leading data directory.
     pub fn copy(&self, outcome: Outcome) -> Result<VerifiedCopy, StepError> {
         let suffix = format!(
             "{}/volumes/{}",

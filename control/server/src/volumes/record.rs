@@ -42,7 +42,7 @@ impl Record {
         ))
     }
 
-    /// Shows progress. Work goes on if that fails.
+    /// Records a progress message. A failure to write it is ignored.
     pub async fn report(&self, message: &str) {
         if let Ok((_, operation)) = self.read()
             && operation.message != shortened(message)

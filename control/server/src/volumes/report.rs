@@ -14,7 +14,7 @@ use k8s_openapi::jiff::Timestamp;
 
 use super::schedule;
 
-/// Of claims, and of classes.
+/// The most claims, and the most StorageClasses, that are reported.
 const MAX_REPORTED: usize = 500;
 
 pub(crate) struct ClaimReport {

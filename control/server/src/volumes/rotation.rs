@@ -1,4 +1,7 @@
-//! Decides which part of a repository's data a backup also reads, so that all of it is read once in the class's period. Pure.
+//! Decides which part of a repository's data a backup also reads back, so that all of it is checked once in the class's
+//! period. Pure.
+//!
+//! With daily backups and a period of a week, they read the parts 1/7, 2/7 and so on to 7/7, and then start again.
 
 use std::time::Duration;
 

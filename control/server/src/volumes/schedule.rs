@@ -39,7 +39,7 @@ fn operations(volume: &PersistentVolume) -> impl Iterator<Item = Operation> {
         .filter(Operation::is_active)
 }
 
-/// Each comes with its volume's name.
+/// The active operations, each with its volume's name.
 pub(super) fn active(cluster: &Cluster) -> Vec<(String, Operation)> {
     let mut active = Vec::new();
     for volume in decoded::<PersistentVolume, _>(cluster.lookup(&ACTIVE, None, "active")) {
@@ -122,7 +122,8 @@ pub(super) fn begin_due(
     begun.take(MAX_PER_ROUND).collect()
 }
 
-/// A time far in the future is from a wrong clock, and postpones nothing.
+/// Since when the volume's backup is due, or `None` if it is not. A recorded time far in the future comes from a wrong
+/// clock, and postpones nothing.
 fn overdue_since(
     volume: &PersistentVolume,
     interval: Duration,
@@ -159,7 +160,7 @@ fn overdue_since(
             let overdue = Duration::try_from(finished.duration_since(regular)).unwrap_or_default();
             due(finished, overdue.max(RETRY).min(interval))
         }
-        // A waiting command gets time to read the result.
+        // Give a waiting CLI command time to read the result before the record is replaced.
         (Phase::Succeeded | Phase::Failed, _) => {
             due(finished, Duration::from_secs(5)).and(Some(regular))
         }

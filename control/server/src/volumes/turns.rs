@@ -1,4 +1,6 @@
-//! Makes the backups of a workload's replicas take turns, within its PodDisruptionBudget.
+//! Makes the backups of a workload's replicas take turns, within its PodDisruptionBudget. A backup pauses the pods that
+//! use the volume, and a *turn* is its permission to do so. For example, the backup of `data-db-1` waits while that of
+//! `data-db-0` runs.
 //!
 //! A node decides by itself when to pause, so a turn lasts for the whole backup. Turns are only in the leader's memory: its jobs end
 //! with its term, and the next leader repeats them.
@@ -25,7 +27,7 @@ pub(super) struct Turns(Arc<Mutex<Vec<Place>>>);
 struct Place {
     /// The volume's name and the operation's ID.
     key: (String, u32),
-    /// It is empty while the backup waits for a budget, so that others may pass.
+    /// What the backup would pause. It is empty while the backup waits for a budget, so that others may pass.
     disruption: Disruption,
     is_running: bool,
 }
@@ -52,7 +54,8 @@ impl Turns {
         waiting.map(|place| place.key.0.clone()).collect()
     }
 
-    /// The messages count minutes, so that a backup that waits is not reported as stuck.
+    /// Waits for a backup's turn. The progress messages count minutes, so that a waiting backup is not reported as
+    /// stuck.
     pub async fn wait(&self, record: &Record, claim: &ObjectName, node: &str) -> Turn {
         let mut turn = Turn {
             turns: self.clone(),
@@ -65,7 +68,7 @@ impl Turns {
             let disruption =
                 caravel_host::blocking(|| Disruption::of(&record.cluster(), claim, node));
             let message = match disruption.shortfall.clone() {
-                // While a pod is replaced, a passing shortfall can look permanent for a moment.
+                // While a pod is replaced, a temporary shortfall can look permanent for a moment.
                 Some(shortfall)
                     if waited_for_budget < BUDGET_PATIENCE
                         && !(shortfall.is_permanent && waited_for_budget.is_zero()) =>
@@ -101,7 +104,7 @@ impl Turns {
         put(&mut self.0.lock(), key, Disruption::default());
     }
 
-    /// The error is the claim whose backup runs, or has waited longer.
+    /// Starts the turn if possible. The error names a conflicting claim whose backup runs, or has waited longer.
     fn take(&self, key: &(String, u32), disruption: Disruption) -> Result<(), String> {
         let mut places = self.0.lock();
         let own = put(&mut places, key, disruption);

@@ -6,21 +6,22 @@ use std::time::SystemTime;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Clock {
-    /// What the server's machine shows.
+    /// The time of the machine's wall clock.
     pub machine: SystemTime,
-    /// The time that the server signs by: the latest that it has seen.
+    /// The server's signing time: the latest time that it has seen.
     pub latest: SystemTime,
 }
 
-/// The median of the clocks that are set. Of two in the middle, it is the one nearer to the time `so_far`, so one jump moves nothing.
-/// If none is set, it is the latest time that any server has seen.
+/// The median of the clocks that are set. With an even number, it is the middle one that is nearer to `so_far`, the
+/// time in use, so that a jump of one clock changes nothing. If no clock is set, it is the latest time that any server
+/// has seen.
 pub(super) fn time(own: Clock, peers: &[Clock], so_far: SystemTime) -> SystemTime {
     let all = || peers.iter().chain([&own]);
     let mut set: Vec<SystemTime> = all().map(|clock| clock.machine).collect();
     set.retain(|time| !is_impossible(*time));
     set.sort();
     let middle = set.get(set.len().saturating_sub(1) / 2..=set.len() / 2);
-    let nearest = middle.and_then(|times| times.iter().min_by_key(|it| distance(**it, so_far)));
+    let nearest = middle.and_then(|times| times.iter().min_by_key(|time| distance(**time, so_far)));
     match nearest {
         Some(time) if agree(*time, own.machine) => own.machine,
         Some(time) => *time,

@@ -22,7 +22,7 @@ const MAX_XML: usize = 4 << 20;
 const MAX_PAGES: usize = 100;
 const MAX_OBJECTS: usize = 100_000;
 
-/// A failure that the next attempt may not have, and the pause that the store requests.
+/// A failure that is worth retrying, with the store's `Retry-After`.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct Transient(String, Option<Duration>);
@@ -84,7 +84,7 @@ impl Client {
             let mut response = self.send(request).await?;
             let context = || format!("write {}", path.display());
             let mut file = tokio::fs::File::create(path).await.with_context(context)?;
-            while let Some(chunk) = response.chunk().await.map_err(|it| self.failed(it))? {
+            while let Some(chunk) = response.chunk().await.map_err(|error| self.failed(error))? {
                 file.write_all(&chunk).await.with_context(context)?;
             }
             file.flush().await.with_context(context)
@@ -111,7 +111,9 @@ impl Client {
         let (mut objects, mut token) = (Vec::new(), None::<String>);
         for _ in 0..MAX_PAGES {
             // Sorted, as the signature requires.
-            let query = token.iter().map(|it| ("continuation-token", it.as_str()));
+            let query = token
+                .iter()
+                .map(|token| ("continuation-token", token.as_str()));
             let rest = [("delimiter", "/"), ("list-type", "2"), ("prefix", prefix)];
             let query: Vec<_> = query.chain(rest).collect();
             let url = self.sign(Method::Get, "", &query)?;
@@ -147,7 +149,7 @@ impl Client {
     }
 
     async fn send(&self, request: RequestBuilder) -> Result<Response> {
-        let response = request.send().await.map_err(|it| self.failed(it))?;
+        let response = request.send().await.map_err(|error| self.failed(error))?;
         let status = response.status();
         if status.is_success() {
             return Ok(response);
@@ -176,7 +178,7 @@ impl Client {
 
     async fn text(&self, mut response: Response) -> Result<String> {
         let mut bytes = Vec::new();
-        while let Some(chunk) = response.chunk().await.map_err(|it| self.failed(it))? {
+        while let Some(chunk) = response.chunk().await.map_err(|error| self.failed(error))? {
             bytes.extend_from_slice(&chunk);
             ensure!(bytes.len() <= MAX_XML, "the response is too large");
         }
@@ -219,8 +221,12 @@ async fn retry<T, F: Future<Output = Result<T>>>(request: impl Fn() -> F) -> Res
 /// Adds the objects of one page, and returns the token of the next.
 fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
     let document = roxmltree::Document::parse(xml).ok()?;
-    let root = Some(document.root_element()).filter(|it| it.has_tag_name("ListBucketResult"))?;
-    for object in root.children().filter(|it| it.has_tag_name("Contents")) {
+    let root =
+        Some(document.root_element()).filter(|element| element.has_tag_name("ListBucketResult"))?;
+    for object in root
+        .children()
+        .filter(|element| element.has_tag_name("Contents"))
+    {
         let size = child(object, "Size")?.parse().ok()?;
         // S3's own limit for a key.
         let key = child(object, "Key").filter(|key| key.len() <= 1024)?;
@@ -228,7 +234,7 @@ fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
     }
     for folder in root
         .children()
-        .filter(|it| it.has_tag_name("CommonPrefixes"))
+        .filter(|element| element.has_tag_name("CommonPrefixes"))
     {
         let key = child(folder, "Prefix").filter(|key| key.len() <= 1024)?;
         objects.push((key.to_owned(), 0));
@@ -240,7 +246,9 @@ fn page(xml: &str, objects: &mut Vec<(String, u64)>) -> Option<Option<String>> {
 }
 
 fn child<'a>(node: roxmltree::Node<'a, '_>, name: &str) -> Option<&'a str> {
-    node.children().find(|it| it.has_tag_name(name))?.text()
+    node.children()
+        .find(|element| element.has_tag_name(name))?
+        .text()
 }
 
 #[cfg(test)]

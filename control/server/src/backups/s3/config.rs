@@ -1,4 +1,4 @@
-//! Where backups are stored in S3. It holds no secrets.
+//! The settings of the S3 bucket for backups. They contain no secrets.
 
 use anyhow::{Context as _, Result, ensure};
 use rusty_s3::{Bucket, UrlStyle};
@@ -31,7 +31,7 @@ pub struct S3Config {
     pub credentials_file: Option<PathBuf>,
     /// Scheduled backups to keep for each server; 0 keeps all.
     pub retention: usize,
-    /// Of each request, including its transfer.
+    /// The timeout of each request, including its transfer.
     pub timeout: Duration,
 }
 
@@ -79,7 +79,7 @@ impl S3Config {
         }
     }
 
-    /// Ends with a slash.
+    /// The bucket's base URL, which ends with a slash.
     pub(super) fn bucket_url(&self) -> Result<Url> {
         let host = self.endpoint.domain();
         let amazon = host.is_some_and(|host| host.ends_with(".amazonaws.com"));
@@ -97,7 +97,7 @@ impl S3Config {
     }
 }
 
-/// Whether it means the same in a URL, in a signature and on every store.
+/// Whether `path` needs no escaping or normalization, so that it means the same in a URL, a signature and every store.
 pub(super) fn is_safe_path(path: &str) -> bool {
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.chars().all(is_safe);
     path.len() <= 512 && path.split('/').all(is_name)

@@ -24,8 +24,8 @@ impl Credentials {
             );
         };
         let mut bytes = Vec::new();
-        let read =
-            std::fs::File::open(file).and_then(|it| it.take(MAX_FILE).read_to_end(&mut bytes));
+        let read = std::fs::File::open(file)
+            .and_then(|opened| opened.take(MAX_FILE).read_to_end(&mut bytes));
         let file = file.display();
         read.with_context(|| format!("read the S3 credentials in {file}"))?;
         let text = caravel_yaml::decode(&bytes).with_context(|| format!("read {file}"))?;
@@ -39,7 +39,8 @@ impl Credentials {
     fn parse(text: &str, profile: &str) -> Option<Self> {
         let (mut values, mut wanted) = (BTreeMap::new(), true);
         for line in text.lines().map(str::trim) {
-            if let Some((section, _)) = line.strip_prefix('[').and_then(|it| it.split_once(']')) {
+            if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']'))
+            {
                 wanted = section.trim() == profile;
             } else if let Some((key, value)) = line.split_once('=').filter(|_| wanted) {
                 let key = key.trim_start_matches("export ").trim();
@@ -67,7 +68,7 @@ impl Credentials {
         })
     }
 
-    /// For text from the store, which may repeat the request.
+    /// Removes the credentials from a response's text, which may echo the request.
     pub(super) fn redact(&self, text: &str) -> String {
         let secrets = [&self.secret, &self.id].into_iter().chain(&self.token);
         secrets.fold(text.to_owned(), |text, secret| {

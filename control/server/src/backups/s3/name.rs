@@ -7,7 +7,7 @@ use super::config::is_safe;
 use caravel_store::backup::BackupHead;
 use std::fmt;
 
-/// Ordered by age.
+/// The parts of a backup's name. Names sort by age, the oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Name {
     /// Seconds since 1970.
@@ -27,7 +27,7 @@ impl Name {
             created: head.created,
             revision: head.revision,
             cluster: head.cluster.clone(),
-            server: server.map(|name| name.replace(|it| !is_safe(it), "_")),
+            server: server.map(|name| name.replace(|character| !is_safe(character), "_")),
             is_unproven: false,
         }
     }
@@ -75,12 +75,16 @@ pub(super) fn expired(mut names: Vec<Name>, newest: &Name, keep: usize) -> Vec<N
     if keep == 0 || newest.server.is_none() {
         return Vec::new();
     }
-    names.retain(|it| it.cluster == newest.cluster && it.server == newest.server && it != newest);
+    names.retain(|name| {
+        name.cluster == newest.cluster && name.server == newest.server && name != newest
+    });
     names.sort_by_key(|name| (name.revision, name.created));
     let (mut same, others): (Vec<_>, Vec<_>) = names
         .into_iter()
         .partition(|name| name.is_unproven == newest.is_unproven);
-    let is_ahead = same.last().is_some_and(|it| it.revision > newest.revision);
+    let is_ahead = same
+        .last()
+        .is_some_and(|name| name.revision > newest.revision);
     same.truncate(
         same.len()
             .saturating_sub((keep - 1).max(usize::from(is_ahead))),
