@@ -1,7 +1,7 @@
-//! Whether this machine takes a pod that is bound to it: a last look before anything is made for it. Pure.
+//! Node admission: decides whether this node accepts a pod that is bound to it, before anything is created for the pod. Pure.
 //!
-//! Who binds may be wrong (a pod that names its node itself, two schedulers), so the node counts for itself. A refused
-//! pod has failed for good. Reasons and messages follow pkg/kubelet/lifecycle/predicate.go.
+//! A binding can be wrong, for example if a pod sets `spec.nodeName` itself or two schedulers race, so the node checks the fit again. A
+//! rejected pod is Failed permanently. Reasons and messages follow pkg/kubelet/lifecycle/predicate.go.
 
 mod requests;
 pub(crate) mod shutdown;
@@ -17,7 +17,7 @@ use k8s_openapi::api::core::v1::{Node, Pod};
 use crate::config::sysctls::Sysctls;
 pub(crate) use requests::Requests;
 
-/// Why a pod is not taken: `status.reason`, and what its event says.
+/// Why a pod is rejected. This becomes the reason and the message of its status and of its Event.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Refusal {
     pub reason: String,
@@ -32,14 +32,14 @@ impl Refusal {
         }
     }
 
-    /// A newer Node may say otherwise: its labels, taints and extended resources are others' to change.
+    /// Whether a newer Node object could change the decision, because other clients edit its labels, taints and extended resources.
     pub fn depends_on_node(&self) -> bool {
         matches!(self.reason.as_str(), "NodeAffinity" | "TaintToleration")
             || self.reason.contains('/')
     }
 }
 
-/// Why the node has not admitted a resize.
+/// Why the node has not admitted a resize: the reason and the message of the `PodResizePending` condition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pending {
     pub reason: &'static str,
@@ -53,7 +53,7 @@ impl Pending {
     }
 }
 
-/// `others`: the pods that this node has taken and that have not ended. `sysctls`: what its administrator allows.
+/// Checks that `pod` may run on `node`. `others` are the admitted pods that have not terminated, and `sysctls` is the node's allowlist.
 pub(crate) fn admit(
     pod: &Pod,
     node: &Node,
@@ -88,7 +88,7 @@ pub(crate) fn admit(
             "node(s) didn't have free ports for the requested pod ports",
         ));
     }
-    // Taints that only keep new pods away are the scheduler's matter.
+    // `NoSchedule` and `PreferNoSchedule` taints concern only the scheduler.
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
     let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
     if taints.any(|taint| taint.effect == "NoExecute" && !is_tolerated(taint, tolerations)) {
@@ -100,14 +100,17 @@ pub(crate) fn admit(
     Ok(())
 }
 
-/// Whether a pod that runs here may have its new CPU and memory. What it does not ask more of is never an obstacle.
+/// Checks that a running pod may be resized from `old` to `new`. Only requests that grow are checked.
 pub(crate) fn admit_resize(
     new: &Pod,
     old: &Pod,
     node: &Node,
     others: &[&Pod],
 ) -> Result<(), Pending> {
-    let allocatable = node.status.as_ref().and_then(|it| it.allocatable.as_ref());
+    let allocatable = node
+        .status
+        .as_ref()
+        .and_then(|status| status.allocatable.as_ref());
     let allocatable = caravel_pod::resources::read(allocatable);
     let (new, old, mut used) = (Requests::of(new), Requests::of(old), Requests::default());
     others
@@ -117,7 +120,7 @@ pub(crate) fn admit_resize(
     for (name, wanted) in new.iter().filter(|(name, wanted)| *wanted > old.get(name)) {
         let most = allocatable
             .get(name)
-            .map_or(0, |it| requests::amount(name, it));
+            .map_or(0, |quantity| requests::amount(name, quantity));
         if wanted > most {
             return Err(Pending {
                 reason: "Infeasible",
@@ -127,13 +130,14 @@ pub(crate) fn admit_resize(
             });
         }
         if wanted > most.saturating_sub(used.get(name)) {
-            let refusal = short(name, wanted, used.get(name), most);
+            let refusal = insufficient(name, wanted, used.get(name), most);
             result = result.and(Err(Pending::deferred(refusal.message)));
         }
     }
     result
 }
 
+/// Checks that the node's allocatable resources cover the pod's requests in addition to those of `others`.
 fn fits(pod: &Pod, node: &Node, others: &[&Pod]) -> Result<(), Refusal> {
     let allocatable = node
         .status
@@ -148,28 +152,28 @@ fn fits(pod: &Pod, node: &Node, others: &[&Pod]) -> Result<(), Refusal> {
         })
         .collect();
     let pods = i64::try_from(others.len()).unwrap_or(i64::MAX);
-    if let Some(most) = capacity.get("pods").filter(|most| pods >= **most) {
-        return Err(short("pods", 1, pods, *most));
+    if let Some(limit) = capacity.get("pods").filter(|limit| pods >= **limit) {
+        return Err(insufficient("pods", 1, pods, *limit));
     }
     let mut used = Requests::default();
     for other in others {
         used.add(&Requests::of(other));
     }
-    for (name, asked) in Requests::of(pod).iter() {
+    for (name, requested) in Requests::of(pod).iter() {
         let known = capacity.get(name);
-        // A resource of the cluster rather than of this machine.
-        if asked == 0 || (known.is_none() && name.contains('/')) {
+        // An extended resource that the node does not advertise is a cluster-level resource, which the node does not account for.
+        if requested == 0 || (known.is_none() && name.contains('/')) {
             continue;
         }
-        let (most, used) = (known.copied().unwrap_or(0), used.get(name));
-        if asked > most.saturating_sub(used) {
-            return Err(short(name, asked, used, most));
+        let (limit, used) = (known.copied().unwrap_or(0), used.get(name));
+        if requested > limit.saturating_sub(used) {
+            return Err(insufficient(name, requested, used, limit));
         }
     }
     Ok(())
 }
 
-fn short(name: &str, requested: i64, used: i64, capacity: i64) -> Refusal {
+fn insufficient(name: &str, requested: i64, used: i64, capacity: i64) -> Refusal {
     Refusal {
         reason: format!("OutOf{name}"),
         message: format!(
@@ -187,10 +191,10 @@ struct HostPort {
 
 impl HostPort {
     fn conflicts(&self, other: &Self) -> bool {
-        let everywhere = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
+        let is_wildcard = |ip: &str| ip.is_empty() || ip == "0.0.0.0";
         self.port == other.port
             && self.protocol == other.protocol
-            && (self.ip == other.ip || everywhere(&self.ip) || everywhere(&other.ip))
+            && (self.ip == other.ip || is_wildcard(&self.ip) || is_wildcard(&other.ip))
     }
 }
 
@@ -243,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_and_why() {
+    fn rejected_pods_get_the_kubelets_reasons() {
         let tolerating = |mut pod: Pod| {
             if let Some(spec) = &mut pod.spec {
                 spec.tolerations = serde_json::from_value(json!([{"operator": "Exists"}])).unwrap();
@@ -321,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn as_many_pods_as_it_takes() {
+    fn the_pod_count_is_limited() {
         let one = tolerant(json!({}));
         let none = Sysctls::default();
         let full = admit(&one, &node(), &[&one, &one, &one], &none).unwrap_err();

@@ -13,9 +13,9 @@ use crate::platform::Platform;
 /// An agent that has not started yet.
 pub struct Agent {
     pub components: Vec<Component>,
-    /// The components must be supervised with these.
+    /// The component statuses to pass to `supervise` together with `components`.
     pub statuses: Statuses,
-    /// Serves the kubelet API, also without a socket.
+    /// The kubelet API's server. It can handle requests without a listening socket.
     pub server: Server,
 }
 
@@ -50,10 +50,10 @@ impl Agent {
     }
 }
 
-/// Runs a node until `stop`. Its containers keep running after that.
+/// Runs the node agent until `stop` is cancelled. The node's containers keep running after that.
 ///
 /// # Errors
-/// The machine lacks something, or an essential component has ended. An unreachable API server is waited for.
+/// The machine lacks a prerequisite, or an essential component has exited. An unreachable API server is not an error: the agent waits.
 pub async fn run(config: NodeConfig, stop: CancellationToken) -> anyhow::Result<()> {
     let platform = Platform::local(&config).await?;
     let assembling = Box::pin(Agent::assemble(config, platform, stop.clone()));

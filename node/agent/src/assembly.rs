@@ -59,7 +59,7 @@ pub enum AssemblyError {
     Fencing(#[source] std::io::Error),
 }
 
-/// The steps of the start that other components wait for. Each becomes true once.
+/// The start-up steps that other components wait for. Each gate starts closed, unless its step does not apply, and opens once.
 #[derive(Default)]
 pub(crate) struct Gates {
     pub cgroup_limited: watch::Sender<bool>,
@@ -71,7 +71,7 @@ pub(crate) struct Gates {
 
 pub(crate) struct Watches {
     pub feed: NodeFeed,
-    /// Unlike the Nodes of the feed, it has all fields.
+    /// This node's own Node object. Unlike the Nodes in `feed`, it has all its fields.
     pub own_node: Reflector<Node>,
     pub service_cidrs: Reflector<ServiceCIDR>,
     pub storage_classes: Reflector<StorageClass>,
@@ -100,10 +100,10 @@ pub(crate) struct Assembly {
     shared: Shared,
     event_writer: EventWriter,
     machine_at_start: Arc<Machine>,
-    /// The Node as it is configured, and then as it was registered.
+    /// The Node that the configuration describes, replaced after registration by the one that the API server returned.
     initial_node: watch::Sender<Node>,
     reported_health: watch::Sender<Health>,
-    /// The pods that the node wants stopped, by UID. A pod's actor removes its entry when it exits.
+    /// The pods that the node itself wants stopped, for eviction or shutdown, by UID. A pod's actor removes its entry when it exits.
     demands: watch::Sender<BTreeMap<String, Demand>>,
     statics: watch::Sender<DesiredPods>,
     mirrors: watch::Sender<Mirrors>,
@@ -116,7 +116,7 @@ pub(crate) struct Assembly {
 }
 
 impl Assembly {
-    /// Blocks on the data directory.
+    /// Creates the shared handles. This blocks while it reads the data directory.
     pub fn new(
         config: NodeConfig,
         mut platform: Platform,

@@ -1,4 +1,4 @@
-//! The list of the agent's components, in the order of their start.
+//! The list of the agent's components, in start-up order.
 
 use caravel_supervisor::Component;
 use tokio::sync::watch;
@@ -30,7 +30,7 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     let mut list = List::default();
 
     list.add(node.component_health());
-    // It waits for the registration itself, unless fenced pods are running.
+    // The Lease renewer needs no gate. It waits for registration itself, unless fenced pods are running.
     list.add((!node.config.is_offline()).then(|| node.lease()));
     list.add(node.image_import());
     list.add(server.pause_recovery());
@@ -43,7 +43,7 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     list.add(node.cri());
     list.add(node.network_setup());
 
-    // Like those above, these work without a server. The pod source runs only static pods until the node is registered.
+    // Like the components above, these need no API server. The pod source runs only static pods until the node is registered.
     list.wait_for(&gates.network_prepared);
     list.add(network.cni_status());
     list.add(network.cni_deletions());
@@ -80,7 +80,7 @@ pub(crate) fn all(node: &Assembly) -> Vec<Component> {
     list.add(server.volume_purge());
     list.add(https::listener(&node.config, server));
 
-    // The offline cache is read-only, and another node may have taken over a load balancer's address.
+    // These do not run offline: the offline cache is read-only, and another node may have taken over a load balancer's address.
     if !node.config.is_offline() {
         list.add(node.node_status());
         list.add(node.node_annotations());
@@ -109,12 +109,12 @@ struct List {
 }
 
 impl List {
-    /// The components that follow start once `gate` is true.
+    /// Makes the components that are added after this call wait until `gate` is true.
     fn wait_for(&mut self, gate: &watch::Sender<bool>) {
         self.gate = Some(gate.subscribe());
     }
 
-    /// A disabled component is `None`.
+    /// Adds a component behind the current gate. A disabled component is passed as `None`.
     fn add(&mut self, component: impl Into<Option<Component>>) {
         let gated = component.into().map(|component| match &self.gate {
             Some(gate) => component.after(gate.clone()),

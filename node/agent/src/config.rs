@@ -29,16 +29,16 @@ use self::sysctls::Sysctls;
 pub struct NodeConfig {
     /// The Node object's name.
     pub name: String,
-    /// The address under which the other machines reach this one.
+    /// The address at which other machines reach this node.
     pub node_ip: IpAddr,
-    /// Its address in the other IP family, if the cluster uses that.
+    /// The node's address in the other IP family, in a dual-stack cluster.
     pub second_ip: Option<IpAddr>,
-    /// Where clients outside its network reach it, at most one of each IP family.
+    /// The addresses at which clients outside the node's network reach it, at most one for each IP family.
     pub external_ips: Vec<IpAddr>,
-    /// The API servers, and who this node is (`system:node:<name>`).
+    /// The API servers' addresses, and this node's credentials as `system:node:<name>`.
     pub client: caravel_client::Config,
     pub offline: OfflineMode,
-    /// Labels and taints of a node that registers for the first time; labels are also kept on a known one.
+    /// A new Node registers with these labels and with `taints`. The labels are also applied to an existing Node.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
 
@@ -51,48 +51,48 @@ pub struct NodeConfig {
     pub log_retention: caravel_logs::Retention,
     /// `/run/caravel`.
     pub run_dir: PathBuf,
-    /// Archives to import at the start; `data_dir/images` is always one of them.
+    /// Directories of image archives to import at start-up. `data_dir/images` is always imported too.
     pub image_dirs: Vec<PathBuf>,
-    /// When images that nobody uses are taken away.
+    /// The thresholds of image garbage collection.
     pub image_thresholds: ImageThresholds,
-    /// `registries.yaml`; need not exist.
+    /// The path of `registries.yaml`, which need not exist.
     pub registries: PathBuf,
-    /// Each program in it is the runtime handler of its name. `default` also runs the pods without a RuntimeClass.
+    /// A directory of OCI runtimes, each of which serves the handler of its file name. `default` also runs pods without a RuntimeClass.
     pub runtimes_dir: PathBuf,
     pub image_settings: caravel_images::Settings,
-    /// Whether images travel between this node and its peers, whatever the servers set.
+    /// Enables sharing images with other nodes, regardless of the cluster-wide setting.
     pub embedded_registry: bool,
-    /// This program, which runs again as `shim`, `exec-helper`, `dns` and `balancer`.
+    /// The path of this executable, which is also run as `shim`, `exec-helper`, `dns` and `balancer`.
     pub program: PathBuf,
-    /// Cgroup below which pods live, `/caravel`.
+    /// The parent cgroup of all pods, such as `/caravel`.
     pub cgroup_parent: String,
 
     pub cluster_domain: String,
     pub cluster_cidr: Cidrs,
     /// Address of the Service `kube-system/kube-dns`.
     pub cluster_dns: IpAddr,
-    /// Where pods reach whichever API server is ready: an address of this machine alone.
+    /// The node-local address that forwards pods' connections to a ready API server.
     pub api_for_pods: SocketAddr,
     pub residents: Residents,
     pub cni: CniConfig,
-    /// Name of the bridge that pods hang on, at most 15 bytes.
+    /// The name of the bridge that pods are attached to, at most 15 bytes.
     pub bridge: String,
-    /// The most; the node's link and its tunnel may need less.
+    /// The upper limit of the pods' MTU. The node's uplink and its tunnel may require a smaller one.
     pub mtu: u32,
     pub vxlan_port: u16,
     pub wireguard_port: u16,
-    /// VXLAN towards all nodes, or towards none. `None` decides for each.
+    /// `Some(true)` uses VXLAN to all nodes and `Some(false)` to none. `None` decides for each peer.
     pub tunnels: Option<bool>,
-    /// A firewall that blocks pods is a warning, and leaves the node Ready.
+    /// If true, a host firewall that blocks pod traffic only causes a warning, and the node stays Ready.
     pub allow_blocked_pods: bool,
-    /// Traffic leaves a dead node only when it is NotReady.
+    /// If true, peers are not probed, so traffic is steered away from a dead node only once it is NotReady.
     pub disable_peer_probes: bool,
     /// The machine's resolver file, for `dnsPolicy: Default`.
     pub resolv_conf: PathBuf,
 
     /// Where the node's own HTTPS server listens (port 10250).
     pub listen: SocketAddr,
-    /// PEM: its serving certificate and key, and the CA whose client certificates it accepts.
+    /// The node's serving certificate, its key, and the CA whose client certificates the node accepts, all in PEM.
     pub serving_cert: String,
     pub serving_key: String,
     pub client_ca: String,
@@ -104,12 +104,12 @@ pub struct NodeConfig {
     pub max_pods: u32,
     /// The most processes and threads that one pod may have.
     pub pod_max_pids: Option<i64>,
-    /// Kernel settings that pods may have beside the safe ones.
+    /// The unsafe sysctls that pods may set.
     pub sysctls: Sysctls,
     pub reserved: SystemReserved,
     pub lease_renew: Duration,
     pub fencing: caravel_fencing::Settings,
-    /// How often a full node status goes out where nothing changed.
+    /// How often the node status is reported even though nothing has changed.
     pub status_report: Duration,
 }
 
@@ -138,7 +138,7 @@ impl NodeConfig {
         }
     }
 
-    /// Whether the API is the node's offline cache.
+    /// Whether the agent's API client talks to the node's offline cache instead of an API server.
     pub(crate) fn is_offline(&self) -> bool {
         matches!(self.offline, OfflineMode::Active(_))
     }
@@ -148,7 +148,7 @@ impl NodeConfig {
     }
 }
 
-/// Percent of the image file system in use: above `high` images are deleted until it is `low`.
+/// Thresholds in percent of the image file system. When usage exceeds `high`, images are deleted until it falls to `low`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ImageThresholds {
     pub high: u8,
@@ -164,9 +164,9 @@ impl Default for ImageThresholds {
 /// Where the manifests of static pods are.
 #[derive(Clone, Debug)]
 pub struct Manifests {
-    /// Need not exist.
+    /// The manifest directory, which need not exist.
     pub directory: PathBuf,
     pub url: Option<url::Url>,
-    /// The pods of a manifest, with the API's defaults, or what the API would refuse them with.
+    /// Decodes a manifest into pods with the API's defaults, or returns the error that the API server would.
     pub decode: fn(&[u8]) -> anyhow::Result<Vec<Pod>>,
 }

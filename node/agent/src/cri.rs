@@ -1,6 +1,6 @@
 //! The CRI socket, for `crictl` and for agents that watch containers. See docs/operate/add-ons.md.
 //!
-//! It reads what the node runs, and never creates or deletes a pod or a container. While no client is connected, it is one waiting task.
+//! It reports what the node runs, and never creates or deletes a pod or a container. Without clients, it costs one idle task.
 
 mod events;
 mod images;

@@ -1,6 +1,6 @@
 //! Configures the node's HTTPS server, including the settings that `/configz` and `/flagz` show.
 //!
-//! Those never include a credential, or a URL, which may contain one.
+//! Those settings never include a credential, or a URL, which could contain one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use crate::config::eviction::{Amount, Signal};
 use crate::config::{NodeConfig, rotation};
 
-/// Its components are [`listener`], [`Server::volume_purge`], [`Server::scraper`] and [`Server::load_watcher`].
+/// Creates the server. Its components are [`listener`], [`Server::volume_purge`], [`Server::scraper`] and [`Server::load_watcher`].
 pub(crate) fn server(config: &NodeConfig, sources: Sources) -> Result<Server, MetricsError> {
     let settings = Settings {
         node: config.name.clone(),

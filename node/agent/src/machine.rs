@@ -1,4 +1,4 @@
-//! The components that look after the machine and its Node object: registration, status, Lease, readiness and shutdown.
+//! The components that manage the machine and its Node object: registration, status, Lease, readiness and shutdown.
 
 pub(crate) mod annotations;
 mod clone_guard;

@@ -32,7 +32,7 @@ pub struct Platform {
 /// Provides the uplink and the pod network.
 pub enum NetworkBackend {
     Kernel,
-    /// Adds a component that stands in for those that drive the kernel's network.
+    /// A simulated network, whose component replaces those that program the kernel's.
     #[cfg(any(test, feature = "test-hooks"))]
     Fake(caravel_network_sync::fake::Open),
 }
@@ -102,7 +102,7 @@ async fn open_images(config: &NodeConfig) -> anyhow::Result<ImageStore> {
     let is_sharing = config.embedded_registry;
     let open = move || {
         let images = ImageStore::of_node(&data_dir, registries, settings)?;
-        // Before any archive is imported.
+        // Enable sharing before any archive is imported.
         if is_sharing {
             caravel_image_peers::store_setting(&images, true);
         }

@@ -1,7 +1,8 @@
-//! One pod on this machine, from its binding to its end.
+//! The lifecycle of one pod on this node, from its binding to its deletion.
 //!
-//! `observed` is what was seen, `plan` and `status` decide (pure), `actor` is the shell around them, `steps` does.
-//! A new daemon builds `Observed` again in `recovery`, and learns of unfinished hooks and stops from `checkpoint`.
+//! Each pod has an `actor`, which records what it sees in `observed`. From that, `plan` decides the next steps and `status` computes the
+//! pod's status; both are pure. The modules in `steps` carry out the steps. After a restart of the daemon, `recovery` rebuilds `Observed`
+//! from the runtime, and `checkpoint` adds the hooks and stops that were unfinished.
 
 pub(crate) mod actor;
 pub(crate) mod backoff;

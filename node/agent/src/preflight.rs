@@ -1,4 +1,4 @@
-//! The steps of the agent's start that can fail and change nothing, so that they can also run beside a running agent.
+//! Start-up checks of the agent that change nothing, so that they can also run while an agent is running.
 
 use std::path::Path;
 

@@ -1,11 +1,11 @@
-//! What a pod asks of its node at its largest moment. Pure.
+//! A pod's effective resource requests, which are its peak over init containers, sidecars and app containers. Pure.
 
 use std::collections::BTreeMap;
 
 use caravel_api::Quantity;
 use k8s_openapi::api::core::v1::Pod;
 
-/// By resource: thousandths of a CPU, whole units of everything else.
+/// Amounts by resource name: millicores for CPU, and whole units for everything else.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Requests(BTreeMap<String, i64>);
 
@@ -20,7 +20,8 @@ pub(super) fn amount(name: &str, quantity: &Quantity) -> i64 {
 impl Requests {
     pub fn of(pod: &Pod) -> Self {
         let list = pod.spec.iter().flat_map(caravel_pod::resources::requests);
-        let list = list.filter(|it| !caravel_node_plugins::is_provided_by_claim(pod, &it.0));
+        let list =
+            list.filter(|request| !caravel_node_plugins::is_provided_by_claim(pod, &request.0));
         Self(
             list.map(|(name, quantity)| (name.clone(), amount(&name, &quantity)))
                 .collect(),
@@ -38,7 +39,7 @@ impl Requests {
         self.0.get(name).copied().unwrap_or(0)
     }
 
-    /// In the order in which upstream looks at them: the first that is short is the one told of.
+    /// Iterates in the order of upstream's checks, because a rejection reports only the first insufficient resource.
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
         let first = ["cpu", "memory", "ephemeral-storage"];
         let rest = self.0.keys().map(String::as_str);
@@ -55,7 +56,7 @@ mod tests {
     use serde_json::{Value, json};
 
     #[test]
-    fn the_largest_moment() {
+    fn effective_requests_are_the_peak() {
         let container = |cpu: &str, policy: Option<&str>| json!({"name": "c", "restartPolicy": policy, "resources": {"requests": {"cpu": cpu}}});
         for (spec, cpu) in [
             (

@@ -6,7 +6,7 @@ use super::Refusal;
 use crate::config::sysctls::{Namespace, Sysctls, dotted};
 
 impl Sysctls {
-    /// Whether the pod's settings may be written, each into a namespace of the pod's own.
+    /// Checks that each of the pod's sysctls is allowed, and belongs to a namespace that the pod does not share with the host.
     pub(super) fn admit(&self, spec: &PodSpec) -> Result<(), Refusal> {
         let context = spec.security_context.as_ref();
         let wanted = context.and_then(|c| c.sysctls.as_ref());

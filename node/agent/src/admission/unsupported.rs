@@ -1,6 +1,6 @@
 //! Keeps a pod from starting without a feature that it depends on.
 //!
-//! The pod stays Pending and says why. Failing it would make its controller create replacements without end.
+//! The pod stays Pending, with the reason in its status. If it failed, its controller would create replacements endlessly.
 
 use caravel_pod::apparmor::{Profile, of_container};
 use caravel_pod::{spec, unsupported};
@@ -18,25 +18,34 @@ pub(crate) enum Unsupported {
 
 pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
     // A pod that an earlier release started with the field ignored also starts after a reboot.
-    let statuses = pod.status.iter().flat_map(|it| &it.container_statuses);
-    if statuses.flatten().any(|it| it.container_id.is_some()) {
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.container_statuses);
+    if statuses
+        .flatten()
+        .any(|status| status.container_id.is_some())
+    {
         return Ok(());
     }
     if let Some(feature) = unsupported::of_pod(pod) {
         return Err(Unsupported::Feature(feature.to_string()));
     }
     let mut containers = pod.spec.iter().flat_map(spec::containers);
-    containers.try_for_each(|it| can_confine(pod, it, has_apparmor))
+    containers.try_for_each(|container| can_confine(pod, container, has_apparmor))
 }
 
-/// An ephemeral container is added after its pod was admitted.
+/// Checks an ephemeral container, which is added after its pod was admitted. Any other container passes.
 pub(crate) fn admit_ephemeral(
     pod: &Pod,
     container: &Container,
     has_apparmor: bool,
 ) -> Result<(), Unsupported> {
-    let ephemeral = pod.spec.iter().flat_map(|it| &it.ephemeral_containers);
-    match ephemeral.flatten().any(|it| it.name == container.name) {
+    let ephemeral = pod.spec.iter().flat_map(|spec| &spec.ephemeral_containers);
+    match ephemeral
+        .flatten()
+        .any(|declared| declared.name == container.name)
+    {
         true => can_confine(pod, container, has_apparmor),
         false => Ok(()),
     }

@@ -1,4 +1,4 @@
-//! Assembles the components that look after the machine and its Node object.
+//! Assembles the components that manage the machine and its Node object.
 
 use std::sync::Arc;
 
@@ -49,7 +49,7 @@ impl Assembly {
         Component::restarting("runtime-check", inputs, RuntimeCheck::run)
     }
 
-    /// Finds the health and the annotations with which the Node registers.
+    /// Prepares CNI and inspects the uplink, which yields the network health and the annotations that the Node registers with.
     pub fn network_setup(&self) -> Component {
         let prepare_cni = self.network.prepare_cni();
         let observe_uplink = self

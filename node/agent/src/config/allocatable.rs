@@ -68,7 +68,7 @@ impl SystemReserved {
         self.0.contains_key(MEMORY)
     }
 
-    /// As `/configz` shows it.
+    /// The reservations as canonical quantities, for `/configz`.
     pub(crate) fn canonical(&self) -> BTreeMap<&'static str, String> {
         let entries = self.0.iter();
         entries
@@ -77,36 +77,38 @@ impl SystemReserved {
     }
 
     pub(crate) fn allocatable(&self, machine: &Machine, eviction: &EvictionPolicy) -> Allocatable {
-        // The kubelet always subtracts the threshold. Here that would make an upgraded node too small for the pods that fill it.
+        // The kubelet always subtracts the hard eviction threshold. We do so only if memory is reserved, because otherwise an upgrade would
+        // make a full node too small for its pods.
         let threshold = eviction
             .hard
             .get(&Signal::Memory)
             .filter(|_| self.has_memory());
         let threshold = threshold.map_or(0, |amount| amount.of(machine.memory));
         Allocatable {
-            cpu_milli: less(
+            cpu_milli: remaining(
                 machine.cpu_milli,
                 self.0.get(CPU).map_or(0, Quantity::milli),
             ),
-            memory: less(less(machine.memory, self.amount(MEMORY)), threshold),
+            memory: remaining(remaining(machine.memory, self.amount(MEMORY)), threshold),
             // A tenth is kept free.
-            storage: less(machine.storage / 10 * 9, self.amount(STORAGE)),
+            storage: remaining(machine.storage / 10 * 9, self.amount(STORAGE)),
         }
     }
 
-    /// Bytes for the cgroup of all pods. They include the eviction threshold, so that eviction can precede the OOM killer.
+    /// The memory limit of the cgroup of all pods, in bytes. It includes the eviction threshold, so that eviction precedes the OOM killer.
     pub(crate) fn memory_limit(&self, machine: &Machine) -> i64 {
-        less(
+        remaining(
             machine.memory - machine.huge_pages.values().sum::<i64>(),
             self.amount(MEMORY),
         )
     }
 
-    /// Process IDs for the cgroup of all pods, if any are reserved.
+    /// The PID limit of the cgroup of all pods, if any PIDs are reserved.
     pub(crate) fn pid_limit(&self, machine: &Machine) -> Option<i64> {
-        Some(less(machine.pids, self.0.get(PIDS)?.value()))
+        Some(remaining(machine.pids, self.0.get(PIDS)?.value()))
     }
 
+    /// Fails if a reservation leaves nothing of its resource for pods.
     pub(crate) fn check(
         &self,
         machine: &Machine,
@@ -127,7 +129,7 @@ impl SystemReserved {
     }
 }
 
-fn less(capacity: i64, reserved: i64) -> i64 {
+fn remaining(capacity: i64, reserved: i64) -> i64 {
     capacity.saturating_sub(reserved).max(0)
 }
 

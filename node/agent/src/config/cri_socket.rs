@@ -10,8 +10,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use tokio::net::UnixListener;
 
-/// The agent restarts in its process after a certificate renewal or an address change. Each run gets a clone of one `CriSocket`, so that
-/// pods that mount the socket's file can still connect.
+/// The agent restarts within its process after a certificate renewal or an address change. Each run gets a clone of one `CriSocket`, so
+/// that pods that mount the socket file can still connect.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CriSocket(Arc<Mutex<Option<(PathBuf, net::UnixListener)>>>);
 

@@ -1,4 +1,5 @@
-//! The state of the daemon's process. It outlives the agent, which restarts in the process with new certificates or a new address.
+//! State that lasts as long as the daemon's process. It outlives the agent, which restarts within the process when it gets new certificates
+//! or a new address.
 
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use super::cri_socket::CriSocket;
 /// A process creates one, and passes a clone to each of its agents.
 #[derive(Clone, Debug, Default)]
 pub struct DaemonState {
-    /// Covers the agent's components, and those that the daemon runs beside it.
+    /// The statuses of the agent's components, and of the other components that the daemon runs.
     pub statuses: Statuses,
     pub(crate) reported: Arc<Mutex<Option<Node>>>,
     pub(crate) cri_socket: CriSocket,
@@ -26,13 +27,13 @@ impl DaemonState {
     }
 }
 
-/// The evidence that another machine runs under this node's name.
+/// The evidence that this machine is a clone, and that the original still runs under the same node name. See `machine::clone_guard`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) enum Original {
     #[default]
     Unseen,
     LastRenewed(MicroTime),
-    /// It has renewed its Lease since, so it keeps its name through its own reboots.
+    /// The original has renewed its Lease since it was first seen. This state is final, so it keeps its name even while it reboots.
     Exists,
 }
 

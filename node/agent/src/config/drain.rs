@@ -1,4 +1,4 @@
-//! How the program asks the node to stop its pods before the machine shuts down.
+//! The handle through which the program asks the agent to stop its pods before the machine shuts down.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use tokio_util::sync::CancellationToken;
 /// Cheap to clone; clones share the request.
 #[derive(Clone, Debug)]
 pub struct Drain {
-    /// The time that all pods have together. Zero leaves them to the init system.
+    /// The total grace period for all pods. If it is zero, stopping them is left to the init system.
     pub grace: Duration,
     pub(crate) requested: CancellationToken,
-    /// Locked while a daemon has pods that it would stop.
+    /// The graceful-shutdown component holds this lock until it has stopped the pods.
     pub(crate) pending: Arc<Mutex<()>>,
 }
 
@@ -29,7 +29,7 @@ impl Drain {
         self.requested.is_cancelled()
     }
 
-    /// Returns when the pods have stopped, or at once if the node has not started yet.
+    /// Requests the shutdown. Returns when the pods have stopped, or immediately if the node has not started yet.
     pub async fn run(&self) {
         self.requested.cancel();
         drop(self.pending.lock().await);

@@ -9,7 +9,7 @@ use caravel_api::Quantity;
 /// By default, a file system with this many free bytes is not under pressure, however large it is.
 const ENOUGH_DISK: i64 = 10 << 30;
 
-/// In the order in which they are reclaimed.
+/// An eviction signal. The variants are in the order in which their resources are reclaimed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Signal {
     Memory,
@@ -76,11 +76,11 @@ pub enum ThresholdError {
     Amount(String),
 }
 
-/// Bytes, inodes or process IDs.
+/// A threshold in bytes, inodes or PIDs.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Amount {
     Absolute(i64),
-    /// Of the capacity, and at most the second number.
+    /// A percentage of the capacity, and an absolute cap on the result.
     Percent(f64, i64),
 }
 
@@ -88,7 +88,7 @@ impl Amount {
     pub(crate) fn of(self, capacity: i64) -> i64 {
         match self {
             Self::Absolute(amount) => amount,
-            Self::Percent(percent, most) => ((capacity as f64 * percent / 100.0) as i64).min(most),
+            Self::Percent(percent, cap) => ((capacity as f64 * percent / 100.0) as i64).min(cap),
         }
     }
 }
@@ -103,7 +103,7 @@ impl FromStr for Amount {
             Some(percent) => (percent.parse().ok())
                 .filter(|percent| (0.0..=100.0).contains(percent))
                 .map(|percent| Self::Percent(percent, i64::MAX)),
-            None => (Quantity::parse(text).ok().map(|it| it.value()))
+            None => (Quantity::parse(text).ok().map(|quantity| quantity.value()))
                 .filter(|amount| *amount >= 0)
                 .map(Self::Absolute),
         };
@@ -114,18 +114,18 @@ impl FromStr for Amount {
 #[derive(Clone, Debug, PartialEq)]
 pub struct EvictionPolicy {
     pub hard: BTreeMap<Signal, Amount>,
-    /// With how long a threshold must be met before a pod is evicted.
+    /// Each soft threshold with its grace period, which is how long it must be met before a pod is evicted.
     pub soft: BTreeMap<Signal, (Amount, Duration)>,
     /// Once a threshold is met, it stays met until this much more is available.
     pub minimum_reclaim: BTreeMap<Signal, Amount>,
-    /// Limits the grace period, in seconds, of a pod that a soft threshold evicts. Negative: no limit.
+    /// The longest grace period, in seconds, of a pod that is evicted for a soft threshold. A negative value means no limit.
     pub max_pod_grace: i64,
     /// How long a pressure condition outlasts its cause.
     pub transition: Duration,
 }
 
 impl Default for EvictionPolicy {
-    /// Upstream's, except for `ENOUGH_DISK` and for process IDs, which have no default there.
+    /// Upstream's defaults, plus the `ENOUGH_DISK` cap and a threshold for PIDs.
     fn default() -> Self {
         Self {
             hard: BTreeMap::from([

@@ -1,4 +1,5 @@
-//! What the agent knows of the node's offline cache, which its caller keeps and serves (ADR 55).
+//! The agent's view of the offline cache, a local copy of API objects that lets a node run its pods without an API server. The agent's
+//! caller maintains and serves the cache (ADR 55).
 
 use std::sync::Arc;
 
@@ -7,9 +8,9 @@ use caravel_node_state::pods::Pods;
 #[derive(Clone, Debug)]
 pub enum OfflineMode {
     Disabled,
-    /// The node has a server, and may have none after its next boot.
+    /// The node has an API server now, and fills the cache in case it has none after its next boot.
     Standby(CachedObjects),
-    /// The API client leads to the cache, which is read-only. The agent publishes its pods here, for their endpoints.
+    /// The API client talks to the cache, which is read-only. The agent publishes its pods in this table, so that they get endpoints.
     Active(Pods),
 }
 

@@ -13,18 +13,18 @@ pub(crate) fn expiry(pem: &str) -> Option<i64> {
     Some(certificate.validity().not_after.timestamp())
 }
 
-/// Whether the first certificate in `pem` was issued for the address, which behind NAT may be a placeholder. No certificate
-/// names a loopback address, and none needs to.
+/// Whether the first certificate in `pem` is valid for the address. For a node behind NAT, it may list the address's placeholder instead.
+/// Loopback addresses always pass, because certificates neither list nor need them.
 pub fn covers(pem: &str, address: IpAddr) -> bool {
-    address.is_loopback() || names(pem, address) || has_placeholder(pem, address)
+    address.is_loopback() || is_valid_for(pem, address) || has_placeholder(pem, address)
 }
 
 /// Whether the first certificate in `pem` has a placeholder for the address.
 pub fn has_placeholder(pem: &str, address: IpAddr) -> bool {
-    names(pem, caravel_tunnel::placeholder(address))
+    is_valid_for(pem, caravel_tunnel::placeholder(address))
 }
 
-fn names(pem: &str, address: IpAddr) -> bool {
+fn is_valid_for(pem: &str, address: IpAddr) -> bool {
     let verified = || {
         let der = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
         let certificate = rustls::server::ParsedCertificate::try_from(&der).ok()?;

@@ -3,7 +3,7 @@
 //! Follows `pkg/kubelet/sysctl` (allowlist.go, safe_sysctls.go) and `component-helpers/node/util/sysctl`. A setting is safe if it
 //! belongs to the pod's own namespaces and cannot harm another pod.
 
-/// Every kernel that has what a node needs has all of them.
+/// The safe sysctls. Every kernel that can run a node has all of them.
 const SAFE: &[&str] = &[
     "kernel.shm_rmid_forced",
     "net.ipv4.ip_local_port_range",
@@ -19,7 +19,7 @@ const SAFE: &[&str] = &[
     "net.ipv4.tcp_wmem",
 ];
 
-/// (beginning of a name, or all of it, and the namespace that it belongs to)
+/// Name prefixes, each with the namespace that its sysctls belong to. `kernel.sem` is a whole name.
 const NAMESPACED: &[(&str, Namespace)] = &[
     ("kernel.sem", Namespace::Ipc),
     ("kernel.shm", Namespace::Ipc),
@@ -36,15 +36,15 @@ pub(crate) enum Namespace {
 
 impl Namespace {
     pub(crate) fn of(name: &str) -> Option<Self> {
-        let found = NAMESPACED.iter().find(|(start, _)| match *start {
+        let found = NAMESPACED.iter().find(|(prefix, _)| match *prefix {
             "kernel.sem" => name == "kernel.sem",
-            start => name.starts_with(start),
+            prefix => name.starts_with(prefix),
         });
         found.map(|(_, namespace)| *namespace)
     }
 }
 
-/// What is allowed beside the safe settings: names, and beginnings that end in `*` (`--allowed-unsafe-sysctls`).
+/// The unsafe sysctls that `--allowed-unsafe-sysctls` permits: exact names, and prefixes that end in `*`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Sysctls(Vec<String>);
 
@@ -58,7 +58,7 @@ impl Sysctls {
     }
 
     /// # Errors
-    /// What belongs to the whole machine cannot be allowed.
+    /// A sysctl is not namespaced, so it would affect the whole machine.
     pub fn allowing(names: &[String]) -> Result<Self, NotNamespaced> {
         let checked = names.iter().map(|name| {
             let name = dotted(name);
@@ -72,18 +72,19 @@ impl Sysctls {
     }
 
     pub(crate) fn allows(&self, name: &str) -> bool {
-        let own = self
+        let is_listed = self
             .0
             .iter()
             .any(|allowed| match allowed.strip_suffix('*') {
                 Some(start) => name.starts_with(start),
                 None => allowed == name,
             });
-        own || SAFE.contains(&name)
+        is_listed || SAFE.contains(&name)
     }
 }
 
-/// A name with dots between its parts. With slashes there (`net/ipv4/conf/eth0.1/rp_filter`) both stand for each other.
+/// Normalizes a sysctl name to dots. If its first separator is a slash, slashes and dots are swapped, so `net/ipv4/conf/eth0.1/rp_filter`
+/// becomes `net.ipv4.conf.eth0/1.rp_filter`.
 pub(crate) fn dotted(name: &str) -> String {
     let first = name.find(['.', '/']);
     if first.is_none_or(|at| name[at..].starts_with('.')) {

@@ -1,4 +1,4 @@
-//! AppArmor: which profile a container runs under, and the default one.
+//! Selects a container's AppArmor profile, and loads the default profile on demand.
 
 use std::io::Write as _;
 use std::path::Path;
@@ -30,17 +30,17 @@ pub(crate) fn is_enabled(machine: &dyn MachineInfo) -> bool {
     enabled.is_some_and(|text| text.starts_with('Y'))
 }
 
-/// The name of the container's profile, which is loaded then.
+/// Returns the name of the container's profile, which is loaded in the kernel by then, or `None` to run unconfined.
 ///
-/// Earlier releases ran pods with `RuntimeDefault` on every node, so one that cannot have it gets a warning and runs.
+/// Earlier releases ran pods with `RuntimeDefault` on every node, so if the profile is unavailable, the pod runs with a warning.
 pub(crate) async fn profile(
     machine: &dyn MachineInfo,
     events: &Events,
     pod: &Pod,
     container: &Container,
 ) -> Result<Option<String>, AppArmorError> {
-    let is_privileged =
-        (container.security_context.as_ref()).is_some_and(|it| it.privileged == Some(true));
+    let is_privileged = (container.security_context.as_ref())
+        .is_some_and(|context| context.privileged == Some(true));
     let missing = match of_container(pod, container) {
         None => return Ok(None),
         Some(Profile::RuntimeDefault) if is_privileged => return Ok(None),
@@ -70,7 +70,7 @@ pub(crate) async fn profile(
 fn is_loaded(machine: &dyn MachineInfo, name: &str) -> bool {
     let all = machine.system_file(Path::new(LOADED)).unwrap_or_default();
     all.lines()
-        .any(|it| it.rsplit_once(" (").is_some_and(|it| it.0 == name))
+        .any(|line| line.rsplit_once(" (").is_some_and(|parts| parts.0 == name))
 }
 
 fn load_default() -> Result<(), AppArmorError> {
@@ -86,7 +86,7 @@ fn load_default() -> Result<(), AppArmorError> {
         parser
             .stdin
             .take()
-            .map_or(Ok(()), |mut it| it.write_all(DEFAULT.as_bytes()))?;
+            .map_or(Ok(()), |mut stdin| stdin.write_all(DEFAULT.as_bytes()))?;
         parser.wait_with_output()
     };
     match run()? {

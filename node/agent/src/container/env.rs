@@ -1,7 +1,7 @@
 //! The environment of a container: services, `envFrom`, `env`, in upstream's order of precedence.
 //!
-//! Reads only the files of `fileKeyRef`: the objects have been fetched. Follows makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go
-//! and pkg/kubelet/envvars.
+//! The only I/O is reading the files of `fileKeyRef`, because the caller has fetched the ConfigMaps and Secrets. Follows
+//! makeEnvironmentVariables of pkg/kubelet/kubelet_pods.go and pkg/kubelet/envvars.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use k8s_openapi::api::core::v1::{Container, EnvVarSource, Pod, Service};
 
 use crate::container::expand::{ExpandError, LONGEST, TOTAL, expand};
 
-/// Values are bytes: those of a Secret need not be UTF-8.
+/// Variables by name. The values are bytes, because a Secret's values need not be UTF-8.
 pub(crate) type Environment = IndexMap<String, Vec<u8>>;
 
-/// A reference that leads nowhere, in the words of `CreateContainerConfigError`.
+/// An unresolvable reference or an invalid value. The text is the message of `CreateContainerConfigError`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct EnvError(pub String);
@@ -87,7 +87,7 @@ pub(crate) fn environment(
             })
             .map_err(|error| invalid(&variable.name, error))?,
         };
-        // A later one of the same name takes the place of the earlier.
+        // A later variable replaces an earlier one of the same name.
         result.insert(variable.name.clone(), value)?;
     }
     let mut result = result.variables;
@@ -105,7 +105,7 @@ pub(crate) fn environment(
     Ok(result)
 }
 
-/// Variables that stop growing where no program could be started with them.
+/// An environment that refuses to grow beyond the total size that Linux passes to a program.
 #[derive(Default)]
 struct Bounded {
     variables: Environment,
@@ -123,12 +123,12 @@ impl Bounded {
     }
 }
 
-/// Names the variable, never its value.
+/// Builds an error that names the variable but never shows its value.
 fn invalid(name: &str, error: ExpandError) -> EnvError {
     EnvError(format!("environment variable {name:.256} {error}"))
 }
 
-/// `None`: an optional reference to nothing.
+/// Resolves a `valueFrom`. Returns `None` if the reference is optional and its object or key is missing.
 fn from(
     pod: &Pod,
     container: &Container,
@@ -182,26 +182,27 @@ fn from(
     ))
 }
 
-/// `NAME_SERVICE_HOST` and docker's link variables: of the API server's Service always, of the namespace's by `links`.
+/// Returns the `NAME_SERVICE_HOST` and Docker link variables. They always cover the `kubernetes` Service, and cover the namespace's
+/// Services if `links` (`enableServiceLinks`) is true.
 fn service_variables(
     namespace: &str,
     links: bool,
     services: &[Arc<Service>],
 ) -> BTreeMap<String, String> {
     let mut variables = BTreeMap::new();
-    let mut own: Vec<&Arc<Service>> = Vec::new();
+    let mut selected: Vec<&Arc<Service>> = Vec::new();
     for service in services {
         let meta = &service.metadata;
-        let master = meta.namespace.as_deref() == Some("default")
+        let is_api_server = meta.namespace.as_deref() == Some("default")
             && meta.name.as_deref() == Some("kubernetes");
-        if master {
-            // First, so that the namespace's own Service of that name wins.
-            own.insert(0, service);
+        if is_api_server {
+            // It comes first, so that a Service of the same name in the pod's namespace overrides it.
+            selected.insert(0, service);
         } else if links && meta.namespace.as_deref() == Some(namespace) {
-            own.push(service);
+            selected.push(service);
         }
     }
-    for service in own {
+    for service in selected {
         let Some(spec) = &service.spec else { continue };
         let Some(ip) = spec
             .cluster_ip

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use k8s_openapi::api::core::v1::{Container, FileKeySelector, Pod};
 
-/// Of the files of one container together. Many paths can lead to one file.
+/// The limit on all the files of one container together. It is a total because many paths can refer to the same file.
 const MAX_BYTES: usize = 16 << 20;
 
 #[derive(Debug, thiserror::Error)]
@@ -44,12 +44,12 @@ pub(super) struct EnvFiles<'a> {
     volumes: &'a BTreeMap<String, PathBuf>,
     /// The keys that the container names in any file. No others are kept.
     wanted: HashSet<&'a str>,
-    /// By volume and path.
+    /// The files that have been read, by volume name and path.
     files: BTreeMap<(&'a str, &'a str), Parsed>,
     bytes: usize,
 }
 
-/// The variables before the first invalid line, which is an error only for a key that was not found by then.
+/// The variables before a file's first invalid line. That line is an error only when a key is not among them.
 struct Parsed {
     values: HashMap<String, String>,
     error: Option<SyntaxError>,
@@ -74,7 +74,7 @@ impl<'a> EnvFiles<'a> {
         }
     }
 
-    /// None if the key is optional, and missing or empty. Blocks.
+    /// Returns the key's value, or `None` if the key is optional and is missing or empty. This blocks on the file.
     pub fn value(&mut self, source: &'a FileKeySelector) -> Result<Option<Vec<u8>>, EnvFileError> {
         let FileKeySelector {
             key,
@@ -89,9 +89,15 @@ impl<'a> EnvFiles<'a> {
         let parsed = match self.files.entry((volume_name, path)) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(new) => {
-                // Reading any other kind could block.
-                let mut all = self.pod.spec.iter().flat_map(|it| &it.volumes).flatten();
-                let is_empty_dir = all.any(|it| it.name == *volume_name && it.empty_dir.is_some());
+                // Only `emptyDir` volumes are accepted, because reading any other kind could hang.
+                let mut all = self
+                    .pod
+                    .spec
+                    .iter()
+                    .flat_map(|spec| &spec.volumes)
+                    .flatten();
+                let is_empty_dir =
+                    all.any(|volume| volume.name == *volume_name && volume.empty_dir.is_some());
                 let volume = self.volumes.get(volume_name).filter(|_| is_empty_dir);
                 let volume = volume.ok_or_else(|| EnvFileError::NoVolume(volume_name.clone()))?;
                 let text = caravel_runtime::read_inside(volume, path)
@@ -138,7 +144,7 @@ impl Parsed {
     }
 }
 
-/// Passes on each `KEY='value'`.
+/// Calls `found` for each `KEY='value'`.
 fn parse(text: &str, mut found: impl FnMut(&str, String)) -> Result<(), SyntaxError> {
     let blank = [' ', '\t'];
     let mut lines = text.trim_start_matches('\u{feff}').lines().zip(1..);

@@ -1,12 +1,12 @@
-//! `$(NAME)` in commands, arguments, values and sub-paths. Pure; upstream: third_party/forked/golang/expansion.
+//! Expands `$(NAME)` in commands, arguments, values and sub-paths. Pure. Upstream: third_party/forked/golang/expansion.
 
 use std::collections::BTreeSet;
 
 use k8s_openapi::api::core::v1::Container;
 
-/// Linux starts no program with a longer argument or variable (`MAX_ARG_STRLEN`).
+/// Linux's limit on the length of one argument or variable (`MAX_ARG_STRLEN`).
 pub(crate) const LONGEST: usize = 128 * 1024;
-/// Nor with more of them together, whatever the stack limit. References can double the size with each variable.
+/// Linux's limit on all arguments and variables together, whatever the stack limit. References can double the size with each variable.
 pub(crate) const TOTAL: usize = 6 * 1024 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -38,7 +38,7 @@ pub(crate) enum SubPathError {
     Invalid(String, ExpandError),
 }
 
-/// Replaces each `$(NAME)` that `value` knows; `$$` is a dollar; everything else stays as it is written.
+/// Replaces each `$(NAME)` for which `value` returns something, and `$$` with `$`. Everything else is copied unchanged.
 pub(crate) fn expand<'a>(
     text: &str,
     mut value: impl FnMut(&str) -> Option<&'a [u8]>,
@@ -74,7 +74,7 @@ pub(crate) fn expand<'a>(
     Ok(out)
 }
 
-/// As [`expand`], for an argument or a path.
+/// Like [`expand`], but the result must be UTF-8 without NUL bytes, as for an argument or a path.
 fn expand_text<'a>(
     text: &str,
     value: impl FnMut(&str) -> Option<&'a [u8]>,

@@ -1,4 +1,4 @@
-//! The OCI runtime that a pod's RuntimeClass names.
+//! Finds the OCI runtime for a pod's RuntimeClass handler. External runtimes are the programs in the node's runtimes directory.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use caravel_node_state::api::{Api, message};
 use k8s_openapi::api::core::v1::{NodeRuntimeHandler, NodeRuntimeHandlerFeatures, Pod};
 use k8s_openapi::api::node::v1::RuntimeClass;
 
-/// Names for ordinary Linux containers, which the node runs itself unless the directory has one.
+/// The handlers that mean an ordinary Linux container. The built-in runtime serves them, unless the directory has a program of that name.
 const BUILT_IN: [&str; 4] = ["caravel", "crun", "runc", "youki"];
 
 #[derive(Debug, thiserror::Error)]
@@ -25,7 +25,8 @@ pub(crate) enum HandlerError {
     },
 }
 
-/// None for the node's own. A pod that asks for a sandbox such as gVisor's must not run as an ordinary container.
+/// Returns the pod's external runtime, or `None` for the built-in one. An unknown handler is an error, because a pod that requests a
+/// sandbox such as gVisor must not run as an ordinary container.
 pub(crate) async fn runtime(
     directory: &Path,
     api: &Api,
@@ -44,13 +45,14 @@ pub(crate) async fn runtime(
     find(directory, &class.handler)
 }
 
-/// The external runtime of pods without a class.
+/// The external runtime for pods without a RuntimeClass, if one is installed.
 pub(crate) fn default(directory: &Path) -> Option<PathBuf> {
     let default = directory.join("default");
     default.symlink_metadata().is_ok().then_some(default)
 }
 
-/// The Node's `status.runtimeHandlers`. The default one has no name. What an external runtime can do is unknown.
+/// Returns the Node's `status.runtimeHandlers`. The default handler has an empty name. External runtimes report no features, because theirs
+/// are unknown.
 pub(crate) fn all(directory: &Path) -> Vec<NodeRuntimeHandler> {
     let mut external = installed(directory);
     external.extend(default(directory).map(|_| String::new()));
@@ -75,7 +77,7 @@ fn installed(directory: &Path) -> Vec<String> {
 
 fn find(directory: &Path, handler: &str) -> Result<Option<PathBuf>, HandlerError> {
     let mut names = installed(directory);
-    if names.iter().any(|it| it == handler) {
+    if names.iter().any(|name| name == handler) {
         return Ok(Some(directory.join(handler)));
     }
     if BUILT_IN.contains(&handler) {

@@ -18,16 +18,16 @@ const MAX_SEARCH: usize = 32;
 pub(crate) struct DnsEnvironment<'a> {
     pub cluster_domain: &'a str,
     pub cluster_dns: IpAddr,
-    /// The machine's own files.
+    /// The contents of the host's `resolv.conf`. The next two fields are its `hosts` file and its host name.
     pub host_resolv: &'a str,
     pub host_hosts: &'a str,
     pub host_name: &'a str,
 }
 
-pub(crate) fn hostname(pod: &Pod, around: &DnsEnvironment<'_>) -> String {
+pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
     let spec = pod.spec.as_ref();
     if spec.and_then(|s| s.host_network) == Some(true) {
-        return around.host_name.to_owned();
+        return dns.host_name.to_owned();
     }
     if let Some(name) = spec.and_then(|s| s.hostname_override.clone()) {
         return name;
@@ -42,7 +42,7 @@ pub(crate) fn hostname(pod: &Pod, around: &DnsEnvironment<'_>) -> String {
         .unwrap_or(&name)
         .trim_end_matches(['-', '.'])
         .to_owned();
-    match domain(pod, around) {
+    match domain(pod, dns) {
         Some(domain) if spec.and_then(|s| s.set_hostname_as_fqdn) == Some(true) => {
             format!("{name}.{domain}")
         }
@@ -50,7 +50,7 @@ pub(crate) fn hostname(pod: &Pod, around: &DnsEnvironment<'_>) -> String {
     }
 }
 
-fn domain(pod: &Pod, around: &DnsEnvironment<'_>) -> Option<String> {
+fn domain(pod: &Pod, dns: &DnsEnvironment<'_>) -> Option<String> {
     let subdomain = pod
         .spec
         .as_ref()
@@ -61,25 +61,25 @@ fn domain(pod: &Pod, around: &DnsEnvironment<'_>) -> Option<String> {
     Some(format!(
         "{subdomain}.{}.svc.{}",
         pod.metadata.namespace.as_deref()?,
-        around.cluster_domain
+        dns.cluster_domain
     ))
 }
 
-pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &DnsEnvironment<'_>) -> String {
+pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], dns: &DnsEnvironment<'_>) -> String {
     let spec = pod.spec.as_ref();
     let mut text = if spec.and_then(|s| s.host_network) == Some(true) {
         format!(
             "# Kubernetes-managed hosts file (host network).\n{}",
-            around.host_hosts
+            dns.host_hosts
         )
     } else {
         let mut text = String::from(
             "# Kubernetes-managed hosts file.\n127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\nfe00::0\tip6-localnet\nfe00::0\tip6-mcastprefix\nfe00::1\tip6-allnodes\nfe00::2\tip6-allrouters\n",
         );
         for ip in ips {
-            let full = hostname(pod, around);
+            let full = hostname(pod, dns);
             let name = full.split('.').next().unwrap_or(&full);
-            match domain(pod, around) {
+            match domain(pod, dns) {
                 Some(domain) => text.push_str(&format!("{ip}\t{name}.{domain}\t{name}\n")),
                 None => text.push_str(&format!("{ip}\t{full}\n")),
             }
@@ -109,36 +109,36 @@ pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], around: &DnsEnvironment<'_>) -> S
     text
 }
 
-pub(crate) fn resolv_conf(pod: &Pod, around: &DnsEnvironment<'_>) -> String {
+pub(crate) fn resolv_conf(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
-    let host = ResolvConf::parse(around.host_resolv);
+    let host = ResolvConf::parse(dns.host_resolv);
     let is_host_network = spec.host_network == Some(true);
     let base = match spec.dns_policy.as_deref() {
         Some("None") => ResolvConf::default(),
-        Some("ClusterFirstWithHostNet") => in_cluster(host, pod, around),
+        Some("ClusterFirstWithHostNet") => in_cluster(host, pod, dns),
         _ if is_host_network => host,
-        Some("Default") => seen_from_pod(host, around),
-        _ => in_cluster(host, pod, around),
+        Some("Default") => replace_host_local_nameservers(host, dns),
+        _ => in_cluster(host, pod, dns),
     };
     with_pod_config(base, spec).to_string()
 }
 
-/// A nameserver on the host's loopback or link is out of a pod's reach. Cluster DNS stands in for it, and forwards to it.
-fn seen_from_pod(mut host: ResolvConf, around: &DnsEnvironment<'_>) -> ResolvConf {
+/// A pod cannot reach a nameserver on the host's loopback or link-local address. Cluster DNS replaces it, and forwards to it.
+fn replace_host_local_nameservers(mut host: ResolvConf, dns: &DnsEnvironment<'_>) -> ResolvConf {
     for server in host
         .nameservers
         .iter_mut()
         .filter(|server| server.is_host_local())
     {
-        *server = around.cluster_dns.into();
+        *server = dns.cluster_dns.into();
     }
     host
 }
 
-fn in_cluster(host: ResolvConf, pod: &Pod, around: &DnsEnvironment<'_>) -> ResolvConf {
+fn in_cluster(host: ResolvConf, pod: &Pod, dns: &DnsEnvironment<'_>) -> ResolvConf {
     let namespace = pod.metadata.namespace();
-    let domain = around.cluster_domain;
+    let domain = dns.cluster_domain;
     let mut search = vec![
         format!("{namespace}.svc.{domain}"),
         format!("svc.{domain}"),
@@ -146,7 +146,7 @@ fn in_cluster(host: ResolvConf, pod: &Pod, around: &DnsEnvironment<'_>) -> Resol
     ];
     search.extend(host.search);
     ResolvConf {
-        nameservers: vec![around.cluster_dns.into()],
+        nameservers: vec![dns.cluster_dns.into()],
         search,
         options: vec!["ndots:5".into()],
         ignored: Vec::new(),
@@ -179,7 +179,7 @@ fn with_pod_config(mut conf: ResolvConf, spec: &PodSpec) -> ResolvConf {
     conf
 }
 
-/// Whether the file names only systemd-resolved's stub, which a pod's own loopback does not have.
+/// Whether the file lists only systemd-resolved's stub resolver, which a pod cannot reach from its own network namespace.
 pub(crate) fn is_stub(resolv: &str) -> bool {
     ResolvConf::parse(resolv).nameservers == [IpAddr::from([127, 0, 0, 53]).into()]
 }
@@ -228,19 +228,18 @@ mod tests {
 
     #[test]
     fn cluster_dns_stands_in_for_nameservers_that_only_the_host_reaches() {
-        let around = DnsEnvironment {
+        let dns = DnsEnvironment {
             host_resolv: "nameserver 127.0.0.1 # dnsmasq\nnameserver fe80::1%eth0\nnameserver 9.9.9.9\n",
             ..AROUND
         };
         let own = pod(r#"{"containers":[],"dnsPolicy":"Default"}"#);
         assert_eq!(
-            resolv_conf(&own, &around),
+            resolv_conf(&own, &dns),
             "nameserver 10.43.0.10\nnameserver 9.9.9.9\n"
         );
         let host = pod(r#"{"containers":[],"dnsPolicy":"Default","hostNetwork":true}"#);
         assert!(
-            resolv_conf(&host, &around)
-                .starts_with("nameserver 127.0.0.1\nnameserver fe80::1%eth0\n")
+            resolv_conf(&host, &dns).starts_with("nameserver 127.0.0.1\nnameserver fe80::1%eth0\n")
         );
     }
 

@@ -7,8 +7,8 @@ pub const RESTART: &str = "io.kubernetes.container.restartCount";
 pub const STREAK: &str = "caravel.io/restart-streak";
 pub const IMAGE: &str = "caravel.io/image";
 pub const IMAGE_ID: &str = "caravel.io/image-id";
-/// The image as the Pod asked for it: another one is another container.
-pub const ASKED: &str = "caravel.io/image-asked";
+/// The image exactly as the pod spec names it. If the spec's image changes, the container is replaced.
+pub const REQUESTED_IMAGE: &str = "caravel.io/image-asked";
 pub const STOP_SIGNAL: &str = "caravel.io/stop-signal";
 pub const TERMINATION: &str = "caravel.io/termination-message";
 pub const NAMESPACE: &str = "io.kubernetes.pod.namespace";

@@ -56,7 +56,7 @@ impl NodeInfo {
         }
     }
 
-    /// Reads the files again, because administrators change them.
+    /// Reads the host's files on every call, because administrators change them.
     pub fn host_files(&self) -> HostFiles {
         let read = |path: &str| self.machine.system_file(Path::new(path));
         let mut resolv = self

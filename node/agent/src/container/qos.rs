@@ -1,4 +1,4 @@
-//! A pod's quality of service and what it means to the kernel: class, CPU shares, quota, memory limits, OOM score.
+//! Derives a pod's QoS class and its kernel settings: CPU shares, CPU quota, memory limits and OOM score.
 //!
 //! Pure. Follows pkg/apis/core/v1/helper/qos, pkg/kubelet/cm/helpers_linux.go and pkg/kubelet/qos/policy.go.
 
@@ -18,7 +18,7 @@ use caravel_node_state::machine::huge_pages;
 const MIN_SHARES: i64 = 2;
 const MAX_SHARES: i64 = 262_144;
 const PERIOD: i64 = 100_000;
-/// The kernel takes no quota below a millisecond.
+/// The smallest CPU quota that the kernel accepts, in microseconds.
 const MIN_QUOTA: i64 = 1_000;
 
 pub(crate) fn qos(spec: &PodSpec) -> Qos {
@@ -44,7 +44,7 @@ fn amount(list: Amounts<'_>, name: &str) -> Option<Quantity> {
         .and_then(|q| Quantity::parse(&q.0).ok())
 }
 
-/// Milli-CPUs asked for; a limit stands in for an absent request.
+/// The container's CPU request in millicores. It defaults to the limit.
 fn cpu_request(container: &Container) -> i64 {
     let (requests, limits) = amounts(container);
     amount(requests, "cpu")
@@ -62,16 +62,17 @@ fn quota(milli: i64) -> i64 {
     (milli.saturating_mul(PERIOD) / 1000).max(MIN_QUOTA)
 }
 
-/// A container's resources, with the pod-level CPU and memory limits where it has none: runtimes size themselves by their own cgroup.
+/// Returns a container's resources, with the pod-level CPU and memory limits filled in where it has none. Language runtimes size themselves
+/// by the limits of their own cgroup, and would not see the pod's.
 pub(crate) fn inherited(
     own: Option<&ResourceRequirements>,
     pod_level: Option<&ResourceRequirements>,
 ) -> Option<ResourceRequirements> {
     let mut resources = own.cloned();
-    let limits = pod_level.and_then(|it| it.limits.as_ref());
+    let limits = pod_level.and_then(|resources| resources.limits.as_ref());
     for (name, limit) in limits.into_iter().flatten() {
-        let has_own =
-            amount(own.and_then(|it| it.limits.as_ref()), name).is_some_and(|it| !it.is_zero());
+        let has_own = amount(own.and_then(|resources| resources.limits.as_ref()), name)
+            .is_some_and(|quantity| !quantity.is_zero());
         if RESIZABLE.contains(&name.as_str()) && !has_own {
             let limits = resources
                 .get_or_insert_default()
@@ -83,7 +84,7 @@ pub(crate) fn inherited(
     resources
 }
 
-/// A container of `spec` as it is run.
+/// Returns the container with the limits that it inherits from the pod. See [`inherited`].
 pub(crate) fn effective(spec: &PodSpec, container: &Container) -> Container {
     Container {
         resources: inherited(container.resources.as_ref(), spec.resources.as_ref()),
@@ -91,7 +92,7 @@ pub(crate) fn effective(spec: &PodSpec, container: &Container) -> Container {
     }
 }
 
-/// What one container may use.
+/// The cgroup settings of one container.
 pub(crate) fn container(container: &Container) -> Resources {
     let (_, limits) = amounts(container);
     let cpu = amount(limits, "cpu")
@@ -118,7 +119,7 @@ pub(crate) fn container(container: &Container) -> Resources {
     }
 }
 
-/// What the pod as a whole may use.
+/// The cgroup settings of the pod as a whole.
 pub(crate) fn pod(spec: &PodSpec) -> Resources {
     let cpu = ceiling(spec, "cpu").map(|cpu| cpu.milli());
     let requested = requests(spec).get("cpu").map(Quantity::milli);
@@ -131,29 +132,34 @@ pub(crate) fn pod(spec: &PodSpec) -> Resources {
     }
 }
 
-/// A limit for every page size of the machine, 0 where the pod requests none: it would take the pages of another.
+/// Returns the pod's limit for every huge page size of the machine. It is 0 for sizes that the pod does not request, or the pod could take
+/// another pod's pages.
 pub(crate) fn huge_pages_of_pod(
     spec: &PodSpec,
     sizes: &huge_pages::Reserved,
 ) -> BTreeMap<String, u64> {
     let requested = requests(spec).into_iter();
-    let requested =
-        requested.filter_map(|(name, it)| Some((huge_pages::page_size(&name)?, it.value())));
+    let requested = requested
+        .filter_map(|(name, quantity)| Some((huge_pages::page_size(&name)?, quantity.value())));
     let limits = sizes.keys().map(|size| (*size, 0)).chain(requested);
     limits
         .map(|(size, bytes)| (huge_pages::cgroup_name(size), bytes.unsigned_abs()))
         .collect()
 }
 
-/// The page sizes of which a container gets none unless it has a limit: all but those that the pod shares by a limit of its own.
+/// Returns the huge page sizes that a container may use only if it has its own limit. These are all sizes without a pod-level limit.
 pub(crate) fn closed_page_sizes(spec: &PodSpec, sizes: &huge_pages::Reserved) -> Vec<String> {
-    let limits = spec.resources.iter().flat_map(|it| &it.limits).flatten();
-    let shared = Vec::from_iter(limits.filter_map(|it| huge_pages::page_size(it.0)));
-    let closed = sizes.keys().filter(|it| !shared.contains(it));
-    closed.map(|it| huge_pages::cgroup_name(*it)).collect()
+    let limits = spec
+        .resources
+        .iter()
+        .flat_map(|resources| &resources.limits)
+        .flatten();
+    let shared = Vec::from_iter(limits.filter_map(|limit| huge_pages::page_size(limit.0)));
+    let closed = sizes.keys().filter(|size| !shared.contains(size));
+    closed.map(|size| huge_pages::cgroup_name(*size)).collect()
 }
 
-/// What all pods together may use: the node's allocatable resources.
+/// The settings of the cgroup of all pods, from the node's allocatable resources.
 pub(crate) fn node(cpu_milli: i64, memory: i64) -> Resources {
     Resources {
         cpu_shares: Some(shares(cpu_milli)),
@@ -162,7 +168,7 @@ pub(crate) fn node(cpu_milli: i64, memory: i64) -> Resources {
     }
 }
 
-/// How readily the kernel kills the container when the machine is out of memory.
+/// The container's `oom_score_adj`. The higher it is, the sooner the kernel kills the container when the machine is out of memory.
 pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i64) -> i32 {
     match qos(spec) {
         _ if priority(spec) >= CRITICAL => -997,
@@ -170,10 +176,10 @@ pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i
         Qos::BestEffort => 1000,
         Qos::Burstable => {
             let (requests, limits) = amounts(container);
-            let asked = amount(requests, "memory")
+            let requested = amount(requests, "memory")
                 .or_else(|| amount(limits, "memory"))
                 .map_or(0, |q| q.value());
-            let score = 1000 - 1000 * i128::from(asked) / i128::from(machine_memory.max(1));
+            let score = 1000 - 1000 * i128::from(requested) / i128::from(machine_memory.max(1));
             i32::try_from(score.clamp(3, 999)).unwrap_or(999)
         }
     }

@@ -1,6 +1,6 @@
-//! What the runtime is asked for, from the Pod and its image. Pure, except that subPaths are already bound.
+//! Builds the runtime's sandbox and container specs from a Pod and its image. Pure: the caller has already bind-mounted the subPaths.
 //!
-//! Follows generateContainerConfig of pkg/kubelet/kuberuntime and the CRI's reading of it.
+//! Follows generateContainerConfig of pkg/kubelet/kuberuntime, and the way that CRI runtimes interpret its result.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -22,7 +22,7 @@ use crate::container::label;
 use crate::container::label::pod_format;
 use crate::container::qos;
 
-/// Why no spec can be made, with the container's waiting reason.
+/// Why a spec cannot be built. `reason` becomes the container's waiting reason.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct SpecError {
@@ -46,16 +46,16 @@ impl SpecError {
     }
 }
 
-/// What the container's spec is made from beside the Pod.
+/// The inputs of a container's spec other than the Pod.
 pub(crate) struct Parts<'a> {
     pub id: String,
     pub restart: u32,
     pub streak: u32,
     pub image: &'a Image,
     pub env: Environment,
-    /// Source on the machine of each of the container's volume mounts, in their order; subPaths resolved.
+    /// The host path of each of the container's volume mounts, in the same order, with subPaths resolved.
     pub sources: Vec<PathBuf>,
-    /// Files of the pod: `/etc/hosts`, `/etc/resolv.conf`, `/etc/hostname`.
+    /// The host path and the container path of the pod's `/etc/hosts`, `/etc/resolv.conf` and `/etc/hostname`.
     pub files: Vec<(PathBuf, &'static str)>,
     pub termination: PathBuf,
     pub log: PathBuf,
@@ -116,7 +116,7 @@ pub(crate) fn container(
     };
     let command = expanded("command", &container.command)?;
     let args = expanded("args", &container.args)?;
-    // A command replaces both of the image's; arguments alone replace its arguments.
+    // `command` replaces the image's ENTRYPOINT and CMD. `args` alone replaces only CMD.
     let args: Vec<String> = match (command.is_empty(), args.is_empty()) {
         (false, _) => command.into_iter().chain(args).collect(),
         (true, false) => image.entrypoint.iter().cloned().chain(args).collect(),
@@ -144,7 +144,7 @@ pub(crate) fn container(
             "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into(),
         ));
     }
-    // The runtime sets it to the sandbox's name; the image's is that of the machine that built it.
+    // The runtime sets HOSTNAME to the sandbox's host name. The image's value is that of the machine that built it.
     env.retain(|(name, _)| name != "HOSTNAME");
     let mut binary_env = Vec::new();
     for (name, value) in parts.env {
@@ -169,9 +169,12 @@ pub(crate) fn container(
         (label::CONTAINER, container.name.clone()),
         (label::RESTART, parts.restart.to_string()),
         (label::STREAK, parts.streak.to_string()),
-        (label::IMAGE, shown_image(parts.image, container)),
+        (label::IMAGE, status_image_name(parts.image, container)),
         (label::IMAGE_ID, image_id(parts.image)),
-        (label::ASKED, container.image.clone().unwrap_or_default()),
+        (
+            label::REQUESTED_IMAGE,
+            container.image.clone().unwrap_or_default(),
+        ),
         (label::STOP_SIGNAL, signal.unwrap_or_default()),
         (
             label::TERMINATION,
@@ -184,9 +187,9 @@ pub(crate) fn container(
     let mounts = container.volume_mounts.iter().flatten();
     let mut options = mounts
         .clone()
-        .flat_map(|it| &it.bind_mount_options)
+        .flat_map(|mount| &mount.bind_mount_options)
         .flatten();
-    if let Some(unknown) = options.find(|it| !BIND_MOUNT_OPTIONS.contains(&it.as_str())) {
+    if let Some(unknown) = options.find(|option| !BIND_MOUNT_OPTIONS.contains(&option.as_str())) {
         return Err(SpecError::config(format!(
             "unknown value {unknown:.40?} in bindMountOptions"
         )));
@@ -202,7 +205,7 @@ pub(crate) fn container(
     let security = security(spec, container, &parts.seccomp_root);
     for (source, target) in parts.files {
         if !taken(target, &all) {
-            // The kubelet mounts /etc/hosts; containerd mounts the others, and as read-only as the root.
+            // As upstream: the kubelet mounts /etc/hosts writable, and containerd mounts the others read-only if the root is.
             let read_only = security.read_only_root && target != "/etc/hosts";
             all.push(Mount::bind(source, target, read_only));
         }
@@ -244,28 +247,34 @@ pub(crate) fn container(
     })
 }
 
-/// Is the volume for reading, whatever the mount says? What a container wrote to files that the node writes would be gone with the next
-/// change; and a pod may want a claim's volume only to be read.
-fn is_only_read(spec: &PodSpec, volume: &str) -> bool {
+/// Whether the volume is read-only regardless of the mount's `readOnly`. That holds for files that the node writes, such as a ConfigMap's,
+/// where the next update would discard a container's changes. It also holds for images, and for sources that set `readOnly` themselves.
+fn is_always_read_only(spec: &PodSpec, volume: &str) -> bool {
     let mut volumes = spec.volumes.iter().flatten();
     let reads = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);
     volumes.any(|v| {
         v.name == volume
             && (has_written_files(v)
                 || v.image.is_some()
-                || v.csi.as_ref().is_some_and(|it| it.read_only == Some(true))
+                || v.csi
+                    .as_ref()
+                    .is_some_and(|csi| csi.read_only == Some(true))
                 || v.persistent_volume_claim.as_ref().is_some_and(reads))
     })
 }
 
 pub(crate) fn device_permissions(pod: &Pod, volume: &str) -> &'static str {
-    match pod.spec.as_ref().is_some_and(|it| is_only_read(it, volume)) {
+    match pod
+        .spec
+        .as_ref()
+        .is_some_and(|spec| is_always_read_only(spec, volume))
+    {
         true => "r",
         false => "rwm",
     }
 }
 
-/// A path in the container, as the API accepts it: a relative one starts at the root, and `..` cannot leave it.
+/// Normalizes a container path, which the API allows to be relative. A relative path starts at the root, and `..` cannot leave the root.
 pub(crate) fn absolute(path: &str) -> PathBuf {
     let mut clean = PathBuf::from("/");
     for part in path.split('/') {
@@ -299,7 +308,7 @@ fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
         source,
         target: absolute(&mount.mount_path),
         foreign: volumes.any(|v| v.name == mount.name && outlives_the_pod(v)),
-        read_only: mount.read_only == Some(true) || is_only_read(spec, &mount.name),
+        read_only: mount.read_only == Some(true) || is_always_read_only(spec, &mount.name),
         options: mount.bind_mount_options.clone().unwrap_or_default(),
         recursive_read_only: matches!(
             mount.recursive_read_only.as_deref(),
@@ -338,7 +347,7 @@ fn user(spec: &PodSpec, container: &Container, image: String) -> UserSpec {
     }
 }
 
-/// The promise of `runAsNonRoot`, as far as it can be judged without the image's passwd file.
+/// Enforces `runAsNonRoot`, as far as that is possible without the image's passwd file.
 fn check_non_root(
     pod: &Pod,
     spec: &PodSpec,
@@ -420,16 +429,16 @@ fn seccomp(profile: Option<&SeccompProfile>, root: &std::path::Path) -> Seccomp 
     }
 }
 
-/// The image's name as the status shows it: the normalised form of what was asked for.
-fn shown_image(image: &Image, container: &Container) -> String {
-    let asked = container.image.as_deref().unwrap_or_default();
-    match caravel_images::Reference::parse(asked) {
+/// The image name for the container's status: the normalized form of the name in the spec.
+fn status_image_name(image: &Image, container: &Container) -> String {
+    let requested = container.image.as_deref().unwrap_or_default();
+    match caravel_images::Reference::parse(requested) {
         Ok(name) => name.to_string(),
         Err(_) => image
             .references
             .first()
             .cloned()
-            .unwrap_or_else(|| asked.to_owned()),
+            .unwrap_or_else(|| requested.to_owned()),
     }
 }
 
@@ -447,7 +456,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_node_writes_is_for_reading() {
+    fn volumes_that_the_node_writes_are_read_only() {
         let spec: PodSpec =
             serde_json::from_value(serde_json::json!({"containers": [], "volumes": [
             {"name": "a", "configMap": {"name": "x"}}, {"name": "b", "secret": {"secretName": "x"}},

@@ -1,4 +1,4 @@
-//! The stream of `GetContainerEvents`. It does its work only while its client reads.
+//! The event stream of `GetContainerEvents`. Events are computed only as the client reads them.
 
 use std::collections::VecDeque;
 
@@ -25,7 +25,7 @@ pub(super) async fn subscribe(
     feed: &Feed,
 ) -> Result<BoxStream<'static, Result<ContainerEvent, Status>>, Status> {
     let full = || Status::resource_exhausted("too many clients are watching events");
-    // Before the snapshot, so that nothing falls between the two.
+    // Subscribe before taking the snapshot, so that no transition is lost in between.
     let transitions = feed.subscribe().ok_or_else(full)?;
     let exits = inventory.runtime.exits();
     let subscription = Subscription {
@@ -61,7 +61,7 @@ impl Subscription {
         };
         let ids = self.tracker.containers_of(&event.pod);
         let snapshot = self.inventory.only(Some(&event.pod), &ids).await?;
-        // Its exit may have overtaken its start.
+        // The container's exit may have been received before its start, so check its state now.
         let has_exited =
             (snapshot.container(&event.id)).is_ok_and(|found| !found.state.is_running());
         if event.stage == Stage::Started && has_exited {

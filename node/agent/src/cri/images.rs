@@ -18,9 +18,9 @@ use super::CriServer;
 use crate::objects::credentials;
 use crate::pressure::image_collection::CollectionError;
 
-/// How long `ImageFsInfo` waits for a measurement. Clients call it whenever they connect.
-const PATIENCE: Duration = Duration::from_millis(200);
-/// Further pulls wait.
+/// How long `ImageFsInfo` waits for the disk usage to be measured. It is short because clients call it whenever they connect.
+const MEASUREMENT_WAIT: Duration = Duration::from_millis(200);
+/// The limit on concurrent pulls. Further pulls wait.
 const MAX_PULLS: usize = 4;
 
 type Reply<T> = Result<Response<T>, Status>;
@@ -72,7 +72,7 @@ impl ImageService for Images {
         Ok(Response::new(cri::ListImagesResponse { images }))
     }
 
-    /// An absent image is no error.
+    /// A missing image is not an error: the response is then empty.
     async fn image_status(
         &self,
         request: Request<ImageRequest>,
@@ -90,7 +90,7 @@ impl ImageService for Images {
         Ok(Response::new(response))
     }
 
-    /// The caller's login is tried first, like a pod's pull secret: what it pulls is private to the pods that have that login.
+    /// The caller's credentials are tried first, like a pod's pull secret. An image pulled with them is private to pods that have them too.
     async fn pull_image(
         &self,
         request: Request<cri::PullImageRequest>,
@@ -135,14 +135,18 @@ impl ImageService for Images {
         Ok(Response::new(Empty {}))
     }
 
-    /// Until the store has been measured, the sum of its images' compressed sizes stands in.
+    /// Until the store has been measured, the sum of its images' compressed sizes is reported instead.
     async fn image_fs_info(&self, _: Request<Empty>) -> Reply<cri::ImageFsInfoResponse> {
         let store = &self.server.images;
         let directory = store.directory().to_owned();
         let walk = async {
             Some(spawn_blocking(move || caravel_runtime::cgroup::stats::disk(&directory)).await)
         };
-        let used = match self.walks.size("", Instant::now() + PATIENCE, walk).await {
+        let used = match self
+            .walks
+            .size("", Instant::now() + MEASUREMENT_WAIT, walk)
+            .await
+        {
             Some(used) => used,
             None => {
                 let _permit = self.readers.acquire().await;

@@ -1,6 +1,6 @@
 //! Reads a CRI snapshot: the runtime's sandboxes and containers, with their pods and images.
 //!
-//! The runtime is the source, so that `crictl` works while no API server does.
+//! The data comes from the runtime, so that `crictl` works without an API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -36,14 +36,14 @@ pub(super) fn is_whole_id(id: &str) -> bool {
     id.len() == ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Its methods block.
+/// Reads snapshots. Its methods block.
 #[derive(Clone)]
 pub(super) struct Inventory {
     pub runtime: Arc<dyn Runtime>,
     pub images: ImageStore,
     pub pods: Pods,
     pub pod_logs: PathBuf,
-    /// Limits the calls that read at a time.
+    /// Limits the number of calls that read concurrently.
     pub readers: Arc<Semaphore>,
 }
 
@@ -55,7 +55,7 @@ impl Inventory {
         Ok(self.assemble(sandboxes, containers))
     }
 
-    /// Reads those of the containers that exist, their sandboxes, and the sandbox of `pod`.
+    /// Reads the containers among `ids` that exist, their sandboxes, and the sandbox of the pod with the UID `pod`.
     pub(super) async fn only(&self, pod: Option<&str>, ids: &[String]) -> Result<Snapshot, Status> {
         let _permit = self.readers.acquire().await;
         let mut containers = Vec::new();
@@ -83,7 +83,7 @@ impl Inventory {
         self.all().await
     }
 
-    /// Reads enough to find one container. Agents inspect each by its whole ID, which must not read all the others.
+    /// Reads enough to find one container. Monitoring agents inspect every container by its full ID, so that case reads only the one.
     pub(super) async fn for_container(&self, prefix: &str) -> Result<Snapshot, Status> {
         if is_whole_id(prefix) {
             self.only(None, &[prefix.to_owned()]).await
@@ -131,7 +131,7 @@ impl Inventory {
                 let image = self.images.get(&image_ref).ok().flatten();
                 image.map_or_else(|| image_ref.clone(), |image| image.id)
             });
-            let image_asked = label(label::ASKED);
+            let image_asked = label(label::REQUESTED_IMAGE);
             let image_name = label(label::IMAGE);
             let pod = sandbox.pod.as_deref();
             let declared = pod.and_then(|pod| declaration(pod, &name));
@@ -188,14 +188,14 @@ fn declaration(pod: &Pod, name: &str) -> Option<v1::Container> {
     (found.cloned()).or_else(|| order::ephemeral(spec).find(|container| container.name == name))
 }
 
-/// The runtime records the limits that a container started with. After a resize, the pod's status has those in force.
+/// Returns a container's current limits from the pod's status. The runtime records only those from before any resize.
 fn resized(pod: &Pod, id: &str) -> Option<caravel_runtime::Resources> {
     let status = pod.status.as_ref()?;
     let lists = [&status.container_statuses, &status.init_container_statuses];
-    let is_it = |status: &&v1::ContainerStatus| {
+    let has_id = |status: &&v1::ContainerStatus| {
         (status.container_id.as_ref()).is_some_and(|url| url.ends_with(id))
     };
-    let own = lists.into_iter().flatten().flatten().find(is_it)?;
+    let own = lists.into_iter().flatten().flatten().find(has_id)?;
     let container = v1::Container {
         resources: qos::inherited(Some(own.resources.as_ref()?), status.resources.as_ref()),
         ..v1::Container::default()

@@ -1,4 +1,4 @@
-//! Accepts root's connections to the CRI socket, and bounds what they hold.
+//! Accepts connections to the CRI socket from root only, and limits the resources that they use.
 
 use std::convert::Infallible;
 use std::io;
@@ -26,15 +26,15 @@ use super::CriServer;
 use super::images::Images;
 use super::service::Containers;
 
-/// Below the run directory. It has a directory to itself, which a pod can mount to see the socket of a restarted daemon.
+/// The socket's path below the run directory. It has its own directory, which a pod can mount to see the socket of a restarted daemon.
 const SOCKET: &str = "cri/cri.sock";
 const MAX_CONNECTIONS: usize = 32;
-/// Of one connection. A client queues the others.
+/// The limit on concurrent calls for each connection. The client queues further calls.
 const MAX_CALLS: u32 = 32;
 const MAX_REQUEST: usize = 256 << 10;
-/// Of one stream of events.
+/// The send buffer of each event stream, in bytes.
 const SEND_BUFFER: usize = 32 << 10;
-/// A connection is pinged after this much silence, and closed if it then stays silent as long.
+/// A connection is pinged after this much idle time, and closed if the ping gets no response within the same time.
 const PING: Duration = Duration::from_secs(60);
 /// At most this many calls read at a time, which leaves the daemon's other threads to pods.
 const MAX_READERS: usize = 2;
@@ -125,7 +125,7 @@ async fn call(
     if is_stream || response.headers().contains_key(Status::GRPC_STATUS) {
         return response;
     }
-    // Encoded now, so that it is counted while the client does not read.
+    // The response is encoded now, so that its memory counts against the budget until the client has read it.
     let (head, body) = response.into_parts();
     let collected = match body.collect().await {
         Ok(collected) => collected,

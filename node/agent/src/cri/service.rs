@@ -48,7 +48,8 @@ impl Containers {
         }
     }
 
-    /// The pod's actor sees an exit like any other, and applies the restart policy. No `preStop` hook runs, as with a kubelet.
+    /// Stops a container. The pod's actor treats the exit like any other, and applies the restart policy. As with a kubelet, no `preStop`
+    /// hook runs.
     async fn stop(&self, container: &Container, grace_seconds: i64) -> Result<(), Status> {
         if !container.state.is_running() {
             return Ok(());
@@ -88,7 +89,8 @@ impl Containers {
     }
 }
 
-/// Stopping what has been deleted succeeds, as the CRI demands. An unknown prefix is more likely a typing error.
+/// Maps `NotFound` to `None` for a full ID, because the CRI requires that stopping a deleted object succeeds. An unknown prefix is more
+/// likely a typo, and stays an error.
 fn unless_deleted<T>(found: Result<T, Status>, id: &str) -> Result<Option<T>, Status> {
     match found {
         Err(status) if status.code() == Code::NotFound && inventory::is_whole_id(id) => Ok(None),
@@ -184,7 +186,7 @@ impl RuntimeService for Containers {
         }))
     }
 
-    /// Kills the pod's containers. Its namespaces and its address stay, where a kubelet would create them again.
+    /// Kills the pod's containers. The pod keeps its namespaces and its IP address, whereas a kubelet would recreate them.
     async fn stop_pod_sandbox(&self, request: Request<IdRequest>) -> Reply<Empty> {
         let id = request.into_inner().id;
         let snapshot = self.inventory.all().await?;

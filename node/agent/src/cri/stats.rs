@@ -16,7 +16,7 @@ use caravel_runtime::{Runtime, Stats};
 use tokio::time::Instant;
 
 /// How long a call waits for the sizes of writable layers. crictl gives up after 2 s.
-const PATIENCE: Duration = Duration::from_millis(500);
+const MEASUREMENT_WAIT: Duration = Duration::from_millis(500);
 
 pub(super) struct Meter {
     runtime: Arc<dyn Runtime>,
@@ -37,10 +37,10 @@ impl Meter {
         }
     }
 
-    /// Of those that are running.
+    /// Returns the statistics of the selected containers that are running.
     pub async fn containers(&self, selected: Vec<&Container>) -> Vec<cri::ContainerStats> {
         self.prune();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + MEASUREMENT_WAIT;
         let mut all = Vec::new();
         for container in selected {
             all.extend(self.container(container, deadline).await);
@@ -48,14 +48,14 @@ impl Meter {
         all
     }
 
-    /// Of those that have a cgroup.
+    /// Returns the statistics of the selected sandboxes that have a cgroup.
     pub async fn sandboxes(
         &self,
         snapshot: &Snapshot,
         selected: Vec<&Arc<Sandbox>>,
     ) -> Vec<cri::SandboxStats> {
         self.prune();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + MEASUREMENT_WAIT;
         let mut all = Vec::new();
         for sandbox in selected {
             let Some(runtime) = &sandbox.runtime else {
@@ -108,6 +108,7 @@ impl Meter {
         }
     }
 
+    /// Forgets the measurements of containers and pods that no longer exist.
     fn prune(&self) {
         self.walks.prune();
         let views = self.pods.list();

@@ -19,11 +19,11 @@ use tonic::Status;
 use super::inventory;
 use url::Urls;
 
-/// `ExecSync` fails if stdout or stderr has more bytes.
+/// `ExecSync` fails if stdout or stderr exceeds this many bytes.
 const MAX_OUTPUT: u64 = 4 << 20;
-/// Further calls of `ExecSync` wait.
+/// The limit on concurrent `ExecSync` calls. Further calls wait.
 const MAX_COMMANDS: usize = 8;
-/// An attached client is cut off when it is this many bytes behind, and takes none for this long.
+/// An attached client is disconnected when it is `ATTACH_BUFFER` bytes behind and reads nothing for `ATTACH_STALL`.
 const ATTACH_BUFFER: usize = 256 << 10;
 const ATTACH_STALL: Duration = Duration::from_secs(2);
 
@@ -127,7 +127,7 @@ impl Streams {
         })
     }
 
-    /// The command and its children are killed at its timeout, or when the client cancels the call.
+    /// Runs a command to completion. It is killed with its children at its timeout, or when the client cancels the call.
     pub async fn exec_sync(
         &self,
         id: &str,
@@ -158,7 +158,7 @@ impl Streams {
     }
 }
 
-/// A client could not tell truncated output from complete output.
+/// Fails if the output exceeds the limit, because a client could not tell truncated output from complete output.
 fn response(
     stdout: Vec<u8>,
     stderr: Vec<u8>,
@@ -190,7 +190,7 @@ async fn head(output: Option<Output>) -> Vec<u8> {
     bytes
 }
 
-/// A shim makes its container wait for an attached client, for minutes. This one loses its session instead.
+/// Makes the session fail if the client stops reading. Otherwise the shim would block the container's output for minutes.
 fn cut_off_when_stalled(mut session: Session) -> Session {
     let stdout = relay(&mut session.stdout);
     let stderr = relay(&mut session.stderr);
@@ -199,7 +199,7 @@ fn cut_off_when_stalled(mut session: Session) -> Session {
     session
 }
 
-/// Puts a buffer in the place of `output`, which the returned future fills.
+/// Replaces `output` with the read end of a buffer. The returned future copies the original output into that buffer.
 fn relay(output: &mut Option<Output>) -> impl Future<Output = Result<(), RuntimeError>> + use<> {
     let (mut buffer, reader) = tokio::io::duplex(ATTACH_BUFFER);
     let source = output.take();
@@ -210,7 +210,7 @@ fn relay(output: &mut Option<Output>) -> impl Future<Output = Result<(), Runtime
         };
         let mut chunk = vec![0; 16 << 10];
         while let Ok(length @ 1..) = source.read(&mut chunk).await {
-            // The write fails if the client has not asked for this stream.
+            // Only a timeout matters here. The write itself fails if the client has not requested this stream.
             let written = tokio::time::timeout(ATTACH_STALL, buffer.write_all(&chunk[..length]));
             if written.await.is_err() {
                 let why = "detached: the client does not keep up with the container's output";

@@ -1,4 +1,4 @@
-//! Keeps the annotations on the Node by which other nodes and the leader know its place in the network and its free disk space.
+//! Maintains the Node's annotations, from which other nodes and the leader learn its network details and its free disk space.
 
 pub(crate) mod free_space;
 
@@ -13,7 +13,8 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 use kube::runtime::reflector::{ObjectRef, Store};
 
-/// Finds what somebody else has changed, and repeats a failed write. It costs no request.
+/// How often the cached Node is compared with the wanted annotations, to undo other clients' changes and to retry a failed write. The
+/// comparison needs no API request.
 const PERIOD: Duration = Duration::from_secs(5);
 
 /// The value of the annotation that names the pod network.
@@ -46,7 +47,7 @@ impl Annotator {
             if let Some(node) = self.nodes.get(&ObjectRef::new(name)) {
                 let has = |key: &str| node.metadata.annotations.as_ref()?.get(key);
                 let differs = wanted.iter().any(|(key, value)| has(key) != value.as_ref());
-                // The watch may not show the last write yet, which this one takes back.
+                // Also write if the wanted values changed right after a write, because the cached Node may not show that write yet.
                 if differs || was_changed {
                     let _round = caravel_supervisor::busy();
                     let patch = serde_json::json!({"metadata": {"annotations": wanted}});

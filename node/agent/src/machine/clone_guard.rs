@@ -1,6 +1,6 @@
-//! Keeps a machine with a copy of a running node's disk from registering as that node, and so from starting its pods.
+//! Detects a clone, which is a machine with a copy of a running node's disk. The clone must not register as that node and start its pods.
 //!
-//! A clone cannot be told from a node that rebooted with a new address, until the Lease is renewed by the original or expires.
+//! A clone is indistinguishable from a node that rebooted with a new address, until the original renews the Lease or the Lease expires.
 
 use std::time::Duration;
 

@@ -28,7 +28,7 @@ impl ComponentHealth {
     }
 }
 
-/// The component whose failure keeps the node from reporting that it is not Ready. Only an expired Lease can show that.
+/// Returns the failed component, if any, that keeps the node from reporting NotReady. The node then lets its Lease expire instead.
 pub(super) fn failed_reporter(statuses: &Statuses) -> Option<&'static str> {
     [NODE_STATUS, COMPONENT_HEALTH]
         .into_iter()

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use k8s_openapi::api::core::v1::Node;
 
-/// The entries of `status.allocatable` that must change; `None` removes one. Device plugins count their own resources.
+/// Returns the entries of `status.allocatable` that must change, where `None` removes one. Resources of device plugins are skipped.
 pub(crate) fn changes(
     node: &Node,
     has_plugin: impl Fn(&str) -> bool,

@@ -2,7 +2,8 @@
 
 use tokio::sync::watch;
 
-/// The supervisor holds a sender for the restart, so a failure does not close the channel.
+/// Opens a start-up gate when dropped. Waiters would not notice the failure otherwise: the supervisor holds a sender for the restart, so
+/// the channel stays open.
 pub(super) struct OpenOnDrop(pub watch::Sender<bool>);
 
 impl Drop for OpenOnDrop {

@@ -1,4 +1,5 @@
-//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s, and more often for fenced pods. All that an idle node sends.
+//! The node's heartbeat: a Lease in kube-node-lease, renewed every 10 s, and more often while fenced pods run. An idle node sends nothing
+//! else.
 //!
 //! It has its own thread and its own connection, so a node that is busy with pods stays Ready.
 //! Follows pkg/kubelet's use of component-helpers/apimachinery/lease.
@@ -32,7 +33,7 @@ use super::component_health::failed_reporter;
 use fenced::FencedRenewal;
 
 const NAMESPACE: &str = "kube-node-lease";
-/// Seconds after which the node counts as gone.
+/// The Lease's duration in seconds. A node that does not renew within it is considered down.
 const DURATION: i32 = 40;
 /// Several retries must fit into the Lease's duration.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(7));
@@ -62,7 +63,8 @@ impl Renewer {
     }
 
     async fn renew_periodically(mut self) -> Infallible {
-        // The registration keeps a clone from renewing. A clone has no running pods.
+        // Waiting for registration keeps a clone from renewing the original's Lease. A node with running fenced pods is not a clone, and
+        // must renew immediately.
         if self.ledger.time_left().is_zero() {
             _ = self
                 .registered
@@ -103,7 +105,7 @@ impl Renewer {
         }
     }
 
-    /// Fenced pods keep running: they are as safe as on a node without a watchdog.
+    /// Emits an Event if the watchdog is unreliable. Fenced pods keep running, because they are as safe as on a node without a watchdog.
     fn warn_of_watchdog(&self, warned_at: &mut Option<Instant>) {
         if !self.ledger.is_empty()
             && warned_at.is_none_or(|at| at.elapsed() > WARN_EVERY)
@@ -117,7 +119,7 @@ impl Renewer {
     }
 
     async fn try_renew(&self, api: &Api, last: Option<&Lease>, failures: u32) -> Option<Lease> {
-        // Each request has a deadline.
+        // The supervisor treats a long round as a stall. That is safe here, because each request has a deadline.
         let _round = busy();
         let watchdog = if self.ledger.is_empty() {
             self.enforcer.dismiss();
@@ -157,7 +159,7 @@ impl Renewer {
     }
 }
 
-/// The time until the next renewal, after so many failures in a row.
+/// The time until the next renewal, after `failures` consecutive failures.
 fn pause(period: Duration, failures: u32) -> Duration {
     match failures {
         0 => period,
@@ -174,7 +176,7 @@ fn spec(name: &str, now: Timestamp) -> LeaseSpec {
     }
 }
 
-/// A renewal that covers no pod. `last` is the result of the one before.
+/// Renews the Lease on a node without fenced pods, and removes its fencing annotation. `last` is the result of the previous renewal.
 async fn renew(api: &Api, name: &str, last: Option<&Lease>) -> kube::Result<Lease> {
     let leases = api.namespaced::<Lease>(NAMESPACE);
     let spec = spec(name, time::now_micro());
@@ -225,7 +227,7 @@ mod tests {
     use rustls::pki_types::pem::PemObject as _;
     use std::io::{BufRead as _, BufReader, Write as _};
 
-    /// The only thread of this runtime plays the API server with blocking calls.
+    /// The runtime's only thread acts as the API server, with blocking calls.
     #[tokio::test]
     async fn the_lease_is_renewed_while_all_workers_are_blocked() {
         caravel_client::connect::install_crypto();

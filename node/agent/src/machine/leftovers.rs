@@ -5,10 +5,10 @@ use std::path::Path;
 
 use caravel_host::files::is_temporary;
 
-/// Below the data directory. Only the daemon writes to these, and it does so whenever pods come and go.
+/// Relative to the data directory. Only the daemon writes to these directories, whenever pods are added or removed.
 const DIRECTORIES: [&str; 2] = [".", "fencing"];
 
-/// To be called before anything is written there.
+/// Call this before anything is written to the data directory.
 pub fn remove_leftovers(data_dir: &Path) {
     let listings = DIRECTORIES.map(|name| fs::read_dir(data_dir.join(name)));
     for entry in listings.into_iter().flatten().flatten().flatten() {

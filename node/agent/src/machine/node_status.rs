@@ -52,7 +52,7 @@ fn hostname_label(name: &str) -> String {
     format!("{name:.46}-{:.16}", hex::encode(Sha256::digest(name)))
 }
 
-/// The Node as far as this machine knows it without a server.
+/// The Node that the configuration and the machine describe, without any input from an API server.
 pub(crate) fn configured_node(config: &NodeConfig, machine: &Machine) -> Node {
     let mut node = Node::default();
     node.metadata.name = Some(config.name.clone());
@@ -66,6 +66,7 @@ pub(crate) fn initial(config: &NodeConfig, machine: &Machine, health: &Health) -
     status(config, machine, &[], health, &Node::default(), time::now())
 }
 
+/// Computes the status. `known` is the current Node, from which the conditions' transition times are kept.
 pub(crate) fn status(
     config: &NodeConfig,
     machine: &Machine,
@@ -156,39 +157,47 @@ pub(crate) fn status(
     status
 }
 
-/// Addresses merge by their type, which two of a dual-stack node share. So the patch replaces the list, and keeps the other types.
+/// Makes a status patch replace the address list, keeping the addresses that other clients have added. A strategic merge would not work,
+/// because it merges by type, which both addresses of a dual-stack node share.
 pub(crate) fn replace_addresses(patch: &mut serde_json::Value, known: &Node, sets_external: bool) {
     let annotations = known.metadata.annotations.as_ref();
     let has_set_external = annotations.is_some_and(|all| all.contains_key(SETS_EXTERNAL_IP));
     if sets_external != has_set_external {
         patch["metadata"]["annotations"][SETS_EXTERNAL_IP] = sets_external.then_some("true").into();
     }
-    let known = known.status.iter().flat_map(|it| &it.addresses).flatten();
-    let foreign = known.filter(|it| match it.type_.as_str() {
+    let known = known
+        .status
+        .iter()
+        .flat_map(|status| &status.addresses)
+        .flatten();
+    let foreign = known.filter(|address| match address.type_.as_str() {
         "InternalIP" | "Hostname" => false,
         "ExternalIP" => !sets_external && !has_set_external,
         _ => true,
     });
     if let Some(addresses) = patch["status"]["addresses"].as_array_mut() {
-        addresses
-            .extend(foreign.map(|it| serde_json::json!({"type": it.type_, "address": it.address})));
+        addresses.extend(
+            foreign.map(
+                |address| serde_json::json!({"type": address.type_, "address": address.address}),
+            ),
+        );
         addresses.push(serde_json::json!({"$patch": "replace"}));
     }
 }
 
-/// Does `node` have the conditions that `health` makes? Somebody else may have changed them, or have removed some.
-pub(crate) fn says(node: &Node, health: &Health) -> bool {
-    let told = node.status.as_ref().and_then(|s| s.conditions.as_ref());
+/// Whether `node` has the conditions that follow from `health`. Another client may have changed or removed them.
+pub(crate) fn has_conditions_of(node: &Node, health: &Health) -> bool {
+    let current = node.status.as_ref().and_then(|s| s.conditions.as_ref());
     conditions(health, node, Timestamp::UNIX_EPOCH)
         .iter()
         .all(|ours| {
-            told.into_iter().flatten().any(|c| {
+            current.into_iter().flatten().any(|c| {
                 (&c.type_, &c.status, &c.reason) == (&ours.type_, &ours.status, &ours.reason)
             })
         })
 }
 
-/// Whether two statuses agree in what the node reports besides its conditions.
+/// Whether two statuses are equal, apart from their conditions and their volumes.
 pub(crate) fn has_same_facts(a: Option<&NodeStatus>, b: Option<&NodeStatus>) -> bool {
     let facts = |status: &NodeStatus| NodeStatus {
         conditions: None,
@@ -200,10 +209,20 @@ pub(crate) fn has_same_facts(a: Option<&NodeStatus>, b: Option<&NodeStatus>) -> 
 }
 
 fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeCondition> {
-    let pressure =
-        |kind: &'static str, bad: bool, good: [&'static str; 2], ill: [&'static str; 2]| {
-            (kind, bad, if bad { ill } else { good })
-        };
+    let pressure = |kind: &'static str,
+                    is_under_pressure: bool,
+                    healthy: [&'static str; 2],
+                    unhealthy: [&'static str; 2]| {
+        (
+            kind,
+            is_under_pressure,
+            if is_under_pressure {
+                unhealthy
+            } else {
+                healthy
+            },
+        )
+    };
     let problems = health.message();
     let verdicts = [
         pressure(
@@ -247,9 +266,10 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
         },
     ];
     let before = known.status.as_ref().and_then(|s| s.conditions.as_ref());
-    let one = |(kind, is, [reason, message]): (&str, bool, [&str; 2])| {
-        let status = if is { "True" } else { "False" };
-        let same = before.and_then(|c| c.iter().find(|c| c.type_ == kind && c.status == status));
+    let condition = |(kind, is_true, [reason, message]): (&str, bool, [&str; 2])| {
+        let status = if is_true { "True" } else { "False" };
+        let unchanged =
+            before.and_then(|c| c.iter().find(|c| c.type_ == kind && c.status == status));
         NodeCondition {
             type_: kind.into(),
             status: status.into(),
@@ -257,12 +277,13 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
             message: Some(message.into()),
             last_heartbeat_time: Some(time::time(now)),
             last_transition_time: Some(
-                same.and_then(|c| c.last_transition_time.clone())
+                unchanged
+                    .and_then(|c| c.last_transition_time.clone())
                     .unwrap_or_else(|| time::time(now)),
             ),
         }
     };
-    verdicts.into_iter().map(one).collect()
+    verdicts.into_iter().map(condition).collect()
 }
 
 #[cfg(test)]
@@ -277,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_made_of_the_conditions_is_noticed() {
+    fn conditions_that_others_changed_are_noticed() {
         let health = &Health::default();
         type Change = fn(&mut Vec<NodeCondition>);
         let stories: [(&str, Change, bool); 5] = [
@@ -306,7 +327,7 @@ mod tests {
                 }),
                 ..Node::default()
             };
-            assert_eq!(says(&node, health), expected, "{story}");
+            assert_eq!(has_conditions_of(&node, health), expected, "{story}");
         }
     }
 }

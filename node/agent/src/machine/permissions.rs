@@ -19,21 +19,21 @@ pub const PLUGIN_DIRECTORIES: [&str; 5] = [
     "device-plugins",
     "pod-resources",
 ];
-/// The node serves these below the same directory.
+/// The sockets that the node serves below the kubelet directory.
 pub const PLUGIN_SOCKETS: [&str; 2] = ["device-plugins/kubelet.sock", "pod-resources/kubelet.sock"];
 
-/// To be called before anything is written there.
+/// Creates the node's directories and restricts their permissions. Call this before anything is written to them.
 ///
 /// # Errors
-/// A directory that cannot be made or closed.
+/// A directory cannot be created, or its permissions cannot be changed.
 pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
-    // As the kubelet has its own: drivers may run under its group.
-    for (directory, most) in [
+    // The kubelet directory is readable by its group, as upstream's is, because drivers may run with that group.
+    for (directory, allowed) in [
         (&config.kubelet_dir, 0o750),
         (&config.data_dir, 0o700),
         (&config.run_dir, 0o700),
     ] {
-        close(directory, most)
+        close(directory, allowed)
             .with_context(|| format!("close {} to other users", directory.display()))?;
     }
     for directory in PLUGIN_DIRECTORIES.map(|name| config.kubelet_dir.join(name)) {
@@ -43,14 +43,14 @@ pub fn close_directories(config: &NodeConfig) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Takes away what is more than `most`.
-fn close(directory: &Path, most: u32) -> io::Result<()> {
+/// Creates the directory if necessary, and removes the permission bits that are not in `allowed`.
+fn close(directory: &Path, allowed: u32) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     let mode = fs::metadata(directory)?.permissions().mode() & 0o7777;
-    if mode & !most == 0 {
+    if mode & !allowed == 0 {
         return Ok(());
     }
-    fs::set_permissions(directory, Permissions::from_mode(mode & most))
+    fs::set_permissions(directory, Permissions::from_mode(mode & allowed))
 }
 
 #[cfg(test)]
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_open_is_closed() {
+    fn loose_permissions_are_tightened() {
         let top = tempfile::tempdir().unwrap();
         for (name, before, after) in [
             ("new", None, 0o750),

@@ -1,4 +1,4 @@
-//! Limits the cgroup of all pods to the node's allocatable resources, also when the machine is resized.
+//! Limits the cgroup of all pods to the node's allocatable resources, and follows changes of the machine's size.
 
 use std::convert::Infallible;
 use std::path::PathBuf;
@@ -31,7 +31,7 @@ pub(crate) struct PodCgroup {
 impl PodCgroup {
     pub async fn run(self) -> Infallible {
         let _gate = OpenOnDrop(self.limited.clone());
-        // This lifts the limit of an earlier configuration. A machine without the pids controller has none.
+        // Lift any PID limit from an earlier configuration. This fails harmlessly on a machine without the pids controller.
         _ = self.shims.limit_all_pods(&Resources {
             pids: Some(0),
             ..Resources::default()

@@ -1,4 +1,4 @@
-//! Finds the labels of `node-label` for which the API refused the Node. The node registers without them, with a warning.
+//! Finds the `node-label` labels for which the API server rejected the Node. The node then registers without them, with a warning.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +11,8 @@ pub(super) fn is_refusal(error: &kube::Error) -> bool {
     matches!(code(error), Some(403 | 422))
 }
 
-/// Tries each `configured` label that is invalid or may be reserved for administrators, and returns the refused keys.
-/// There are none if the Node is refused without these labels too.
+/// Dry-runs each `configured` label that is invalid or may be reserved for administrators, and returns the rejected keys. The result is
+/// empty if the Node is also rejected without those labels.
 pub(super) async fn find<F: Future<Output = kube::Result<()>>>(
     labels: &Labels,
     configured: &Labels,
@@ -57,7 +57,7 @@ mod tests {
             ("team", "a"),
         ];
         let labels = Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
-        // The server responds with the code to a Node that has one of the keys.
+        // The fake server rejects a Node that has one of the keys with this status code.
         for (code, keys, expected) in [
             (403, vec![ROLE], vec![ROLE]),
             (422, vec!["worker"], vec!["worker"]),

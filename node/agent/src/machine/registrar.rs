@@ -61,7 +61,7 @@ impl Registrar {
         }
     }
 
-    /// Asks whether the API would accept the Node with these labels.
+    /// Checks with a dry run whether the API server would accept the Node with these labels.
     async fn dry_run(&self, labels: Labels) -> kube::Result<()> {
         let nodes = caravel_client::Api::<Node>::all(self.api.client());
         let name = &self.config.name;
@@ -131,7 +131,7 @@ impl Registrar {
             .into_iter()
             .filter_map(|(key, value)| Some((key.to_owned(), value?)));
         let mut status = node_status::initial(&self.config, &self.machine, &self.health.borrow());
-        // A Node that was deleted while it had volumes mounted must not come back without them.
+        // If the Node was deleted while volumes were mounted, the new one must still list them as in use.
         let in_use = Vec::from_iter(self.csi.in_use());
         status.volumes_in_use = (!in_use.is_empty()).then_some(in_use);
         Node {

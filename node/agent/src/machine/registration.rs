@@ -1,4 +1,5 @@
-//! Registers the node at the start, which most components wait for. If that takes long, the node is standalone meanwhile (ADR 53).
+//! Registers the node at start-up, which most components wait for. If no API server responds in time, the node is *standalone* until one
+//! does: it runs its static pods on the pod network that it saved earlier (ADR 53).
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use super::registrar::Registrar;
 use crate::sources::bound::standalone::{needs_address, saved_network};
 use crate::sources::static_pods::DesiredPods;
 
-/// With a server, static pods get the variables of Services and the history in their mirror pods.
+/// How long to wait before going standalone. With an API server, static pods get Service variables and their mirror pods' history.
 const WAIT_FOR_SERVER: Duration = Duration::from_secs(10);
 
 #[derive(Clone)]

@@ -1,4 +1,4 @@
-//! Follows the files that configure images: `registries.yaml` and the directories of archives. A change needs no restart.
+//! Watches `registries.yaml` and the directories of image archives, so that changes take effect without a restart.
 
 use std::convert::Infallible;
 use std::os::fd::OwnedFd;
@@ -14,9 +14,9 @@ use tokio::sync::watch;
 
 use super::gate::OpenOnDrop;
 
-/// Covers what inotify misses: a directory that appears later, or the target of a symlink.
+/// The polling interval for changes that inotify misses: a directory that appears later, or the target of a symlink.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Editors save in several steps.
+/// The delay between an event and the reload, because editors save in several steps.
 const SETTLE: Duration = Duration::from_millis(300);
 
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub(crate) struct ImageFiles {
     pub images: ImageStore,
     pub registries: PathBuf,
     pub directories: Vec<PathBuf>,
-    /// Becomes true after the archives that were there at the start. Only pods whose image is missing wait for that.
+    /// Becomes true once the archives that were present at start-up are imported. Only pods whose image is missing wait for that.
     pub imported: watch::Sender<bool>,
 }
 

@@ -1,6 +1,7 @@
 //! Keeps the node NotReady while it cannot run a container.
 //!
-//! A trial container runs when the daemon starts, while the node fails the check, and after a pod's container did not start.
+//! The check runs a *trial*, which is a throwaway container. It runs when the daemon starts, repeatedly while it fails, and after a pod's
+//! container has failed to start.
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -15,25 +16,25 @@ use tokio::sync::{Notify, watch};
 use crate::container::handler;
 
 const RETRY: Duration = Duration::from_secs(10);
-/// A pod that fails by its own fault causes at most one trial in this time.
-const REST: Duration = Duration::from_secs(60);
-/// Failures in a row that make a node NotReady that has run containers: a short lack of memory or processes must not.
-const TOLERANCE: usize = 3;
+/// The minimum time after a successful trial, so that a pod that keeps failing by its own fault causes few trials.
+const COOLDOWN: Duration = Duration::from_secs(60);
+/// The consecutive failures after which a node that has run containers becomes NotReady. A brief lack of memory or PIDs is tolerated.
+const FAILURE_THRESHOLD: usize = 3;
 
 #[derive(Clone)]
 pub(crate) struct RuntimeCheck {
     pub runtime: Arc<dyn Runtime>,
     pub runtimes_dir: PathBuf,
     pub health: watch::Sender<Health>,
-    /// Is notified when a pod's container did not start.
+    /// Notified when a pod's container fails to start.
     pub start_failed: Arc<Notify>,
-    /// Becomes true when the node's start may go on.
+    /// Becomes true when start-up may continue.
     pub checked: watch::Sender<bool>,
 }
 
 impl RuntimeCheck {
-    /// Only a node without containers waits for the first trial. Any other has merely restarted its daemon, and one failure must
-    /// not take its pods out of their Services.
+    /// Start-up waits for the first trial only on a node without sandboxes. Any other node has merely restarted its daemon, and one failure
+    /// must not remove its pods from their Services.
     pub async fn run(self) -> Infallible {
         let sandboxes = self.runtime.sandboxes().await;
         if sandboxes.is_ok_and(|sandboxes| !sandboxes.is_empty()) {
@@ -41,18 +42,18 @@ impl RuntimeCheck {
         }
         let is_proven =
             *self.checked.borrow() && !self.health.borrow().problems.contains_key(&Part::Runtime);
-        let mut failures = if is_proven { 0 } else { TOLERANCE };
+        let mut failures = if is_proven { 0 } else { FAILURE_THRESHOLD };
         loop {
             let problem = problem(&*self.runtime, &self.runtimes_dir).await;
             failures = problem.as_ref().map_or(0, |_| failures + 1);
             health::report(
                 &self.health,
                 Part::Runtime,
-                problem.filter(|_| failures >= TOLERANCE),
+                problem.filter(|_| failures >= FAILURE_THRESHOLD),
             );
             self.checked.send_replace(true);
             if failures == 0 {
-                tokio::time::sleep(REST).await;
+                tokio::time::sleep(COOLDOWN).await;
                 self.start_failed.notified().await;
             } else {
                 tokio::time::sleep(RETRY).await;
@@ -65,7 +66,7 @@ async fn problem(runtime: &dyn Runtime, runtimes_dir: &Path) -> Option<String> {
     let _round = caravel_supervisor::busy();
     let is_external = caravel_host::blocking(|| handler::default(runtimes_dir)).is_some();
     let problem = match runtime.trial(is_external).await {
-        // A full disk is DiskPressure. NotReady would also take the running pods out of their Services.
+        // A full disk is reported as DiskPressure instead. NotReady would also remove the running pods from their Services.
         Ok(()) | Err(TrialError::DiskFull(_)) => None,
         Err(error) => Some(format!(
             "container runtime is down: {error}; {}",

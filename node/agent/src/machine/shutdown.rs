@@ -1,8 +1,8 @@
 //! Graceful node shutdown: stops pods in order of priority, lowest first, within one time budget.
 //!
-//! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. Here only pods that a built-in controller replaces, and pods that never
-//! restart, are failed. The others run again after the boot. With the offline cache, only the latter are: no controller may be
-//! reachable after the boot.
+//! Upstream (`pkg/kubelet/nodeshutdown`) fails every pod. We fail only the pods that never restart, and those that a built-in controller
+//! replaces. The others are *suspended*: they are stopped now and run again after the boot. With the offline cache, pods of controllers are
+//! suspended too, because no controller may be reachable after the boot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,11 +23,11 @@ use crate::config::offline::OfflineMode;
 use crate::pod::plan;
 use crate::pod::termination::{Cause, Demand, Termination};
 
-/// Beyond a grace period: the minimum that sidecars and hooks get, and the time to notice an exit.
+/// Extra time after a grace period, for the minimum that sidecars and hooks get and for noticing an exit.
 const SLACK: Duration = Duration::from_secs(5);
 /// How long the final statuses may take to reach the API.
 const REPORT: Duration = Duration::from_secs(5);
-/// For the CSI volumes of one group of pods.
+/// How long the CSI volumes of one priority group may take to unmount.
 const UNMOUNT: Duration = Duration::from_secs(15);
 const POLL: Duration = Duration::from_millis(100);
 
@@ -84,7 +84,7 @@ impl GracefulShutdown {
             let has_stopped = |view: &PodView| !stopped.contains(&view.uid) || !view.runs;
             self.wait_for_all(until.min(deadline) + SLACK, has_stopped)
                 .await;
-            // While the drivers still run: they have a higher priority.
+            // Unmount now, while the CSI drivers' pods still run. They have a higher priority, so they are stopped later.
             let until = (Instant::now() + UNMOUNT).min(deadline + SLACK);
             let unmounted = futures::future::join_all(group.iter().map(|view| self.unmount(view)));
             let _ = tokio::time::timeout_at(until, unmounted).await;
@@ -105,7 +105,7 @@ impl GracefulShutdown {
             .by_uid(&view.uid)
             .is_none_or(|current| !current.runs)
         {
-            // A failure is an event, and the volume stays recorded for the next boot.
+            // A failure is reported as an Event, and the volume stays recorded for the next boot.
             let _ = self.csi.unpublish(&view.pod).await;
         }
     }
@@ -125,7 +125,8 @@ fn longest_grace(group: &[Arc<PodView>]) -> i64 {
         .unwrap_or(0)
 }
 
-/// The seconds that the first of the remaining groups gets: what the later ones leave, and at least an equal share.
+/// Returns the grace period for the next priority group. `wanted` has the seconds that each remaining group wants, and `left` is the
+/// remaining budget. The group gets what the later groups leave over, but at least an equal share, and never more than it wants.
 fn share(left: i64, wanted: &[i64]) -> i64 {
     let Some((first, later)) = wanted.split_first() else {
         return 0;

@@ -1,4 +1,4 @@
-//! Writes the Node's status when it changes, when somebody else has changed it, and at long intervals.
+//! Writes the Node's status when it changes, when another client has changed it, and at long intervals otherwise.
 //!
 //! Never removes a label, taint or condition that somebody else set. Upstream: pkg/kubelet/kubelet_node_status.go.
 
@@ -28,11 +28,11 @@ use crate::config::NodeConfig;
 use crate::container::handler;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// How often the machine is read.
+/// How often the machine's state is read.
 const PERIOD: Duration = Duration::from_secs(10);
-/// How often the watched Node is checked, which costs no request.
+/// How often the cached Node is checked, which needs no API request.
 const WATCH_PERIOD: Duration = Duration::from_secs(1);
-/// A device plugin may report changes continuously.
+/// Batches the updates of a device plugin that reports changes continuously.
 const DEVICE_DEBOUNCE: Duration = Duration::from_millis(250);
 
 #[derive(Clone)]
@@ -47,7 +47,7 @@ pub(crate) struct StatusReporter {
     /// Receives the health that was last written.
     pub reported_health: watch::Sender<Health>,
     pub registered_node: watch::Receiver<Node>,
-    /// Shows what others have written, such as the status Unknown of a node that was unreachable.
+    /// The watched Node. It shows what others have written, such as `Ready=Unknown` after the node was unreachable.
     pub nodes: Store<Node>,
     /// Registers a deleted Node again.
     pub registrar: Registrar,
@@ -90,10 +90,10 @@ impl StatusReporter {
             devices.mark_unchanged();
             let observed = self.observe().await;
             let watched = self.nodes.get(&ObjectRef::new(&self.config.name));
-            // A write confirms the deletion, and the node then registers again.
+            // If the Node has left the cache, write anyway: a 404 confirms the deletion, and the node then registers again.
             let is_deleted = was_listed && watched.is_none();
             was_listed = watched.is_some();
-            // A copy that stays older than the last write is from a restored datastore.
+            // Adopt the watched Node if it is newer. If it stays older than our last write, the datastore was restored, so adopt it too.
             if let Some(watched) = watched
                 && compared
                     .as_ref()
@@ -106,7 +106,7 @@ impl StatusReporter {
             if is_deleted
                 || last.as_ref().is_none_or(|last| last.differs(&observed))
                 || !node_status::has_same_facts(node.status.as_ref(), stored.as_ref())
-                || !node_status::says(&node, &observed.health)
+                || !node_status::has_conditions_of(&node, &observed.health)
                 || !self.extended_changes(&node).is_empty()
                 || written_at.elapsed() >= self.config.status_report
             {
@@ -218,7 +218,8 @@ impl StatusReporter {
         Ok(written)
     }
 
-    /// Waits for a newer Node than `known` that is not Ready, which evicts its pods, or that has other extended resources.
+    /// Waits for a Node that is newer than `known` and needs correcting: it is not Ready, which would get its pods evicted, or its extended
+    /// resources have changed.
     async fn until_contradicted(&self, known: &Node) {
         let name = ObjectRef::new(&self.config.name);
         let contradicts = |watched: Arc<Node>| {

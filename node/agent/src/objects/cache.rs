@@ -1,7 +1,7 @@
-//! ConfigMaps, Secrets and tokens that pods of this node use: fetched when needed, and again when they have changed.
+//! The ConfigMaps, Secrets and tokens that this node's pods use. They are fetched on demand, and again when they change.
 //!
-//! What the API server says is not there is absent; any other trouble is an error, never absence. Tokens are kept until
-//! four fifths of their life are over, as the kubelet's token manager does.
+//! An object is absent only if the API server responds with 404. Any other failure is an error. A token is reused for four fifths of its
+//! lifetime, as in the kubelet's token manager.
 
 mod environments;
 
@@ -23,16 +23,16 @@ use tokio::sync::Notify;
 
 use super::watch_manager::{self, Key, Kind, WatchManager};
 use crate::config::offline::{CachedObjects, OfflineMode};
-use environments::{Environments, PATIENCE};
+use environments::{Environments, FALLBACK_TIMEOUT};
 
-/// In every namespace, and in every pod that has a token.
+/// The ConfigMap with the cluster's CA. Every namespace has it, and every pod with a token mounts it.
 const ROOT_CA: &str = "kube-root-ca.crt";
 const BUNDLES_PERIOD: SignedDuration = SignedDuration::from_secs(60);
 
 pub(crate) struct ObjectCache {
     api: Api,
     offline_cache: Option<CachedObjects>,
-    followed: WatchManager,
+    watches: WatchManager,
     environments: Environments,
     tokens: Mutex<BTreeMap<(String, TokenRequest), Token>>,
     /// When each pod that projects ClusterTrustBundles reads them again.
@@ -41,19 +41,19 @@ pub(crate) struct ObjectCache {
 
 struct Token {
     text: String,
-    /// When a new one is asked for.
+    /// When the token is due for renewal.
     renew: Timestamp,
 }
 
-/// What to do about a server that does not respond.
+/// What to do if the API server does not respond.
 #[derive(Clone, Copy, Default)]
 struct Fallback<'a> {
-    /// Instead of the usual deadline of a request.
-    patience: Option<Duration>,
+    /// A shorter timeout than the usual one of a request.
+    deadline: Option<Duration>,
     cache: Option<&'a CachedObjects>,
 }
 
-/// A request that neither gave an object nor said that there is none.
+/// A request that failed for any reason other than 404.
 #[derive(Debug, thiserror::Error)]
 #[error(
     "failed to get {kind} \"{name}\": {}",
@@ -81,23 +81,23 @@ impl ObjectCache {
                 OfflineMode::Standby(cache) => Some(cache),
                 OfflineMode::Disabled | OfflineMode::Active(_) => None,
             },
-            followed: WatchManager::default(),
+            watches: WatchManager::default(),
             environments: Environments::default(),
             tokens: Mutex::default(),
             bundles_due: Mutex::default(),
         }
     }
 
-    /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and fails only the volumes that need it.
-    /// The caller must then try again later, because the pod is not stale until the next change.
+    /// Fetches the objects of the pod's volumes. A failed request is recorded in the result, and fails only the volumes that need it. The
+    /// caller must then retry by itself, because [`Self::stale`] stays false until the object changes again.
     pub async fn of_volumes(&self, pod: &Pod) -> Objects {
         let needs = caravel_volumes::needs(pod);
         let uid = pod.metadata.uid();
-        // Followed before they are read: no change falls between the two.
+        // Start the watches before reading, so that no change is missed in between.
         let held = held(pod, &needs);
-        self.followed.hold(&self.api, uid, &held);
+        self.watches.hold(&self.api, uid, &held);
         for key in &held {
-            self.followed.used(uid, key, self.followed.newest(key));
+            self.watches.used(uid, key, self.watches.newest(key));
         }
         let tokens = needs.tokens.into_iter().map(|request| async move {
             let token = self.token(pod, request.clone()).await;
@@ -115,7 +115,7 @@ impl ObjectCache {
         );
         for key in &held {
             if let Some(read) = version(&objects, key) {
-                self.followed.used(uid, key, read);
+                self.watches.used(uid, key, read);
             }
         }
         objects.tokens.extend(tokens);
@@ -135,8 +135,8 @@ impl ObjectCache {
         objects
     }
 
-    /// What a container's environment refers to: for most, nothing. During an outage, the offline cache supplies it,
-    /// or else what was read for the container before.
+    /// Fetches the objects that a container's environment refers to, which are none for most containers. During an outage, they come from
+    /// the offline cache, or else from the previous read for this container.
     pub async fn of_environment(
         &self,
         pod: &Pod,
@@ -157,17 +157,17 @@ impl ObjectCache {
             return Ok(Objects::default());
         }
         let uid = pod.metadata.uid();
-        let patience = self
+        let deadline = self
             .environments
             .has(uid, &container.name)
-            .then_some(PATIENCE);
-        let fallback = Fallback { patience, cache };
+            .then_some(FALLBACK_TIMEOUT);
+        let fallback = Fallback { deadline, cache };
         let (objects, error) = fetch(&self.api, fallback, pod, maps, secrets).await;
         let fetched = error.map_or(Ok(objects), Err);
         self.environments.resolve(uid, &container.name, fetched)
     }
 
-    /// Reads the environments of a pod that began under an earlier daemon, in case its containers must restart during an outage.
+    /// Reads the environments of a pod that an earlier daemon started, in case its containers must restart during an outage.
     pub async fn recall_environments(&self, pod: &Pod) {
         let statuses = pod
             .status
@@ -183,21 +183,21 @@ impl ObjectCache {
         let containers = pod.spec.iter().flat_map(caravel_pod::spec::containers);
         let reads =
             Vec::from_iter(containers.map(|container| self.read_environment(pod, container, None)));
-        // A start reads them again, and reports what fails.
-        let _ = tokio::time::timeout(PATIENCE, futures::future::join_all(reads)).await;
+        // Errors are ignored here: starting a container reads the objects again, and reports failures.
+        let _ = tokio::time::timeout(FALLBACK_TIMEOUT, futures::future::join_all(reads)).await;
     }
 
-    /// Whether the pod's volumes are behind the objects that they are made of.
+    /// Whether an object has changed since the pod's volumes were written from it.
     pub fn stale(&self, uid: &str) -> bool {
-        self.followed.stale(uid)
+        self.watches.stale(uid)
     }
 
-    /// What wakes the pod's actor when they are.
+    /// The notification that wakes the pod's actor when its volumes become stale.
     pub fn waker(&self, uid: &str) -> Arc<Notify> {
-        self.followed.waker(uid)
+        self.watches.waker(uid)
     }
 
-    /// When the first of the pod's tokens or trust bundles is to be renewed.
+    /// When the first of the pod's tokens or trust bundles is due for renewal.
     pub fn renewal(&self, uid: &str) -> Option<Timestamp> {
         self.tokens
             .lock()
@@ -209,7 +209,7 @@ impl ObjectCache {
     }
 
     pub fn forget(&self, uid: &str) {
-        self.followed.release(&self.api, uid);
+        self.watches.release(&self.api, uid);
         self.environments.forget(uid);
         self.bundles_due.lock().remove(uid);
         self.tokens.lock().retain(|(pod, _), _| pod != uid);
@@ -254,12 +254,12 @@ impl ObjectCache {
             .request(accounts.create_subresource("token", &account, &PostParams::default(), &body))
             .await
         {
-            Ok(answer) => match answer.status.and_then(|status| status.token) {
+            Ok(response) => match response.status.and_then(|status| status.token) {
                 Some(text) => {
-                    // Not from its expiry, which is by the server's clock.
-                    let life = SignedDuration::from_secs(request.expiration_seconds);
+                    // Use the requested lifetime, because the expiry time in the response is on the server's clock.
+                    let lifetime = SignedDuration::from_secs(request.expiration_seconds);
                     let renew = now
-                        .saturating_add(SignedDuration::from_secs(life.as_secs() * 4 / 5))
+                        .saturating_add(SignedDuration::from_secs(lifetime.as_secs() * 4 / 5))
                         .unwrap_or(now);
                     self.tokens.lock().insert(
                         key,
@@ -277,7 +277,7 @@ impl ObjectCache {
     }
 }
 
-/// What is watched for the pod. The cluster's CA is not: every pod has it, and it never changes.
+/// The objects to watch for the pod. The cluster's CA is left out, because every pod has it and it never changes.
 fn held(pod: &Pod, needs: &Needs) -> BTreeSet<Key> {
     let key = |kind, name: &String| Key {
         kind,
@@ -363,7 +363,7 @@ where
 {
     let objects = api.namespaced::<K>(namespace);
     let request = api.request(objects.get(&name));
-    let response = tokio::time::timeout(fallback.patience.unwrap_or(Duration::MAX), request).await;
+    let response = tokio::time::timeout(fallback.deadline.unwrap_or(Duration::MAX), request).await;
     let late = |_| {
         Err(kube::Error::Service(
             "the API server did not respond in time".into(),

@@ -1,4 +1,4 @@
-//! Acquires and releases the volumes of a pod's claims and its CSI volumes. The claims are read again for each setup.
+//! Acquires and releases a pod's PersistentVolumeClaims and CSI volumes. The claims are read again for each setup.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -115,6 +115,7 @@ pub(crate) fn follow_data_dir(claims: &mut BTreeMap<String, Claimed>, data_dir: 
     }
 }
 
+/// Fails if a volume is locked because it is being moved or restored.
 fn check_not_held(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError> {
     let mut volumes = claims.values().filter_map(|claim| claim.volume.as_deref());
     match volumes.find(|volume| caravel_backup::operation::is_held(volume)) {
@@ -123,15 +124,17 @@ fn check_not_held(claims: &BTreeMap<String, Claimed>) -> Result<(), ClaimsError>
     }
 }
 
-/// Fails if a volume belongs to other nodes. A pod with `spec.nodeName` bypasses the scheduler, and the same path on this machine
-/// holds somebody else's data.
+/// Fails if a volume's node affinity excludes this node. A pod with `spec.nodeName` bypasses the scheduler, and the volume's path on this
+/// machine could hold somebody else's data.
 async fn check_node_affinity(
     api: &Api,
     node: &str,
     claims: &BTreeMap<String, Claimed>,
 ) -> Result<(), ClaimsError> {
-    let volumes = claims.values().filter_map(|it| it.volume.as_deref());
-    let pinned: Vec<_> = volumes.filter(|it| !terms(it).is_empty()).collect();
+    let volumes = claims
+        .values()
+        .filter_map(|claimed| claimed.volume.as_deref());
+    let pinned: Vec<_> = volumes.filter(|volume| !terms(volume).is_empty()).collect();
     if pinned.is_empty() {
         return Ok(());
     }
@@ -151,9 +154,9 @@ fn terms(volume: &PersistentVolume) -> &[NodeSelectorTerm] {
     let affinity = volume
         .spec
         .as_ref()
-        .and_then(|it| it.node_affinity.as_ref());
-    let required = affinity.and_then(|it| it.required.as_ref());
-    required.map_or(&[], |it| &it.node_selector_terms)
+        .and_then(|spec| spec.node_affinity.as_ref());
+    let required = affinity.and_then(|affinity| affinity.required.as_ref());
+    required.map_or(&[], |selector| &selector.node_selector_terms)
 }
 
 fn allows(volume: &PersistentVolume, node: &Node) -> bool {

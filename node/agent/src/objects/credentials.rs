@@ -1,5 +1,5 @@
 //! The registry credentials that a pod has for an image, in the kubelet's order: its pull secrets, the node's Docker configuration,
-//! credential provider plugins. A source that fails is reported in an event and passed over.
+//! credential provider plugins. A source that fails is reported in an Event and skipped.
 
 use std::sync::Arc;
 
@@ -141,7 +141,7 @@ impl Credentials {
     }
 }
 
-/// For a pull that no pod has asked for.
+/// Returns the node's own credentials, for a pull that is not on behalf of a pod.
 pub(crate) async fn of_node(settings: &Settings, image: &Reference) -> Vec<Credential> {
     let mut credentials = docker_config(settings, image).await;
     for provider in settings.providers.matching(image) {

@@ -1,7 +1,16 @@
 //! Watches the ConfigMaps and Secrets that this node's pods mount: one watch for each, open while a pod uses it.
 //!
-//! A watch carries only metadata and triggers a sync of the pod; the contents of a volume are always read again.
-//! Follows pkg/kubelet/util/manager (WatchChangeDetectionStrategy).
+//! A watch carries only metadata. It wakes the pod's actor, which then reads the object again. Follows pkg/kubelet/util/manager
+//! (WatchChangeDetectionStrategy).
+//!
+//! A pod *holds* the objects that its volumes use. It is *stale* while the newest revision *seen* by a watch is greater than the revision
+//! that the pod has *used* for its volumes:
+//!
+//! ```text
+//! volumes written from revision 7   seen 7, used 7
+//! the watch delivers revision 9     seen 9, used 7   stale: the actor is woken
+//! the volumes are written again     seen 9, used 9
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -19,8 +28,8 @@ use tokio::sync::Notify;
 use tokio::task::{AbortHandle, JoinSet};
 
 const WATCH_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(30));
-/// Seconds that one watch request lasts, and what is added at random, as upstream's reflectors.
-const LAST: (u32, u32) = (300, 300);
+/// The timeout of one watch request in seconds, and the largest random addition to it, as in upstream's reflectors.
+const WATCH_TIMEOUT: (u32, u32) = (300, 300);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
@@ -48,19 +57,19 @@ struct Watches {
     running: JoinSet<()>,
 }
 
-/// Who holds what, and in which revision. Pure.
+/// Which pod holds which object, and at which revision. Pure.
 #[derive(Default)]
 struct Known {
     objects: BTreeMap<Key, Object>,
-    /// By pod UID: how its actor is woken.
+    /// The notification that wakes each pod's actor, by pod UID.
     pods: BTreeMap<String, Arc<Notify>>,
 }
 
 #[derive(Default)]
 struct Object {
-    /// Newest revision that the watch told of; a deletion has one too.
+    /// The newest revision that the watch has delivered. A deletion has a revision too.
     seen: u64,
-    /// By pod UID: the revision that its volumes were made from.
+    /// The revision from which each pod's volumes were written, by pod UID.
     used: BTreeMap<String, u64>,
 }
 
@@ -110,13 +119,13 @@ impl Known {
 }
 
 impl WatchManager {
-    /// What wakes the pod's actor when an object that it holds has changed.
+    /// The notification that wakes the pod's actor when an object that it holds has changed.
     pub fn waker(&self, pod: &str) -> Arc<Notify> {
         let mut known = self.known.lock();
         known.pods.entry(pod.to_owned()).or_default().clone()
     }
 
-    /// From now on the pod holds these and no others.
+    /// Replaces the set of objects that the pod holds, and starts and stops watches accordingly.
     pub fn hold(&self, api: &Api, pod: &str, wanted: &BTreeSet<Key>) {
         let mut watches = self.watches.lock();
         let held: BTreeSet<Key> = {
@@ -146,29 +155,29 @@ impl WatchManager {
         }
     }
 
-    /// The pod has ended.
+    /// Releases all objects of a pod that has terminated.
     pub fn release(&self, api: &Api, pod: &str) {
         self.hold(api, pod, &BTreeSet::new());
         self.known.lock().pods.remove(pod);
     }
 
-    /// The newest revision known of an object that is about to be read.
+    /// The newest revision that the object's watch has delivered, or 0.
     pub fn newest(&self, key: &Key) -> u64 {
         self.known.lock().objects.get(key).map_or(0, |o| o.seen)
     }
 
-    /// The pod's volumes are now made from this revision or a later one.
+    /// Records that the pod's volumes reflect this revision of the object, or a later one.
     pub fn used(&self, pod: &str, key: &Key, revision: u64) {
         self.known.lock().used(pod, key, revision);
     }
 
-    /// Whether something that the pod holds is newer than its volumes.
+    /// Whether an object that the pod holds is newer than the pod's volumes.
     pub fn stale(&self, pod: &str) -> bool {
         self.known.lock().stale(pod)
     }
 }
 
-/// Until nobody holds the object.
+/// Watches one object, until the task is aborted because no pod holds it any more.
 async fn follow<K>(api: &Api, known: &Mutex<Known>, key: &Key)
 where
     K: k8s_openapi::Resource<Scope = NamespaceResourceScope> + caravel_codec::Codec,
@@ -176,10 +185,10 @@ where
     let mut version = String::new();
     let mut backoff = WATCH_BACKOFF;
     loop {
-        match once::<K>(api, known, key, &mut version).await {
+        match watch_once::<K>(api, known, key, &mut version).await {
             Ok(()) => backoff.reset(),
             Err(error) => {
-                // Its beginning is forgotten: what was missed is told by the first event of the next one.
+                // Start over without a version. The next watch begins with the object's current state, which covers what was missed.
                 version.clear();
                 tracing::debug!(?key, %error, "watch of one object interrupted");
                 tokio::time::sleep(backoff.next_delay()).await;
@@ -188,8 +197,8 @@ where
     }
 }
 
-/// One request. Without a version it begins with the object as it is, if it is there.
-async fn once<K>(
+/// Runs one watch request. If `version` is empty, the first event is the object's current state, provided that it exists.
+async fn watch_once<K>(
     api: &Api,
     known: &Mutex<Known>,
     key: &Key,
@@ -201,7 +210,7 @@ where
     let objects = api.namespaced::<K>(&key.namespace);
     let params = WatchParams::default()
         .fields(&format!("metadata.name={}", key.name))
-        .timeout(LAST.0 + caravel_host::random::range(0..LAST.1));
+        .timeout(WATCH_TIMEOUT.0 + caravel_host::random::range(0..WATCH_TIMEOUT.1));
     let from = if version.is_empty() {
         "0"
     } else {
@@ -234,7 +243,7 @@ fn revision(object: &caravel_client::Raw) -> u64 {
     number(object.metadata.resource_version.as_deref())
 }
 
-/// A resource version as a number, as upstream lets clients compare them; 0 where there is none.
+/// Parses a resource version, which upstream lets clients compare as a number. Returns 0 if there is none.
 pub(crate) fn number(version: Option<&str>) -> u64 {
     version.and_then(|v| v.parse().ok()).unwrap_or(0)
 }

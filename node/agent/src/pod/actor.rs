@@ -1,4 +1,5 @@
-//! The shell around one pod: it inspects the pod, reports its status, plans, starts the steps, and waits for a change.
+//! The actor of one pod, which corresponds to the kubelet's pod worker. In a loop, it inspects the pod's containers, reports the status,
+//! plans the next steps, starts them, and waits for a change.
 //!
 //! Each pod has one task, which owns the tasks of its steps. Every wake-up syncs the whole pod. `dispatch` starts the steps, and
 //! `outcomes` records their results.
@@ -57,12 +58,13 @@ mod reported;
 mod resizing;
 mod view;
 
-/// A status goes out at most this often, after a short burst.
+/// Status writes are limited by a token bucket, which gains a token at this interval and holds up to `BURST`.
 const WRITE_EVERY: Duration = Duration::from_millis(250);
 const BURST: u32 = 6;
-/// The kubelet replaces a container whose image was changed within one sync, so its pod does not turn unready in between.
+/// How long an unready status is held back after an image change. The kubelet replaces such a container within one sync, so its pod does
+/// not turn unready in between.
 const REPLACEMENT: SignedDuration = SignedDuration::from_secs(2);
-/// Before volumes that could not be brought up to date are tried again.
+/// The delay before a failed refresh of the volumes is retried.
 const REFRESH: Duration = Duration::from_secs(60);
 /// The actor syncs at least this often, in case a notification was lost.
 const RESYNC: Duration = Duration::from_secs(60);
@@ -71,8 +73,9 @@ const RESYNC: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug)]
 pub(crate) struct PodUpdate {
     pub pod: Arc<Pod>,
+    /// The Pod object no longer exists in its source.
     pub gone: bool,
-    /// A resize that is not admitted. `pod` has the resources from before it.
+    /// A resize that the node has not admitted. `pod` then has the resources from before the resize.
     pub pending: Option<Pending>,
 }
 
@@ -85,13 +88,13 @@ impl PodUpdate {
 
 /// The state that a pod's actor starts from: what the runtime already has, and the result of admission.
 pub(crate) struct InitialState {
-    /// Containers that the runtime already has of it, and its sandbox.
+    /// The pod's containers that already exist in the runtime.
     pub found: Vec<RuntimeContainer>,
     pub sandbox: Option<caravel_runtime::Sandbox>,
     pub refused: Option<Refusal>,
 }
 
-/// The parts that carry out the steps of all pods. Only the actor sees them together.
+/// The executors that carry out steps, shared by all pods. Only the actor uses them together.
 pub(crate) struct Executors {
     pub images: ImagePuller,
     pub volumes: Volumes,
@@ -119,7 +122,7 @@ pub(crate) struct NodeHandles {
 enum StepResult {
     Sandbox(Result<CreatedSandbox, StepError<SandboxError>>),
     Volumes(Result<BTreeMap<String, PathBuf>, StepError<VolumesError>>),
-    /// The container, and the image that it had when the step began.
+    /// The container's name, the image in its spec when the step began, and the result.
     Image(String, String, Result<(), NoImage>),
     Started(Box<Start>, Result<Running, StartError>),
     Hooked(String, String, Result<(), StepError<ActionError>>),
@@ -145,31 +148,37 @@ pub(crate) struct Actor {
     seen: Observed,
     netns: Option<PathBuf>,
     volumes: BTreeMap<String, PathBuf>,
+    /// The status that was computed last.
     last: Option<PodStatus>,
     reported: Reported,
+    /// A status write is in progress.
     writing: bool,
-    /// Until then, a status that is not Ready is held back.
+    /// Until this time, a status that is not Ready is held back. See `REPLACEMENT`.
     replaced_by: Option<Timestamp>,
+    /// The token bucket for status writes, which was last refilled at `token_at`.
     tokens: u32,
     token_at: Instant,
+    /// The steps and probes that are running.
     jobs: JoinSet<StepResult>,
+    /// The SIGKILL deadline of each container that is being stopped, by ID.
     deadlines: BTreeMap<String, watch::Sender<Instant>>,
     probes: BTreeMap<String, Probing>,
     verdicts: (mpsc::Sender<Verdict>, mpsc::Receiver<Verdict>),
     lost_mounts: (mpsc::Sender<LostMount>, mpsc::Receiver<LostMount>),
     reported_backoffs: BTreeSet<String>,
     image_failures: BTreeMap<String, u32>,
-    /// Failures in a row of the sandbox and of the volumes.
+    /// Consecutive failures to set up the sandbox or the volumes.
     setup_failures: u32,
     /// Stop signals of the images, by container name.
     stop_signals: BTreeMap<String, String>,
-    /// The last attempt at the sandbox found the network not ready.
+    /// The last attempt to create the sandbox failed because the network was not ready.
     awaits_network: bool,
+    /// The pod's labels, annotations or resources have changed, so its downward API volumes need a refresh.
     relabelled: bool,
-    /// After a refresh that failed: when the next one is due.
+    /// When to retry a failed refresh of the volumes.
     refresh_at: Option<Instant>,
     refreshing: bool,
-    /// Of a pod that has not been Running yet.
+    /// When the actor first saw the pod, for the start-up latency metric. It is `None` once the pod has been Running.
     first_seen: Option<std::time::Instant>,
     /// When the containers' states were last read.
     inspected_at: Option<std::time::Instant>,
@@ -223,7 +232,12 @@ impl Actor {
                 caravel_host::blocking(|| marker::termination(node.paths.data_dir(), uid));
         }
         let stop_signal = |container: &RuntimeContainer| {
-            let label = |name| container.labels().get(name).filter(|it| !it.is_empty());
+            let label = |name| {
+                container
+                    .labels()
+                    .get(name)
+                    .filter(|value| !value.is_empty())
+            };
             label(label::CONTAINER)
                 .cloned()
                 .zip(label(label::STOP_SIGNAL).cloned())
@@ -347,7 +361,7 @@ impl Actor {
         spawn_blocking(move || logs.retire(&pod)).await;
         caravel_host::blocking(|| marker::remove(self.node.paths.data_dir(), &uid));
         self.node.pods.remove(self.uid());
-        // Nobody needs to be woken for this.
+        // Returning false avoids waking the other actors.
         self.node.demands.send_if_modified(|all| {
             all.remove(&uid);
             false
@@ -358,6 +372,7 @@ impl Actor {
         self.pod.metadata.uid()
     }
 
+    /// Returns when to sync next if nothing else happens. `again` is the earliest time that the plan or the status has requested.
     fn wake(&self, again: Option<Timestamp>, now: Timestamp) -> Instant {
         let base = Instant::now();
         let mut wake = base + RESYNC;
@@ -388,7 +403,7 @@ impl Actor {
             .or_else(|| order::ephemeral(spec).find(|c| c.name == name))
     }
 
-    /// Computes the status and sends it if it changed. Returns when it will change by itself.
+    /// Computes the status, and writes it if it has changed. Returns the time at which it will change without any event.
     fn report_status(&mut self, now: Timestamp) -> Option<Timestamp> {
         let new = status(&self.pod, &self.seen, self.last.as_ref(), now);
         let elapsed = self.token_at.elapsed();
@@ -423,9 +438,9 @@ impl Actor {
                 StepResult::Wrote(status, result)
             });
         }
-        self.seen.start_time = new.start_time.as_ref().map(|it| it.0);
+        self.seen.start_time = new.start_time.as_ref().map(|time| time.0);
         self.last = Some(new);
-        // A failed pull changes its name after a while.
+        // A failed pull shows as ErrImagePull at first, and as ImagePullBackOff after `SHOW_PULL_ERROR`.
         let mut next = held;
         for (container, state) in &self.seen.images {
             let ImageState::Failed {
@@ -504,20 +519,21 @@ impl Actor {
         if old.metadata.annotations != self.pod.metadata.annotations {
             self.check_fencing_value();
         }
-        // A finished pod stays finished after a restore, although its containers' records are deleted.
+        // A datastore restore can bring back an earlier phase. A finished pod must stay finished, although its containers' records are
+        // gone.
         if caravel_pod::status::is_terminal(&old) && !caravel_pod::status::is_terminal(&self.pod) {
             Arc::make_mut(&mut self.pod)
                 .status
                 .get_or_insert_default()
                 .phase = Some(caravel_pod::status::phase(&old).to_owned());
         }
-        // A harsher delete brings the deadlines nearer.
+        // A second delete with a shorter grace period shortens the stops that are in progress.
         if self.pod.metadata.deletion_timestamp.is_some() {
             self.stop_within(plan::grace(&self.pod));
         }
     }
 
-    /// Starts a step. It must contain its own panics with [`unwind`].
+    /// Runs a step in a task of this actor. The step must catch its own panics with [`unwind`].
     fn spawn<F>(&mut self, step: impl FnOnce(Arc<Executors>, Arc<Pod>) -> F) -> AbortHandle
     where
         F: Future<Output = StepResult> + Send + 'static,
@@ -527,7 +543,7 @@ impl Actor {
     }
 }
 
-/// A container of this pod has ended, or hints were missed.
+/// Returns when a container of this pod has exited, or when exit notifications were missed.
 async fn own_exit(exits: &mut broadcast::Receiver<ContainerExit>, uid: &str) {
     loop {
         match exits.recv().await {

@@ -1,7 +1,12 @@
-//! How long a container waits before it is started again, and an image before it is pulled again.
+//! The back-off before a container is restarted (CrashLoopBackOff) or an image is pulled again (ImagePullBackOff). Pure.
 //!
-//! Pure. Follows the kubelet: the first restart is at once, then 10 s, doubled up to 5 min, and forgotten after a run
-//! of 10 min (client-go's flowcontrol.Backoff as pkg/kubelet uses it).
+//! A *streak* counts a container's consecutive restarts. As in the kubelet (client-go's flowcontrol.Backoff), the first restart is
+//! immediate, the next waits 10 s, and the delay then doubles up to 5 min. A run of over 10 min resets the streak.
+//!
+//! ```text
+//! streak of the attempt that exited   0    1     2     3     4     5      6 or more
+//! delay before the next attempt       0    10s   20s   40s   80s   160s   300s
+//! ```
 
 use std::time::Duration;
 
@@ -19,31 +24,33 @@ const BACKOFF: Backoff = Backoff::new(
     Duration::from_secs(LONGEST.unsigned_abs()),
 );
 
-/// Seconds to wait after the `failures`th failure in a row (1 is the first).
+/// The seconds to wait after `failures` consecutive failures, counting from 1.
 pub(crate) fn after_failures(failures: u32) -> i64 {
     BACKOFF.delay(failures).as_secs().cast_signed()
 }
 
-/// What comes after the end of an attempt that was itself the `streak`th restart in a row (0: the first start).
+/// The schedule of the attempt that follows one that has exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Next {
-    /// When it may start.
+    /// The earliest time at which it may start.
     pub at: Timestamp,
-    /// The delay in seconds, for messages; 0 is at once.
+    /// The delay in seconds, for messages.
     pub delay: i64,
     /// The streak of the next attempt.
     pub streak: u32,
 }
 
 impl Next {
-    /// Not if the clock was set back since the last exit, as after a boot without a real-time clock: that could take years.
+    /// Whether the back-off is still in effect. It is not if the clock was set far back since the exit, as after a boot without a real-time
+    /// clock, because the wait could then take years.
     pub fn waits(&self, now: Timestamp) -> bool {
         let left = self.at.duration_since(now);
         self.delay > 0 && left.is_positive() && left.as_secs() <= self.delay + LONGEST
     }
 }
 
-/// What follows an attempt that has exited. Another image starts without a back-off, as by upstream's `GetBackoffKey`.
+/// Schedules the next attempt, or returns `None` if `last` has not exited. A new image resets the back-off, as with upstream's
+/// `GetBackoffKey`.
 pub(crate) fn after(container: &Container, last: &Attempt) -> Option<Next> {
     let exit = last.exit()?;
     let is_same = last.asked == image(container);
@@ -65,7 +72,7 @@ pub(crate) fn forget_repaired(old: &PodSpec, new: &PodSpec, seen: &mut Observed)
         }
         if old.image != new.image {
             seen.failures.remove(name);
-            // The result of a pull that is under way is dropped when it arrives.
+            // A pull in progress keeps its state. Its result is discarded when it arrives.
             if seen.images.get(name) != Some(&ImageState::Pulling) {
                 seen.images.remove(name);
             }
@@ -94,7 +101,7 @@ fn next(streak: u32, started: Timestamp, finished: Timestamp) -> Next {
     }
 }
 
-/// Seconds as Go prints a duration: `10s`, `1m20s`, `5m0s`.
+/// Formats seconds as Go prints a duration: `10s`, `1m20s`, `5m0s`.
 pub(crate) fn shown(seconds: i64) -> String {
     if seconds < 60 {
         format!("{seconds}s")

@@ -1,7 +1,7 @@
-//! What the daemon has begun for a container and its successor must finish: a postStart hook, or a stop.
+//! Records a postStart hook or a stop that is in progress, so that the daemon can finish it after a restart.
 //!
-//! Two files in `containers/NAME` of the pod's directory, named by the container's ID. Without them a container counts as past its
-//! hook and not stopping, as in releases that did not write them. Writes are best effort. Format: `docs/adr/013-*`.
+//! The records are the files `ID.post-start` and `ID.stop` in `containers/NAME` of the pod's directory. Without them, a container counts as
+//! past its hook and not stopping, as in releases that did not write them. Writes are best effort. Format: `docs/adr/013-*`.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -15,11 +15,11 @@ use super::observed::{KillRequest, Observed};
 const POST_START: &str = "post-start";
 const STOP: &str = "stop";
 
-/// Fields are only ever added, with a default.
+/// The contents of the stop file. For compatibility, fields may only be added, and need a default.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct Stopping {
     pub since: Timestamp,
-    /// In seconds.
+    /// The grace period in seconds.
     pub grace: i64,
     pub message: String,
     /// The container restarts whatever its exit code.
@@ -27,7 +27,7 @@ pub(super) struct Stopping {
 }
 
 impl Stopping {
-    /// With the rest of the grace period, but two seconds at least. A clock that was set back does not prolong it.
+    /// Resumes the stop with the rest of its grace period, but at least two seconds. A clock that was set back does not prolong it.
     fn resumed(self, now: Timestamp) -> KillRequest {
         let used = now.duration_since(self.since).as_secs().max(0);
         KillRequest {
@@ -56,7 +56,7 @@ impl Checkpoint {
         self.directory.join(format!("{}.{kind}", self.id))
     }
 
-    /// Before the container starts. It is not synced, because a power cut also terminates the container.
+    /// Call this before the container starts. The file is not synced, because a power failure also terminates the container.
     pub fn begin_hook(&self) {
         let _ = File::create(self.path(POST_START));
     }
@@ -65,7 +65,7 @@ impl Checkpoint {
         let _ = fs::remove_file(self.path(POST_START));
     }
 
-    /// Before the preStop hook and the signal.
+    /// Call this before the preStop hook and the stop signal.
     pub fn begin_stop(&self, stopping: &Stopping) {
         if let Err(error) = self.write_stop(stopping) {
             tracing::debug!(container = self.id, %error, "stop not recorded");

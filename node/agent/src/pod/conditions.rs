@@ -1,4 +1,4 @@
-//! A pod's conditions as its node sees them. Pure; upstream: pkg/kubelet/status/generate.go.
+//! Computes the pod conditions that the node owns. Pure. Upstream: pkg/kubelet/status/generate.go.
 
 use caravel_api::time;
 use caravel_pod::resize;
@@ -9,10 +9,12 @@ use crate::admission::Pending;
 use crate::pod::phase::Phase;
 use crate::pod::termination::DISRUPTION_REASON;
 
+/// The inputs from which the conditions are computed.
 pub(crate) struct Facts {
     pub phase: Phase,
+    /// Whether the sandbox is ready.
     pub sandbox: bool,
-    /// Init containers that have not done their part.
+    /// The names of the init containers that have not completed.
     pub incomplete: Vec<String>,
     pub unready: Vec<String>,
     /// Why the node stops the pod, if the pod is not at fault.
@@ -25,7 +27,7 @@ pub(crate) struct Facts {
     pub resize_error: Option<String>,
 }
 
-/// The types that the node writes; every other condition belongs to somebody else.
+/// The condition types that the node always writes.
 pub(crate) const OWN: [&str; 5] = [
     "PodReadyToStartContainers",
     "Initialized",
@@ -34,9 +36,10 @@ pub(crate) const OWN: [&str; 5] = [
     "PodScheduled",
 ];
 
-/// The node's too, and present only while they are true.
+/// The resize conditions. The node owns these too, but they are present only while they are true.
 pub(crate) const RESIZE: [&str; 2] = [resize::PENDING, resize::IN_PROGRESS];
 
+/// The status, reason and message of one condition.
 struct Verdict {
     status: bool,
     reason: Option<&'static str>,
@@ -102,7 +105,7 @@ pub(crate) fn conditions(
         containers,
         YES,
     ];
-    // Controllers set this type too, so it is written only while the node has a reason of its own.
+    // Controllers set `DisruptionTarget` too, so it is written only while the node has a reason of its own.
     let disruption = facts.disruption.clone().map(|message| Verdict {
         status: true,
         reason: Some(DISRUPTION_REASON),
@@ -133,7 +136,7 @@ pub(crate) fn conditions(
         .collect()
 }
 
-/// Ready: its containers are, and every readiness gate is open.
+/// The Ready condition, which is true if the containers are ready and the condition of every readiness gate is true.
 fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
     if !containers.status {
         return Verdict {

@@ -8,7 +8,8 @@ use super::observed::{Attempt, KillRequest, Observed, ProbeType};
 use super::order::{Role, containers, image};
 use super::resize;
 
-/// `None` if the running attempt may go on. A new image or size restarts it under every restart policy.
+/// Returns why the running attempt must be killed, or `None` if it may continue. A new image, or a resize that needs a restart, restarts it
+/// under every restart policy.
 pub(super) fn request(
     spec: &PodSpec,
     container: &Container,
@@ -32,7 +33,7 @@ pub(super) fn request(
     })
 }
 
-/// For a failed startup or liveness probe. Restart rules do not apply yet, because there is no exit code.
+/// The kill for a failed startup or liveness probe. Restart rules do not apply yet, because there is no exit code.
 pub(super) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType) -> KillRequest {
     let restarts = policy(spec, container) != Some("Never");
     let name = &container.name;
@@ -57,7 +58,7 @@ pub(super) fn for_probe(spec: &PodSpec, container: &Container, which: ProbeType)
     }
 }
 
-/// For a container that has lost its mount of a shared volume. One that would not restart is left running.
+/// The kill for a container that has lost its mount of a shared volume. A container that would not restart is left running.
 pub(super) fn for_volume(
     spec: &PodSpec,
     container: &Container,
@@ -71,7 +72,8 @@ pub(super) fn for_volume(
     })
 }
 
-/// As upstream, the exit code decides here: a hook also fails because its container has finished its work.
+/// The kill for a failed postStart hook. As upstream, the exit code decides about a restart, because a hook also fails if its container has
+/// simply finished.
 pub(super) fn for_hook() -> KillRequest {
     KillRequest {
         message: "FailedPostStartHook".into(),
@@ -80,7 +82,8 @@ pub(super) fn for_hook() -> KillRequest {
     }
 }
 
-/// Whether a container that is stopped for a reboot or a new sandbox would otherwise count as finished if it exits with 0.
+/// Whether a container that is stopped for a reboot or a new sandbox must run again even if it exits with 0. Otherwise its interrupted work
+/// would count as finished.
 pub(super) fn interrupts_work(spec: &PodSpec, name: &str) -> bool {
     let found = containers(spec).find(|(container, _)| container.name == name);
     found.is_some_and(|(container, role)| match role {

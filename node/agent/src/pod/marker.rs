@@ -1,8 +1,9 @@
 //! One symlink per pod in the node's data directory, from the pod's UID to its log directory.
 //!
-//! It tells a later daemon which pod and log directories are Caravel's, so that it can clean up after pods that were deleted while
-//! the node was down without touching those of another kubelet. Beside it is the reason for which the node terminates the pod, which
-//! may have to wait for the next boot to reach the API.
+//! The marker tells a later daemon which pod and log directories are Caravel's. That daemon can then clean up after pods that were deleted
+//! while the node was down, without touching the directories of another kubelet.
+//!
+//! A second file, `UID.termination`, records why the node terminates the pod, because that may reach the API only after the next boot.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,14 +11,14 @@ use std::path::{Path, PathBuf};
 
 use crate::pod::termination::Termination;
 
-/// A pod's namespace, and as much of its name as its log directory has.
+/// A pod's namespace and name. The name may be truncated, because it is read from the name of the log directory.
 pub(crate) type Name = (String, String);
 
 fn directory(data_dir: &Path) -> PathBuf {
     data_dir.join("pods")
 }
 
-/// Best effort: on a full disk the pod is still handled.
+/// Creates the marker. Errors are ignored, so that the pod is still handled on a full disk.
 pub(crate) fn create(data_dir: &Path, uid: &str, log_directory: &Path) {
     let _ = fs::create_dir_all(directory(data_dir));
     let _ = std::os::unix::fs::symlink(log_directory, directory(data_dir).join(uid));
@@ -32,7 +33,7 @@ fn termination_file(data_dir: &Path, uid: &str) -> PathBuf {
     directory(data_dir).join(format!("{uid}.termination"))
 }
 
-/// Best effort: without it, the restart policy decides after a boot.
+/// Records the termination. Errors are ignored: without the file, the restart policy decides after a boot.
 pub(crate) fn save_termination(data_dir: &Path, uid: &str, termination: &Termination) {
     if let Ok(json) = serde_json::to_vec(termination) {
         let _ = fs::write(termination_file(data_dir, uid), json);
@@ -43,7 +44,7 @@ pub(crate) fn termination(data_dir: &Path, uid: &str) -> Option<Termination> {
     serde_json::from_slice(&fs::read(termination_file(data_dir, uid)).ok()?).ok()
 }
 
-/// By UID.
+/// Returns the pods that have a marker, by UID.
 pub(crate) fn all(data_dir: &Path) -> BTreeMap<String, Name> {
     let pod = |entry: fs::DirEntry| {
         let uid = entry.file_name().into_string().ok()?;

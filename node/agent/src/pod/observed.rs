@@ -1,6 +1,8 @@
-//! What an actor has seen of its pod: containers, images, volumes, probes, and what is under way.
+//! What an actor knows about its pod: the state of containers, images, volumes and probes, and the steps that are in progress.
 //!
-//! Plain values; the only input of `plan` and `status` beside the Pod.
+//! These are plain values. Together with the Pod, they are the only input of `plan` and `status`.
+//!
+//! An *attempt* is one run of a container, with its own container ID. A *streak* is a count of consecutive restarts (see `backoff`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,63 +18,64 @@ use crate::pod::termination::Termination;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Observed {
-    /// This node does not take the pod.
+    /// Why node admission rejected the pod.
     pub refused: Option<Refusal>,
-    /// This node evicts the pod, or shuts down.
+    /// Why the node terminates the pod: an eviction, a storage limit or a shutdown.
     pub termination: Option<Termination>,
-    /// No container may run for now; those that do have at most so many seconds to stop.
+    /// If set, no container may run for now, and running ones have at most this many seconds to stop.
     pub suspended: Option<i64>,
+    /// Whether the node's Lease lets a fenced pod run.
     pub permit: caravel_fencing::Permit,
-    /// The lease expired before the pod began to end, and it has not resumed since.
+    /// The node's Lease expired before the pod began to terminate, and the pod has not resumed since.
     pub is_fenced: bool,
-    /// Why the permit allows no start, if that is for an error.
+    /// The error, if any, that keeps `permit` from allowing starts.
     pub lease_problem: Option<String>,
-    /// All containers are being killed, to be started again.
+    /// All containers are being killed for a `RestartAllContainers` rule.
     pub restarting: bool,
     /// A DRA driver may still have devices prepared for the pod.
     pub holds_claims: bool,
     pub sandbox: Stage<()>,
-    /// The pod's address: its own, or the machine's on the host network.
+    /// The pod's IP address, which is the node's if the pod uses the host network.
     pub ip: Option<IpAddr>,
     pub host_ip: Option<IpAddr>,
-    /// The same two in the other IP family.
+    /// The pod's and the node's address in the other IP family.
     pub second_ip: Option<IpAddr>,
     pub second_host_ip: Option<IpAddr>,
     pub volumes: Stage<()>,
-    /// By container name, oldest attempt first. At most two are kept.
+    /// The attempts by container name, oldest first. At most two are kept for each container.
     pub attempts: BTreeMap<String, Vec<Attempt>>,
     pub images: BTreeMap<String, ImageState>,
     pub resize: Resize,
-    /// By container ID. `None` if the runtime does not know.
+    /// The user that each container runs as, by container ID. `None` if the runtime does not know.
     pub users: BTreeMap<String, Option<ContainerUser>>,
-    /// The health of the devices that plugins gave to each container, by its name.
+    /// The health of the devices that plugins gave to each container, by container name.
     pub devices: BTreeMap<String, Vec<ResourceStatus>>,
-    /// Why a container could not be made, until it can.
+    /// Why a container could not be created, by container name. The entry is removed once it has been.
     pub failures: BTreeMap<String, StartFailure>,
-    /// By container id.
+    /// The probe results, by container ID.
     pub probes: BTreeMap<String, Probes>,
-    /// Containers being stopped, by id: when at the latest they get SIGKILL.
+    /// The containers that are being stopped, by ID, each with the deadline for SIGKILL.
     pub stopping: BTreeMap<String, Timestamp>,
-    /// Running containers that must not go on, by id.
+    /// The running containers that must be killed, for example after a failed probe, by ID.
     pub condemned: BTreeMap<String, KillRequest>,
-    /// Containers whose postStart hook this daemon has begun, by id.
+    /// The IDs of the containers whose postStart hook this daemon has started.
     pub hooks_begun: std::collections::BTreeSet<String>,
-    /// Container names whose start is under way.
+    /// The names of the containers that are being started.
     pub starting: std::collections::BTreeSet<String>,
-    /// The start time in this node's status. The watched pod lacks it while the node is cut off.
+    /// The `startTime` that this node has computed. The watched pod lacks it while the node cannot reach the API.
     pub start_time: Option<Timestamp>,
-    /// The phase that this node wrote last. The watch may still deliver copies from before.
+    /// The phase that this node wrote last. The watch may still deliver older copies of the pod.
     pub written_phase: Option<String>,
-    /// When the pod began to end: its containers share one grace period.
+    /// When the pod began to terminate. All its containers share one grace period from then.
     pub ending: Option<Timestamp>,
-    /// Steps of the pod's end that are under way or done.
+    /// This flag and the next three track the teardown steps that are in progress or done.
     pub unpreparing: bool,
     pub cleaning: bool,
     pub cleaned: bool,
     pub deleting: bool,
-    /// A status write that must come before the pod may be deleted.
+    /// The API server has the current status, which must be the case before the pod is deleted.
     pub written: bool,
-    /// The object is gone from the API server (or never was: an orphan).
+    /// The Pod object does not exist in the API: it was deleted, or this is an orphan that was found in the runtime.
     pub gone: bool,
 }
 
@@ -86,9 +89,14 @@ impl Observed {
         !self.starting.is_empty() || self.attempts.values().flatten().any(Attempt::running)
     }
 
-    /// Whether no container has started in the pod's present sandbox.
+    /// Whether no container has started in the pod's current sandbox.
     pub fn is_sandbox_unused(&self) -> bool {
-        self.starting.is_empty() && self.attempts.values().flatten().all(|it| it.stale)
+        self.starting.is_empty()
+            && self
+                .attempts
+                .values()
+                .flatten()
+                .all(|attempt| attempt.stale)
     }
 
     /// Whether this attempt's postStart hook has not succeeded yet.
@@ -101,32 +109,32 @@ impl Observed {
     }
 }
 
-/// How far the cgroups have followed the pod's resources.
+/// The progress of an in-place resize: which resources the cgroups currently enforce.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Resize {
     pub pending: Option<Pending>,
     /// What the pod's cgroup enforces, once it has one.
     pub pod: Option<Resources>,
-    /// `spec.resources` as of that cgroup.
+    /// The pod-level `spec.resources` that the pod's cgroup reflects.
     pub pod_level: Option<ResourceRequirements>,
     /// What each container's cgroup enforces, by container ID.
     pub containers: BTreeMap<String, ResourceRequirements>,
     /// The previous daemon may have written cgroups and not the status, so all are written again.
     pub is_uncertain: bool,
-    /// Never `Ready`.
+    /// The state of the resize step. It is never `Ready`, and returns to `Absent` after a success.
     pub stage: Stage<()>,
     /// Why the last attempt failed, until one succeeds.
     pub error: Option<String>,
 }
 
-/// Something that must be made once.
+/// The progress of a setup step, such as creating the sandbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Stage<T> {
     #[default]
     Absent,
     Making,
     Ready(T),
-    /// Tried again at this time.
+    /// The step failed, and is retried at `again`.
     Failed {
         message: String,
         again: Timestamp,
@@ -139,28 +147,28 @@ impl<T> Stage<T> {
     }
 }
 
-/// One start of a container.
+/// One run of a container. `restart` is its restart count, and `asked` is the image as the pod spec named it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Attempt {
     pub id: String,
     pub restart: u32,
-    /// Restarts in a row that led to this one.
+    /// The number of consecutive restarts that led to this attempt.
     pub streak: u32,
     pub image: String,
     pub image_id: String,
     pub asked: String,
     pub state: ContainerState,
-    /// From its termination message file, once it has ended.
+    /// The termination message, once the attempt has exited.
     pub message: Option<String>,
-    /// When it was first seen as lost, which has no exit time of its own.
+    /// When the attempt was first seen not running. This serves as the exit time of a lost container, which has none.
     pub seen: Timestamp,
-    /// It was created and could not run; its message says why.
+    /// The container was created but failed to start. `message` has the cause.
     pub start_failed: bool,
-    /// It ran in a sandbox that no longer exists: before a reboot, or with an address that the node has lost.
+    /// The attempt ran in a sandbox that no longer exists: before a reboot, or with an IP address that the node has lost.
     pub stale: bool,
-    /// The node stops it in order to restart it, so it is followed by another whatever its exit code.
+    /// The node stops this attempt in order to restart it, so another follows regardless of its exit code.
     pub must_restart: bool,
-    /// It began before all containers were restarted, so it is followed by another whatever its exit code.
+    /// The attempt began before a `RestartAllContainers` restart, so another follows regardless of its exit code.
     pub superseded: bool,
 }
 
@@ -169,12 +177,12 @@ pub(crate) struct Attempt {
 pub(crate) struct KillRequest {
     pub message: String,
     pub grace: Option<i64>,
-    /// If not, the exit code and the restart policy decide.
+    /// Whether the container restarts in any case. If false, the exit code and the restart policy decide.
     pub restarts: bool,
 }
 
 impl Attempt {
-    /// The next attempt then starts without a back-off.
+    /// Marks the attempt as belonging to an earlier sandbox. The next attempt starts without a back-off.
     pub fn mark_stale(&mut self) {
         (self.stale, self.streak) = (true, 0);
     }
@@ -183,7 +191,7 @@ impl Attempt {
         self.state.is_running()
     }
 
-    /// `state.terminated.reason`
+    /// The value of `state.terminated.reason`.
     pub fn reason(&self, exit: &Exit) -> &'static str {
         match exit.code {
             _ if self.start_failed => "StartError",
@@ -194,7 +202,7 @@ impl Attempt {
         }
     }
 
-    /// How it ended. A lost container counts as killed.
+    /// The attempt's exit, or `None` if it has not exited. A lost container counts as killed.
     pub fn exit(&self) -> Option<Exit> {
         match &self.state {
             ContainerState::Exited(exit) | ContainerState::Interrupted(exit) => Some(exit.clone()),
@@ -236,10 +244,10 @@ pub(crate) struct StartFailure {
     pub again: Timestamp,
 }
 
-/// What the probes of one container say. Without a probe the answer is the favourable one.
+/// The probe results of one container. A probe that the container does not define counts as passed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Probes {
-    /// The postStart hook has ended well, or there is none.
+    /// The postStart hook has succeeded, or there is none.
     pub hooked: bool,
     pub started: bool,
     pub ready: bool,

@@ -1,4 +1,4 @@
-//! The order of a pod's containers: init containers one by one, sidecars stay, then all the others.
+//! The order of a pod's containers. Init containers run one by one, sidecars among them keep running, and then the main containers start.
 //!
 //! Pure. Follows pkg/kubelet/kuberuntime's computePodActions.
 
@@ -7,19 +7,19 @@ use k8s_openapi::api::core::v1::{Container, LifecycleHandler, Pod, PodSpec};
 
 use super::observed::{Attempt, Observed};
 
-/// What a container is to its pod.
+/// A container's role in its pod.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// Runs to its end before the next one.
+    /// An init container that must complete before the next one starts.
     Init,
-    /// An init container that stays (restartPolicy Always).
+    /// An init container that keeps running (`restartPolicy: Always`).
     Sidecar,
     Main,
-    /// Added later, to look into the pod. Runs once, and has no part in the pod's phase.
+    /// A debug container that was added later. It runs once, and does not affect the pod's phase.
     Ephemeral,
 }
 
-/// Every container of the pod with its role, in order of their start.
+/// The init and main containers with their roles, in start order.
 pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = (&Container, Role)> {
     let init = spec.init_containers.iter().flatten().map(|c| {
         (
@@ -34,13 +34,13 @@ pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = (&Container, Ro
     init.chain(spec.containers.iter().map(|c| (c, Role::Main)))
 }
 
-/// The ephemeral containers, as ordinary ones.
+/// The ephemeral containers, converted to `Container`.
 pub(crate) fn ephemeral(spec: &PodSpec) -> impl Iterator<Item = Container> {
     let all = spec.ephemeral_containers.iter().flatten();
     all.map(caravel_pod::spec::of_ephemeral)
 }
 
-/// The container whose processes this ephemeral one is to see.
+/// The `targetContainerName` of the ephemeral container `name`, whose PID namespace it joins.
 pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     let mut all = pod.spec.as_ref()?.ephemeral_containers.iter().flatten();
     let target = all
@@ -50,17 +50,17 @@ pub(crate) fn target<'a>(pod: &'a Pod, name: &str) -> Option<&'a str> {
     target.filter(|target| !target.is_empty())
 }
 
-/// Whether every init container has done its part: ended well, or, of a sidecar, started.
+/// Whether every init container is complete: it has exited with 0 or, if it is a sidecar, has started.
 pub(crate) fn initialized(pod: &Pod, seen: &Observed) -> bool {
     incomplete(pod, seen).is_empty()
 }
 
-/// Names of the init containers that have not done their part.
+/// The names of the init containers that are not complete.
 pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     let Some(spec) = &pod.spec else {
         return Vec::new();
     };
-    // Once a main container has been started the init containers were complete, whatever became of their records.
+    // If a main container has started, the init containers were complete, even if their records are gone.
     if spec
         .containers
         .iter()
@@ -68,7 +68,7 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     {
         return Vec::new();
     }
-    // Likewise for those before an init container that has been started. A sidecar that exits later holds nothing back.
+    // The same holds for those before an init container that has started. So a sidecar that exits later blocks nothing.
     let init = spec.init_containers.as_deref().unwrap_or_default();
     let has_begun = |container: &Container| {
         seen.last(&container.name)
@@ -86,7 +86,7 @@ pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
     !attempt.superseded && (!attempt.stale || spec.restart_policy.as_deref() == Some("Never"))
 }
 
-/// Whether this init container has done its part.
+/// Whether this init container is complete.
 fn done(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
     let Some(last) = seen.last(&container.name).filter(|a| counts(spec, a)) else {
         return false;
@@ -102,7 +102,8 @@ fn done(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
     }
 }
 
-/// The IDs of the running containers that must exit before this one gets its stop signal: for a sidecar, all that started later.
+/// The IDs of the running containers that must exit before this one gets its stop signal. For a sidecar, these are all the containers that
+/// come later in start order. Other containers wait for none.
 pub(crate) fn dependents(spec: &PodSpec, seen: &Observed, name: &str) -> Vec<String> {
     let mut from_here = containers(spec).skip_while(|(container, _)| container.name != name);
     if from_here

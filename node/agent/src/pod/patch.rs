@@ -1,6 +1,6 @@
-//! The strategic merge patch that brings a status to the API server: all that the node owns, nothing of others.
+//! Builds the strategic merge patch for a pod's status. It sets every field that the node owns, and no others. Pure.
 //!
-//! Pure. What has become absent is sent as null; conditions merge by type, so that other owners' stay.
+//! A field that has become empty is sent as null. Conditions merge by type, so those of other owners are preserved.
 
 use caravel_pod::resize::may_be_resized;
 use k8s_openapi::api::core::v1::{Pod, PodStatus};
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::pod::conditions::RESIZE;
 
-/// Fields that the node takes back when they become empty.
+/// The fields that are sent as null when they are empty.
 const CLEARED: [&str; 5] = [
     "message",
     "reason",
@@ -30,19 +30,20 @@ pub(crate) fn patch(pod: &Pod, status: &PodStatus) -> Value {
                 }
             }
             for kind in RESIZE.into_iter().filter(|_| may_be_resized(pod)) {
-                if !conditions.iter().any(|it| it["type"] == kind) {
+                if !conditions.iter().any(|condition| condition["type"] == kind) {
                     conditions.push(json!({"type": kind, "$patch": "delete"}));
                 }
             }
         }
-        // Lists of addresses merge by address: an old one would stay beside the new.
+        // Address lists merge by address, so an old one would stay beside the new one unless the list is replaced.
         let known = pod.status.as_ref();
-        let other_pod = known.is_some_and(|it| {
-            it.pod_ip.is_some() && (&it.pod_ip, &it.pod_ips) != (&status.pod_ip, &status.pod_ips)
+        let other_pod = known.is_some_and(|known| {
+            known.pod_ip.is_some()
+                && (&known.pod_ip, &known.pod_ips) != (&status.pod_ip, &status.pod_ips)
         });
-        let other_host = known.is_some_and(|it| {
-            it.host_ip.is_some()
-                && (&it.host_ip, &it.host_ips) != (&status.host_ip, &status.host_ips)
+        let other_host = known.is_some_and(|known| {
+            known.host_ip.is_some()
+                && (&known.host_ip, &known.host_ips) != (&status.host_ip, &status.host_ips)
         });
         for (list, changed) in [("podIPs", other_pod), ("hostIPs", other_host)] {
             if changed && let Some(Value::Array(entries)) = fields.get_mut(list) {

@@ -61,7 +61,7 @@ impl PodPaths {
             .join(format!("{restart}.log"))
     }
 
-    /// `/var/log/containers`
+    /// The directory of the symlinks to container logs, normally `/var/log/containers`.
     pub fn log_links(&self) -> PathBuf {
         self.pod_logs.with_file_name("containers")
     }

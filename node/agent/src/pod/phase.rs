@@ -1,7 +1,7 @@
-//! The phase of a pod. Pure; follows `getPhase` and `mergePodStatus` of `pkg/kubelet`.
+//! Computes the phase of a pod. Pure. Follows `getPhase` and `mergePodStatus` of `pkg/kubelet`.
 //!
-//! A pod's outcome can be decided while containers still run. Its phase becomes final only after the last one has exited,
-//! because controllers replace a pod as soon as they see that phase.
+//! The *outcome* is the phase that the pod is heading for, which can be Succeeded or Failed while containers still run. The reported phase
+//! becomes final only after the last container has exited, because controllers replace a pod as soon as they see a final phase.
 
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec};
@@ -28,12 +28,12 @@ impl Phase {
         }
     }
 
-    pub fn over(self) -> bool {
+    pub fn is_final(self) -> bool {
         matches!(self, Self::Succeeded | Self::Failed)
     }
 }
 
-/// The final phase that the API has stored. It never changes.
+/// The final phase that the API has stored, if any. It never changes.
 fn stored_final(pod: &Pod, seen: &Observed) -> Option<Phase> {
     let parse = |name: &str| match name {
         "Succeeded" => Some(Phase::Succeeded),
@@ -45,8 +45,11 @@ fn stored_final(pod: &Pod, seen: &Observed) -> Option<Phase> {
 
 /// The phase to report for an outcome.
 pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
-    // A final phase also frees the pod's claims for other pods.
-    if !outcome.over() || !(seen.runs() || seen.holds_claims) || stored_final(pod, seen).is_some() {
+    // A final phase also frees the pod's ResourceClaims for other pods, so it waits until they are unprepared.
+    if !outcome.is_final()
+        || !(seen.runs() || seen.holds_claims)
+        || stored_final(pod, seen).is_some()
+    {
         return outcome;
     }
     let mut containers = pod.spec.iter().flat_map(|spec| &spec.containers);
@@ -56,27 +59,31 @@ pub(crate) fn phase(pod: &Pod, seen: &Observed, outcome: Phase) -> Phase {
     }
 }
 
-/// The phase, or the final phase that the pod will have once its containers have stopped.
+/// The current phase, or the final phase that the pod will have once its containers have stopped.
 pub(crate) fn outcome(pod: &Pod, seen: &Observed, now: Timestamp) -> Phase {
     if let Some(phase) = stored_final(pod, seen) {
         return phase;
     }
-    let evicted = (seen.termination.as_ref()).is_some_and(|it| it.cause != Cause::Shutdown);
+    let evicted =
+        (seen.termination.as_ref()).is_some_and(|termination| termination.cause != Cause::Shutdown);
     if seen.refused.is_some() || evicted || is_past_deadline(pod, seen, now) {
         return Phase::Failed;
     }
     of_containers(pod, seen)
 }
 
-/// When the pod is over its `activeDeadlineSeconds`, if it has started.
+/// When the pod's `activeDeadlineSeconds` expires, if the pod has started.
 pub(crate) fn deadline(pod: &Pod, seen: &Observed) -> Option<Timestamp> {
     let seconds = SignedDuration::from_secs(pod.spec.as_ref()?.active_deadline_seconds?);
-    let watched = pod.status.as_ref().and_then(|it| it.start_time.as_ref());
-    let start = seen.start_time.or(watched.map(|it| it.0))?;
+    let watched = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.start_time.as_ref());
+    let start = seen.start_time.or(watched.map(|time| time.0))?;
     Some(start.saturating_add(seconds).unwrap_or(Timestamp::MAX))
 }
 
-/// A pod that finished in time is not past its deadline, however late that is noticed.
+/// Whether the pod has exceeded its deadline. A pod that finished in time has not, however late this is checked.
 pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
     let Some(deadline) = deadline(pod, seen).filter(|deadline| *deadline <= now) else {
         return false;
@@ -84,22 +91,22 @@ pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bo
     let mut ran = (pod.spec.iter().flat_map(order::containers))
         .filter(|(_, role)| *role != Role::Sidecar)
         .filter_map(|(container, _)| seen.last(&container.name));
-    let in_time = ran.all(|last| last.exit().is_some_and(|it| it.finished_at < deadline));
-    !(stored_final(pod, seen).is_some() || in_time && of_containers(pod, seen).over())
+    let in_time = ran.all(|last| last.exit().is_some_and(|exit| exit.finished_at < deadline));
+    !(stored_final(pod, seen).is_some() || in_time && of_containers(pod, seen).is_final())
 }
 
 fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
     let Some(spec) = &pod.spec else {
         return Phase::Pending;
     };
-    // No container is started any more, and a Job may be waiting for the pod's end.
-    let closed = pod.metadata.deletion_timestamp.is_some()
+    // No container will be started any more, and a Job may be waiting for the pod to reach a final phase.
+    let is_closed = pod.metadata.deletion_timestamp.is_some()
         || seen.termination.is_some()
         || is_abandoned(spec, seen);
     let has_failed = |(container, role): (&Container, Role)| {
         let last = seen.last(&container.name).filter(|_| role == Role::Init);
         last.is_some_and(|last| {
-            last.exit().is_some_and(|it| it.code != 0)
+            last.exit().is_some_and(|exit| exit.code != 0)
                 && order::counts(spec, last)
                 && !restarts(spec, container, role, last)
         })
@@ -107,10 +114,10 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
     if !order::initialized(pod, seen) && order::containers(spec).any(has_failed) {
         return Phase::Failed;
     }
-    let (mut running, mut again, mut failed) = (false, false, false);
+    let (mut running, mut will_restart, mut failed) = (false, false, false);
     for container in &spec.containers {
         let Some(last) = seen.last(&container.name) else {
-            return match closed && !seen.runs() {
+            return match is_closed && !seen.runs() {
                 true => Phase::Failed,
                 false => Phase::Pending,
             };
@@ -118,19 +125,20 @@ fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
         match last.exit() {
             None => running = true,
             Some(exit) => {
-                again |= restarts(spec, container, Role::Main, last);
+                will_restart |= restarts(spec, container, Role::Main, last);
                 failed |= exit.code != 0 || last.must_restart;
             }
         }
     }
-    match (running || again && !closed, failed) {
+    match (running || will_restart && !is_closed, failed) {
         (true, _) => Phase::Running,
         (false, true) => Phase::Failed,
         (false, false) => Phase::Succeeded,
     }
 }
 
-/// A pod with `restartPolicy: Never` that lost its sandbox after it began gets no new one, unless a container's own rules restart it.
+/// Whether a pod with `restartPolicy: Never` has lost its sandbox after it started. It gets no new one, unless a container's own rules
+/// restart it.
 fn is_abandoned(spec: &PodSpec, seen: &Observed) -> bool {
     let ran = || {
         let all = order::containers(spec).filter(|(_, role)| *role != Role::Sidecar);
@@ -141,7 +149,7 @@ fn is_abandoned(spec: &PodSpec, seen: &Observed) -> bool {
         && ran().all(|(container, role, last)| last.stale && !restarts(spec, container, role, last))
 }
 
-/// Whether an attempt that has ended is followed by another.
+/// Whether the container is restarted after the attempt `last` has exited.
 pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: &Attempt) -> bool {
     let code = last.exit().map_or(0, |exit| exit.code);
     let by_policy = caravel_pod::restart::should_restart(spec, container, code);
@@ -149,7 +157,7 @@ pub(crate) fn restarts(spec: &PodSpec, container: &Container, role: Role, last: 
         Role::Sidecar => true,
         Role::Ephemeral => false,
         _ if last.superseded || last.must_restart => true,
-        // Only a rule repeats an init container that succeeded.
+        // An init container that succeeded runs again only if a restart rule matches.
         Role::Init if code == 0 => caravel_pod::restart::has_rule(container, code),
         Role::Init | Role::Main => by_policy,
     }

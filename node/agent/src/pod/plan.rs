@@ -1,7 +1,14 @@
-//! What is to be done for a pod next. Pure: the Pod, what was seen of it, and the time, in; steps out.
+//! Decides the next steps for a pod, from the Pod, its observed state and the time. Pure.
 //!
-//! Follows computePodActions and syncPod of pkg/kubelet. A step that is under way shows in `Observed` and is not
-//! planned again; calling this at any moment is right.
+//! Follows computePodActions and syncPod of pkg/kubelet. A step that is in progress is visible in `Observed` and is not planned again, so
+//! `plan` can be called at any time. A new pod goes through these plans:
+//!
+//! ```text
+//! nothing exists yet                     CreateSandbox, SetUpVolumes, GetImage
+//! sandbox, volumes and image are ready   Start
+//! the container runs                     (no steps)
+//! the pod is being deleted               Stop, then CleanUp, then DeleteObject
+//! ```
 
 use caravel_fencing::Permit;
 use caravel_runtime::ContainerState;
@@ -23,7 +30,7 @@ pub(crate) enum Step {
     SetUpVolumes,
     /// Write the allocated resources to the cgroups.
     Resize,
-    /// `pull` is false where the image only has to be looked up.
+    /// Look up the container's image, and pull it if `policy` requires that.
     GetImage {
         container: String,
         image: String,
@@ -34,29 +41,29 @@ pub(crate) enum Step {
         restart: u32,
         streak: u32,
     },
-    /// Run the postStart hook that a restart of the daemon cut short.
+    /// Run a postStart hook that a restart of the daemon interrupted.
     PostStart {
         container: String,
         id: String,
     },
     Stop(Stop),
-    /// Forget an attempt that is older than the last two.
+    /// Remove an attempt that is older than the last two.
     Remove {
         container: String,
         id: String,
     },
-    /// Say once that a container waits to be started again.
+    /// Emit the `BackOff` Event, once for each back-off.
     BackingOff {
         container: String,
         message: String,
     },
-    /// Have the DRA drivers unprepare its claims.
+    /// Have the DRA drivers unprepare the pod's claims.
     Unprepare,
-    /// Give back everything the pod holds: containers, address, sandbox, volumes.
+    /// Release everything that the pod holds: containers, IP address, sandbox and volumes.
     CleanUp,
-    /// The pod has ended here: take its object away.
+    /// Delete the Pod object from the API, once the pod is cleaned up.
     DeleteObject,
-    /// Look again at this time, if nothing happens before.
+    /// Plan again at this time, unless something happens sooner.
     Again(Timestamp),
 }
 
@@ -65,9 +72,9 @@ pub(crate) struct Stop {
     pub container: String,
     pub id: String,
     pub grace: i64,
-    /// What the Killing event says.
+    /// The message of the `Killing` Event.
     pub message: String,
-    /// It restarts whatever its exit code.
+    /// Whether the container restarts regardless of its exit code.
     pub restarts: bool,
     /// The stop signal waits until these containers have exited, by ID. The preStop hook does not wait.
     pub after: Vec<String>,
@@ -109,14 +116,14 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut earlier_hook = false;
     for (container, role) in order::containers(spec) {
         let is_done = !incomplete.contains(&container.name);
-        // An init container that is past (its record may be gone) is not run again.
+        // A completed init container is not run again, even if its record is gone.
         let is_past = role == Role::Init && is_done;
         if earlier_done && !is_past {
             let first = steps.len();
-            one(pod, spec, container, role, seen, now, &mut steps);
+            plan_container(pod, spec, container, role, seen, now, &mut steps);
             let is_hook_due = is_hook_due(container, seen, &steps[first..]);
             if earlier_hook {
-                // Its image is pulled meanwhile.
+                // An earlier container's postStart hook delays this start, but not the image pull.
                 steps.pop_if(|step| matches!(step, Step::Start { container: name, .. } if *name == container.name));
             }
             earlier_hook |= is_hook_due;
@@ -135,9 +142,9 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
             });
         }
     }
-    // One that ran before the machine restarted is not run again.
-    for container in order::ephemeral(spec).filter(|one| known_restarts(pod, &one.name) == 0) {
-        one(
+    // An ephemeral container that ran before a reboot is not run again.
+    for container in order::ephemeral(spec).filter(|added| known_restarts(pod, &added.name) == 0) {
+        plan_container(
             pod,
             spec,
             &container,
@@ -154,13 +161,14 @@ fn is_deleted(pod: &Pod, seen: &Observed) -> bool {
     seen.gone || pod.metadata.deletion_timestamp.is_some()
 }
 
+/// Whether the pod is terminating: it is deleted, the node is terminating it, or its outcome is final.
 pub(crate) fn is_ending(pod: &Pod, seen: &Observed, now: Timestamp) -> bool {
-    is_deleted(pod, seen) || seen.termination.is_some() || phase::outcome(pod, seen, now).over()
+    is_deleted(pod, seen) || seen.termination.is_some() || phase::outcome(pod, seen, now).is_final()
 }
 
-/// Whether the container's postStart hook runs or is about to, which holds back the containers after it.
+/// Whether the container's postStart hook is running or about to run, which delays the containers after it.
 ///
-/// As upstream, a container that backs off or cannot be created holds nothing back. `planned` are its own steps.
+/// As upstream, a container that is backing off or cannot be created delays nothing. `planned` are the container's own steps.
 fn is_hook_due(container: &Container, seen: &Observed, planned: &[Step]) -> bool {
     let name = &container.name;
     if order::post_start(container).is_none() {
@@ -175,8 +183,8 @@ fn is_hook_due(container: &Container, seen: &Observed, planned: &[Step]) -> bool
         || planned.iter().any(is_starting)
 }
 
-/// One container whose turn it is.
-fn one(
+/// Adds the steps for one container whose preceding init containers are complete.
+fn plan_container(
     pod: &Pod,
     spec: &PodSpec,
     container: &Container,
@@ -264,19 +272,22 @@ fn one(
     }
 }
 
-/// The most seconds that the node allows the pod's containers to take to stop.
+/// The longest grace period, in seconds, that an eviction or a shutdown leaves to the pod's containers.
 pub(crate) fn grace_limit(seen: &Observed) -> i64 {
-    let of_termination = seen.termination.as_ref().map(|it| it.grace);
+    let of_termination = seen
+        .termination
+        .as_ref()
+        .map(|termination| termination.grace);
     let limits = of_termination.into_iter().chain(seen.suspended);
     limits.min().unwrap_or(i64::MAX)
 }
 
-/// Stops every container within one grace period. All preStop hooks run at once, and sidecars get their signal last.
+/// Stops every container within one grace period. All preStop hooks run concurrently, and sidecars get their signal last.
 fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let used = seen
         .ending
         .map_or(0, |since| now.duration_since(since).as_secs().max(0));
-    // Who had to wait gets two seconds at least, as upstream.
+    // As upstream, a container that had to wait for others still gets at least two seconds.
     let least = grace(pod).min(2);
     let grace = (grace(pod).min(grace_limit(seen)) - used).max(least);
     let grace = if seen.restarting { 0 } else { grace };
@@ -294,11 +305,14 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
             continue;
         }
         let after = order::dependents(spec, seen, container);
-        // Without a grace period the step would not wait for them.
+        // Without a grace period the stop would not wait for its dependents, so it is planned after they have exited.
         if grace == 0 && !after.is_empty() {
             continue;
         }
-        let left = seen.condemned.get(&attempt.id).and_then(|it| it.grace);
+        let left = seen
+            .condemned
+            .get(&attempt.id)
+            .and_then(|request| request.grace);
         steps.push(Step::Stop(Stop {
             container: container.clone(),
             id: attempt.id.clone(),
@@ -311,7 +325,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
     steps
 }
 
-/// The pod's way out: stop what runs, give everything back, and, if it is being deleted, take the object away.
+/// The steps of a terminating pod: stop its containers, release its resources, and delete the object if its deletion was requested.
 fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> {
     let mut steps = stop_all(pod, spec, seen, now);
     let stages = [&seen.sandbox, &seen.volumes, &seen.resize.stage];
@@ -320,9 +334,10 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> 
     }
 
     if !seen.cleaned {
-        // The last word on the containers goes out while they are still known.
-        // An eviction does not wait for that: a server on the same full disk accepts no writes.
-        let evicted = (seen.termination.as_ref()).is_some_and(|it| it.cause != Cause::Shutdown);
+        // The final container statuses are written before the cleanup removes the containers. An eviction does not wait for that write,
+        // because a server on the same full disk would not accept it.
+        let evicted = (seen.termination.as_ref())
+            .is_some_and(|termination| termination.cause != Cause::Shutdown);
         if seen.holds_claims && !seen.gone && !evicted {
             steps.extend((!seen.unpreparing).then_some(Step::Unprepare));
         } else if !seen.cleaning && (seen.written || seen.gone || evicted) {
@@ -336,8 +351,9 @@ fn end(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<Step> 
     steps
 }
 
-fn retry(what: &Stage<()>, now: Timestamp, step: Step, steps: &mut Vec<Step>) {
-    match what {
+/// Adds `step` if it has not been tried yet, or if it failed and its back-off has expired.
+fn retry(stage: &Stage<()>, now: Timestamp, step: Step, steps: &mut Vec<Step>) {
+    match stage {
         Stage::Absent => steps.push(step),
         Stage::Failed { again, .. } if *again > now => steps.push(Step::Again(*again)),
         Stage::Failed { .. } => steps.push(step),
@@ -363,7 +379,7 @@ impl PullPolicy {
     }
 }
 
-/// The API accepts any 64-bit number of seconds, which a clock cannot hold.
+/// The API accepts any 64-bit number of seconds, which would overflow a deadline.
 pub(crate) const LONGEST_GRACE: i64 = i32::MAX as i64;
 
 /// Seconds between SIGTERM and SIGKILL.
@@ -379,7 +395,7 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
         .clamp(0, LONGEST_GRACE)
 }
 
-/// The restart count to begin with where the runtime knows of no attempt: after a reboot the API server remembers.
+/// The restart count for a container of which the runtime has no attempt. After a reboot, it continues from the pod's status.
 fn known_restarts(pod: &Pod, container: &str) -> u32 {
     let status = pod.status.as_ref();
     let all = status.into_iter().flat_map(|s| {

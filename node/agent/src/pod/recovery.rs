@@ -1,7 +1,7 @@
-//! Rebuilds what a new daemon knows about a pod. Pure.
+//! Rebuilds a pod's `Observed` state after the daemon has restarted. Pure.
 //!
-//! The runtime's records are the first witness of what ran. The pod's status in the API is the second: it covers runs whose record
-//! is lost, runs that failed to start, and runs from before a release that kept records.
+//! The runtime's records are the primary source. The pod's status in the API fills in the rest: runs whose record is lost, runs that failed
+//! to start, and runs under a release that did not keep records yet.
 
 use std::net::IpAddr;
 
@@ -30,8 +30,12 @@ pub(super) fn recover(
         termination: Termination::in_status(pod),
         ..Observed::default()
     };
-    if let Some(sandbox) = sandbox.filter(|_| found.iter().any(|it| !it.earlier_boot)) {
-        let reported = pod.status.as_ref().and_then(|it| it.pod_ip.as_ref());
+    if let Some(sandbox) = sandbox.filter(|_| found.iter().any(|container| !container.earlier_boot))
+    {
+        let reported = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.pod_ip.as_ref());
         seen.ip = match sandbox.spec.host_network {
             true => Some(node_ip),
             false => reported.and_then(|ip| ip.parse().ok()),
@@ -39,17 +43,20 @@ pub(super) fn recover(
         let reported = pod
             .status
             .as_ref()
-            .and_then(|it| it.pod_ips.as_ref()?.get(1));
+            .and_then(|status| status.pod_ips.as_ref()?.get(1));
         seen.second_ip = match sandbox.spec.host_network {
             true => second_node_ip,
-            false => reported.and_then(|it| it.ip.parse().ok()),
+            false => reported.and_then(|entry| entry.ip.parse().ok()),
         };
         seen.sandbox = seen.ip.map_or(Stage::Absent, |_| Stage::Ready(()));
         seen.resize.pod = Some(cpu_and_memory(&sandbox.spec.resources));
         seen.resize.is_uncertain = caravel_pod::resize::may_be_resized(pod);
         seen.resize.pod_level = match seen.resize.is_uncertain {
-            true => pod.status.as_ref().and_then(|it| it.resources.clone()),
-            false => pod.spec.as_ref().and_then(|it| it.resources.clone()),
+            true => pod
+                .status
+                .as_ref()
+                .and_then(|status| status.resources.clone()),
+            false => pod.spec.as_ref().and_then(|spec| spec.resources.clone()),
         };
     }
     for container in found {
@@ -57,14 +64,14 @@ pub(super) fn recover(
             continue;
         };
         let attempt = recorded(container, now);
-        let status = statuses(pod).find(|it| id_of(&it.container_id) == Some(&attempt.id));
+        let status = statuses(pod).find(|status| id_of(&status.container_id) == Some(&attempt.id));
         let mut all = pod.spec.iter().flat_map(caravel_pod::spec::containers);
-        let spec = all.find(|it| it.name == *name);
+        let spec = all.find(|declared| declared.name == *name);
         let started = match (status, &container.state) {
             (Some(status), _) => status.started.unwrap_or(false),
-            // A static pod has no status without a server.
+            // A static pod has no status without an API server, so infer the startup probe's result from the container's age.
             (None, ContainerState::Running(run)) => spec
-                .and_then(|it| it.startup_probe.as_ref())
+                .and_then(|declared| declared.startup_probe.as_ref())
                 .is_some_and(|probe| {
                     has_outlived(probe, now.as_second() - run.started_at.as_second())
                 }),
@@ -73,24 +80,24 @@ pub(super) fn recover(
         let probes = Probes {
             hooked: true,
             started,
-            ready: status.is_some_and(|it| it.ready),
+            ready: status.is_some_and(|status| status.ready),
         };
         seen.probes.insert(attempt.id.clone(), probes);
-        // Without a status of its own, a container counts as started with what is allocated now.
-        let resources =
-            (status.and_then(|it| it.resources.clone())).or_else(|| spec?.resources.clone());
+        // A container without a status is assumed to have started with the resources that are allocated now.
+        let resources = (status.and_then(|status| status.resources.clone()))
+            .or_else(|| spec?.resources.clone());
         let resources = inherited(resources.as_ref(), seen.resize.pod_level.as_ref());
         (seen.resize.containers).insert(attempt.id.clone(), resources.unwrap_or_default());
         seen.attempts.entry(name.clone()).or_default().push(attempt);
     }
-    // A finished pod's status stays as it is, unless records remain from which it is computed again.
+    // A finished pod's status is left as it is, unless the runtime still has records from which to compute it.
     let is_final = caravel_pod::status::is_terminal(pod) && seen.attempts.is_empty();
     for status in statuses(pod).filter(|_| !is_final) {
-        for attempt in reported(status, sandbox.map(|it| it.created_at), now) {
+        for attempt in reported(status, sandbox.map(|sandbox| sandbox.created_at), now) {
             let known = seen.attempts.entry(status.name.clone()).or_default();
             if !known
                 .iter()
-                .any(|it| it.id == attempt.id || it.restart == attempt.restart)
+                .any(|other| other.id == attempt.id || other.restart == attempt.restart)
             {
                 known.push(attempt);
             }
@@ -120,12 +127,14 @@ fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     lists.flatten().flatten()
 }
 
-/// The runtime's ID, if the text is one that a node of Caravel wrote.
+/// Extracts the runtime's ID from a status's `containerID`, if a Caravel node wrote it.
 fn id_of(container_id: &Option<String>) -> Option<&str> {
     let id = container_id.as_deref()?.strip_prefix(SCHEME)?;
-    ((1..=64).contains(&id.len()) && id.bytes().all(|it| it.is_ascii_alphanumeric())).then_some(id)
+    ((1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+        .then_some(id)
 }
 
+/// Builds an attempt from the runtime's record of a container.
 fn recorded(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     let text = |name: &str| found.labels().get(name).cloned().unwrap_or_default();
     let mut attempt = Attempt {
@@ -134,8 +143,9 @@ fn recorded(found: &RuntimeContainer, now: Timestamp) -> Attempt {
         streak: text(label::STREAK).parse().unwrap_or(0),
         image: text(label::IMAGE),
         image_id: text(label::IMAGE_ID),
-        asked: text(label::ASKED),
-        // The actor reads the state again at once, and so handles an exit during the daemon's absence like any other.
+        asked: text(label::REQUESTED_IMAGE),
+        // An exited container is entered as Creating. The actor then reads its state immediately, and so handles an exit that happened
+        // while the daemon was down like any other.
         state: match found.state.is_running() {
             true => found.state.clone(),
             false => ContainerState::Creating,
@@ -153,7 +163,7 @@ fn recorded(found: &RuntimeContainer, now: Timestamp) -> Attempt {
     attempt
 }
 
-/// The last two runs of a container, according to its status. One that was running has been interrupted.
+/// Builds the last two attempts of a container from its status. One that the status shows as running counts as interrupted.
 fn reported(
     status: &ContainerStatus,
     sandbox_since: Option<Timestamp>,
@@ -163,18 +173,18 @@ fn reported(
         return Vec::new();
     };
     let state = status.state.as_ref();
-    let started = state.and_then(|it| it.running.as_ref()?.started_at.as_ref());
+    let started = state.and_then(|state| state.running.as_ref()?.started_at.as_ref());
     let run = |id: &str, restart: u32, ended: Option<&ContainerStateTerminated>| {
-        let reason = ended.and_then(|it| it.reason.as_deref());
+        let reason = ended.and_then(|terminated| terminated.reason.as_deref());
         let finished_at = ended
-            .and_then(|it| it.finished_at.as_ref())
-            .map_or(now, |it| it.0);
-        let started_at = ended.map_or(started, |it| it.started_at.as_ref());
+            .and_then(|terminated| terminated.finished_at.as_ref())
+            .map_or(now, |time| time.0);
+        let started_at = ended.map_or(started, |terminated| terminated.started_at.as_ref());
         let exit = Exit {
-            code: ended.map_or(255, |it| it.exit_code),
+            code: ended.map_or(255, |terminated| terminated.exit_code),
             signal: None,
             oom: reason == Some("OOMKilled"),
-            started_at: started_at.map_or(finished_at, |it| it.0),
+            started_at: started_at.map_or(finished_at, |time| time.0),
             finished_at,
         };
         Attempt {
@@ -184,7 +194,7 @@ fn reported(
             image: status.image.clone(),
             image_id: status.image_id.clone(),
             asked: status.image.clone(),
-            message: ended.and_then(|it| it.message.clone()),
+            message: ended.and_then(|terminated| terminated.message.clone()),
             seen: now,
             must_restart: false,
             superseded: false,
@@ -201,13 +211,17 @@ fn reported(
     let last = status
         .last_state
         .as_ref()
-        .and_then(|it| it.terminated.as_ref());
-    let last_id = last.and_then(|it| id_of(&it.container_id));
+        .and_then(|state| state.terminated.as_ref());
+    let last_id = last.and_then(|terminated| id_of(&terminated.container_id));
     if last_id == Some(id) {
-        // It waits for its restart.
+        // The container is waiting to restart, so `lastState` describes its latest attempt.
         return vec![run(id, restart, last)];
     }
-    let current = run(id, restart, state.and_then(|it| it.terminated.as_ref()));
+    let current = run(
+        id,
+        restart,
+        state.and_then(|state| state.terminated.as_ref()),
+    );
     let previous = last_id.zip(restart.checked_sub(1));
     let previous = previous.map(|(id, restart)| run(id, restart, last));
     previous.into_iter().chain([current]).collect()

@@ -1,4 +1,4 @@
-//! Brings the cgroups of a running pod to the resources that the node has allocated to it.
+//! In-place resize: updates a running pod's cgroups to the resources that the node has allocated to it.
 //!
 //! Containers whose resize policy demands it are stopped first, then `apply` writes the cgroups, then containers may start again.
 //! Follows `doPodResizeAction` of pkg/kubelet/kuberuntime.
@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use super::observed::{Attempt, Observed, Stage};
 use crate::container::qos;
 
-/// What `apply` is to write.
+/// The cgroup changes for `apply` to write. `from` and `to` are the settings of the pod's cgroup.
 #[derive(Clone, Debug)]
 pub(crate) struct Change {
     pub from: Resources,
@@ -21,7 +21,7 @@ pub(crate) struct Change {
     pub containers: Vec<(String, Container)>,
 }
 
-/// A pod's cgroup without the limits that a resize leaves alone.
+/// The settings of a pod's cgroup, without the limits that a resize does not change.
 pub(super) fn cpu_and_memory(resources: &Resources) -> Resources {
     Resources {
         pids: None,
@@ -34,14 +34,19 @@ fn running<'a>(
     spec: &'a PodSpec,
     seen: &'a Observed,
 ) -> impl Iterator<Item = (&'a Container, &'a Attempt)> {
-    containers(spec).filter_map(|it| Some((it, seen.last(&it.name).filter(|it| it.running())?)))
+    containers(spec).filter_map(|container| {
+        Some((
+            container,
+            seen.last(&container.name).filter(|last| last.running())?,
+        ))
+    })
 }
 
 /// The resources in which a running container differs from its allocation.
 fn outdated(spec: &PodSpec, container: &Container, id: &str, seen: &Observed) -> Vec<&'static str> {
     let allocated = qos::inherited(container.resources.as_ref(), spec.resources.as_ref());
     let actual = seen.resize.containers.get(id);
-    actual.map_or_else(Vec::new, |it| changed(Some(it), allocated.as_ref()))
+    actual.map_or_else(Vec::new, |actual| changed(Some(actual), allocated.as_ref()))
 }
 
 pub(super) fn needs_restart(
@@ -56,7 +61,7 @@ pub(super) fn needs_restart(
     })
 }
 
-/// For a container's status: what is in force, without the limits that it only inherits from the pod.
+/// The `resources` of a container's status: those in effect, without the limits that it only inherits from the pod.
 pub(super) fn reported(
     container: &Container,
     actual: Option<&ResourceRequirements>,
@@ -64,8 +69,8 @@ pub(super) fn reported(
     let own = container.resources.as_ref();
     let mut resources = actual.or(own).cloned().unwrap_or_default();
     let is_own = |name: &String| {
-        own.and_then(|it| it.limits.as_ref())
-            .is_some_and(|it| it.contains_key(name))
+        own.and_then(|resources| resources.limits.as_ref())
+            .is_some_and(|limits| limits.contains_key(name))
     };
     resources
         .limits
@@ -83,18 +88,21 @@ pub(super) fn is_in_progress(spec: &PodSpec, seen: &Observed) -> bool {
     };
     *pod != qos::pod(spec)
         || !changed(seen.resize.pod_level.as_ref(), spec.resources.as_ref()).is_empty()
-        || running(spec, seen).any(|(it, last)| !outdated(spec, it, &last.id, seen).is_empty())
+        || running(spec, seen)
+            .any(|(container, last)| !outdated(spec, container, &last.id, seen).is_empty())
 }
 
-/// Whether the cgroups are to be written now.
+/// Whether the cgroups should be written now.
 pub(super) fn is_due(spec: &PodSpec, seen: &Observed) -> bool {
     (seen.resize.is_uncertain || is_in_progress(spec, seen))
         && seen.sandbox.is_ready()
         && seen.starting.is_empty()
-        && !running(spec, seen).any(|(it, last)| needs_restart(spec, it, &last.id, seen))
+        && !running(spec, seen)
+            .any(|(container, last)| needs_restart(spec, container, &last.id, seen))
 }
 
-/// A container's limits may not exceed its pod's, so it starts after the pod's cgroup is written. One that cannot shrink is no obstacle.
+/// Whether containers must wait with their start. Their limits may not exceed the pod's, so the pod's cgroup is written first. A resize
+/// that has failed, for example because memory cannot shrink, blocks nothing.
 pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
     match seen.resize.stage {
         Stage::Making => true,
@@ -103,7 +111,8 @@ pub(super) fn holds_starts(spec: &PodSpec, seen: &Observed) -> bool {
 }
 
 pub(super) fn change(spec: &PodSpec, seen: &Observed) -> Change {
-    let all = running(spec, seen).map(|(it, last)| (last.id.clone(), qos::effective(spec, it)));
+    let all = running(spec, seen)
+        .map(|(container, last)| (last.id.clone(), qos::effective(spec, container)));
     Change {
         from: seen.resize.pod.clone().unwrap_or_default(),
         to: qos::pod(spec),
@@ -126,7 +135,7 @@ pub(crate) enum ResizeError {
     },
 }
 
-/// The pod's cgroup grows before the containers' and shrinks after them. No memory limit goes below what is in use.
+/// Writes the cgroups. The pod's grows before the containers' and shrinks after them. No memory limit is set below current usage.
 pub(crate) async fn apply(
     runtime: &dyn Runtime,
     uid: &str,

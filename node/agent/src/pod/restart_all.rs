@@ -1,6 +1,6 @@
 //! The restart action `RestartAllContainers`: every container is killed, and the pod initializes again in the same sandbox. Pure.
 //!
-//! It follows from the times of the attempts, so a new daemon goes on where the last one stopped.
+//! The state is derived from the attempts' timestamps, so a restarted daemon continues where the previous one stopped.
 
 use caravel_pod::restart::{may_restart_all, restarts_all};
 use caravel_runtime::ContainerState;
@@ -10,12 +10,12 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 use super::observed::{Attempt, Observed};
 use super::{order, phase};
 
-/// Of a waiting container.
+/// The reason of a container that is waiting for such a restart.
 pub(crate) const REASON: &str = "RestartingAllContainers";
 
-/// Marks the attempts that began before an exit with that action. `seen.restarting` holds until none of them runs.
+/// Marks the attempts that began before the triggering exit as superseded. `seen.restarting` stays true until none of them runs.
 pub(crate) fn observe(pod: &Pod, seen: &mut Observed, now: Timestamp) {
-    let Some(spec) = pod.spec.as_ref().filter(|it| may_restart_all(it)) else {
+    let Some(spec) = pod.spec.as_ref().filter(|spec| may_restart_all(spec)) else {
         return;
     };
     if seen.gone || seen.termination.is_some() || pod.metadata.deletion_timestamp.is_some() {
@@ -26,9 +26,9 @@ pub(crate) fn observe(pod: &Pod, seen: &mut Observed, now: Timestamp) {
     let mut must_wait = false;
     for (container, _) in order::containers(spec) {
         for attempt in seen.attempts.get_mut(&container.name).into_iter().flatten() {
-            // A start that was under way at the exit counts too.
+            // An attempt that was still starting at the time of the exit is superseded too.
             attempt.superseded |=
-                seen.restarting || started(attempt).is_some_and(|it| Some(it) <= latest);
+                seen.restarting || started(attempt).is_some_and(|at| Some(at) <= latest);
             must_wait |= attempt.superseded && attempt.running();
         }
         must_wait |=
@@ -37,21 +37,21 @@ pub(crate) fn observe(pod: &Pod, seen: &mut Observed, now: Timestamp) {
     seen.restarting = must_wait;
 }
 
-/// When the last exit with that action happened, of those that have not had their effect yet.
+/// The time of the latest exit that triggers the action and has not been handled yet.
 fn trigger(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Option<Timestamp> {
-    // Sidecars that are stopped because the pod has finished restart nothing.
-    let finished = phase::outcome(pod, seen, now).over().then(|| {
+    // Sidecars that are stopped because the pod has finished do not trigger a restart.
+    let finished = phase::outcome(pod, seen, now).is_final().then(|| {
         let lasts = spec
             .containers
             .iter()
-            .filter_map(|it| seen.last(&it.name)?.exit());
-        lasts.map(|it| it.finished_at).max()
+            .filter_map(|container| seen.last(&container.name)?.exit());
+        lasts.map(|exit| exit.finished_at).max()
     });
     let exits = order::containers(spec).flat_map(|(container, _)| {
         let attempts = seen.attempts.get(&container.name).into_iter().flatten();
         attempts
-            .filter(|it| !it.stale && !it.superseded)
-            .filter_map(|it| match &it.state {
+            .filter(|attempt| !attempt.stale && !attempt.superseded)
+            .filter_map(|attempt| match &attempt.state {
                 ContainerState::Exited(exit) if restarts_all(container, exit.code) => {
                     Some(exit.finished_at)
                 }

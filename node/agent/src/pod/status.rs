@@ -1,4 +1,4 @@
-//! The status of a pod, from what was seen of it. Pure.
+//! Computes a pod's status from its observed state. Pure.
 //!
 //! Phases, reasons and messages follow pkg/kubelet (getPhase, convertToAPIContainerStatuses) and
 //! pkg/kubelet/status/generate.go. Conditions that others own (readiness gates) are never touched.
@@ -23,10 +23,10 @@ use super::termination::FENCED;
 use crate::container::label::pod_format;
 use crate::pod::conditions::{self, Facts};
 
-/// How long a failed pull is shown as such before it is shown as waiting for the next.
+/// How long a failed pull shows as ErrImagePull before it shows as ImagePullBackOff.
 pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
 
-/// The whole status. `previous` is what was said last, for the times of transitions.
+/// Computes the whole status. `previous` is the last computed status, from which transition times are kept.
 pub(crate) fn status(
     pod: &Pod,
     seen: &Observed,
@@ -53,13 +53,13 @@ pub(crate) fn status(
         ),
         (None, None) => (None, None),
     };
-    // A pod that was refused never had containers to tell of.
-    let never = phase.over()
+    // A pod that was rejected never had containers, so it has no container statuses.
+    let never_ran = phase.is_final()
         && seen.attempts.is_empty()
         && previous
             .is_none_or(|p| p.container_statuses.is_none() && p.init_container_statuses.is_none());
-    let of = |list: &mut dyn Iterator<Item = (&Container, Role)>,
-              before: Option<&Vec<ContainerStatus>>|
+    let statuses_of = |list: &mut dyn Iterator<Item = (&Container, Role)>,
+                       before: Option<&Vec<ContainerStatus>>|
      -> Option<Vec<ContainerStatus>> {
         let statuses: Vec<_> = list
             .map(|(c, role)| {
@@ -74,18 +74,18 @@ pub(crate) fn status(
                 )
             })
             .collect();
-        (!statuses.is_empty() && !never).then_some(statuses)
+        (!statuses.is_empty() && !never_ran).then_some(statuses)
     };
-    let init = of(
+    let init = statuses_of(
         &mut order::containers(spec).filter(|(_, role)| *role != Role::Main),
         previous.and_then(|p| p.init_container_statuses.as_ref()),
     );
-    let main = of(
+    let main = statuses_of(
         &mut order::containers(spec).filter(|(_, role)| *role == Role::Main),
         previous.and_then(|p| p.container_statuses.as_ref()),
     );
     let added: Vec<Container> = order::ephemeral(spec).collect();
-    let ephemeral = of(
+    let ephemeral = statuses_of(
         &mut added.iter().map(|container| (container, Role::Ephemeral)),
         previous.and_then(|p| p.ephemeral_container_statuses.as_ref()),
     );
@@ -106,17 +106,17 @@ pub(crate) fn status(
         phase,
         sandbox: seen.sandbox.is_ready() && !seen.cleaned,
         incomplete: match was_initialized {
-            // Neither a stopped sidecar nor init containers that run again undo that.
+            // A pod stays Initialized even if a sidecar stops or its init containers run again.
             true => Vec::new(),
             false => order::incomplete(pod, seen),
         },
         disruption: (seen.termination.as_ref())
-            .filter(|it| it.cause.is_disruption())
-            .map(|it| it.message.clone())
+            .filter(|termination| termination.cause.is_disruption())
+            .map(|termination| termination.message.clone())
             .or_else(|| (seen.is_fenced && phase == Phase::Failed).then(|| FENCED.to_owned())),
-        restarting: may_restart_all(spec).then_some(seen.restarting && !phase.over()),
-        resize_pending: seen.resize.pending.clone().filter(|_| !phase.over()),
-        is_resizing: !phase.over() && resize::is_in_progress(spec, seen),
+        restarting: may_restart_all(spec).then_some(seen.restarting && !phase.is_final()),
+        resize_pending: seen.resize.pending.clone().filter(|_| !phase.is_final()),
+        is_resizing: !phase.is_final() && resize::is_in_progress(spec, seen),
         resize_error: seen.resize.error.clone(),
         unready: unready
             .filter(|s| !s.ready)
@@ -127,8 +127,9 @@ pub(crate) fn status(
         first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
     };
     let ips = both(seen.ip, seen.second_ip).or_else(|| {
-        let (first, all) = previous.and_then(|it| Some((it.pod_ip.clone()?, &it.pod_ips)))?;
-        let second = all.iter().flatten().skip(1).map(|it| it.ip.clone());
+        let (first, all) =
+            previous.and_then(|previous| Some((previous.pod_ip.clone()?, &previous.pod_ips)))?;
+        let second = all.iter().flatten().skip(1).map(|entry| entry.ip.clone());
         Some([first].into_iter().chain(second).collect())
     });
     let hosts =
@@ -154,7 +155,8 @@ pub(crate) fn status(
                 .unwrap_or_else(|| qos::class(spec).to_owned()),
         ),
         observed_generation: pod.metadata.generation,
-        allocated_resources: Some(written(&requests(spec))).filter(|it| !it.is_empty()),
+        allocated_resources: Some(written(&requests(spec)))
+            .filter(|resources| !resources.is_empty()),
         resources: match seen.resize.pod {
             Some(_) => seen.resize.pod_level.clone(),
             None => spec.resources.clone(),
@@ -182,21 +184,21 @@ fn container(
     {
         return lost(before);
     }
-    // Records may be gone (a reboot, a finished pod cleaned up) while the API server still knows.
+    // The runtime's records may be gone after a reboot or a cleanup, while the API still has the container's status.
     if last.is_none()
         && let Some(before) = before
         && (before
             .state
             .as_ref()
             .is_some_and(|s| s.terminated.is_some())
-            || phase.over())
+            || phase.is_final())
     {
         let ran = before.container_id.is_some();
-        if phase.over() && (ran || role == Role::Main && order::initialized(pod, seen)) {
+        if phase.is_final() && (ran || role == Role::Main && order::initialized(pod, seen)) {
             return lost(before);
         }
         let mut kept = before.clone();
-        if phase.over() || role == Role::Init {
+        if phase.is_final() || role == Role::Init {
             return kept;
         }
         kept.last_state = kept.state.take();
@@ -207,12 +209,13 @@ fn container(
     }
     let previous = attempts.iter().rev().nth(1).and_then(terminated);
     let running = last.is_some_and(Attempt::running);
-    // The API refuses to show a container as running again once it has terminated for good by its restart policy.
+    // The API rejects a status that shows a container running again after it has terminated permanently under its restart policy. So a
+    // container that restarts against its policy is shown as waiting, never as terminated.
     let overrides_policy = pod.spec.as_ref().zip(last).is_some_and(|(pod_spec, last)| {
         let code = last.exit().map_or(0, |exit| exit.code);
         last.must_restart && !should_restart(pod_spec, spec, code)
     });
-    let policy_restarts = !phase.over()
+    let policy_restarts = !phase.is_final()
         && (seen.suspended.is_none() || overrides_policy)
         && pod.metadata.deletion_timestamp.is_none()
         && pod
@@ -261,8 +264,9 @@ fn container(
         Role::Ephemeral => false,
         Role::Sidecar | Role::Main => started && probes.is_some_and(|p| p.ready),
     };
-    let actual = (last.filter(|_| running)).and_then(|it| seen.resize.containers.get(&it.id));
-    // After a reboot only the API knows who an attempt ran as.
+    let actual =
+        (last.filter(|_| running)).and_then(|attempt| seen.resize.containers.get(&attempt.id));
+    // After a reboot, only the previous status still has the user that an attempt ran as.
     let user = last.and_then(|attempt| {
         let before = before.filter(|before| before.container_id == Some(id(&attempt.id)));
         let read = seen.users.get(&attempt.id).cloned().flatten();
@@ -295,7 +299,8 @@ fn container(
     }
 }
 
-/// Unless the pod's policy is Always, the API refuses to show a completed init container as running again after a reboot.
+/// Returns the stored status of an init container that has completed, if it must be kept. Unless the pod's policy is Always, the API
+/// rejects a status that shows such a container running again after a reboot.
 fn completed_for_good<'a>(
     pod: &'a Pod,
     spec: &Container,
@@ -304,7 +309,7 @@ fn completed_for_good<'a>(
     let policy = pod
         .spec
         .as_ref()
-        .filter(|it| !may_restart_all(it))?
+        .filter(|pod_spec| !may_restart_all(pod_spec))?
         .restart_policy
         .as_deref()?;
     let mut all = pod
@@ -318,7 +323,7 @@ fn completed_for_good<'a>(
     (role == Role::Init && policy != "Always" && code == 0).then_some(known)
 }
 
-/// A container that is not started again, and that the runtime knows no more.
+/// The status of a container that will not be started again, and of which the runtime has no record.
 fn lost(before: &ContainerStatus) -> ContainerStatus {
     let mut kept = before.clone();
     let state = kept.state.get_or_insert_default();
@@ -352,7 +357,7 @@ fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
     Some(mounts.iter().map(one).collect())
 }
 
-/// Whether a container that ended and is to be started again waits for something, rather than starting right now.
+/// Whether the restart of an exited container is delayed, for example by a back-off or a failed pull.
 fn is_held(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) -> bool {
     backoff::after(spec, last).is_some_and(|next| next.waits(now))
         || last.superseded
@@ -427,7 +432,7 @@ fn why_waiting(
         }
         return ((*reason).into(), Some(message.clone()));
     }
-    if last.is_some_and(|it| it.superseded) {
+    if last.is_some_and(|attempt| attempt.superseded) {
         return (super::restart_all::REASON.into(), None);
     }
     let has_init = pod
@@ -494,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_container_has_been_given() {
+    fn the_status_shows_what_a_container_was_given() {
         let status = status(&pod(), &Observed::default(), None, at(0));
         let told = serde_json::to_value(&status.container_statuses.unwrap()[0]).unwrap();
         assert_eq!(
@@ -513,7 +518,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refused_pod_has_failed_for_good() {
+    fn a_rejected_pod_stays_failed() {
         let mut pod = pod();
         let seen = Observed {
             refused: Some(Refusal {
@@ -543,7 +548,7 @@ mod tests {
             [],
             "its failure is told first, and nothing is made for it"
         );
-        // A daemon that starts later knows it from the API server alone.
+        // A restarted daemon learns of the rejection only from the API.
         pod.status = Some(first);
         assert_eq!(
             told(&status(&pod, &Observed::default(), None, at(9))),

@@ -3,7 +3,7 @@
 use k8s_openapi::api::core::v1::Pod;
 use serde::{Deserialize, Serialize};
 
-/// Seconds that a pod gets when the resource that it holds is needed now.
+/// The grace period, in seconds, when the resource that a pod holds is needed immediately.
 pub(crate) const IMMEDIATE: i64 = 2;
 pub(crate) const DISRUPTION_REASON: &str = "TerminationByKubelet";
 pub(crate) const FENCED: &str = "The node's lease expired, so the pod was stopped";
@@ -25,13 +25,13 @@ impl Cause {
         }
     }
 
-    /// Whether the pod gets the condition `DisruptionTarget`: it is not at fault.
+    /// Whether the pod gets the condition `DisruptionTarget`, which means that it is not at fault.
     pub fn is_disruption(self) -> bool {
         self != Self::StorageLimit
     }
 }
 
-/// Stored beside the pod's marker: fields are only ever added, with a default.
+/// The node's decision to terminate a pod. It is stored beside the pod's marker, so fields may only be added, and need a default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Termination {
     pub cause: Cause,
@@ -41,11 +41,11 @@ pub(crate) struct Termination {
 }
 
 impl Termination {
-    /// A termination that an earlier daemon began and reported, and did not complete.
+    /// Recovers from the pod's status a termination that an earlier daemon began and reported, but did not complete.
     pub fn in_status(pod: &Pod) -> Option<Self> {
         let status = pod.status.as_ref()?;
         let disrupted = caravel_pod::status::condition(pod, "DisruptionTarget")
-            .is_some_and(|it| it.reason.as_deref() == Some(DISRUPTION_REASON));
+            .is_some_and(|condition| condition.reason.as_deref() == Some(DISRUPTION_REASON));
         let cause = match (status.reason.as_deref()?, disrupted) {
             ("Evicted", false) => Cause::StorageLimit,
             ("Evicted", true) => Cause::NodePressure,
@@ -63,9 +63,9 @@ impl Termination {
 /// What the node demands of one pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Demand {
-    /// Stop, and reach a final phase.
+    /// Stop the containers, and move the pod to a final phase.
     Terminate(Termination),
-    /// Stop the containers within so many seconds. The restart policy applies after the next boot.
+    /// Stop the containers within this many seconds. The restart policy applies after the next boot.
     Suspend(i64),
 }
 

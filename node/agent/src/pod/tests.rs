@@ -1,4 +1,4 @@
-//! Stories of pods: what was seen, and what is planned and said. Times are seconds after the first.
+//! Table tests of `plan` and `status`: an observed state, and the steps and status that follow from it. Times are in seconds.
 
 mod actions;
 mod ending;
@@ -80,7 +80,7 @@ fn ended(restart: u32, streak: u32, code: i32, from: i64, to: i64) -> Attempt {
     )
 }
 
-/// Everything is made; the image is here.
+/// The sandbox and the volumes are set up, and the image is present.
 fn ready() -> Observed {
     let mut seen = Observed {
         sandbox: Stage::Ready(()),

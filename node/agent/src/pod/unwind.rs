@@ -1,4 +1,4 @@
-//! Contains the panic of one step, so that the actor does not wait for it forever, and the pod's other steps continue.
+//! Catches a step's panic, so that the actor does not wait for the step forever, and the pod's other steps continue.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;

@@ -52,7 +52,7 @@ pub(crate) struct Eviction {
     pub images: ImageCollector,
 }
 
-/// It outlives a restart of the component, which must neither clear a condition nor evict the next pod early.
+/// The state that survives a restart of the component, which must neither clear a condition nor evict the next pod early.
 #[derive(Default)]
 struct State {
     history: History,
@@ -66,7 +66,8 @@ struct LastEviction {
 }
 
 impl Eviction {
-    /// Measuring and deleting pods' files has no time limit, or a tenant with many files could make the node NotReady.
+    /// The component may block without limit while it measures and deletes pods' files. Otherwise a tenant with many files could make the
+    /// node NotReady.
     pub fn component(self) -> Component {
         let inputs = (Arc::new(self), Arc::default());
         Component::restarting("eviction", inputs, |(eviction, state)| {
@@ -145,7 +146,7 @@ impl Eviction {
         }
     }
 
-    /// Deletes half of the kept logs if that helps. False if it does not, or none are left.
+    /// Deletes half of the kept logs if their file system is short of space. Returns false if it is not, or if none are left.
     async fn release_kept_logs(&self, due: &[Shortage]) -> bool {
         let directory = self.paths.data_dir();
         let logs = self.kept_logs.clone();
@@ -153,7 +154,7 @@ impl Eviction {
             && spawn_blocking(move || logs.archive.release_half()).await
     }
 
-    /// Deletes the logs of the terminated pods that `selects` accepts by their `status.reason`, if that helps.
+    /// Deletes the logs of the terminated pods whose `status.reason` `selects` accepts, if the logs' file system is short of space.
     async fn delete_logs(&self, due: &[Shortage], selects: fn(Option<&str>) -> bool) {
         if !self.is_short_of_space(due, self.paths.pod_logs()) {
             return;
@@ -199,11 +200,11 @@ impl Eviction {
             limit => limit.max(IMMEDIATE),
         };
         let mut candidates = measure::candidates(self, signal).await;
-        // A pod that cannot be stopped must not be selected for ever.
-        candidates.retain(|one| {
+        // Skip pods that are already being stopped as fast, so that one that cannot be stopped is not selected forever.
+        candidates.retain(|candidate| {
             let demands = self.demands.borrow();
             demands
-                .get(&one.uid)
+                .get(&candidate.uid)
                 .is_none_or(|demand| demand.grace() > grace)
         });
         let Some(victim) = rank::first(candidates) else {

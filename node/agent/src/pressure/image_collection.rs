@@ -39,12 +39,12 @@ pub(crate) struct ImageCollector {
     pub state: Arc<CollectorState>,
 }
 
-/// All clones of a collector share it.
+/// The state that all clones of a collector share.
 #[derive(Default)]
 pub(crate) struct CollectorState {
     /// The lock is held for the whole of a collection.
     records: Mutex<Records>,
-    /// Whether a CRI client has ever removed an image. Each removal sends it again.
+    /// Whether a CRI client has ever removed an image. Each removal sets it again, which triggers the freeing of layers.
     has_removed: watch::Sender<bool>,
 }
 
@@ -92,7 +92,7 @@ impl ImageCollector {
         }
         let store = self.images.clone();
         let state = self.state.clone();
-        // This runs to its end even if the call is cancelled.
+        // This closure runs to completion even if the call is cancelled.
         spawn_blocking(move || {
             if store.pinned().contains(&image.id) {
                 return Err(CollectionError::Pinned);
@@ -114,10 +114,10 @@ impl ImageCollector {
         }
     }
 
-    /// Removals that arrive during one collection share the next.
+    /// Frees layers after each removal by a CRI client. Removals that arrive during one pass are handled together by the next.
     async fn free_removed(&self) {
         let mut has_removed = self.state.has_removed.subscribe();
-        // A removal may precede this start of the component.
+        // An image may have been removed before this component started or restarted.
         if *has_removed.borrow() {
             has_removed.mark_changed();
         }
@@ -195,7 +195,7 @@ impl ImageCollector {
         Ok(Usage { layers, named })
     }
 
-    /// Returns a message if less was freed than `limits` ask for.
+    /// Deletes unused images according to `limits`. Returns a warning message if too little could be freed.
     async fn collect(&self, limits: ImageThresholds) -> Result<Option<String>, CollectionError> {
         let mut records = self.state.records.lock().await;
         let usage = self.usage().await?;

@@ -27,13 +27,15 @@ pub(super) struct ImageRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
+    /// The bytes to free in order to reach the low threshold.
     pub wanted: u64,
-    /// In the order of their last use.
+    /// The IDs of the images to delete, least recently used first.
     pub images: Vec<String>,
+    /// The total size of `images`.
     pub eligible: u64,
 }
 
-/// `None` while the file system is below the high threshold.
+/// Selects the images to delete. Returns `None` while the file system is below the high threshold.
 pub(super) fn plan(
     disk: Disk,
     limits: ImageThresholds,

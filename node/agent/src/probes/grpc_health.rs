@@ -17,7 +17,7 @@ use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
 use super::handler::{self, ActionError};
 
-/// Before each message: a compression flag, and the length in four bytes.
+/// The length of the prefix of a gRPC message: a compression flag, and the message's length in four bytes.
 const PREFIX: usize = 5;
 
 pub(crate) async fn check(
@@ -54,7 +54,7 @@ async fn read(response: http::Response<Incoming>) -> Result<(), ActionError> {
         .map_err(ActionError::Body)?;
     let status = head.or_else(|| body.trailers()?.get("grpc-status").cloned());
     match status.as_ref().and_then(|status| status.to_str().ok()) {
-        Some("0") => judge(&body.to_bytes()),
+        Some("0") => check_serving(&body.to_bytes()),
         Some("12") => Err(ActionError::GrpcUnimplemented),
         other => Err(ActionError::GrpcStatus(
             other.unwrap_or("absent").to_owned(),
@@ -70,7 +70,7 @@ fn message(service: &str) -> Bytes {
 }
 
 /// Anything but SERVING is unhealthy.
-fn judge(frame: &[u8]) -> Result<(), ActionError> {
+fn check_serving(frame: &[u8]) -> Result<(), ActionError> {
     let response = HealthCheckResponse::decode(frame.get(PREFIX..).unwrap_or_default());
     match response.unwrap_or_default().status() {
         ServingStatus::Serving => Ok(()),
@@ -91,7 +91,7 @@ mod tests {
 
     #[test]
     fn only_serving_is_healthy() {
-        assert!(judge(b"\0\0\0\0\x02\x08\x01").is_ok());
+        assert!(check_serving(b"\0\0\0\0\x02\x08\x01").is_ok());
         for (frame, name) in [
             (&b"\0\0\0\0\x02\x08\x02"[..], "NOT_SERVING"),
             (b"\0\0\0\0\x02\x08\x03", "SERVICE_UNKNOWN"),
@@ -100,7 +100,7 @@ mod tests {
             (b"", "UNKNOWN"),
         ] {
             let expected = format!("service unhealthy (responded with \"{name}\")");
-            assert_eq!(judge(frame).unwrap_err().to_string(), expected);
+            assert_eq!(check_serving(frame).unwrap_err().to_string(), expected);
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What probes and hooks do: run a command, ask by HTTP, open a connection, sleep.
+//! The actions of probes and lifecycle hooks: exec, HTTP GET, TCP connect and sleep.
 //!
-//! Bounded in time by the caller and in bytes here. Follows pkg/probe and pkg/kubelet/lifecycle, messages included.
+//! The caller limits their time, and this module limits their output. Follows pkg/probe and pkg/kubelet/lifecycle, including the messages.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,9 +16,9 @@ use rustls::pki_types::ServerName;
 use tokio::net::TcpStream;
 use url::{Position, Url};
 
-/// Output of a command that is kept, as upstream.
+/// The bytes of output that are kept, as upstream.
 pub(crate) const OUTPUT: usize = 10 * 1024;
-/// A hook ends with its container's grace period; this is for what has none.
+/// The timeout of a hook. A preStop hook is also bounded by the grace period, but a postStart hook has no other limit.
 const HOOK: Duration = Duration::from_secs(3600);
 const CONNECT: Duration = Duration::from_secs(30);
 const REDIRECTS: usize = 10;
@@ -111,7 +111,7 @@ pub(crate) async fn run(
         return Ok(());
     }
     if let Some(get) = &hook.http_get {
-        // A hook has done its work once it is answered, whatever the status.
+        // A hook succeeds with any HTTP response, whatever its status code.
         return http_get(container, ip, get, HOOK).await.map(drop);
     }
     if let Some(tcp) = &hook.tcp_socket {
@@ -122,10 +122,10 @@ pub(crate) async fn run(
     Err(ActionError::EmptyHook)
 }
 
-/// The status, and the first `OUTPUT` bytes of the body.
+/// An HTTP response: the status code, and the first `OUTPUT` bytes of the body.
 pub(crate) type Page = (u16, Vec<u8>);
 
-/// The last page. Redirects are followed as long as they stay on the same host.
+/// Sends the GET request, and returns the final response. Redirects are followed as long as they stay on the same host.
 pub(crate) async fn http_get(
     container: &Container,
     ip: Option<IpAddr>,
@@ -157,7 +157,7 @@ pub(crate) async fn http_get(
     })
 }
 
-/// The pod's own headers replace ours of the same name.
+/// Builds the request's headers. The pod's own headers replace the defaults of the same name.
 fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
     for own in get.http_headers.iter().flatten() {
@@ -178,7 +178,7 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     Ok(headers)
 }
 
-/// The page, and where a redirect leads.
+/// Sends one request. Returns the response, and its `Location` if it is a redirect.
 async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String>), ActionError> {
     let mut request = http::Request::get(&url[Position::BeforePath..Position::AfterQuery])
         .body(Full::default())?;
@@ -192,7 +192,7 @@ async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String
         let host = request.headers_mut().remove(header::HOST);
         let host = host
             .as_ref()
-            .and_then(|it| it.to_str().ok())
+            .and_then(|value| value.to_str().ok())
             .unwrap_or(url.authority());
         let target = format!("{}://{host}{}", url.scheme(), request.uri());
         *request.uri_mut() = target.parse().map_err(|source| ActionError::Host {
@@ -217,7 +217,7 @@ async fn read(response: http::Response<Incoming>) -> Result<(Page, Option<String
         .filter(|_| response.status().is_redirection())
         .and_then(|to| to.to_str().ok())
         .map(str::to_owned);
-    // Read, so that the server does not see a broken connection.
+    // Read the body, so that the server does not see a broken connection.
     let mut frames = response.into_body();
     let mut body = Vec::new();
     while body.len() < OUTPUT
@@ -243,7 +243,7 @@ pub(crate) async fn connect(
     }
 }
 
-/// A port by number, or by the name that the container gave it.
+/// Resolves a port that is given as a number, or as the name of one of the container's ports.
 pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, ActionError> {
     let number = match port {
         IntOrString::Int(number) => Some(*number),

@@ -1,7 +1,8 @@
-//! Runs one actor for each pod that is bound to this node, from the API server's watch and from the runtime's containers.
+//! Runs one actor for each pod that is bound to this node. The pods come from the API server's watch, and from the containers that the
+//! runtime already has.
 //!
-//! Pods are keyed by UID, and one that the API server no longer has is stopped. New pods are admitted one at a time, so that no two
-//! are given the same resources.
+//! Pods are keyed by UID. A pod that the API server no longer has is stopped, and so is an *orphan*, which is known only from containers or
+//! files on this node. New pods are admitted one at a time, so that no two are given the same resources.
 
 mod offline;
 mod resizes;
@@ -43,7 +44,7 @@ use crate::sources::static_pods::mirror::{self, Mirrors};
 /// The delay before an actor that panicked is restarted.
 const RESTART: Duration = Duration::from_secs(10);
 
-/// After a restart it recovers the pods from the runtime, as a new daemon does.
+/// The inputs of the component. When it restarts, it recovers the pods from the runtime, as a new daemon does.
 #[derive(Clone)]
 pub(crate) struct PodSource {
     pub config: Arc<NodeConfig>,
@@ -53,7 +54,7 @@ pub(crate) struct PodSource {
     pub executors: Arc<Executors>,
     pub node: NodeHandles,
     pub nodes: Store<Node>,
-    /// The Node as it is configured, and then as it was registered. It is used until `nodes` has it.
+    /// The configured Node, replaced by the registered one. It is used until `nodes` has this node.
     pub initial_node: watch::Receiver<Node>,
     pub registered: watch::Receiver<bool>,
     pub statics: watch::Receiver<DesiredPods>,
@@ -77,7 +78,7 @@ impl PodSource {
             bound.watch().await
         };
         stop.run_until_cancelled(Box::pin(work)).await;
-        // The next agent in this process must not find an actor of this one at work.
+        // Wait for the actors to stop, so that none is still running when the next agent starts in this process.
         bound.running.shutdown().await;
         Ok(())
     }
@@ -86,16 +87,17 @@ impl PodSource {
 struct Bound {
     inputs: PodSource,
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
-    /// Each yields its pod's UID, and whether its actor panicked.
+    /// The actors' tasks. Each yields its pod's UID, and whether the actor panicked.
     running: JoinSet<(String, bool)>,
     /// The rejected pods, which have actors but use no resources.
     refused: BTreeSet<String>,
-    /// The pods whose resize is pending, as the API has them.
+    /// The pods whose resize is pending, with the resources that their spec requests.
     resizes: IndexMap<String, Arc<Pod>>,
-    /// What the runtime had when this daemon began, by pod UID, until an actor takes it.
+    /// The containers and sandboxes that the runtime had at start-up, by pod UID. A pod's actor takes its entries.
     containers: BTreeMap<String, Vec<Container>>,
     sandboxes: BTreeMap<String, Sandbox>,
-    /// Pods that left an address or directories. Of one that finished or never started, nothing else remains after a reboot.
+    /// The pods that left an IP address or directories behind, by UID. After a reboot, nothing else remains of a pod that finished or never
+    /// started.
     leftovers: BTreeMap<String, Option<marker::Name>>,
 }
 
@@ -119,7 +121,7 @@ impl Bound {
             .collect();
         let addressed = caravel_network::ipam::holders(&inputs.config.network().address_dir());
         let marked = marker::all(&inputs.config.data_dir).into_iter();
-        // After a restart of this component, a pod may have left nothing but its view.
+        // After a restart of this component, a pod may remain only in the pod table.
         let shown = inputs
             .node
             .pods
@@ -202,10 +204,10 @@ impl Bound {
                 }
             }
             Event::InitDone => self.all_listed(std::mem::take(listed)).await,
-            Event::Apply(pod) if mirror::shows(&pod).is_some() => {
+            Event::Apply(pod) if mirror::static_uid(&pod).is_some() => {
                 Box::pin(self.mirrored(pod, true)).await
             }
-            Event::Delete(pod) if mirror::shows(&pod).is_some() => {
+            Event::Delete(pod) if mirror::static_uid(&pod).is_some() => {
                 Box::pin(self.mirrored(pod, false)).await
             }
             Event::Apply(pod) => self.apply(pod).await,
@@ -293,7 +295,7 @@ impl Bound {
         Some(refusal)
     }
 
-    /// The pod, while it counts against the node's resources.
+    /// Returns the pod if it still counts against the node's resources.
     fn counts(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
         let update = actor.borrow();
         let seen = self.inputs.node.pods.by_uid(uid);
@@ -303,6 +305,7 @@ impl Bound {
         (!update.gone && !ended && !self.refused.contains(uid)).then(|| update.pod.clone())
     }
 
+    /// Starts the pod's actor.
     fn begin(&mut self, uid: String, update: PodUpdate, refused: Option<Refusal>) {
         if refused.is_some() {
             self.refused.insert(uid.clone());
@@ -333,7 +336,7 @@ impl Bound {
         });
     }
 
-    /// Without an actor a pod would ignore deletion, eviction and shutdown.
+    /// Restarts an actor that panicked. Without one, the pod would ignore deletion, eviction and shutdown.
     async fn restart(&mut self, uid: String, update: PodUpdate) {
         let _round = busy();
         let runtime = &self.inputs.runtime;
@@ -360,10 +363,10 @@ impl Bound {
         self.begin(uid, update, refused);
     }
 
-    /// After a full list: marks the missing pods as deleted, which frees their resources, applies the others from the
-    /// oldest on, and removes the containers of unknown pods.
+    /// Handles a complete list. It marks the missing pods as deleted, which frees their resources, applies the others oldest first, and
+    /// terminates the orphans.
     async fn all_listed(&mut self, mut listed: BTreeMap<String, Pod>) {
-        let mirrors = listed.extract_if(.., |_, pod| mirror::shows(pod).is_some());
+        let mirrors = listed.extract_if(.., |_, pod| mirror::static_uid(pod).is_some());
         let mirrors = mirrors.map(|(uid, pod)| (uid, Arc::new(pod))).collect();
         self.inputs.mirrors.send_replace(Some(mirrors));
         for (uid, actor) in &self.actors {
@@ -385,7 +388,7 @@ impl Bound {
         for pod in pods {
             self.apply(pod).await;
         }
-        // Only a server can say that a pod is gone.
+        // Only an API server can confirm that a pod is gone. The offline cache cannot.
         self.end_orphans(|uid| !is_static(uid) && !is_offline);
         self.follow_statics().await;
         self.inputs.node.pods.mark_known();
@@ -393,14 +396,14 @@ impl Bound {
         self.inputs.policies.request_sync();
     }
 
-    /// Takes down what the runtime has, and no actor has taken.
-    fn end_orphans(&mut self, of: impl Fn(&str) -> bool) {
+    /// Terminates the orphans whose UID `should_end` accepts. Each gets an actor with a placeholder Pod that is marked as gone.
+    fn end_orphans(&mut self, should_end: impl Fn(&str) -> bool) {
         let orphans: BTreeSet<String> = self
             .containers
             .keys()
             .chain(self.sandboxes.keys())
             .chain(self.leftovers.keys())
-            .filter(|uid| of(uid))
+            .filter(|uid| should_end(uid))
             .cloned()
             .collect();
         for uid in orphans {

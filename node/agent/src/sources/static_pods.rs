@@ -1,7 +1,7 @@
-//! Pods that this machine's own manifests ask for: files in a directory, or the answer of a URL.
+//! Static pods, which come from this node's own manifests: files in a directory, or the response from a URL.
 //!
-//! A static pod has a UID of its own, made from its manifest, so a changed manifest is another pod. The API only shows it, by a
-//! mirror pod. Follows `pkg/kubelet/config`.
+//! A static pod's UID is a hash of its manifest, so a changed manifest is a different pod. The API only shows the pod, through a mirror
+//! pod. Follows `pkg/kubelet/config`.
 
 pub(crate) mod mirror;
 pub(crate) mod sources;
@@ -20,24 +20,24 @@ use crate::pod::steps::status_writer::MIRROR;
 
 const SOURCE: &str = "kubernetes.io/config.source";
 const HASH: &str = "kubernetes.io/config.hash";
-/// The first digit of a UID tells the source, which the runtime does not keep.
+/// The first digit of a UID encodes the pod's source, which the runtime does not record.
 const OF_URL: char = 'e';
 const OF_FILE: char = 'f';
-/// Fields by which a pod reads objects of the API.
+/// The fields through which a pod refers to API objects. Static pods may not use them.
 const REFERENCES: &str = "configMap configMapKeyRef configMapRef ephemeral imagePullSecrets persistentVolumeClaim secret secretKeyRef secretRef serviceAccount serviceAccountName serviceAccountToken";
 
 /// The static pods that this node should run.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct DesiredPods {
-    /// By UID.
+    /// The pods, by UID.
     pub pods: BTreeMap<String, Arc<Pod>>,
-    /// Whether the directory was listed, and whether the URL has answered, since the daemon began.
+    /// Whether the directory has been listed, and whether the URL has responded, since the daemon started.
     pub has_files: bool,
     pub has_url: bool,
 }
 
 impl DesiredPods {
-    /// Whether the source of this static pod was read, and does not have it.
+    /// Whether this static pod's source has been read and does not contain it.
     pub fn lacks(&self, uid: &str) -> bool {
         let is_read = if uid.starts_with(OF_URL) {
             self.has_url
@@ -56,7 +56,7 @@ enum InvalidPod {
     Reference(String),
 }
 
-/// The pod of a manifest as it runs on this node. `source` is `file` or `http`.
+/// Turns a manifest's pod into the static pod that runs on this node. `source` is `file` or `http`.
 fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     if annotation(&pod.metadata, MIRROR).is_some() {
         return Err(InvalidPod::IsMirror);
@@ -86,7 +86,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     (pod.metadata.name, pod.metadata.uid, pod.status) = (Some(name), Some(uid), None);
     let spec = pod.spec.get_or_insert_default();
     spec.node_name = Some(node.to_owned());
-    // Evicting its mirror would end nothing.
+    // Tolerate every `NoExecute` taint, because evicting the mirror would not stop the pod.
     spec.tolerations.get_or_insert_default().push(Toleration {
         operator: Some("Exists".into()),
         effect: Some("NoExecute".into()),
@@ -101,7 +101,7 @@ fn reference(value: &Value) -> Option<&str> {
         Value::Object(members) => members
             .iter()
             .find_map(|(name, member)| match name.as_str() {
-                // Its keys are the user's.
+                // The keys of these maps are labels, not field names.
                 "nodeSelector" | "matchLabels" => None,
                 name if REFERENCES.split(' ').any(|field| field == name) => Some(name),
                 _ => reference(member),

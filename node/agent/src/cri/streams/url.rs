@@ -1,4 +1,5 @@
-//! Streaming URLs. Each has a loopback port of its own, which closes when the URL is used or expires, so an idle node listens on none.
+//! The single-use URLs that `Exec`, `Attach` and `PortForward` return. Each URL has its own loopback port, which closes when the URL is
+//! used or expires, so an idle node listens on no port.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -23,12 +24,12 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 use tonic::Status;
 
-/// Unused URLs and open sessions together.
+/// The limit on unused URLs and open sessions together.
 const MAX_STREAMS: usize = 128;
-/// As in containerd.
+/// How long an unused URL is valid, as in containerd.
 const LIFETIME: Duration = Duration::from_secs(60);
-/// Connections to one URL's port that have not sent their request, and their time for that. Any user of the machine can open them,
-/// so a further one closes the oldest.
+/// The limit on connections to one URL's port that have not sent a request yet. Any local user can open them, so a further connection
+/// closes the oldest. `HEADERS` is the time that each has to send its request.
 const MAX_WAITING: usize = 16;
 const HEADERS: Duration = Duration::from_secs(30);
 
@@ -47,7 +48,7 @@ impl Default for Urls {
 }
 
 impl Urls {
-    /// `upgrade` gets the first request for the URL, and a permit to hold until its session is over.
+    /// Creates a URL. `upgrade` receives the first request for it, and a permit to hold until the session is over.
     pub fn offer(
         &self,
         verb: &str,
@@ -87,7 +88,7 @@ async fn serve_once(
     path: String,
     upgrade: impl FnOnce(Request<Incoming>) -> Response<Body>,
 ) {
-    // Digests are compared, so that the time of a comparison tells nothing.
+    // Compare digests, so that timing does not leak the secret path.
     let wanted = Sha256::digest(path);
     let upgrade = Mutex::new(Some(upgrade));
     let used = Notify::new();
@@ -132,7 +133,7 @@ async fn serve_once(
         }
     }
     drop(listener);
-    // The response has yet to be written.
+    // Keep polling the connections until the response has been written.
     let _ = tokio::time::timeout(HEADERS, connections.count()).await;
 }
 

@@ -54,7 +54,7 @@ impl FreeSpace {
         }
     }
 
-    /// `None` if the directory is missing, read-only or does not respond.
+    /// Measures the disk of one directory. Returns `None` if the directory is missing, read-only or does not respond.
     async fn measure(&self, node_path: &str, is_new: bool) -> Option<Disk> {
         let parent = match node_path {
             "" => self.data_dir.clone(),
@@ -67,7 +67,7 @@ impl FreeSpace {
                 resume_purge(&own)
             }));
         }
-        // A disk may be mounted at either.
+        // The disk may be mounted at the volumes' root or at its parent.
         let own = root.clone();
         let machine = self.machine.clone();
         let measured = detached(Operation::FreeSpace, &root, move || {
@@ -91,7 +91,7 @@ fn resume_purge(root: &std::path::Path) {
     }
 }
 
-/// Every node watches every Node, so a change below 1 % of the disk is not published.
+/// Keeps the last value if the change is below 1 % of the disk, because every node receives every update of a Node.
 fn smoothed(last: Option<Disk>, now: Disk) -> Disk {
     let is_close = |last: &Disk| {
         let differs = last.available.abs_diff(now.available) + last.capacity.abs_diff(now.capacity);

@@ -1,6 +1,7 @@
-//! A renewal that covers fenced pods (ADR 90).
+//! Renews the Lease on a node with fenced pods, which may run only while the node keeps renewing (ADR 90).
 //!
-//! It is conditional on the Lease's version, so that a delayed request cannot bring back an older list of pods.
+//! The renewal lists the fenced pods in an annotation of the Lease, and extends their deadlines if it succeeds. It is conditional on the
+//! Lease's resource version, so that a delayed request cannot bring back an older list.
 
 use std::time::Duration;
 
@@ -23,12 +24,12 @@ pub(super) struct FencedRenewal<'a> {
     pub node: &'a str,
     pub ledger: &'a Ledger,
     pub watchdog: Duration,
-    /// Of each request.
+    /// The timeout of each request.
     pub timeout: Duration,
 }
 
 impl FencedRenewal<'_> {
-    /// `known` is the Lease's version after the last renewal that succeeded.
+    /// Renews the Lease. `known` is its resource version after the last successful renewal.
     pub async fn run(&self, known: Option<String>) -> kube::Result<Lease> {
         if let Some(version) = known {
             match self.renew_at(&version).await {
@@ -47,7 +48,7 @@ impl FencedRenewal<'_> {
         };
         match &lease.metadata.resource_version {
             Some(version) => self.renew_at(version).await,
-            // The Node is deleted.
+            // The Node has been deleted, so no Lease was created.
             None => Ok(lease),
         }
     }
@@ -70,7 +71,7 @@ impl FencedRenewal<'_> {
                 leases.patch(self.node, &PatchParams::default(), &Patch::Merge(&patch)),
             )
             .await?;
-        // The leader sees only a write that changes something.
+        // The leader sees a renewal only if the write changed the object, so a no-op must not extend any deadline.
         if lease.metadata.resource_version.as_deref() != Some(version) {
             let revoked = Revocation::of(&lease).unwrap_or_default().pods;
             match self.ledger.extend(&renewal, &revoked) {
@@ -83,7 +84,8 @@ impl FencedRenewal<'_> {
         Ok(lease)
     }
 
-    /// The pods that this does not reach in time wait for the next renewal.
+    /// Reads each unconfirmed pod from the API server and passes it to the ledger. Pods that are not read in time wait for the next
+    /// renewal.
     async fn confirm(&self, renewal: &Renewal, pods: Vec<(String, ObjectName)>) {
         let reads = futures::stream::iter(pods).for_each_concurrent(READS_AT_ONCE, |(uid, name)| async move {
             let pod = match self.api.namespaced::<Pod>(&name.namespace).get_opt(&name.name).await {

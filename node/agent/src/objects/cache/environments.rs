@@ -1,6 +1,7 @@
-//! The ConfigMaps and Secrets that each container's environment was last made from, so that it can restart without a server.
+//! Remembers the ConfigMaps and Secrets from which each container's environment was last built, so that the container can restart while no
+//! API server is reachable.
 //!
-//! Held in memory only, until the pod is cleaned up. They are never used while a server responds.
+//! They are kept only in memory, until the pod is cleaned up, and are never used while a server responds.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,10 +11,10 @@ use parking_lot::Mutex;
 
 use super::{FetchError, is_outage};
 
-/// How long a server may take to respond if there is something to fall back on.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+/// The request timeout when there are remembered objects to fall back on.
+pub(super) const FALLBACK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// By pod UID and container name.
+/// The remembered objects, by pod UID and container name.
 #[derive(Default)]
 pub(super) struct Environments(Mutex<BTreeMap<(String, String), Objects>>);
 
@@ -22,7 +23,7 @@ impl Environments {
         self.0.lock().contains_key(&key(uid, container))
     }
 
-    /// Stores what was fetched, or replaces the error of an outage with what was stored.
+    /// Remembers and returns a successful result. If the fetch failed because of an outage, returns the remembered objects instead.
     pub fn resolve(
         &self,
         uid: &str,
@@ -64,7 +65,7 @@ mod tests {
         Ok(objects)
     }
 
-    /// Without a code, no server responded.
+    /// A failed fetch. Without a status code, no server responded.
     fn failure(code: Option<u16>) -> Result<Objects, FetchError> {
         let source = match code {
             Some(code) => kube::Error::Api(serde_json::from_value(json!({"code": code})).unwrap()),

@@ -21,8 +21,8 @@ pub(crate) enum ExclusiveError {
     InUse(String),
 }
 
-/// The UIDs of the pods that were allowed to set up their exclusive claims. One that has started a container needs no entry, so
-/// nothing is lost when the daemon restarts.
+/// The UIDs of the pods that were allowed to set up their exclusive claims. A pod that has started a container counts as a holder even
+/// without an entry, so nothing is lost when the daemon restarts.
 #[derive(Default)]
 pub(crate) struct ExclusiveClaims(Mutex<BTreeSet<String>>);
 

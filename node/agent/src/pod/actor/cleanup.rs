@@ -60,7 +60,7 @@ async fn release(
     }
     executors.network.detach(pod).await?;
     executors.sandboxes.remove(uid).await?;
-    // A DRA driver that is absent must not keep a volume attached.
+    // Release the volumes even if unpreparing fails: a missing DRA driver must not keep a volume attached.
     let unprepared = executors.sandboxes.unprepare_claims(pod).await;
     executors.volumes.claims().release(pod).await?;
     unprepared?;

@@ -1,4 +1,5 @@
-//! Observes a pod's standing under the node's lease. The enforcer stops its containers; the actor only holds back new ones.
+//! Tracks whether the node's Lease permits a fenced pod to run (ADR 90). When the permit expires, the enforcer outside the daemon stops the
+//! containers. The actor only refrains from starting new ones.
 
 use caravel_fencing::Permit;
 use caravel_node_state::events::Kind;
@@ -11,7 +12,7 @@ use crate::pod::plan;
 use crate::pod::termination::FENCED;
 
 impl Actor {
-    /// A mistyped value would otherwise show only when the machine dies.
+    /// Warns about an invalid value of the fencing annotation. A typo would otherwise be noticed only when the machine dies.
     pub(super) fn check_fencing_value(&self) {
         let annotations = self.pod.metadata.annotations.as_ref();
         if annotations
@@ -26,7 +27,7 @@ impl Actor {
         }
     }
 
-    /// `problem` is the reason why the last renewal failed.
+    /// Updates the pod's permit from the ledger. `problem` is the error of the last renewal, if it failed.
     pub(super) fn follow_lease(&mut self, mut problem: Option<String>, now: Timestamp) {
         let ledger = &self.executors.fencing;
         let mut followed = Ok(());

@@ -11,11 +11,11 @@ use crate::pod::observed::{Attempt, Stage};
 use crate::pod::steps::logs;
 
 impl Actor {
-    /// Asks the runtime about every attempt that may have ended.
+    /// Reads the state of every attempt that was running, and handles those that have exited.
     pub(super) async fn inspect(&mut self) {
         let now = caravel_api::time::now_micro();
         let began = Instant::now();
-        let mut ended = Vec::new();
+        let mut exited = Vec::new();
         for (name, attempts) in &mut self.seen.attempts {
             for attempt in attempts.iter_mut().filter(|a| a.running()) {
                 let _round = caravel_supervisor::busy();
@@ -29,14 +29,14 @@ impl Actor {
                 };
                 if !state.is_running() {
                     attempt.seen = now;
-                    ended.push((
+                    exited.push((
                         name.clone(),
                         attempt.id.clone(),
                         attempt.restart,
                         matches!(&state, ContainerState::Exited(e) if e.code == 0),
                     ));
                 }
-                // One that exited before this daemon started is first seen as Creating.
+                // A container that exited before this daemon started is first seen as Creating, and is not counted.
                 let was_running = matches!(attempt.state, ContainerState::Running(_));
                 attempt.state = state;
                 if was_running {
@@ -50,17 +50,17 @@ impl Actor {
         }
         self.read_users().await;
         self.seen.devices = self.executors.sandboxes.devices().health(self.uid());
-        // With a shared PID namespace its first process may have died too: the sandbox is looked after before anything starts in it.
+        // With a shared PID namespace, its PID 1 may have died too, so the sandbox is checked again before anything starts in it.
         let shared = self
             .pod
             .spec
             .as_ref()
             .and_then(|s| s.share_process_namespace)
             == Some(true);
-        if shared && !ended.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning {
+        if shared && !exited.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning {
             self.seen.sandbox = Stage::Absent;
         }
-        for (name, id, restart, well) in ended {
+        for (name, id, restart, succeeded) in exited {
             self.stop_probes(&id);
             let file = self.node.paths.message_path(&self.pod, &name, restart);
             let log = self.node.paths.log_path(&self.pod, &name, restart);
@@ -68,7 +68,7 @@ impl Actor {
                 c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
             let message = caravel_host::blocking(|| {
-                logs::termination_message(&file, &log, falls_back && !well)
+                logs::termination_message(&file, &log, falls_back && !succeeded)
             });
             if let Some(attempt) = self
                 .seen
@@ -78,13 +78,13 @@ impl Actor {
             {
                 attempt.message = message;
             }
-            // The next start says again whether the image is there.
+            // The next start checks again whether the image is present.
             self.seen.images.remove(&name);
             self.reported_backoffs.remove(&name);
         }
     }
 
-    /// Once for each container's latest attempt.
+    /// Reads the user of each container's latest attempt from the runtime, once for each attempt.
     async fn read_users(&mut self) {
         let latest = self
             .seen
@@ -108,7 +108,7 @@ impl Actor {
         self.seen.users = users;
     }
 
-    /// Records how long the pod took to start, when it first is Running.
+    /// Records the pod's start-up latency when it first becomes Running.
     pub(super) fn measure_start(&mut self) {
         let phase = self
             .last
@@ -137,7 +137,7 @@ fn reported(user: caravel_runtime::User) -> ContainerUser {
     }
 }
 
-/// Does nothing for an attempt that runs.
+/// Counts the attempt's exit in the metrics. Does nothing if it is still running.
 pub(super) fn count_exit(pod: &Pod, container: &str, attempt: &Attempt) {
     if let Some(exit) = attempt.exit() {
         let kind = metrics::container_type(pod, container);

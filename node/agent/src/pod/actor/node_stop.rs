@@ -13,11 +13,11 @@ use crate::pod::termination::{Cause, Demand};
 use crate::pod::{marker, phase, plan};
 
 impl Actor {
-    /// Following the same demand again changes nothing.
+    /// Applies the node's demand to terminate or suspend the pod. This is idempotent.
     pub(super) fn follow(&mut self, demand: Demand, now: Timestamp) {
         let grace = demand.grace();
         let before = plan::grace_limit(&self.seen);
-        let decided = phase::outcome(&self.pod, &self.seen, now).over();
+        let decided = phase::outcome(&self.pod, &self.seen, now).is_final();
         match (demand, &mut self.seen.termination) {
             (Demand::Terminate(_), Some(known)) => known.grace = known.grace.min(grace),
             (Demand::Terminate(termination), unset) if !decided => {
@@ -40,7 +40,7 @@ impl Actor {
         }
     }
 
-    /// Shortens the time of the containers that are already stopping.
+    /// Shortens the grace period of the containers that are already stopping to at most `seconds` from now.
     pub(super) fn stop_within(&self, seconds: i64) {
         let Some(nearer) = Instant::now().checked_add(Duration::from_secs(seconds.unsigned_abs()))
         else {
@@ -51,8 +51,8 @@ impl Actor {
         }
     }
 
-    /// The status lacks the address of a pod that got it without a server, and the probes of its running containers need it now.
-    /// Creating the sandbox again finds the rest.
+    /// Takes a running pod's IP address from the node's own records. The status lacks it if the pod got it without an API server, and the
+    /// probes need it now. The sandbox is marked as absent, so that the step that creates it recovers the rest.
     pub(super) fn adopt_address(&mut self) {
         if self.netns.is_none() || !self.seen.runs() {
             return;
@@ -70,10 +70,10 @@ impl Actor {
         self.executors.network.is_outdated(self.uid(), ip)
     }
 
-    /// A pod whose address is outside the node's range cannot be reached, and another node may give that address out again.
-    /// Its containers stop, and it starts over with a new address. So does a pod of the node's former `pod-network`.
+    /// Restarts the pod with a new IP address if its address is outside the node's pod CIDR, or is from the node's former `pod-network`.
+    /// Such a pod is unreachable, and another node may assign the same address.
     pub(super) fn follow_pod_range(&mut self, now: Timestamp) {
-        // A pod that waits for the network does not wait for its back-off too.
+        // Once the network is ready, a pod that was waiting for it skips the rest of its back-off.
         if self.awaits_network
             && matches!(self.seen.sandbox, Stage::Failed { .. })
             && self.executors.network.wait_reason(&self.pod).is_none()

@@ -77,10 +77,12 @@ impl Actor {
         self.seen.stopping.insert(id.clone(), until);
         self.note_resize_restart(name, &id);
         let mut attempts = self.seen.attempts.get_mut(name).into_iter().flatten();
-        let restarts = attempts.find(|it| it.id == id).is_some_and(|attempt| {
-            attempt.must_restart |= restarts;
-            attempt.must_restart
-        });
+        let restarts = attempts
+            .find(|attempt| attempt.id == id)
+            .is_some_and(|attempt| {
+                attempt.must_restart |= restarts;
+                attempt.must_restart
+            });
         let checkpoint = self.checkpoint(name, &id);
         let stopping = Stopping {
             since: caravel_api::time::now_micro(),
@@ -88,7 +90,7 @@ impl Actor {
             message: message.clone(),
             restarts,
         };
-        // Readiness is probed to the end: endpoints tell whether an ending pod still serves.
+        // The readiness probe keeps running, because endpoints report whether a terminating pod is still serving.
         for (which, probe) in self.probes.get(&id).into_iter().flat_map(|(_, all)| all) {
             if *which != ProbeType::Readiness {
                 probe.abort();
@@ -157,13 +159,16 @@ impl Actor {
         let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
         let later = now.saturating_add(wait).unwrap_or(now);
         match done {
-            StepResult::Sandbox(Ok(made)) => {
+            StepResult::Sandbox(Ok(created)) => {
                 self.seen.sandbox = Stage::Ready(());
-                (self.seen.ip, self.seen.second_ip) = (made.ip, made.second_ip);
-                self.seen.resize.pod = Some(made.resources);
-                self.seen.resize.pod_level =
-                    self.pod.spec.as_ref().and_then(|it| it.resources.clone());
-                self.netns = made.netns;
+                (self.seen.ip, self.seen.second_ip) = (created.ip, created.second_ip);
+                self.seen.resize.pod = Some(created.resources);
+                self.seen.resize.pod_level = self
+                    .pod
+                    .spec
+                    .as_ref()
+                    .and_then(|spec| spec.resources.clone());
+                self.netns = created.netns;
                 self.executors.network.sync_rules();
             }
             StepResult::Sandbox(Err(error)) => {
@@ -210,10 +215,10 @@ impl Actor {
                     again: later,
                 };
             }
-            StepResult::Image(container, asked, _)
+            StepResult::Image(container, pulled, _)
                 if self
                     .container(&container)
-                    .is_some_and(|it| order::image(&it) != asked) =>
+                    .is_some_and(|current| order::image(&current) != pulled) =>
             {
                 self.seen.images.remove(&container);
             }
@@ -247,7 +252,7 @@ impl Actor {
                     tracing::warn!(container = id, %error, "container not stopped yet");
                 }
                 self.deadlines.remove(&id);
-                // Where it still runs, the next plan stops it again.
+                // If the container is still running, the next plan stops it again.
                 self.seen.stopping.remove(&id);
             }
             StepResult::CleanedUp => self.seen.cleaned = true,
@@ -259,7 +264,7 @@ impl Actor {
                         self.seen.written_phase.clone_from(&status.phase);
                         self.reported.finish_write(*status, *response);
                     }
-                    // Another pod of this name, or none: the watch says so too.
+                    // The pod was deleted or replaced, as the watch will report too. A static pod runs on without its mirror.
                     Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
                     Err(error) => {
                         tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
@@ -383,14 +388,14 @@ impl Actor {
         }
     }
 
-    /// Where a ConfigMap, a Secret, a label or the age of a token asks for it.
+    /// Rewrites the volumes if a ConfigMap, a Secret or the pod's downward API values have changed, or if a token is due for renewal.
     pub(super) fn refresh_volumes(&mut self) {
-        let over = self.seen.cleaning || self.seen.gone || self.refreshing;
-        if over || !self.seen.volumes.is_ready() {
+        let is_blocked = self.seen.cleaning || self.seen.gone || self.refreshing;
+        if is_blocked || !self.seen.volumes.is_ready() {
             return;
         }
-        // A token stays due while its request fails, so only the retry renews it. A change never waits for the retry.
-        let is_time = match self.refresh_at {
+        // A token stays due while its request fails, so after a failure only the retry timer counts. A changed object never waits for it.
+        let is_timer_due = match self.refresh_at {
             Some(at) => at <= Instant::now(),
             None => self.executors.volumes.need_renewal(self.uid()),
         };
@@ -401,7 +406,7 @@ impl Actor {
             .flat_map(|s| s.volumes.iter().flatten())
             .any(|v| v.downward_api.is_some() || v.projected.is_some());
         let relabelled = std::mem::take(&mut self.relabelled) && downward;
-        let due = is_time || relabelled || self.executors.volumes.are_stale(self.uid());
+        let due = is_timer_due || relabelled || self.executors.volumes.are_stale(self.uid());
         if !due {
             return;
         }

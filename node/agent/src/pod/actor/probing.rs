@@ -58,7 +58,7 @@ impl Actor {
                 if let Some(probes) = self.seen.probes.get_mut(id) {
                     probes.hooked = true;
                 }
-                // A hook that sleeps can outlast its container, and nothing would stop these probes.
+                // A sleep hook can outlast its container, and nothing would stop probes that began after the exit.
                 if self
                     .seen
                     .last(name)
@@ -80,7 +80,7 @@ impl Actor {
         }
     }
 
-    /// Probes of containers that already ran when this daemon began.
+    /// Starts the probes of containers that were already running when this daemon started.
     pub(super) fn adopt_probes(&mut self) {
         let running: Vec<(String, String)> = self
             .seen
@@ -148,7 +148,7 @@ impl Actor {
     }
 
     pub(super) fn stop_probes(&mut self, id: &str) {
-        // What they last said stays true until the container has ended.
+        // Their last results stay in effect until the container has exited.
         for (_, handle) in self
             .probes
             .remove(id)

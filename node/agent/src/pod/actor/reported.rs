@@ -1,7 +1,7 @@
-//! Decides whether the API has a pod's status, from the last write and the copy that the watch delivers. Pure.
+//! Decides whether the API server has a pod's current status, by comparing the last write with the watched copy of the pod. Pure.
 //!
-//! The copy is compared with the response to that write, so the node does not fight a mutating webhook. One copy causes at most one
-//! write. Upstream: `needsReconcile` in pkg/kubelet/status.
+//! The watched copy is compared with the response to that write, not with what was sent, so the node does not fight a mutating webhook.
+//! Each watched copy causes at most one write. Upstream: `needsReconcile` in pkg/kubelet/status.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +12,18 @@ use tokio::time::Instant;
 use crate::objects::watch_manager::number;
 use crate::pod::conditions::{OWN, RESIZE};
 
-/// A copy from before the last write usually means that the watch lags. If none follows in this time, the datastore was restored.
+/// A copy that is older than the last write usually means that the watch lags. If no newer one arrives within this time, the datastore was
+/// restored.
 const WATCH_LAG: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub(super) struct Reported {
-    /// `None` if the API may have another status.
+    /// The status that was last sent, or `None` if the API server may have a different one.
     sent: Option<PodStatus>,
-    /// The status and the revision in the response.
+    /// The status in the response to the last write. `revision` is that response's resource version.
     stored: Option<PodStatus>,
     revision: u64,
-    /// The newest copy since the last write began, and when it arrived.
+    /// The newest watched copy since the last write began, and when it arrived.
     watched: Option<(Arc<Pod>, Instant)>,
 }
 
@@ -40,7 +41,7 @@ impl Reported {
         self.watched = Some((pod, now));
     }
 
-    /// The watch may not have delivered the last write yet.
+    /// The newer of the watched revision and the written one, since the watch may not have delivered the last write yet.
     pub fn newest_revision(&self, watched: &Pod) -> u64 {
         self.revision.max(revision(watched))
     }
@@ -55,7 +56,7 @@ impl Reported {
         self.stored = response.status;
     }
 
-    /// From when the watched copy is taken for the API's current one.
+    /// The time from which the watched copy counts as the API server's current state.
     pub fn trusted_at(&self) -> Option<Instant> {
         let (pod, arrived) = self.watched.as_ref()?;
         Some(if revision(pod) < self.revision {
@@ -65,7 +66,8 @@ impl Reported {
         })
     }
 
-    /// While the node is NotReady, the node controller is right to mark its pods as not ready.
+    /// Whether the API server has `status`. The Ready condition is not compared while the node is NotReady, because the node controller
+    /// then rightly marks the node's pods as not ready.
     pub fn is_current(&self, status: &PodStatus, is_node_ready: bool, now: Instant) -> bool {
         if self
             .sent
@@ -80,12 +82,12 @@ impl Reported {
         };
         let [mut watched, mut stored] = [&watched.status, &self.stored]
             .map(|status| status.as_ref().map(owned).unwrap_or_default());
-        // A running static pod does not get the phase of its mirror.
+        // A running static pod does not take over its mirror's phase, so its copy may have none.
         if watched.phase.is_none() {
             stored.phase = None;
         }
         for status in [&mut watched, &mut stored] {
-            // Others may explain a pod's state, too.
+            // Other clients may set the reason and the message too.
             status.reason = None;
             status.message = None;
             if let Some(conditions) = &mut status.conditions {

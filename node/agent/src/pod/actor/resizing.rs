@@ -22,10 +22,11 @@ impl Actor {
         });
     }
 
-    /// A container that is stopped for a resize restarts at once.
+    /// Clears the back-off of a container that is stopped for a resize, so that it restarts immediately.
     pub(super) fn note_resize_restart(&mut self, name: &str, id: &str) {
         let container = self.pod.spec.as_ref().zip(self.container(name));
-        if container.is_some_and(|(spec, it)| resize::needs_restart(spec, &it, id, &self.seen))
+        if container
+            .is_some_and(|(spec, current)| resize::needs_restart(spec, &current, id, &self.seen))
             && let Some(last) = self
                 .seen
                 .attempts
@@ -71,7 +72,7 @@ impl Actor {
         (state.pod, state.pod_level) = (Some(change.to), change.pod_level);
         let containers = change.containers.into_iter();
         state.containers = containers
-            .map(|(id, it)| (id, it.resources.unwrap_or_default()))
+            .map(|(id, container)| (id, container.resources.unwrap_or_default()))
             .collect();
         state.stage = Stage::Absent;
     }

@@ -1,4 +1,4 @@
-//! What an actor shows of its pod to the node's server: for logs, exec and statistics.
+//! Publishes an actor's view of its pod to the node's pod table, which serves logs, exec and statistics.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use caravel_node_state::pods::{ContainerView, PodView};
 use super::Actor;
 
 impl Actor {
-    /// Before the actor runs: the host ports of a pod that was taken up again must not close meanwhile.
+    /// Publishes a recovered pod before its actor runs, so that its host ports do not close in the meantime.
     pub fn show_if_running(&self) {
         if self.seen.ip.is_some() {
             self.publish(false);
@@ -16,7 +16,7 @@ impl Actor {
         }
     }
 
-    /// A shutdown must also wait for a container that is about to start.
+    /// Publishes the pod. `will_start` counts it as running, because a shutdown must also wait for a container that is about to start.
     pub(super) fn publish(&self, will_start: bool) {
         let mut pod = (*self.pod).clone();
         pod.status.clone_from(&self.last);
@@ -36,7 +36,7 @@ impl Actor {
                 containers.insert(name.clone(), view);
             }
         }
-        // A pod that ended before this daemon began: its logs may still be there.
+        // Containers that terminated before this daemon started appear only in the status, but their logs may still exist.
         let statuses = self.last.iter().flat_map(|s| {
             s.container_statuses
                 .iter()
@@ -58,7 +58,7 @@ impl Actor {
                 });
         }
         let before = self.node.pods.by_uid(self.uid());
-        let relabelled = before.is_none_or(|it| it.pod.metadata.labels != pod.metadata.labels);
+        let relabelled = before.is_none_or(|view| view.pod.metadata.labels != pod.metadata.labels);
         self.node.pods.put(PodView {
             uid: self.uid().to_owned(),
             pod: Arc::new(pod),

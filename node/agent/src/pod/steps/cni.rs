@@ -24,7 +24,7 @@ use crate::container::hosts;
 use crate::container::node_info::NodeInfo;
 
 const SETUP_FAILED: &str = "failed to setup network for sandbox";
-/// Bits per second, as the kubelet accepts them.
+/// The bandwidth limits that the kubelet accepts, in bits per second.
 const RATES: std::ops::RangeInclusive<i64> = 1_000..=1_000_000_000_000_000;
 
 #[derive(Debug, thiserror::Error)]
@@ -109,7 +109,7 @@ impl CniPlugins {
         Some(format!("network is not ready: {problem}"))
     }
 
-    /// With `pod-network: cni`. `cgroup` is the pod's.
+    /// Connects the pod in the mode `pod-network: cni`. `cgroup` is the pod's cgroup.
     pub async fn attach(
         &self,
         pod: &Pod,
@@ -142,7 +142,7 @@ impl CniPlugins {
         attached
     }
 
-    /// With `pod-network: chained`, after the built-in `network` has connected the pod.
+    /// Runs the plugins in the mode `pod-network: chained`, after the built-in `network` has connected the pod.
     pub async fn chain(
         &self,
         pod: &Pod,
@@ -163,7 +163,7 @@ impl CniPlugins {
         added.map(drop)
     }
 
-    /// Does not fail: the node repeats a DEL by itself.
+    /// Runs CNI DEL. A failure is only an Event, because the node retries the DEL in the background.
     pub async fn detach(&self, pod: &Pod) {
         if let Err(error) = self.cni.attachments().delete(pod.metadata.uid()).await {
             let message =
@@ -173,7 +173,7 @@ impl CniPlugins {
         }
     }
 
-    /// Takes the pod off the node's former network. If a plugin fails, its links may remain, so the sandbox is replaced.
+    /// Disconnects the pod from the node's former CNI network. If a plugin fails, its links may remain, so the sandbox is replaced.
     pub async fn leave(&self, pod: &Pod) -> Result<(), CniError> {
         let Err(error) = self.cni.attachments().delete(pod.metadata.uid()).await else {
             return Ok(());
@@ -182,7 +182,8 @@ impl CniPlugins {
         Err(CniError::Leave(error))
     }
 
-    /// The next ADD gets a new namespace, as in containerd: a plugin that failed may have left links in this one.
+    /// Removes the sandbox unless containers run in it, so that the next ADD gets a new network namespace, as in containerd. A plugin that
+    /// failed may have left links in this one.
     async fn start_over(&self, pod: &Pod, builtin: Option<&dyn Attacher>) {
         let uid = pod.metadata.uid();
         if self.pods.by_uid(uid).is_some_and(|view| view.runs) {
@@ -225,7 +226,7 @@ impl CniPlugins {
         let ranges = self.cni.pod_ranges();
         request.capabilities = capabilities(pod, ranges, &ResolvConf::parse(&resolv_conf), cgroup);
         if request.builtin.is_some() {
-            // The built-in network has the host ports.
+            // The built-in network implements host ports itself.
             request.capabilities.remove(PORT_MAPPINGS);
         }
         if network.has_capability("bandwidth") {

@@ -24,7 +24,7 @@ use crate::container::spec::{self, Parts, SpecError};
 use crate::container::{apparmor, expand, hosts, qos};
 use crate::pod::paths::PodPaths;
 
-/// A container to be started.
+/// A request to start a container.
 pub(crate) struct Start {
     pub pod: Arc<Pod>,
     pub container: Container,
@@ -33,7 +33,7 @@ pub(crate) struct Start {
     pub streak: u32,
     pub ips: Vec<IpAddr>,
     pub volumes: BTreeMap<String, PathBuf>,
-    /// The ID of the container whose process namespace it joins.
+    /// For an ephemeral container with a target, the ID of the container whose PID namespace it joins.
     pub target: Option<Result<String, TargetNotRunning>>,
 }
 
@@ -159,7 +159,7 @@ impl SpecBuilder {
         Ok(spec)
     }
 
-    /// Returns the path on the node that the container's mount number `index` shows.
+    /// Returns the host path for the container's volume mount number `index`.
     async fn mount_source(
         &self,
         request: &Start,
@@ -203,7 +203,7 @@ impl SpecBuilder {
         })
     }
 
-    /// The files that the kubelet manages in each container.
+    /// Writes the files that the kubelet provides in each container.
     fn pod_files(&self, request: &Start, directory: &Path, log: &Path) -> std::io::Result<Files> {
         let host_files = self.node.host_files();
         let dns = self.node.dns(&host_files);
@@ -226,7 +226,7 @@ impl SpecBuilder {
         std::fs::create_dir_all(&messages)?;
         let termination = messages.join(format!("termination-{}", request.restart));
         std::fs::write(&termination, "")?;
-        // Whoever the container runs as may write it.
+        // The file must be writable for whichever user the container runs as.
         std::fs::set_permissions(
             &termination,
             std::os::unix::fs::PermissionsExt::from_mode(0o666),

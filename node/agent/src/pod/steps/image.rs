@@ -1,6 +1,6 @@
 //! Ensures that a container's image is on the node and that its pod may use it, with the kubelet's events (pkg/kubelet/images).
 //!
-//! A private image that the pod has no credentials for counts as absent, so the pod does not even learn that it is here.
+//! A private image for which the pod has no credentials counts as absent, so the pod cannot even learn that the node has it.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use super::verified_images::VerifiedImages;
 use crate::objects::credentials::Credentials;
 use crate::pod::plan::PullPolicy;
 
-/// Why a container has no image, with the reason it waits for.
+/// Why a container's image is unavailable. `reason` becomes the container's waiting reason.
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub(crate) struct NoImage {
@@ -128,16 +128,17 @@ impl ImagePuller {
 
         let mut found = self.find(image, &[]).await;
         if let Ok(None) = found {
-            // It may be in an archive that is being imported. The sender is gone when the node stops.
+            // The image may be in an archive that is still being imported. The wait fails only when the node is stopping.
             let _ = self.imported.clone().wait_for(|done| *done).await;
             found = self.find(image, &[]).await;
         }
-        // A site without its servers rarely has its registry.
+        // A node that cannot reach its API servers can rarely reach its registry, so offline even `Always` uses the local image.
         let may_reuse = !matches!(policy, PullPolicy::Always) || self.connectivity.is_offline();
         if may_reuse && let Some(found) = found.map_err(uninspected)? {
             return present(found);
         }
-        // A restart must not depend on the API server, nor on a Secret that is gone. Only a tag that has moved is checked again.
+        // A restart must not depend on the API server, or on a Secret that was deleted. So credentials are checked again only if the tag
+        // now refers to another image.
         let store = self.images.clone();
         let tag = image.to_owned();
         let lookup = self.lookup(pod, image);
@@ -203,7 +204,8 @@ impl ImagePuller {
         Ok(())
     }
 
-    /// `Always` asks for the registry's word on the tag and on the pod's access, so peers only supply layers.
+    /// Decides what peer nodes may supply. With `Always`, the registry must resolve the tag and authorize the pod, so peers supply only
+    /// layers.
     fn peer_use(&self, pod: &Pod, container: &str, image: &str, policy: PullPolicy) -> PeerUse {
         let Some(peers) = self.enabled_peers() else {
             return PeerUse::Nothing;
@@ -238,7 +240,7 @@ impl ImagePuller {
     }
 }
 
-/// The sentences that the event `Pulled` ends with.
+/// The end of the `Pulled` Event's message, which names the nodes and registries that supplied the image.
 fn origins(pulled: &Pulled) -> String {
     let mut text = String::new();
     if let Some(peer) = &pulled.resolved_by {

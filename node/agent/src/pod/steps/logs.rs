@@ -11,14 +11,14 @@ use k8s_openapi::api::core::v1::Pod;
 
 use crate::pod::paths::PodPaths;
 
-/// Bytes of a termination message; bytes and lines of a log that stands in for one. All as upstream.
+/// The size limit of a termination message in bytes, followed by the limits on a log excerpt that replaces one. All are upstream's.
 const MESSAGE: u64 = 4096;
 const LOG_BYTES: usize = 2048;
 const LOG_LINES: usize = 80;
-/// Enough for those with their time stamps, and for the longest line before them.
+/// The bytes to read from the end of a log: enough for the excerpt with its timestamps, and for the longest line before it.
 const LOG_READ: u64 = 64 * 1024;
 
-/// Hands the logs of removed containers and pods over to the kept logs.
+/// Moves the logs of removed containers and pods to the *kept logs*, the node's searchable log archive (see `caravel_logs`).
 #[derive(Clone)]
 pub(crate) struct PodLogs {
     paths: PodPaths,
@@ -59,7 +59,7 @@ impl PodLogs {
     }
 }
 
-/// Keeps nothing. Blocks.
+/// Deletes the pod's logs without archiving them. Blocks.
 pub(crate) fn remove_all(paths: &PodPaths, pod: &Pod) {
     let directory = paths.log_directory(pod);
     let _ = caravel_tree::remove(&directory);
@@ -78,7 +78,7 @@ fn entries(directory: &Path) -> impl Iterator<Item = fs::DirEntry> + use<> {
     fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
-/// What a container that has ended left to say.
+/// Reads an exited container's termination message. If the file is empty and `fall_back` is true, the end of the log is used.
 pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> Option<String> {
     let mut text = tail(file, MESSAGE).unwrap_or_default();
     if text.is_empty() && fall_back {
@@ -93,11 +93,13 @@ pub(crate) fn termination_message(file: &Path, log: &Path, fall_back: bool) -> O
     Some(text).filter(|text| !text.is_empty())
 }
 
-fn tail(path: &Path, most: u64) -> io::Result<String> {
+fn tail(path: &Path, limit: u64) -> io::Result<String> {
     let mut file = File::open(path)?;
-    file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(most)))?;
+    file.seek(SeekFrom::Start(
+        file.metadata()?.len().saturating_sub(limit),
+    ))?;
     let mut bytes = Vec::new();
-    file.take(most).read_to_end(&mut bytes)?;
+    file.take(limit).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 

@@ -60,7 +60,7 @@ impl SandboxNetwork {
         }
     }
 
-    /// Connects the namespace `netns`. `cgroup` is the pod's.
+    /// Connects the network namespace `netns`. `cgroup` is the pod's cgroup.
     pub async fn attach(
         &self,
         pod: &Pod,
@@ -112,11 +112,11 @@ impl SandboxNetwork {
         if self.plugins.are_in_use() {
             Box::pin(caravel_host::offload(self.plugins.detach(pod))).await;
         }
-        // Right after the daemon's start the network may not be open yet.
+        // The built-in network may not be set up yet right after the daemon has started.
         let records = self.settings.address_dir();
         let has_address = caravel_host::blocking(|| records.join(uid).exists());
         if has_address && self.wait_for_builtin().await.is_none() {
-            // It would otherwise find the address in use when it opens. The link goes with the sandbox.
+            // Remove the address record directly, or the network would later find it in use. The link is deleted with the sandbox.
             caravel_host::blocking(|| ipam::remove_stored(&records, uid))?;
         }
         let network = self.builtin.borrow().clone();
@@ -141,7 +141,7 @@ impl SandboxNetwork {
         })
     }
 
-    /// The result changes when the built-in network opens, or gets another pod CIDR.
+    /// Returns a receiver that is notified when the built-in network is set up, or gets another pod CIDR.
     pub fn changes(&self) -> OpenedNetwork {
         self.builtin.clone()
     }

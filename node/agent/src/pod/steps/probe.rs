@@ -1,6 +1,7 @@
-//! Probes of one container attempt: when each is asked, and what a row of answers means.
+//! Runs one probe of one container attempt periodically, and turns consecutive results into verdicts.
 //!
-//! `Tally` decides (pure); `watch` asks and reports changes. Follows pkg/kubelet/prober (worker.go), defaults included.
+//! `watch` runs the probe and reports changes, and `Tally` applies the success and failure thresholds. Follows pkg/kubelet/prober
+//! (worker.go), including its defaults.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use crate::pod::observed::ProbeType;
 use crate::probes::handler::{self, ActionError};
 
-/// What a probe of a container has come to say.
+/// A change in the result of a container's probe, after its threshold was reached.
 #[derive(Clone, Debug)]
 pub(crate) struct Verdict {
     pub id: String,
@@ -27,16 +28,18 @@ pub(crate) struct Verdict {
 #[derive(Debug, PartialEq, Eq)]
 enum ProbeError {
     Failed(String),
-    /// It could not run, which says nothing about the container.
+    /// The probe could not run, which says nothing about the container's health.
     Errored(String),
 }
 
-/// Counts answers in a row until they count.
+/// Counts consecutive equal results against the probe's thresholds.
 #[derive(Debug)]
 pub(crate) struct Tally {
+    /// The success threshold, followed by the failure threshold.
     success: u32,
     failure: u32,
     last: Option<bool>,
+    /// How many times in a row the result has been `last`.
     run: u32,
 }
 
@@ -56,7 +59,7 @@ impl Tally {
         }
     }
 
-    /// The verdict, once enough answers agree; again with each that still does.
+    /// Records a result. Returns it as the verdict if it has occurred at least its threshold's number of times in a row.
     pub fn count(&mut self, success: bool) -> Option<bool> {
         self.run = if self.last == Some(success) {
             self.run.saturating_add(1)
@@ -68,6 +71,7 @@ impl Tally {
     }
 }
 
+/// The inputs of [`watch`].
 #[derive(Clone)]
 pub(crate) struct Watched {
     pub runtime: Arc<dyn Runtime>,
@@ -85,7 +89,7 @@ pub(crate) struct Watched {
     pub verdicts: mpsc::Sender<Verdict>,
 }
 
-/// Probes until it is aborted or the actor is gone.
+/// Runs the probe until the task is aborted, the actor is gone, or a startup probe has succeeded.
 pub(crate) async fn watch(mut watched: Watched) {
     let Some(probe) = watched.which.of(&watched.container).cloned() else {
         return;
@@ -110,10 +114,11 @@ pub(crate) async fn watch(mut watched: Watched) {
         return;
     }
     let mut tally = Tally::new(&probe);
-    let mut told = None;
+    let mut reported = None;
     let mut tick = tokio::time::interval(period);
     tick.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    // Commands are too costly to repeat, and several successes in a row are meant to be a period apart.
+    // Early probes (see `early_pause`) are skipped for exec probes, which are too costly, and if the success threshold is above 1, because
+    // those successes are meant to be a period apart.
     let is_eager =
         watched.which != ProbeType::Liveness && probe.exec.is_none() && tally.success == 1;
     let mut starting_since = is_eager.then(tokio::time::Instant::now);
@@ -129,7 +134,7 @@ pub(crate) async fn watch(mut watched: Watched) {
         if watched.pods.was_paused_since(uid, began) {
             continue;
         }
-        let answer = ask(&watched, &probe, timeout).await;
+        let answer = run_once(&watched, &probe, timeout).await;
         if answer.is_ok() {
             starting_since = None;
         } else if is_early || watched.pods.was_paused_since(uid, began) {
@@ -165,10 +170,10 @@ pub(crate) async fn watch(mut watched: Watched) {
         let Some(healthy) = tally.count(answer.is_ok()) else {
             continue;
         };
-        if told == Some(healthy) {
+        if reported == Some(healthy) {
             continue;
         }
-        told = Some(healthy);
+        reported = Some(healthy);
         let verdict = Verdict {
             id: watched.id.clone(),
             which: watched.which,
@@ -188,14 +193,14 @@ fn initial_delay(probe: &Probe, age: Duration) -> Duration {
     Duration::from_secs(seconds).saturating_sub(age)
 }
 
-/// Until its first success, a container is also probed between periods, ever less often, so that it is ready as soon as it
-/// serves. Failures of these probes do not count.
+/// Returns the delay until the next *early probe*. Until its first success, a container is also probed between periods, at growing
+/// intervals, so that it becomes ready as soon as it serves. Failures of early probes do not count.
 fn early_pause(starting_for: Duration, period: Duration) -> Option<Duration> {
     let pause = (starting_for / 4).max(Duration::from_millis(10));
     (pause < period).then_some(pause)
 }
 
-async fn ask(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ProbeError> {
+async fn run_once(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ProbeError> {
     let container = &watched.container;
     if let Some(exec) = &probe.exec {
         let command = exec.command.as_deref().unwrap_or_default();
@@ -244,7 +249,7 @@ fn check_port(container: &Container, probe: &Probe) -> Result<(), ProbeError> {
     }
 }
 
-/// The probes that use the network.
+/// Runs an HTTP, TCP or gRPC probe.
 async fn connect(watched: &Watched, probe: &Probe, timeout: Duration) -> Result<(), ActionError> {
     let container = &watched.container;
     if let Some(get) = &probe.http_get {
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_in_a_row() {
+    fn consecutive_results_reach_a_threshold() {
         let probe = Probe {
             success_threshold: Some(2),
             failure_threshold: Some(3),

@@ -22,7 +22,7 @@ pub(crate) struct CreatedSandbox {
     pub netns: Option<PathBuf>,
     pub ip: Option<IpAddr>,
     pub second_ip: Option<IpAddr>,
-    /// Of the pod's cgroup.
+    /// The settings of the pod's cgroup.
     pub resources: caravel_runtime::Resources,
 }
 

@@ -1,6 +1,6 @@
 //! The files that belong to a pod's sandbox: `/etc/resolv.conf` and `/etc/hostname`.
 //!
-//! As under containerd they are written once, so what a container writes there stays when another one starts.
+//! As with containerd, they are written once for each sandbox, so a container's changes to them survive the start of another container.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
@@ -21,13 +21,13 @@ pub(super) fn ensure(pod_directory: &Path, name: &str, text: &str) -> io::Result
         .write_all(text.as_bytes())
         .and_then(|()| file.set_permissions(Permissions::from_mode(0o644)));
     if written.is_err() {
-        // A part of it would stay for the life of the sandbox.
+        // A partly written file would otherwise stay for the life of the sandbox.
         let _ = fs::remove_file(&path);
     }
     written.map(|()| path)
 }
 
-/// For a new sandbox, as after a reboot. Blocks.
+/// Removes the files, so that a new sandbox gets new ones, as after a reboot. Blocks.
 pub(crate) fn discard(pod_directory: &Path) {
     for name in [RESOLV_CONF, HOSTNAME] {
         let _ = fs::remove_file(pod_directory.join(name));

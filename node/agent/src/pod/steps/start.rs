@@ -16,9 +16,9 @@ use crate::pod::paths::PodPaths;
 use crate::pod::unwind;
 
 pub(crate) enum StartError {
-    /// Nothing was created: the container waits with this reason and is tried again.
+    /// Nothing was created. The container waits with this reason, and the start is retried.
     Spec(SpecError),
-    /// The container was created and could not run: it counts as an attempt.
+    /// The container was created but could not run. This counts as an attempt.
     Run(String),
 }
 
@@ -152,7 +152,7 @@ impl Containers {
         }
     }
 
-    /// Where log collectors look: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
+    /// The symlink that log collectors read: `/var/log/containers/<pod>_<namespace>_<container>-<id>.log`.
     fn container_log_link(&self, request: &Start) -> PathBuf {
         let meta = &request.pod.metadata;
         let container = &request.container.name;

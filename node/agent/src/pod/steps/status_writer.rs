@@ -35,7 +35,7 @@ impl StatusWriter {
         &self.connectivity
     }
 
-    /// `revision` is the pod's newest known one.
+    /// Patches the pod's status, and returns the updated pod. `revision` is the newest resource version that the node knows.
     pub async fn write(
         &self,
         pod: &Pod,
@@ -66,11 +66,12 @@ impl StatusWriter {
         write_in_order(revision, send, || self.current_revision(pod, status)).await
     }
 
-    /// `None` if the control plane has ended the pod meanwhile. Its phase is final, so the status must be computed again.
+    /// Reads the pod's resource version after a conflict. Returns `None` if the control plane has given the pod another final phase in the
+    /// meantime, so that the status must be computed again.
     async fn current_revision(&self, pod: &Pod, status: &PodStatus) -> kube::Result<Option<u64>> {
         let pods = self.api.namespaced::<Pod>(pod.metadata.namespace());
         let current = self.api.request(pods.get(pod.metadata.name())).await?;
-        // A mirror pod has another UID, and its phase does not bind the static pod.
+        // A mirror pod has a different UID, and its phase does not apply to the static pod.
         let was_ended = current.metadata.uid == pod.metadata.uid
             && is_terminal(&current)
             && !is_terminal(pod)
@@ -78,7 +79,7 @@ impl StatusWriter {
         Ok((!was_ended).then(|| number(current.metadata.resource_version.as_deref())))
     }
 
-    /// The UID of a static pod's mirror. Another pod may have the name.
+    /// Returns the UID of a static pod's mirror. A pod that merely has the same name does not count.
     async fn mirror_uid(&self, pod: &Pod) -> kube::Result<Option<String>> {
         let meta = &pod.metadata;
         let pods = self.api.namespaced::<Pod>(meta.namespace());
@@ -86,7 +87,7 @@ impl StatusWriter {
             Ok(found) if annotation(&found.metadata, MIRROR) == meta.uid.as_deref() => {
                 Ok(found.metadata.uid)
             }
-            // A node may read no pod that is not its own.
+            // 403 means absent too, because a node may read only its own pods.
             Err(error) if !matches!(code(&error), Some(403 | 404)) => Err(error),
             _ => Ok(None),
         }
@@ -97,7 +98,8 @@ impl StatusWriter {
     }
 }
 
-/// A write that timed out, or whose daemon died, may still be applied. Its precondition keeps it from replacing a newer status.
+/// Writes with the resource version as a precondition, and retries on conflicts. A write that timed out, or whose daemon died, may still be
+/// applied later, and the precondition keeps it from replacing a newer status.
 async fn write_in_order<T, W, R>(
     mut revision: u64,
     write: impl Fn(Option<u64>) -> W,
@@ -118,7 +120,7 @@ where
     write(None).await
 }
 
-/// Deletes the pod unless another has taken its name. Retries until it succeeds.
+/// Deletes the pod, unless its name now belongs to another pod. Retries until it succeeds.
 pub(crate) async fn delete(api: &Api, pod: &Pod) {
     let meta = &pod.metadata;
     let pods = api.namespaced::<Pod>(meta.namespace());

@@ -1,6 +1,7 @@
-//! Stops one container: preStop hook, the wait for a sidecar's turn, its stop signal, the grace period, SIGKILL.
+//! Stops one container. It runs the preStop hook, waits for the containers that must exit first (for a sidecar), sends the stop signal, and
+//! sends SIGKILL when the grace period expires.
 //!
-//! The deadline may move nearer while this runs (a second, harsher delete). Follows killContainer of
+//! The deadline can move earlier while this runs, after a second delete with a shorter grace period. Follows killContainer of
 //! pkg/kubelet/kuberuntime.
 
 use std::sync::Arc;
@@ -15,18 +16,19 @@ use tokio::time::Instant;
 use crate::pod::unwind;
 use crate::probes::handler;
 
-/// The least that a container gets between SIGTERM and SIGKILL after its hook or its wait has used the time up.
-const LEAST: Duration = Duration::from_secs(2);
-/// Between two looks at a container that was told to end; its end is also hinted at.
-const LOOK: Duration = Duration::from_millis(200);
+/// The minimum time between the stop signal and SIGKILL, if the hook or the wait has used up the grace period.
+const MIN_GRACE: Duration = Duration::from_secs(2);
+/// How often a stopping container's state is polled, in addition to the runtime's exit notifications.
+const POLL: Duration = Duration::from_millis(200);
 
+/// The container to stop, and how to stop it.
 pub(crate) struct Order {
     pub pod: Arc<Pod>,
     pub container: Option<Container>,
     pub id: String,
     pub signal: i32,
     pub ip: Option<std::net::IpAddr>,
-    /// The IDs of the containers that exit first.
+    /// The IDs of the containers that must exit first.
     pub after: Vec<String>,
 }
 
@@ -43,7 +45,7 @@ pub(crate) async fn stop(
         .as_ref()
         .and_then(|c| c.lifecycle.as_ref())
         .and_then(|l| l.pre_stop.as_ref());
-    // A hook that outlasts the grace period runs on beside the stop signal. Dropping it would kill its process.
+    // A hook that outlasts the grace period keeps running while the stop signal is sent. Dropping it would kill its process.
     let mut running = (hook.zip(order.container.as_ref()))
         .filter(|_| *deadline.borrow() > begun)
         .map(|(hook, container)| {
@@ -71,7 +73,7 @@ pub(crate) async fn stop(
         runtime.signal(&order.id, order.signal).await?;
     }
     let least = if was_delayed {
-        Instant::now() + LEAST
+        Instant::now() + MIN_GRACE
     } else {
         begun
     };
@@ -80,13 +82,13 @@ pub(crate) async fn stop(
             return Ok(());
         }
         let given = *deadline.borrow_and_update();
-        let until = given.max(least.min(given + LEAST));
+        let until = given.max(least.min(given + MIN_GRACE));
         if Instant::now() >= until {
             break;
         }
         tokio::select! {
             _ = exits.recv() => {}
-            () = tokio::time::sleep_until(until.min(Instant::now() + LOOK)) => {}
+            () = tokio::time::sleep_until(until.min(Instant::now() + POLL)) => {}
             _ = deadline.changed() => {}
         }
     }
@@ -104,13 +106,13 @@ pub(crate) async fn stop(
         }
         tokio::select! {
             _ = exits.recv() => {}
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL) => {}
         }
     }
     Ok(())
 }
 
-/// Until the containers `after` have exited, or the container `id` itself, or the grace period expires.
+/// Waits until the containers in `after` have exited, the container `id` itself has exited, or the grace period expires.
 async fn wait_for_turn(
     runtime: &dyn Runtime,
     id: &str,
@@ -126,7 +128,7 @@ async fn wait_for_turn(
             }
             tokio::select! {
                 _ = exits.recv() => {}
-                () = tokio::time::sleep_until(until.min(Instant::now() + LOOK)) => {}
+                () = tokio::time::sleep_until(until.min(Instant::now() + POLL)) => {}
             }
         }
     }
@@ -139,7 +141,7 @@ async fn is_running(runtime: &dyn Runtime, id: &str) -> bool {
         .is_ok_and(|state| state.is_running())
 }
 
-/// `SIGQUIT`, `QUIT`, `3`, `SIGRTMIN+3`: as images and Pods write a stop signal. SIGTERM where it says nothing.
+/// Parses a stop signal as images and Pods write it: `SIGQUIT`, `QUIT`, `3` or `SIGRTMIN+3`. The default is SIGTERM.
 pub(crate) fn signal_number(text: &str) -> i32 {
     if let Ok(number) = text.parse::<i32>() {
         return number;
@@ -149,7 +151,7 @@ pub(crate) fn signal_number(text: &str) -> i32 {
     } else {
         format!("SIG{text}")
     };
-    // As glibc numbers them, which most images use.
+    // Real-time signals are numbered as in glibc, which most images use.
     for (base, number) in [("SIGRTMIN", 34), ("SIGRTMAX", 64)] {
         if let Some(offset) = name.strip_prefix(base) {
             return number + i32::from(offset.parse::<i8>().unwrap_or(0));

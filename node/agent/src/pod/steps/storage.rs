@@ -40,7 +40,7 @@ pub(crate) struct StorageMonitor {
     api: Api,
     pods: Pods,
     events: Events,
-    /// The files of one volume are counted at a time.
+    /// Allows only one volume's files to be counted at a time.
     counting: Arc<Semaphore>,
 }
 
@@ -66,7 +66,8 @@ impl StorageMonitor {
         }
     }
 
-    /// Returns why the pod must go, or nothing if it has nothing to watch or has ended. Containers that must restart are sent to `lost`.
+    /// Monitors the pod's storage, and returns the eviction message once it exceeds a limit. Returns `None` if there is nothing to monitor
+    /// or the pod has terminated. Containers that have lost a mount and must restart are sent to `lost`.
     pub async fn watch(&self, pod: &Pod, lost: &mpsc::Sender<LostMount>) -> Option<String> {
         tokio::select! {
             Some(why) = self.over_limit(pod) => Some(why),

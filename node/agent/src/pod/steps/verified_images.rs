@@ -1,6 +1,6 @@
-//! The image that each name meant when a pod's credentials were checked.
+//! Remembers which image each name referred to when a pod's credentials were checked.
 //!
-//! Until the container starts, the tag may move to a private image, or the pod's spec may be changed to name one.
+//! Between that check and the container's start, the tag could move to a private image, or the pod's spec could be changed to name one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,8 @@ impl VerifiedImages {
             .insert(name.to_owned(), image.id.clone());
     }
 
-    /// Records the images that the pod ran before the node restarted, from its containers' labels. Its status is no proof.
+    /// Records the images that the pod ran before the node restarted, from its containers' labels. The pod's status is not trusted for
+    /// this.
     pub fn adopt<'a>(
         &self,
         pod: &Pod,
@@ -36,7 +37,7 @@ impl VerifiedImages {
             let restart: u32 = labels.get(label::RESTART)?.parse().ok()?;
             Some((
                 restart,
-                labels.get(label::ASKED)?,
+                labels.get(label::REQUESTED_IMAGE)?,
                 labels.get(label::IMAGE_ID)?,
             ))
         });
@@ -53,7 +54,7 @@ impl VerifiedImages {
         self.0.lock().remove(uid);
     }
 
-    /// A blocking lookup of the verified image, or else of one that any pod may use.
+    /// Returns a blocking lookup of the verified image. If none was verified, it finds only images that any pod may use.
     pub fn lookup(
         &self,
         store: &Arc<dyn Images>,

@@ -41,7 +41,7 @@ pub(crate) struct Volumes {
     objects: Arc<ObjectCache>,
     claims: Claims,
     events: Events,
-    /// Containers that share an image volume start at the same time.
+    /// Serializes image mounts, because containers that share an image volume start concurrently.
     mounting_image: Arc<Mutex<()>>,
 }
 
@@ -82,7 +82,8 @@ impl Volumes {
                     .map_err(VolumesError::from)
             });
             if result.is_err() {
-                // A restarted daemon sets up the volumes of running pods again, and the others must not wait for the one that fails.
+                // Still refresh the other volumes. A restarted daemon sets up the volumes of running pods again, and one failure must not
+                // leave the rest outdated.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result
@@ -90,12 +91,12 @@ impl Volumes {
         .await
     }
 
-    /// The result is notified when an object of the pod's volumes changes.
+    /// Returns the notification that fires when an object of the pod's volumes changes.
     pub fn changes(&self, uid: &str) -> Arc<Notify> {
         self.objects.waker(uid)
     }
 
-    /// Whether an object has changed since it was last requested.
+    /// Whether an object of the pod's volumes has changed since it was last fetched.
     pub fn are_stale(&self, uid: &str) -> bool {
         self.objects.stale(uid)
     }
@@ -163,8 +164,8 @@ impl Volumes {
         .await
     }
 
-    /// Pulls the container's image volumes that are not mounted yet. They are pulled with its own image, so that a failure shows in its
-    /// status and backs off.
+    /// Pulls the images of the container's image volumes that are not mounted yet. This is part of the step that gets the container's own
+    /// image, so that a failure shows in the container's status and backs off.
     pub async fn pull_images(
         &self,
         images: &ImagePuller,

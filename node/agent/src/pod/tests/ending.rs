@@ -1,4 +1,4 @@
-//! How containers end: sidecars last, and restarts by a container's own rules.
+//! Tests of termination: sidecars stop last, and containers restart by their own rules.
 
 use super::*;
 
@@ -128,7 +128,7 @@ fn an_exit_restarts_all_containers_once_and_not_after_the_pod_has_finished() {
     let pod = pod(
         json!({"restartPolicy": "Never", "initContainers": [side], "containers": [{"name": "main"}]}),
     );
-    // As a new daemon finds them: the first exit has had its effect.
+    // This is the state that a restarted daemon finds: the first exit has already been handled.
     for (side, main, phase) in [
         (
             vec![ended(0, 0, 1, -9, -8), running(1)],

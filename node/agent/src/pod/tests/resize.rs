@@ -1,4 +1,4 @@
-//! Stories of in-place resizes.
+//! Tests of in-place resize.
 
 use super::*;
 use crate::admission::Pending;

@@ -1,4 +1,4 @@
-//! What a restart of the daemon must not forget, and what a repaired pod must.
+//! Tests of what survives a restart of the daemon, and of the back-offs that a changed pod spec resets.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Rejects new pods while the node is under pressure. Pure; follows `Admit` of `pkg/kubelet/eviction`.
 //!
-//! The taints do not keep out a DaemonSet's pods or pods that name the node. Each replacement would be the next to be evicted, and
-//! the pod that causes the pressure would never be reached.
+//! The pressure taints do not keep out DaemonSet pods or pods that set `spec.nodeName`. Without this check, each replacement would be the
+//! next pod to be evicted, and eviction would never reach the pod that causes the pressure.
 
 use caravel_node_state::health::Pressures;
 use caravel_node_state::pods::is_static;

@@ -1,4 +1,4 @@
-//! Measures what the machine has left, and how much of it each pod uses.
+//! Measures the node's available resources, and each pod's usage of them.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
@@ -17,7 +17,7 @@ use super::rank::Candidate;
 use crate::config::eviction::Signal;
 use crate::pod::paths::PodPaths;
 
-/// The machine's levels. With reserved memory, also that of the cgroup of all pods: upstream's `allocatableMemory.available`.
+/// Measures every signal. If memory is reserved, this includes the cgroup of all pods, which is upstream's `allocatableMemory.available`.
 pub(super) fn node_levels(eviction: &Eviction) -> Levels {
     let (machine, paths) = (&*eviction.machine, &eviction.paths);
     let mut levels = levels(machine, paths.kubelet_dir(), paths.data_dir());
@@ -78,7 +78,7 @@ pub(super) fn is_measured_by(paths: &PodPaths, signal: Signal, path: &Path) -> b
     device(path).is_some_and(|found| Some(found) == device(measured))
 }
 
-/// Every pod that has not terminated. One that is being deleted counts: its grace period may be long.
+/// Measures every pod that has not terminated. A pod that is being deleted is included, because its grace period may be long.
 pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candidate> {
     let mut all = Vec::new();
     for view in eviction.pods.list() {
@@ -117,7 +117,7 @@ pub(super) async fn candidates(eviction: &Eviction, signal: Signal) -> Vec<Candi
     all
 }
 
-/// Volumes, logs and writable layers, as far as they are on the signal's file system.
+/// The disk usage of the pod's `emptyDir` volumes, logs and writable layers, as far as they are on the signal's file system.
 async fn on_disk(eviction: &Eviction, signal: Signal, view: &PodView) -> Written {
     let paths = &eviction.paths;
     let mut parts = Vec::new();

@@ -14,10 +14,11 @@ pub(super) struct Level {
     pub capacity: i64,
 }
 
-/// A signal that cannot be read is absent, and is no pressure. One with several levels meets a threshold if any of them does.
+/// The measurements of all signals. A signal that cannot be read is absent, and causes no pressure. A signal with several levels meets a
+/// threshold if any of them does.
 pub(super) type Levels = Vec<(Signal, Level)>;
 
-/// A threshold for which a pod is to be evicted.
+/// A threshold that has been met for its whole grace period, so that a pod must be evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Shortage {
     pub signal: Signal,
@@ -28,13 +29,13 @@ pub(super) struct Shortage {
 
 #[derive(Default)]
 pub(super) struct History {
-    /// Since when a threshold, soft or not, has been met without a break.
+    /// Since when each threshold has been met continuously. The key is the signal, and whether the threshold is soft.
     met_since: BTreeMap<(Signal, bool), Instant>,
     last_met: BTreeMap<Signal, Instant>,
 }
 
 impl History {
-    /// The shortages that are due, the most urgent first.
+    /// Records the levels, and returns the shortages that call for an eviction, most urgent first.
     pub fn observe(
         &mut self,
         policy: &EvictionPolicy,

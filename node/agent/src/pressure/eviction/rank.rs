@@ -1,7 +1,7 @@
 //! Selects the pod to evict. Pure.
 //!
-//! As upstream: pods that use more than they requested go first, then those of lower priority, then those that exceed their
-//! request most. Inodes and process IDs have no requests, so there priority and usage decide.
+//! As upstream, pods that use more than they requested are evicted first, then those of lower priority, then those that exceed their
+//! request most. Inodes and PIDs have no requests, so for them only priority and usage count.
 
 use std::cmp::Reverse;
 
@@ -15,16 +15,16 @@ pub(super) struct Candidate {
     pub requested: i64,
 }
 
-/// Critical and static pods stay, and so do those that would free nothing.
+/// Returns the pod to evict. Critical pods, static pods, and pods that would free nothing are never selected.
 pub(super) fn first(all: Vec<Candidate>) -> Option<Candidate> {
-    let may_go = all
-        .into_iter()
-        .filter(|one| one.priority < CRITICAL && !is_static(&one.uid) && one.used > 0);
-    may_go.min_by_key(|one| {
+    let evictable = all.into_iter().filter(|candidate| {
+        candidate.priority < CRITICAL && !is_static(&candidate.uid) && candidate.used > 0
+    });
+    evictable.min_by_key(|candidate| {
         (
-            one.used <= one.requested,
-            one.priority,
-            Reverse(one.used - one.requested),
+            candidate.used <= candidate.requested,
+            candidate.priority,
+            Reverse(candidate.used - candidate.requested),
         )
     })
 }
@@ -34,7 +34,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_goes_first() {
+    fn eviction_order() {
         let of_manifest = "0123456789abcdef0123456789abcdef";
         for (pods, expected) in [
             (

@@ -1,4 +1,4 @@
-//! Decides which pods of the offline cache run. The cache may be seconds behind, so the node's own records must agree with it.
+//! Decides which pods of the offline cache may run. The cache can be seconds out of date, so the node's own records must agree with it.
 //!
 //! Any other pod is left as it is, neither started nor cleaned up, until a server is reachable.
 
@@ -9,12 +9,12 @@ use k8s_openapi::api::core::v1::Pod;
 
 use super::Bound;
 
-/// What the node's disk has of a pod.
+/// What the node's disk records about a pod.
 #[derive(Clone, Copy, Debug)]
 struct Records {
     /// The marker is removed when the pod has been deleted.
     has_marker: bool,
-    /// They are removed once the API has the pod's final status.
+    /// The container records are removed once the API has the pod's final status.
     has_containers: bool,
     address: Option<IpAddr>,
 }
@@ -40,7 +40,10 @@ impl Bound {
 }
 
 fn reason_to_wait(pod: &Pod, records: Records) -> Option<&'static str> {
-    let started = pod.status.as_ref().filter(|it| it.start_time.is_some());
+    let started = pod
+        .status
+        .as_ref()
+        .filter(|status| status.start_time.is_some());
     let (Some(spec), Some(status)) = (&pod.spec, started) else {
         return Some("it has not started on this node yet");
     };

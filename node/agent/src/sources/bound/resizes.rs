@@ -1,5 +1,5 @@
-//! Admits in-place resizes, one after the other like new pods. An actor's pod always has the resources that the node has
-//! allocated to it; a resize that does not fit waits here. Follows pkg/kubelet/allocation.
+//! Admits in-place resizes one at a time, like new pods. An actor's pod always has the resources that the node has allocated to it, and a
+//! resize that does not fit waits here. Follows pkg/kubelet/allocation.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use crate::admission::{self, Pending};
 use crate::pod::actor::PodUpdate;
 
 impl Bound {
-    /// What the actor gets of a new version of its pod.
+    /// Builds the actor's update for a new version of its pod. If a resize does not fit, the update keeps the old resources.
     pub(super) fn allocate(
         &mut self,
         uid: &str,
@@ -24,11 +24,11 @@ impl Bound {
         let pending = (differs(&current.pod, &desired) && !self.refused.contains(uid))
             .then(|| self.obstacle(uid, &desired, &current.pod))
             .flatten();
-        if let Some(pending) = pending.as_ref().filter(|it| {
+        if let Some(pending) = pending.as_ref().filter(|new| {
             current
                 .pending
                 .as_ref()
-                .is_none_or(|old| old.message != it.message)
+                .is_none_or(|old| old.message != new.message)
         }) {
             let reason = format!("Resize{}", pending.reason);
             let message = format!("Pod resize {}: {}", pending.reason, pending.message);
@@ -37,7 +37,7 @@ impl Bound {
         let mut pod = desired.clone();
         if pending.is_some() {
             pod = Arc::new(with_resources_of(&desired, &current.pod));
-            // One that was waiting keeps its place.
+            // A resize that was already waiting keeps its place in the queue.
             self.resizes.insert(uid.to_owned(), desired);
         } else {
             self.resizes.shift_remove(uid);
@@ -49,7 +49,7 @@ impl Bound {
         }
     }
 
-    /// What the first actor of a pod gets. After a restart of the daemon, the status tells what was allocated.
+    /// Builds the first update for a pod's actor. After a restart of the daemon, the pod's status shows what was allocated.
     pub(super) fn recover_allocation(&mut self, uid: &str, desired: Arc<Pod>) -> PodUpdate {
         let mut update = PodUpdate::new(desired.clone(), false);
         if may_be_resized(&desired) {
@@ -63,7 +63,8 @@ impl Bound {
         update
     }
 
-    /// Room may have been freed. Pods of higher priority come first, then Guaranteed ones, then those that have waited longest.
+    /// Retries the pending resizes, since resources may have been freed. Pods of higher priority come first, then Guaranteed ones, then
+    /// those that have waited longest.
     pub(super) fn retry_resizes(&mut self) {
         let mut waiting = Vec::from_iter(std::mem::take(&mut self.resizes));
         waiting.sort_by_key(|(_, pod)| {
@@ -72,7 +73,7 @@ impl Bound {
         });
         for (uid, desired) in waiting {
             let current = self.actors.get(&uid).map(|actor| actor.borrow().clone());
-            let Some(current) = current.filter(|it| !it.gone) else {
+            let Some(current) = current.filter(|update| !update.gone) else {
                 continue;
             };
             let update = self.allocate(&uid, desired, &current);
@@ -114,12 +115,16 @@ fn with_resources_of(pod: &Pod, other: &Pod) -> Pod {
 fn as_reported(pod: &Pod) -> Pod {
     let mut reported = pod.clone();
     if let Some(spec) = &mut reported.spec {
-        if let Some(actual) = pod.status.as_ref().and_then(|it| it.resources.clone()) {
+        if let Some(actual) = pod
+            .status
+            .as_ref()
+            .and_then(|status| status.resources.clone())
+        {
             spec.resources = Some(actual);
         }
         for container in containers_mut(spec) {
             let status = container_status(pod, &container.name);
-            if let Some(actual) = status.and_then(|it| it.resources.clone()) {
+            if let Some(actual) = status.and_then(|status| status.resources.clone()) {
                 container.resources = Some(actual);
             }
         }

@@ -1,6 +1,7 @@
-//! Runs static pods until a server has registered the node. Their actors then go on, so no container restarts.
+//! Runs static pods while the node is standalone, which lasts until an API server has registered it. Their actors then continue, so no
+//! container restarts.
 //!
-//! Never touches a pod of the API, and rejects no pod for good: one that cannot start yet waits for the server.
+//! This never touches a pod from the API, and rejects no pod permanently: one that cannot start yet waits for a server.
 
 use std::sync::Arc;
 
@@ -29,7 +30,7 @@ enum Waiting {
     Refused(Refusal),
 }
 
-/// A plugin's network is set up only with a server.
+/// Returns the pod network that an earlier run saved. It is `None` with CNI plugins, whose network needs an API server.
 pub(crate) fn saved_network(config: &NodeConfig) -> Option<SavedNetwork> {
     let saved = caravel_host::blocking(|| SavedNetwork::load(&config.data_dir));
     saved.filter(|_| !config.network().has_plugin_network())
@@ -110,7 +111,8 @@ pub(crate) fn needs_address(pod: &Pod) -> bool {
     pod.spec.as_ref().and_then(|spec| spec.host_network) != Some(true)
 }
 
-/// The probes of a pod that is still running need its address, which otherwise comes from its mirror pod.
+/// Builds a status with the pod's existing addresses. The probes of a pod that is still running need them, and they normally come from its
+/// mirror pod.
 async fn status_with_addresses(network: &dyn Attacher, uid: &str) -> Option<PodStatus> {
     let (_, attached) = network
         .addresses()

@@ -1,4 +1,4 @@
-//! The actors of static pods.
+//! Starts and stops the actors of static pods.
 
 use std::sync::Arc;
 
@@ -12,6 +12,7 @@ use crate::pod::actor::PodUpdate;
 use crate::sources::static_pods::{DesiredPods, mirror};
 
 impl Bound {
+    /// Records that a mirror pod was added, changed or deleted.
     pub(super) async fn mirrored(&mut self, pod: Pod, exists: bool) {
         let uid = pod.metadata.uid().to_owned();
         self.inputs.mirrors.send_modify(|known| {
@@ -24,7 +25,8 @@ impl Bound {
         self.follow_statics().await;
     }
 
-    /// Begins and ends actors as the manifests say. Waits for the first list, so that the API's pods count for the room.
+    /// Starts and stops actors to match the manifests. It does nothing before the first list of pods, so that admission counts the API's
+    /// pods.
     pub(super) async fn follow_statics(&mut self) {
         let Some(mirrors) = self.inputs.mirrors.borrow().clone() else {
             return;
@@ -35,7 +37,9 @@ impl Bound {
                 continue;
             }
             let mut pod = (**pod).clone();
-            let mirror = mirrors.values().find(|one| mirror::shows(one) == Some(uid));
+            let mirror = mirrors
+                .values()
+                .find(|one| mirror::static_uid(one) == Some(uid));
             pod.status = mirror.and_then(|mirror| remembered(mirror));
             pod.metadata.resource_version =
                 mirror.and_then(|mirror| mirror.metadata.resource_version.clone());
@@ -55,7 +59,8 @@ impl Bound {
         wanted
     }
 
-    /// An earlier pod of the same name ends first: it may hold the same ports and files.
+    /// Whether an earlier pod of the same name is still terminating. The new pod waits for it, because they may use the same ports and
+    /// files.
     pub(super) fn has_ending(&self, pod: &Pod) -> bool {
         let is_namesake = |update: &PodUpdate| {
             let other = &update.pod.metadata;
@@ -68,18 +73,22 @@ impl Bound {
     }
 }
 
-/// What a mirror remembers of its pod, as far as it still counts.
+/// The part of a mirror pod's status that still applies to its static pod.
 fn remembered(mirror: &Pod) -> Option<PodStatus> {
     let mut status = mirror.status.clone()?;
     let lists = [&status.init_container_statuses, &status.container_statuses];
     let containers = || lists.into_iter().flatten().flatten();
-    let runs = containers().any(|one| one.state.as_ref().is_some_and(|it| it.running.is_some()));
+    let runs = containers().any(|one| {
+        one.state
+            .as_ref()
+            .is_some_and(|state| state.running.is_some())
+    });
     let ran = containers().any(|one| one.container_id.is_some());
     if !is_terminal(mirror) || runs {
-        // A pod that runs is not ended through the API, whatever is written there.
+        // A running static pod cannot be terminated through the API, whatever phase is written to its mirror.
         status.phase = None;
     } else if !ran {
-        // It was refused, and is judged again.
+        // The pod was rejected, so it goes through admission again.
         return None;
     }
     Some(status)

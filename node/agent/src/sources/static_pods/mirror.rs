@@ -1,4 +1,4 @@
-//! Mirror pods: each static pod has one in the API, which comes back when it is deleted, and no other mirror names this node.
+//! Keeps exactly one mirror pod in the API for each static pod. A deleted mirror is recreated, and one without a static pod is deleted.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -18,14 +18,14 @@ use tokio::sync::watch;
 use super::{DesiredPods, MIRROR};
 use crate::pod::steps::status_writer;
 
-/// After a refusal, such as that of a namespace which is not there yet.
+/// The delay after a failed create, for example because the namespace does not exist yet.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The mirror pods of this node by their own UIDs; none until the API has listed them.
+/// This node's mirror pods, by their own UIDs. It is `None` until the first list from the API.
 pub(crate) type Mirrors = Option<BTreeMap<String, Arc<Pod>>>;
 
-/// The UID of the static pod that this one shows.
-pub(crate) fn shows(pod: &Pod) -> Option<&str> {
+/// If `pod` is a mirror pod, returns the UID of its static pod.
+pub(crate) fn static_uid(pod: &Pod) -> Option<&str> {
     annotation(&pod.metadata, MIRROR)
 }
 
@@ -68,13 +68,16 @@ impl MirrorPods {
     ) -> bool {
         for mirror in mirrors.values() {
             let is_terminating = mirror.metadata.deletion_timestamp.is_some();
-            if is_terminating || shows(mirror).is_some_and(|uid| wanted.lacks(uid)) {
+            if is_terminating || static_uid(mirror).is_some_and(|uid| wanted.lacks(uid)) {
                 status_writer::delete(&self.api, mirror).await;
             }
         }
         let mut settled = true;
         for (uid, pod) in &wanted.pods {
-            if mirrors.values().any(|mirror| shows(mirror) == Some(uid)) {
+            if mirrors
+                .values()
+                .any(|mirror| static_uid(mirror) == Some(uid))
+            {
                 continue;
             }
             let _round = caravel_supervisor::busy();
@@ -85,7 +88,7 @@ impl MirrorPods {
                 .await
             {
                 settled = false;
-                // One of that name is on its way out, or on its way here.
+                // A conflict means that a pod of that name is being deleted, or that the watch has not delivered the new mirror yet.
                 if code(&error) != Some(409) {
                     let name = pod.metadata.name();
                     let message = format!(

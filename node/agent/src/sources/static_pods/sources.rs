@@ -1,4 +1,4 @@
-//! Reads the manifests again and again. One that cannot be read leaves its pods as they were.
+//! Polls the manifests of static pods. If a manifest cannot be read, its pods stay as they were.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -67,7 +67,7 @@ pub(crate) struct ManifestReader {
     manifests: Manifests,
     events: Events,
     desired: watch::Sender<DesiredPods>,
-    /// Outlives a restart, which must not stop the pods of a manifest that has become unreadable.
+    /// This survives a restart of the component, which must not stop the pods of a manifest that has become unreadable.
     sources: Arc<Mutex<BTreeMap<String, Source>>>,
 }
 
@@ -84,7 +84,7 @@ impl ManifestReader {
 
     pub async fn run(self) -> Infallible {
         let Manifests { directory, url, .. } = &self.manifests;
-        // This shows users where manifests belong. If it fails, there are none either.
+        // Creating the directory shows users where manifests belong. If that fails, there are no manifests to read either.
         let _ = blocking(|| std::fs::create_dir_all(directory));
         let mut sources = self.sources.lock().await;
         let mut url_due = Instant::now();
@@ -152,7 +152,7 @@ impl ManifestReader {
     }
 }
 
-/// Of two pods with one name, the first by its source's name counts.
+/// Collects the pods of all sources. If two have the same name, the one whose source sorts first wins.
 fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> DesiredPods {
     let mut names = BTreeSet::new();
     let pods = sources
@@ -168,7 +168,7 @@ fn all(sources: &BTreeMap<String, Source>, has_files: bool) -> DesiredPods {
     }
 }
 
-/// By path. Editors' hidden files and copies are left out.
+/// Reads the manifest files, by path. Hidden files and editors' backups are skipped.
 fn files(directory: &Path) -> io::Result<BTreeMap<String, Content>> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(BTreeMap::new()),

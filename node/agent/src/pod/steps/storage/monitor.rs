@@ -1,7 +1,8 @@
-//! Checks a running pod's claims and NFS volumes, and warns when one is full, exceeds its claim, cannot be read or lacks a guarantee.
+//! Checks a running pod's claims and NFS volumes. It warns when a volume is full, exceeds its claim, cannot be read, or is mounted without
+//! a guarantee that its mount options request.
 //!
-//! A local-path volume without a quota shares its disk's statistics, so its files are counted instead. Never evicts: a new pod would
-//! get the same volume. A container that has lost its mount of a shared volume is restarted.
+//! A local-path volume without a quota reports its whole disk's statistics, so its files are counted instead. The monitor never evicts,
+//! because a replacement pod would get the same volume. A container that has lost its mount of a shared volume is restarted.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,23 +26,24 @@ use super::mounts::{self, LostMount, Suspects};
 
 const PERIOD: Duration = Duration::from_secs(10);
 const NOT_RESPONDING: &str = "VolumeNotResponding";
-/// Files are counted at most this often, and for at most one part in `COUNT_SHARE` of the time.
+/// Files are counted at most this often, and counting takes at most `1 / COUNT_SHARE` of the time.
 const COUNT_PERIOD: Duration = Duration::from_secs(30);
 const COUNT_SHARE: u32 = 50;
-/// A count that takes longer no longer holds up those of other volumes.
+/// After this time, a running count lets the counts of other volumes start.
 const COUNT_TURN: Duration = Duration::from_secs(60);
 /// A lasting problem is reported again before its event expires.
 const REPEAT: Duration = Duration::from_secs(1800);
-/// File systems refuse writes a little before the last block.
+/// A volume counts as full with this many bytes left, because file systems refuse writes a little before the last block.
 const RESERVE: u64 = 1 << 20;
 
 /// An event's reason, and its message after the volume's name.
 type Problem = (&'static str, String);
 
-/// Returns when the pod has ended or has no such volume.
+/// Monitors the pod's claims and NFS volumes. Returns when the pod has terminated, or if it has no such volume.
 pub(super) async fn watch(storage: &StorageMonitor, pod: &Pod, lost: &mpsc::Sender<LostMount>) {
     let volumes = pod.spec.iter().flat_map(|spec| &spec.volumes).flatten();
-    let watched = volumes.filter(|it| it.nfs.is_some() || claim_of(&pod.metadata, it).is_some());
+    let watched =
+        volumes.filter(|volume| volume.nfs.is_some() || claim_of(&pod.metadata, volume).is_some());
     let each = watched.map(|volume| {
         let monitor = Monitor {
             storage,
@@ -65,7 +67,7 @@ struct Monitor<'a> {
     volume: &'a Volume,
     lost: &'a mpsc::Sender<LostMount>,
     suspects: Suspects,
-    /// The file system whose guarantees were last checked, and those that its mount lacks.
+    /// The device whose mount options were last checked. `missing` lists the guarantees that its mount lacks.
     audited: Option<u64>,
     missing: Option<String>,
     /// The path whose usage is published, with the claim's size and the bytes used.
@@ -79,7 +81,8 @@ impl Monitor<'_> {
         loop {
             sleep(PERIOD).await;
             let view = self.storage.pods.by_uid(self.pod.metadata.uid.as_ref()?);
-            let view = view.filter(|it| caravel_pod::status::is_active(&it.pod) && !it.cleaned)?;
+            let view =
+                view.filter(|view| caravel_pod::status::is_active(&view.pod) && !view.cleaned)?;
             let is_unmounting = view.pod.metadata.deletion_timestamp.is_some() && !view.runs;
             let Some(path) = view
                 .volumes
@@ -92,7 +95,7 @@ impl Monitor<'_> {
                 reported = None;
                 continue;
             };
-            // The other messages have amounts, which keep changing.
+            // Only `NOT_RESPONDING` messages are compared, because the others contain amounts that keep changing.
             let is_new =
                 |last: &Problem| last.0 != reason || reason == NOT_RESPONDING && last.1 != what;
             if reported
@@ -134,12 +137,18 @@ impl Monitor<'_> {
         if self.audited != Some(space.device) {
             self.audit(path, space.device).await;
         }
-        let is_local = path.iter().any(|it| it == "kubernetes.io~local-volume");
+        let is_local = path
+            .iter()
+            .any(|component| component == "kubernetes.io~local-volume");
         if is_local && Instant::now() >= self.next_count {
             self.next_count = Instant::now() + COUNT_PERIOD;
             self.count(path, &space).await;
         }
-        problem(&space, self.counted.as_ref().map(|it| (it.1, it.2))).or_else(|| {
+        problem(
+            &space,
+            self.counted.as_ref().map(|counted| (counted.1, counted.2)),
+        )
+        .or_else(|| {
             let what = format!("is mounted without {}", self.missing.as_ref()?);
             Some(("VolumeGuaranteeMissing", what))
         })
@@ -171,7 +180,7 @@ impl Monitor<'_> {
         health.unwrap_or_else(|_| of_node(Err(ErrorKind::TimedOut.into())))
     }
 
-    /// Compares the mount with the volume's options. After a failure, the next check does so again.
+    /// Compares the actual mount with the volume's mount options. If this fails, the next check tries again.
     async fn audit(&mut self, path: &Path, device: u64) -> Option<()> {
         let mounter = self.storage.mounter.clone();
         let target = path.to_owned();
@@ -216,7 +225,7 @@ impl Monitor<'_> {
         Some(())
     }
 
-    /// Returns `None` for a volume without a claim.
+    /// Reads the PersistentVolume that the volume's claim is bound to. Returns `None` for a volume without a claim.
     async fn bound_volume(&self) -> Result<Option<Arc<PersistentVolume>>, ClaimError> {
         let mut alone = Pod {
             metadata: self.pod.metadata.clone(),
@@ -232,7 +241,8 @@ impl Monitor<'_> {
 
     async fn local_path_size(&self) -> Option<u64> {
         let volume = self.bound_volume().await.ok()??;
-        annotation(&volume.metadata, PROVISIONED_BY).filter(|it| *it == LOCAL_PATH)?;
+        annotation(&volume.metadata, PROVISIONED_BY)
+            .filter(|provisioner| *provisioner == LOCAL_PATH)?;
         Some(caravel_api::storage::volume_bytes(&volume))
     }
 }
@@ -245,11 +255,13 @@ impl Drop for Monitor<'_> {
     }
 }
 
-/// `counted` is the claim's size and the bytes used, for a volume without a quota.
+/// Reports a volume that is full or over its size. For a volume without a quota, `counted` is the claim's size and the bytes used.
 fn problem(space: &Space, counted: Option<(u64, u64)>) -> Option<Problem> {
     let text = |bytes: u64| Quantity::from_bytes(bytes.try_into().unwrap_or(i64::MAX)).canonical();
-    let is_full = |it: Amounts, reserve: u64| {
-        !space.read_only && it.total > 0 && it.available <= reserve.min(it.total / 100)
+    let is_full = |amounts: Amounts, reserve: u64| {
+        !space.read_only
+            && amounts.total > 0
+            && amounts.available <= reserve.min(amounts.total / 100)
     };
     if is_full(space.bytes, RESERVE) {
         let what = match counted {

@@ -1,4 +1,4 @@
-//! Finds the running containers' mounts of a volume, and decides what follows from their states.
+//! Finds the running containers' mounts of a volume, and decides which containers have lost theirs.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +24,8 @@ pub(crate) struct LostMount {
     pub volume: String,
 }
 
-/// Ephemeral containers are left out, because they never restart and the pod does not depend on them.
+/// Returns the volume's mounts in running containers, and the container of each. Ephemeral containers are left out, because they never
+/// restart and the pod does not depend on them.
 pub(super) async fn of_volume(
     runtime: &dyn Runtime,
     view: &PodView,
@@ -77,7 +78,8 @@ pub(super) fn describe(states: &[(Holder, MountState)]) -> Option<String> {
 pub(super) struct Suspects(BTreeSet<Holder>);
 
 impl Suspects {
-    /// Returns those that were lost at the check before as well. An NFS server that is starting may refuse good handles for a moment.
+    /// Returns the containers whose mounts were lost in both this check and the previous one. One check is not enough, because an NFS
+    /// server that is starting may reject valid file handles for a moment.
     pub fn confirm(&mut self, states: &[(Holder, MountState)]) -> Vec<Holder> {
         let lost = states
             .iter()
