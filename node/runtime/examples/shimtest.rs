@@ -1,6 +1,5 @@
-//! Runs the real runtime against the real kernel, from a root file system with busybox in it:
-//! `shimtest <rootfs> <scratch directory>`. Needs root. Prints one line per check, fails on the first
-//! that is not as it should be. The same program is its own shim and exec helper.
+//! Tests the real runtime against the real kernel, with a root file system that contains busybox: `shimtest <rootfs> <scratch directory>`.
+//! It needs root, prints one line for each check, and stops at the first failure. The program also acts as its own shim and exec helper.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -255,7 +254,7 @@ async fn errors(world: &World) {
         .split("SigIgn:\t")
         .nth(1)
         .and_then(|rest| u64::from_str_radix(&rest[..16], 16).ok());
-    // SIGPIPE is 13. (libc itself ignores two internal ones, the shell SIGQUIT.)
+    // SIGPIPE is signal 13. libc itself ignores two internal signals, and the shell ignores SIGQUIT.
     let clean = ignored.is_some_and(|mask| mask & (1 << 12) == 0)
         && log.contains("SigBlk:\t0000000000000000");
     check("signals are as new", clean, &log);
@@ -488,7 +487,7 @@ async fn adopt(world: &World, config: ShimsConfig) {
     let hint = tokio::time::timeout(Duration::from_secs(5), exits.recv()).await;
     check("hint after adoption", hint.is_ok(), hint);
     check("exit", world.end("adopt").await.code == 137, ());
-    // A shim killed: its container goes too, and nobody takes it for running.
+    // When a shim is killed, its container is killed too, and is no longer reported as running.
     let spec = world.container("lost", "exec sleep 1000");
     let started = second.start(spec).await.expect("start");
     let stat = std::fs::read_to_string(format!("/proc/{}/stat", started.pid)).expect("stat");

@@ -1,6 +1,8 @@
-//! Control groups, versions 1 and 2: the pods' tree, limits, statistics, out-of-memory kills.
-//! libcontainer makes and fills the containers' own groups; everything above them is ours.
-//! Layout as the kubelet's: `<parent>/kubepods[/burstable|/besteffort]/pod<uid>/<container id>`.
+//! Control groups, versions 1 and 2: the pods' cgroup tree, limits, statistics and OOM kills.
+//!
+//! libcontainer creates and configures each container's own cgroup, and this module manages everything above it. A *group* is a cgroup's
+//! path relative to the root of a hierarchy. The layout is the kubelet's: `<parent>/kubepods[/burstable|/besteffort]/pod<uid>/<container
+//! id>`.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,10 +19,10 @@ pub mod stats;
 
 pub const ROOT: &str = "/sys/fs/cgroup";
 
-/// Which version governs this machine and where its controllers are mounted.
+/// The cgroup version that this machine uses, and where its controllers are mounted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hierarchy {
-    /// Folder name below `/sys/fs/cgroup` -> mount point, one per controller.
+    /// The mount point of each hierarchy, by its directory name below `/sys/fs/cgroup`, such as `cpu,cpuacct`.
     V1 {
         controllers: BTreeMap<String, PathBuf>,
     },
@@ -30,7 +32,7 @@ pub enum Hierarchy {
 }
 
 impl Hierarchy {
-    /// The mount table grows with the pods, so it is read only until cgroups are found in it.
+    /// Detects the hierarchy from the mount table. The table grows with the pods, so the result is cached once cgroups are found.
     pub fn detect() -> Hierarchy {
         static FOUND: OnceLock<Hierarchy> = OnceLock::new();
         if let Some(found) = FOUND.get() {
@@ -59,7 +61,7 @@ impl Hierarchy {
                 continue;
             }
             match right.split(' ').next() {
-                // Named hierarchies control nothing.
+                // Named hierarchies, such as `name=systemd`, have no controller.
                 Some("cgroup") if !right.contains("name=") => {
                     if let Some(name) = point.file_name().and_then(|name| name.to_str()) {
                         controllers.insert(name.to_owned(), point.clone());
@@ -88,7 +90,7 @@ impl Hierarchy {
         }
     }
 
-    /// Where a version 1 controller (`memory`, `cpu`, ...) or version 2 keeps this group's files.
+    /// The group's directory for one controller, such as `memory` or `cpu`. In version 2, all controllers share one directory.
     pub fn directory(&self, controller: &str, group: &str) -> Option<PathBuf> {
         match self {
             Hierarchy::V2 { root } => Some(root.join(group.trim_start_matches('/'))),
@@ -99,7 +101,7 @@ impl Hierarchy {
         }
     }
 
-    /// Makes a group and its ancestors, with all controllers available in it.
+    /// Creates a group and its ancestors, with all controllers enabled for its children.
     pub fn create(&self, group: &str) -> io::Result<()> {
         self.create_leaf(group)?;
         if let Hierarchy::V2 { root } = self {
@@ -108,7 +110,7 @@ impl Hierarchy {
         Ok(())
     }
 
-    /// Makes a group for processes: in version 2, one that hands controllers on to children cannot hold any.
+    /// Creates a group that can hold processes. In version 2, a group that enables controllers for its children cannot.
     pub fn create_leaf(&self, group: &str) -> io::Result<()> {
         let parts: Vec<&str> = group.split('/').filter(|part| !part.is_empty()).collect();
         for depth in 1..=parts.len() {
@@ -117,7 +119,7 @@ impl Hierarchy {
                 match fs::create_dir(&directory) {
                     Ok(()) => self.prepare(&directory)?,
                     Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                    Err(error) => return Err(named(&directory, error)),
+                    Err(error) => return Err(with_path(&directory, error)),
                 }
                 if matches!(self, Hierarchy::V2 { .. })
                     && let Some(parent) = directory.parent()
@@ -129,25 +131,25 @@ impl Hierarchy {
         Ok(())
     }
 
-    /// Moves a process into a group, in every hierarchy that takes it.
+    /// Moves a process into a group in every hierarchy. It tries them all, and returns the last error.
     pub fn attach(&self, group: &str, pid: u32) -> io::Result<()> {
         let mut result = Ok(());
         for directory in self.directories(group) {
             let file = directory.join("cgroup.procs");
             if let Err(error) = fs::write(&file, pid.to_string()) {
-                result = Err(named(&file, error));
+                result = Err(with_path(&file, error));
             }
         }
         result
     }
 
-    /// A new version 1 cpuset is empty and refuses processes until it has CPUs and memory nodes.
+    /// Copies the parent's cpuset. A new version 1 cpuset is empty, and refuses processes until it has CPUs and memory nodes.
     fn prepare(&self, directory: &Path) -> io::Result<()> {
         for file in ["cpuset.cpus", "cpuset.mems"] {
             let (own, above) = (directory.join(file), directory.join("..").join(file));
             if matches!(self, Hierarchy::V1 { .. }) && own.exists() {
-                let value = fs::read_to_string(&above).map_err(|e| named(&above, e))?;
-                fs::write(&own, value.trim()).map_err(|e| named(&own, e))?;
+                let value = fs::read_to_string(&above).map_err(|e| with_path(&above, e))?;
+                fs::write(&own, value.trim()).map_err(|e| with_path(&own, e))?;
             }
         }
         Ok(())
@@ -162,7 +164,7 @@ impl Hierarchy {
             if controller == "hugetlb" && !path.exists() {
                 continue;
             }
-            fs::write(&path, value).map_err(|error| named(&path, error))?;
+            fs::write(&path, value).map_err(|error| with_path(&path, error))?;
         }
         Ok(())
     }
@@ -193,12 +195,12 @@ impl Hierarchy {
             .into_iter()
             .find(|directory| directory.exists())
         {
-            gather(&directory, &mut pids);
+            collect_pids(&directory, &mut pids);
         }
         pids
     }
 
-    /// SIGKILL to all processes in the group and below.
+    /// Sends SIGKILL to all processes in the group and below it.
     pub fn kill(&self, group: &str) {
         if let Hierarchy::V2 { root } = self
             && fs::write(
@@ -252,7 +254,7 @@ impl Hierarchy {
     }
 }
 
-fn gather(directory: &Path, into: &mut Vec<i32>) {
+fn collect_pids(directory: &Path, into: &mut Vec<i32>) {
     let procs = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
     into.extend(
         procs
@@ -262,7 +264,7 @@ fn gather(directory: &Path, into: &mut Vec<i32>) {
     );
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            gather(&entry.path(), into);
+            collect_pids(&entry.path(), into);
         }
     }
 }
@@ -271,7 +273,7 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(named(directory, error)),
+        Err(error) => return Err(with_path(directory, error)),
     };
     for entry in entries.flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -279,13 +281,13 @@ fn remove_tree(directory: &Path) -> io::Result<()> {
         }
     }
     match fs::remove_dir(directory) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(named(directory, error)),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(with_path(directory, error)),
         _ => Ok(()),
     }
 }
 
-/// Version 2: children get a controller only when their parent hands it on. Controllers that this
-/// kernel or a container's manager keeps back are skipped one by one.
+/// Enables the controllers for a version 2 group's children. Controllers that the kernel or an outer container manager withholds are
+/// skipped individually.
 fn delegate(directory: &Path) {
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
     for controller in available.split_whitespace() {
@@ -298,21 +300,22 @@ fn delegate(directory: &Path) {
     }
 }
 
-/// A kernel without a feature, such as swap accounting, lacks its file or refuses it as unsupported.
+/// Writes a cgroup file, unless the kernel lacks the feature, such as swap accounting. The file is then missing or reports it as
+/// unsupported.
 fn write_if_supported(file: &Path, value: i64) -> io::Result<()> {
     match fs::write(file, value.to_string()) {
         Err(error) if error.kind() != io::ErrorKind::Unsupported && file.exists() => {
-            Err(named(file, error))
+            Err(with_path(file, error))
         }
         _ => Ok(()),
     }
 }
 
-fn named(path: &Path, error: io::Error) -> io::Error {
+fn with_path(path: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// (version 1 controller, file, value)
+/// Translates limits into cgroup writes, each as (version 1 controller, file, value).
 fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, String)> {
     let mut list = Vec::new();
     let mut set =
@@ -374,7 +377,7 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
     }
     for (size, bytes) in &limits.hugepages {
         let file = if unified { "max" } else { "limit_in_bytes" };
-        // With the second, a process that maps too much gets an error rather than SIGBUS.
+        // With the `rsvd.` limit, a process that maps too many pages gets an error rather than SIGBUS.
         for kind in ["", "rsvd."] {
             set(
                 "hugetlb",
@@ -386,7 +389,7 @@ fn assignments(unified: bool, limits: &Resources) -> Vec<(&'static str, String, 
     list
 }
 
-/// As runc converts: 2..=262144 onto 1..=10000.
+/// Converts CPU shares to a version 2 weight as runc does, mapping 2..=262144 onto 1..=10000.
 fn weight(shares: u64) -> u64 {
     1 + ((shares - 2) * 9999) / 262_142
 }

@@ -1,6 +1,15 @@
-//! The times until which fenced pods may run (ADR 90): files that the daemon writes, and that shims and enforcers read.
+//! The deadlines until which fenced pods may run (ADR 90). The daemon writes them as files, which shims and enforcers read.
 //!
-//! They are in the run directory, and so never outlive the clock that they refer to.
+//! A *fenced* pod may run only while its node renews its Lease, and each renewal moves its deadline. An *enforcer* is a process outside the
+//! daemon that stops the pod at its deadline and records that it has. A *term* is the pod's state under its deadline:
+//!
+//! ```text
+//! deadline 40, now 25                    Valid
+//! deadline 40, now 41                    Expired
+//! deadline 40, stop confirmed for 40     Stopped
+//! ```
+//!
+//! The files are in the run directory, so they never outlive the boot whose clock they refer to.
 #![allow(unsafe_code)]
 
 use std::io::{self, ErrorKind};
@@ -9,10 +18,10 @@ use std::time::Duration;
 
 use crate::paths::{read_json, safe_name, write_atomic};
 
-/// The message of a container whose start was overtaken by its pod's deadline.
+/// The error message of a container whose pod's deadline passed while it was starting.
 pub(crate) const EXPIRED: &str = "the node's lease has expired";
 
-/// `CLOCK_BOOTTIME`, which cannot be set, is the same in all processes, and counts while the machine sleeps.
+/// Reads `CLOCK_BOOTTIME`, which cannot be set, is the same in all processes, and keeps counting while the machine is suspended.
 pub fn now() -> Duration {
     let mut time = nix::sys::time::TimeSpec::new(0, 0);
     // SAFETY: the pointer is to one timespec. With a valid clock and pointer, the call cannot fail.
@@ -29,7 +38,8 @@ pub enum Term {
 }
 
 impl Term {
-    /// A pod that was stopped for another deadline was extended, or even restarted, while an enforcer was at work.
+    /// A stop that was confirmed for a different deadline counts as `Expired`: the pod was extended, or even restarted, while the enforcer
+    /// was stopping it.
     fn at(now: Duration, deadline: Duration, stopped_for: Option<Duration>) -> Self {
         match stopped_for {
             None if now < deadline => Self::Valid(deadline),
@@ -53,7 +63,7 @@ impl Deadlines {
         }
     }
 
-    /// `None` for a pod that is not fenced. A deadline that cannot be read has expired.
+    /// The pod's term, or `None` if it is not fenced. A deadline that cannot be read counts as expired.
     pub fn term(&self, uid: &str) -> Option<Term> {
         let deadline = read_json(&self.deadlines.join(uid)).unwrap_or(Some(Duration::ZERO))?;
         let stopped_for = read_json(&self.stopped.join(uid)).unwrap_or_default();
@@ -86,7 +96,7 @@ impl Deadlines {
         write(&self.deadlines, uid, deadline)
     }
 
-    /// Begins a new term.
+    /// Begins a new term, which also lets a stopped pod run again.
     pub fn grant(&self, uid: &str, deadline: Duration) -> io::Result<()> {
         // In the other order, an enforcer could confirm a stop for the new deadline after the pod has started.
         remove(&self.stopped.join(uid))?;

@@ -1,6 +1,7 @@
-//! Why libcontainer failed. Its errors lose their causes on the way between its processes, but it logs
-//! each with `tracing` where it happens: those lines go to a file (never to a stream that the
-//! container gets), and the first of them is the cause.
+//! Recovers the cause of a libcontainer failure.
+//!
+//! libcontainer's errors lose their causes as they pass between its processes, but it logs each one with `tracing` where it occurs. This
+//! module writes those lines to a file, never to a stream that the container gets. The first line is the cause.
 
 use std::fmt::{Debug, Write as _};
 use std::fs::{File, OpenOptions};
@@ -18,7 +19,7 @@ pub struct Diagnosis {
 }
 
 impl Diagnosis {
-    /// Collects from now on, in this process and those it forks.
+    /// Starts collecting error lines from this process and its forks.
     pub fn collect(path: PathBuf) -> std::io::Result<Diagnosis> {
         let file = OpenOptions::new().create(true).append(true).open(&path)?;
         // A second call in one process changes nothing.
@@ -26,7 +27,7 @@ impl Diagnosis {
         Ok(Diagnosis { path })
     }
 
-    /// The error and, when it says more, the cause.
+    /// Formats the error, followed by the logged cause if that adds anything.
     pub fn explain(&self, error: &(dyn std::error::Error + 'static)) -> String {
         compose(
             &nested(error),
@@ -40,7 +41,7 @@ impl Diagnosis {
 }
 
 fn compose(error: &str, lines: &str) -> String {
-    // A wrong command or directory is the user's mistake and known by one sentence alone.
+    // A wrong command or working directory is the user's mistake, and its own message says all that is needed.
     if let Some(start) = error.find("exec: \"").or_else(|| error.find(CHDIR_FAILED)) {
         return error[start..].to_owned();
     }
@@ -59,7 +60,7 @@ fn compose(error: &str, lines: &str) -> String {
     }
 }
 
-/// libcontainer prints the whole mount, with paths on the node, before the cause.
+/// Shortens the line of a failed mount. libcontainer prints the whole mount, including paths on the node, before the cause.
 fn failed_mount(line: &str) -> Option<String> {
     let (target, rest) = line
         .strip_prefix("failed to mount Mount { destination: ")?
@@ -76,7 +77,7 @@ fn failed_mount(line: &str) -> Option<String> {
     Some(format!("cannot mount a volume at {target}: {cause}{hint}"))
 }
 
-/// With a small memory limit, a process that vanishes or gets no memory while the container is set up has hit that limit.
+/// Reports a failed start as an OOM kill if the memory limit is small, and the setup process vanished or could not allocate memory.
 pub fn blame_memory(message: String, limit: Option<i64>) -> String {
     const SMALL: i64 = 16 << 20;
     let symptoms = [
@@ -97,7 +98,7 @@ fn nested(error: &(dyn std::error::Error + 'static)) -> String {
     let mut parts: Vec<String> = Vec::new();
     let mut next = Some(error);
     while let Some(error) = next {
-        // A tenant's error arrives padded with zero bytes.
+        // The error of an exec (a "tenant" in libcontainer) arrives padded with NUL bytes.
         let text = error.to_string().replace('\0', "");
         if !parts.iter().any(|part| part.contains(&text)) {
             parts.push(text);

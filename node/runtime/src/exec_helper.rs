@@ -1,7 +1,8 @@
-//! `caravel exec-helper`: runs one process in a running container with libcontainer's tenant builder.
-//! Single-threaded, lives as long as that process. Its stdin is a message socket to the daemon: the
-//! process's streams come in over it; the terminal, the exit code or an error go out. When the daemon
-//! hangs up the process is killed. The process has the container's whole confinement, whichever release started the container.
+//! `caravel exec-helper`: runs one process in a running container, with libcontainer's tenant builder.
+//!
+//! The helper is single-threaded, and lives as long as that process. Its stdin is a message socket to the daemon. It receives the process's
+//! streams over the socket, and sends back the terminal, the exit code or an error. If the daemon closes the socket, the process is killed.
+//! The process gets the container's full confinement, whichever release started the container.
 #![allow(unsafe_code)]
 
 use std::ffi::{OsStr, OsString};
@@ -33,10 +34,10 @@ use crate::{host::fds, host::oom_score, oci};
 
 mod children;
 
-/// A socket of libcontainer that is older belongs to an exec that has started or failed.
+/// A libcontainer socket that is older than this belongs to an exec that has already started or failed.
 const STALE: std::time::Duration = std::time::Duration::from_secs(60);
 
-/// What the helper tells the daemon. The terminal's master comes with `Started`.
+/// A message from the helper to the daemon. `Started` carries the terminal's master descriptor, if there is one.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Message {
     Started,
@@ -44,8 +45,10 @@ pub enum Message {
     Exited(i32),
 }
 
-/// `args` are those after the word `exec-helper`: the container's directory, the file with the OCI
-/// process, and `tty`, `streams` or `probe` (streams, and its children are killed with it). To be called before the program starts any thread.
+/// The helper's entry point. Call it before the program starts any thread.
+///
+/// `args` follow the word `exec-helper`: the container's directory, the file with the OCI process, and the mode. The mode is `tty`,
+/// `streams`, or `probe`, which is like `streams` but kills the process's children with it.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [dir, process, mode] = args.as_slice() else {
@@ -53,7 +56,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     };
     crate::host::inherited::reset_umask();
     crate::host::inherited::reset_affinity();
-    let control = match own_control() {
+    let control = match take_control_socket() {
         Ok(control) => control,
         Err(_) => std::process::exit(1),
     };
@@ -63,12 +66,12 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
         Err(error) => Message::Failed(error),
     };
     let _ = std::fs::remove_file(&process);
-    tell(&control, &message, None);
+    report(&control, &message, None);
     std::process::exit(0)
 }
 
-/// Away from descriptor 0, which the container's process will get.
-fn own_control() -> std::io::Result<OwnedFd> {
+/// Moves the control socket away from descriptor 0, which the container's process will get.
+fn take_control_socket() -> std::io::Result<OwnedFd> {
     let control = fds::own(0)?;
     let null: OwnedFd = OpenOptions::new()
         .read(true)
@@ -79,7 +82,7 @@ fn own_control() -> std::io::Result<OwnedFd> {
     Ok(control)
 }
 
-fn tell(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
+fn report(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
     let Ok(bytes) = serde_json::to_vec(message) else {
         return;
     };
@@ -87,9 +90,10 @@ fn tell(control: &OwnedFd, message: &Message, terminal: Option<&OwnedFd>) {
     let _ = fds::send(control, &bytes, &fds);
 }
 
-/// Moves what libcontainer cannot apply in the right order out of the process file, and adds the container's OOM score to it.
+/// Rewrites the process file. Settings that libcontainer cannot apply in the right order move to the returned payload, and the container's
+/// OOM score is added.
 ///
-/// libcontainer takes a terminal only from the container's own `/dev`. Where a volume hides that, one of the node is returned.
+/// libcontainer can allocate a terminal only from the container's own `/dev`. If a volume hides that, a terminal of the node is returned.
 fn payload(
     dir: &Path,
     sandbox: &Sandbox,
@@ -113,14 +117,14 @@ fn payload(
     }
     let mut user = process.user().clone();
     let groups = user.additional_gids().iter().flatten();
-    user.set_additional_gids(Some(groups.map(|it| sandbox.host_id(*it)).collect()));
+    user.set_additional_gids(Some(groups.map(|gid| sandbox.host_id(*gid)).collect()));
     user.set_uid(sandbox.host_id(user.uid()));
     user.set_gid(sandbox.host_id(user.gid()));
     process.set_user(user);
     let users = sandbox
         .users
         .as_ref()
-        .map(|it| std::fs::File::open(&it.namespace));
+        .map(|users| std::fs::File::open(&users.namespace));
     let confinement = Confinement {
         users: users.transpose()?.map(Into::into),
         take_terminal: terminal.is_some(),
@@ -171,7 +175,7 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         .map_err(|error| format!("mount table: {error}"))?;
     remove_stale_sockets(dir);
     nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
-    // `i`, `o`, `e`: which streams come with the message, in this order.
+    // The payload's letters `i`, `o` and `e` say which of stdin, stdout and stderr come with the message, in that order.
     let (wanted, mut streams) = fds::receive(control).map_err(|error| error.to_string())?;
     streams.reverse();
     let mut stream = |letter: u8| -> Result<OwnedFd, String> {
@@ -235,10 +239,10 @@ fn run(dir: &Path, process: &Path, mode: &OsStr, control: &OwnedFd) -> Result<i3
         }
         None => master,
     };
-    tell(control, &Message::Started, terminal.as_ref());
-    // The daemon holds the terminal alone, so that it sees the end of it.
+    report(control, &Message::Started, terminal.as_ref());
+    // Only the daemon may hold the master, so that it sees the terminal close.
     drop(terminal);
-    if probe && !ends(pid, &outputs, control) {
+    if probe && !wait_until_finished(pid, &outputs, control) {
         children::kill(pid.as_raw(), &order.group);
     }
     wait(pid, control)
@@ -263,16 +267,16 @@ fn start(dir: &Path, process: &Path, payload: Payload, streams: Streams) -> Resu
     built.map(|(pid, _)| Pid::from_raw(pid.as_raw()))
 }
 
-/// Another read end of the pipe that `write_end` belongs to. It is only polled, never read.
+/// Opens another read end of the pipe that `write_end` belongs to. It is only polled, never read.
 fn read_end(write_end: &OwnedFd) -> Option<OwnedFd> {
     let pipe = std::fs::File::open(format!("/proc/self/fd/{}", write_end.as_raw_fd())).ok()?;
     let is_pipe = std::os::unix::fs::FileTypeExt::is_fifo(&pipe.metadata().ok()?.file_type());
     is_pipe.then(|| pipe.into())
 }
 
-/// Waits until the process has exited and nobody holds its `outputs` open. False if the daemon hangs up first. The process is not
-/// reaped, so that its PID still names its session.
-fn ends(pid: Pid, outputs: &[OwnedFd], control: &OwnedFd) -> bool {
+/// Waits until the process has exited and no other process holds its `outputs` open. Returns false if the daemon closes the socket first.
+/// The process is not reaped, so that its PID still identifies its session.
+fn wait_until_finished(pid: Pid, outputs: &[OwnedFd], control: &OwnedFd) -> bool {
     let Ok(process) = pidfd_open(pid.as_raw()) else {
         return true;
     };
@@ -310,7 +314,7 @@ fn wait(pid: Pid, control: &OwnedFd) -> Result<i32, String> {
             .and_then(|fd| fd.revents())
             .is_some_and(|events| !events.is_empty())
         {
-            // The daemon never speaks again: whatever comes is its end.
+            // The daemon sends nothing more, so any event means that it has closed the socket.
             hung_up = true;
             let _ = nix::sys::signal::kill(pid, nix::sys::signal::Signal::SIGKILL);
         }

@@ -1,6 +1,7 @@
-//! The last step inside the container: the checks and the exec itself. Ours instead of libcontainer's
-//! because a wrong command is the commonest mistake and deserves upstream's sentence, and because what
-//! this program changed in its signals must not leak into the container.
+//! The last step inside the container: validating the command, and executing it.
+//!
+//! This replaces libcontainer's executor for two reasons. A wrong command is the most common mistake, and should get upstream's error
+//! message. And this program's signal settings must not leak into the container.
 #![allow(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
@@ -16,13 +17,14 @@ use oci_spec::runtime::Spec;
 use crate::diagnosis::CHDIR_FAILED;
 use crate::security::confinement::Confinement;
 
+/// The libcontainer executor for one container or exec.
 #[derive(Clone)]
 pub struct Payload {
-    /// Variables that the OCI specification cannot hold.
+    /// The variables whose values are not UTF-8, which the OCI specification cannot hold.
     pub binary_env: Vec<(String, Vec<u8>)>,
-    /// The container's. Where the OCI specification has another, only the container's user may enter it.
+    /// The container's working directory. If the OCI specification has a different one, only the container's user may enter this one.
     pub working_directory: Option<PathBuf>,
-    /// For an exec'd process.
+    /// The confinement to apply, which is set only for an exec'd process.
     pub confinement: Option<Confinement>,
     /// See [`crate::trial`].
     pub is_trial: bool,
@@ -45,7 +47,7 @@ impl Executor for Payload {
         let args = args.collect::<Result<Vec<_>, _>>().map_err(invalid)?;
         let env = self.environment(spec).map_err(invalid)?;
         let Err(errno) = nix::unistd::execve(&program, &args, &env);
-        // The process counts as started by now. As under runc, the reason is its only output.
+        // The process already counts as started, so the error can only be written to its stderr, as under runc.
         let line = format!("exec {}: {}\n", path.display(), explain(errno, &path));
         let _ = nix::unistd::write(std::io::stderr(), line.as_bytes());
         // SAFETY: ends this child without running its parent's destructors.
@@ -77,14 +79,14 @@ impl Executor for Payload {
             .map_err(invalid)
     }
 
-    /// `exec` passes the environment itself, in order and byte for byte.
+    /// Does nothing, because `exec` passes the environment itself, in order and byte for byte.
     fn setup_envs(&self, _: HashMap<String, String>) -> Result<(), ExecutorSetEnvsError> {
         Ok(())
     }
 }
 
 impl Payload {
-    /// Of several variables with one name the last counts.
+    /// Builds the environment. If several variables have the same name, the last one wins.
     fn environment(&self, spec: &Spec) -> Result<Vec<CString>, NulError> {
         let text = spec
             .process()
@@ -109,7 +111,7 @@ impl Payload {
     }
 }
 
-/// Why a file that exists and is executable did not run: runc's words, then the usual cause.
+/// Explains why a file that exists and is executable did not run: runc's message, followed by the usual cause.
 fn explain(errno: nix::errno::Errno, program: &Path) -> String {
     use nix::errno::Errno;
     use std::io::Read;
@@ -163,7 +165,7 @@ fn path_variable(spec: &Spec) -> &str {
         .unwrap_or("")
 }
 
-/// As Go's `exec.LookPath`, whose errors users know.
+/// Finds an executable like Go's `exec.LookPath`, with the error messages that users know from it.
 fn find(name: &str, path: &str) -> Result<PathBuf, String> {
     if name.is_empty() {
         return Err("exec: \"\": the command is empty".to_owned());
@@ -206,7 +208,7 @@ fn executable(path: &Path) -> Result<(), String> {
         .map_err(|_| "permission denied".to_owned())
 }
 
-/// Rust ignores SIGPIPE and the shim blocks SIGCHLD; both would be inherited through exec.
+/// Resets the signal mask and dispositions. Rust ignores SIGPIPE and the shim blocks SIGCHLD, and exec would pass both on.
 fn restore_signals() {
     let none = nix::sys::signal::SigSet::empty();
     let _ = none.thread_set_mask();

@@ -1,4 +1,4 @@
-//! An OCI runtime such as crun or runsc, by the command line that they share with runc.
+//! Drives an external OCI runtime such as crun or runsc, through the command line that it shares with runc.
 
 use std::ffi::OsStr;
 use std::os::fd::OwnedFd;
@@ -11,7 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::host::process::pidfd_open;
 use crate::state::Sandbox;
 
-/// Of each command.
+/// The timeout of each runtime command.
 const TIMEOUT: Duration = Duration::from_secs(25);
 
 /// The runtime of one container.
@@ -23,7 +23,7 @@ pub struct External<'a> {
 
 /// The streams of a new process.
 pub enum Streams {
-    /// The runtime sends the master to the socket at this path.
+    /// The runtime sends the terminal's master descriptor to the socket at this path.
     Terminal(PathBuf),
     /// Stdin, stdout and stderr.
     Pipes([OwnedFd; 3]),
@@ -35,13 +35,13 @@ impl<'a> External<'a> {
         Some(Self { program, dir })
     }
 
-    /// Returns the container's process, which the caller adopts as the subreaper.
+    /// Creates the container, and returns the PID of its process. The caller adopts that process, because it is a subreaper.
     pub fn create(&self, streams: Streams) -> Result<i32, String> {
         let options = ["--bundle".as_ref(), self.dir.as_os_str()];
         self.spawn("create", &options, &self.dir.join("init"), streams)
     }
 
-    /// As [`Self::create`], for the process that `file` describes.
+    /// Like [`Self::create`], but starts the additional process that `file` describes.
     pub fn exec(&self, file: &Path, streams: Streams) -> Result<i32, String> {
         let options = ["--detach".as_ref(), "--process".as_ref(), file.as_os_str()];
         self.spawn("exec", &options, file, streams)
@@ -91,7 +91,7 @@ impl<'a> External<'a> {
         let pid = std::fs::read_to_string(&pid_file).unwrap_or_default();
         let _ = std::fs::remove_file(pid_file);
         ran?;
-        let pid = pid.trim().parse().ok().filter(|it| *it > 1);
+        let pid = pid.trim().parse().ok().filter(|pid| *pid > 1);
         pid.ok_or_else(|| format!("{} {verb} wrote no process ID", self.program.display()))
     }
 
@@ -153,6 +153,6 @@ fn last_error(log: &str) -> Option<String> {
         .lines()
         .rev()
         .map(serde_json::from_str::<serde_json::Value>);
-    let entry = entries.flatten().find(|it| it["level"] == "error")?;
+    let entry = entries.flatten().find(|entry| entry["level"] == "error")?;
     entry["msg"].as_str().map(str::to_owned)
 }

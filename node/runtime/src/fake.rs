@@ -1,4 +1,5 @@
-//! A runtime in memory, for tests and the simulated cluster. `deploy/caravel/tests/runtime_suite.rs` holds it to the real one.
+//! An in-memory runtime for tests and the simulated cluster. `deploy/caravel/tests/runtime_suite.rs` checks that it behaves like the real
+//! one.
 
 use std::collections::BTreeMap;
 
@@ -30,7 +31,7 @@ pub trait Programs: Send + Sync {
         Ok(())
     }
 
-    /// Only SIGKILL ends a container by itself. For any other exit, call [`Fake::finish`].
+    /// Receives each signal. Only SIGKILL terminates a container by itself. For any other exit, call [`Fake::finish`].
     fn signal(&self, _id: &str, _signal: i32) {}
 
     fn exec(&self, _id: &str, _args: &[String]) -> ExitCode {
@@ -104,7 +105,7 @@ impl Fake {
         }
     }
 
-    /// Keeps only what the real runtime has on disk: a record of each container's run.
+    /// Simulates a reboot, which keeps only what the real runtime has on disk: a record of each container's run.
     pub fn reboot(&self) {
         let mut state = self.state.lock();
         state.sandboxes.clear();

@@ -1,6 +1,7 @@
-//! Reads a container's CRI log back: tail, since, timestamps, a limit in bytes, follow across rotation.
-//! As upstream it reads the current file only, not rotated ones, except that a follower finishes the
-//! file that was rotated under it. Upstream: `pkg/kubelet/kuberuntime/logs/logs.go`.
+//! Reads a container's CRI log, with tail, since, timestamps, a byte limit, and following across rotation.
+//!
+//! As upstream, only the current file is read, except that a follower finishes a file that is rotated while it reads. Upstream:
+//! `pkg/kubelet/kuberuntime/logs/logs.go`.
 
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -16,16 +17,16 @@ use tokio::io::{AsyncReadExt, AsyncSeekExt};
 
 pub mod line;
 
-/// How often a follower at the end looks for more.
-const PULSE: Duration = Duration::from_millis(100);
+/// How often a follower polls for more output at the end of the file.
+const POLL: Duration = Duration::from_millis(100);
 const BLOCK: usize = 32 * 1024;
-/// A raw line longer than this is not one of ours; it is dropped.
-const LONGEST: usize = 256 * 1024;
+/// A shim never writes a raw line longer than this, so a longer one is dropped.
+const MAX_LINE: usize = 256 * 1024;
 
 #[derive(Clone, Default)]
 pub struct LogOptions {
     pub follow: bool,
-    /// Last lines only.
+    /// Return only this many lines from the end.
     pub tail: Option<u64>,
     pub since: Option<Timestamp>,
     pub timestamps: bool,
@@ -34,7 +35,7 @@ pub struct LogOptions {
     pub stderr: Option<bool>,
 }
 
-/// Whether the container may still write: a follower ends after it no longer may.
+/// Returns whether the container may still write. A follower stops at the end of the file once it may not.
 pub type Alive = Arc<dyn Fn() -> bool + Send + Sync>;
 
 struct Reader {
@@ -43,15 +44,15 @@ struct Reader {
     options: LogOptions,
     alive: Alive,
     raw: Vec<u8>,
-    /// The next line continues the last one: no timestamp before it.
-    inside: bool,
-    left: Option<u64>,
-    /// Bytes up to the end that the file had at the request. A follower has no such end.
+    /// The next entry continues the previous line, so it gets no timestamp.
+    in_partial_line: bool,
+    bytes_left: Option<u64>,
+    /// The bytes up to where the file ended at the time of the request. A follower has no such limit.
     unread: u64,
     done: bool,
 }
 
-/// Chunks of output. The log must exist; an empty one is fine.
+/// Streams the log in chunks. The file must exist, but may be empty.
 pub async fn read(
     path: PathBuf,
     options: LogOptions,
@@ -69,15 +70,15 @@ pub async fn read(
     } else {
         size - start
     };
-    let left = options.limit_bytes;
+    let bytes_left = options.limit_bytes;
     let reader = Reader {
         path,
         file,
         options,
         alive,
         raw: Vec::new(),
-        inside: false,
-        left,
+        in_partial_line: false,
+        bytes_left,
         unread,
         done: false,
     };
@@ -93,7 +94,7 @@ impl Reader {
             if self.done {
                 return Ok(None);
             }
-            // Asked before the read: what is written between the read and the end is not missed.
+            // Check before reading, so that output which is written just before the container exits is not missed.
             let may_grow = self.options.follow && (self.alive)();
             let mut block = vec![0u8; BLOCK];
             let length = (&mut self.file).take(self.unread).read(&mut block).await?;
@@ -115,19 +116,19 @@ impl Reader {
             if !may_grow {
                 return Ok(None);
             }
-            tokio::time::sleep(PULSE).await;
+            tokio::time::sleep(POLL).await;
         }
     }
 
-    /// At the end of a file that no longer has the log's name: go on with the one that has.
+    /// Handles a rotation at the end of the open file. Returns true if there is more to read, in the old file or in the new one.
     async fn was_rotated(&mut self) -> io::Result<bool> {
         let own = self.file.metadata().await?;
         match tokio::fs::metadata(&self.path).await {
             Ok(current) if current.ino() != own.ino() || current.dev() != own.dev() => {
-                // Lines may have come between our last read and the rename.
+                // Lines may have been written between our last read and the rename.
                 let mut rest = Vec::new();
                 (&mut self.file)
-                    .take(LONGEST as u64 * 4)
+                    .take(MAX_LINE as u64 * 4)
                     .read_to_end(&mut rest)
                     .await?;
                 if !rest.is_empty() {
@@ -140,17 +141,17 @@ impl Reader {
                 Ok(true)
             }
             Ok(_) => Ok(false),
-            // Removed with its pod, or between rename and create.
+            // The log was removed with its pod, or the new file has not been created yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    /// Takes all complete lines out of `raw`.
+    /// Removes all complete lines from `raw`, and returns their filtered and formatted output.
     fn render(&mut self) -> Vec<u8> {
         let mut out = Vec::new();
         let Some(end) = self.raw.iter().rposition(|byte| *byte == b'\n') else {
-            if self.raw.len() > LONGEST {
+            if self.raw.len() > MAX_LINE {
                 self.raw.clear();
             }
             return out;
@@ -170,29 +171,29 @@ impl Reader {
             if unwanted {
                 continue;
             }
-            if self.options.timestamps && !self.inside {
+            if self.options.timestamps && !self.in_partial_line {
                 out.extend_from_slice(line.timestamp.as_bytes());
                 out.push(b' ');
             }
             out.extend_from_slice(line.content);
-            self.inside = line.partial;
+            self.in_partial_line = line.partial;
             if !line.partial {
                 out.push(b'\n');
             }
         }
         self.raw.drain(..=end);
-        if let Some(left) = &mut self.left {
-            if out.len() as u64 >= *left {
-                out.truncate(*left as usize);
+        if let Some(bytes_left) = &mut self.bytes_left {
+            if out.len() as u64 >= *bytes_left {
+                out.truncate(*bytes_left as usize);
                 self.done = true;
             }
-            *left -= out.len() as u64;
+            *bytes_left -= out.len() as u64;
         }
         out
     }
 }
 
-/// Where the last `lines` lines begin.
+/// Returns the offset at which the last `lines` lines begin.
 async fn tail_start(file: &mut File, size: u64, lines: u64) -> io::Result<u64> {
     if lines == 0 {
         return Ok(size);
@@ -213,7 +214,7 @@ async fn tail_start(file: &mut File, size: u64, lines: u64) -> io::Result<u64> {
             .filter(|(_, byte)| **byte == b'\n')
         {
             let after = position + index as u64 + 1;
-            // The newline that ends the last line begins nothing.
+            // The file's final newline does not begin another line.
             if after == size {
                 continue;
             }

@@ -1,5 +1,6 @@
-//! From our plain values to the OCI runtime specification that libcontainer reads. Pure: everything it
-//! must know about the machine and the image arrives in [`Context`].
+//! Converts a `ContainerSpec` to the OCI runtime specification that libcontainer reads. Pure: everything about the machine and the image
+//! comes from [`Context`].
+//!
 //! Upstream: containerd `pkg/cri` container_create_linux (defaults, order of mounts).
 
 use std::collections::BTreeSet;
@@ -28,7 +29,7 @@ pub use mounts::{is_covered, is_default_device, is_late};
 
 const PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// As containerd masks them.
+/// The paths that containerd masks.
 const MASKED: &[&str] = &[
     "/proc/acpi",
     "/proc/asound",
@@ -57,13 +58,13 @@ pub struct Context<'a> {
     pub machine: &'a Machine,
     pub identity: &'a Identity,
     pub rootfs: &'a Path,
-    /// Absolute, as the controllers' mount points see it.
+    /// The container's cgroup, as an absolute path below the controllers' mount points.
     pub cgroup: &'a str,
-    /// Where each extra device lies on this machine, in the order of `spec.devices`.
+    /// The host's device node for each entry of `spec.devices`, in the same order.
     pub devices: &'a [DeviceNode],
     /// `/proc/<pid>/ns/pid` of the container that `PidMode::Container` names.
     pub target_pid: Option<PathBuf>,
-    /// Clamped already.
+    /// The OOM score, if this process is allowed to set it.
     pub oom_score_adj: Option<i32>,
     /// The profile that `Seccomp::Localhost` names.
     pub profile: Option<LinuxSeccomp>,
@@ -102,7 +103,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .iter()
         .filter_map(|name| name.parse::<Capability>().ok())
         .collect();
-    // The kernel itself takes them from a user other than root at exec: none is ambient.
+    // No capability is ambient, so the kernel itself drops them at exec for a user other than root.
     let mut kept = LinuxCapabilitiesBuilder::default()
         .bounding(set.clone())
         .effective(set.clone())
@@ -117,7 +118,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .hard(hard)
         .build()?;
     let mut rlimits = vec![files];
-    // containerd's unit lifts these two, and its containers inherit that.
+    // containerd's systemd unit lifts these two limits, and its containers inherit that.
     for (typ, hard) in [
         (PosixRlimitType::RlimitNproc, context.machine.most_processes),
         (PosixRlimitType::RlimitCore, context.machine.largest_core),
@@ -144,7 +145,7 @@ fn process(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Proce
         .capabilities(kept)
         .rlimits(rlimits)
         .build()?;
-    // Earlier releases read the bundle after a rollback, and test for presence, not for the value.
+    // Set it only if true. After a rollback, earlier releases read the bundle and test for the field's presence, not its value.
     process.set_no_new_privileges(spec.security.no_new_privileges.then_some(true));
     process.set_apparmor_profile(spec.security.apparmor.clone());
     process.set_oom_score_adj(context.oom_score_adj);
@@ -164,7 +165,7 @@ fn environment(context: &Context<'_>) -> Vec<String> {
     if spec.tty && !has("TERM") {
         env.push("TERM=xterm".to_owned());
     }
-    // Names that exec could not read back would break the whole environment.
+    // Skip names that could not be parsed back, which would break the whole environment.
     env.extend(
         spec.env
             .iter()
@@ -174,7 +175,7 @@ fn environment(context: &Context<'_>) -> Vec<String> {
     with_home(env, context.identity.home.as_deref().unwrap_or("/"))
 }
 
-/// An empty `HOME` is replaced, as under runc. libcontainer would otherwise look the user up through the image's NSS modules.
+/// Sets `HOME` if it is missing or empty, as runc does. libcontainer would otherwise look the user up through the image's NSS modules.
 pub fn with_home(mut env: Vec<String>, home: &str) -> Vec<String> {
     env.retain(|entry| entry != "HOME=");
     if !env.iter().any(|entry| entry.starts_with("HOME=")) {
@@ -208,12 +209,16 @@ fn linux(context: &Context<'_>, capabilities: &BTreeSet<&str>) -> Result<Linux, 
     linux.set_devices(Some(devices).filter(|devices| !devices.is_empty()));
     linux.set_cgroups_path(Some(PathBuf::from(context.cgroup)));
     linux.set_resources(Some(resources(context)?));
-    let fenced = !security.privileged && !security.unmasked_proc;
+    let is_masked = !security.privileged && !security.unmasked_proc;
     let owned = |list: &[&str]| list.iter().map(|path| path.to_string()).collect::<Vec<_>>();
     linux.set_masked_paths(
-        fenced.then(|| [owned(MASKED), context.machine.thermal_paths.clone()].concat()),
+        is_masked.then(|| [owned(MASKED), context.machine.thermal_paths.clone()].concat()),
     );
-    let mut read_only = if fenced { owned(READ_ONLY) } else { Vec::new() };
+    let mut read_only = if is_masked {
+        owned(READ_ONLY)
+    } else {
+        Vec::new()
+    };
     read_only.extend(mounts::read_only_after(context));
     linux.set_readonly_paths(Some(read_only));
     let bidirectional = spec
@@ -247,7 +252,8 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
     let new = |typ| LinuxNamespaceBuilder::default().typ(typ).build();
     let join = |typ, path: &Path| LinuxNamespaceBuilder::default().typ(typ).path(path).build();
     let mut list = vec![new(LinuxNamespaceType::Mount)?];
-    // Node agents look up other processes' cgroups by their paths. A user namespace can mount cgroups only in a namespace of its own.
+    // Privileged containers keep the host's cgroup namespace, because node agents look up other processes' cgroups by path. A user
+    // namespace, however, can mount cgroups only in a cgroup namespace of its own.
     if !context.spec.security.privileged || sandbox.users.is_some() {
         list.push(new(LinuxNamespaceType::Cgroup)?);
     }
@@ -274,7 +280,7 @@ fn namespaces(context: &Context<'_>) -> Result<Vec<LinuxNamespace>, OciSpecError
     Ok(list)
 }
 
-/// Whether the kernel ends everything in the container together with its first process.
+/// Whether the container has its own PID namespace, so that the kernel kills all its processes when the first one exits.
 pub fn owns_pid_namespace(spec: &ContainerSpec, sandbox: &Sandbox) -> bool {
     spec.pid == PidMode::Sandbox && !sandbox.spec.host_pid && sandbox.pid.is_none()
 }
@@ -327,7 +333,7 @@ fn resources(context: &Context<'_>) -> Result<LinuxResources, OciSpecError> {
     Ok(resources)
 }
 
-/// Also used to change a running container. The shim limits huge pages: libcontainer fails where their controller is missing.
+/// Converts the CPU, memory and PID limits. The shim limits huge pages itself, because libcontainer fails if their controller is missing.
 pub fn limits(wanted: &Resources) -> Result<LinuxResources, OciSpecError> {
     let mut cpu = LinuxCpuBuilder::default().build()?;
     cpu.set_shares(wanted.cpu_shares.map(|shares| shares.clamp(2, 262_144)));

@@ -1,16 +1,16 @@
-//! Where the runtime keeps things. `run` (`/run/caravel`) forgets at reboot, together with the
-//! processes it describes; `data` (`/var/lib/caravel/node`) holds writable layers and run records.
+//! The runtime's files. The run directory (`/run/caravel`) is cleared by a reboot, like the processes that it describes. The data directory
+//! (`/var/lib/caravel/node`) holds writable layers and run records.
 
 use std::path::{Path, PathBuf};
 
-/// File names inside a container's directory; the shim and the daemon agree on them.
+/// The `ContainerSpec`. This and the next names are files in a container's run directory, which the shim and the daemon share.
 pub const SPEC: &str = "spec.json";
 pub const SANDBOX: &str = "sandbox.json";
-/// Written by the shim first: its own pid and start time.
+/// The shim's own PID and start time, which it writes first.
 pub const SHIM: &str = "shim.json";
 /// Written once the container's process runs.
 pub const STARTED: &str = "started.json";
-/// Written last.
+/// The container's exit status, which the shim writes last.
 pub const EXIT: &str = "exit.json";
 pub const SOCKET: &str = "shim.sock";
 pub const ROOTFS: &str = "rootfs";
@@ -19,7 +19,7 @@ pub const LAYERS: &str = "containers";
 /// Beside a writable layer: the image's `VOLUME`s, and the bytes and inodes that were copied into them from the image.
 pub const VOLUMES: &str = "volumes";
 pub const COPIED: &str = "copied.json";
-/// libcontainer's own state lies in `<dir>/<LIBCONTAINER_ID>`: short, for the socket paths in it.
+/// libcontainer keeps its own state in `<dir>/<LIBCONTAINER_ID>`. The name is short, because the directory contains sockets.
 pub const LIBCONTAINER_ID: &str = "c";
 
 #[derive(Clone, Debug)]
@@ -56,7 +56,7 @@ impl Paths {
     }
 }
 
-/// Whether a string may become a file name here: ids and pod uids come from outside.
+/// Whether a string is safe as a file name. Container IDs and pod UIDs come from outside.
 pub fn safe_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= 64
@@ -71,7 +71,7 @@ pub fn write_atomic(path: &Path, content: &[u8]) -> std::io::Result<()> {
     caravel_host::files::replace_unflushed(path, content, 0o644)
 }
 
-/// A JSON file's value; None when there is no such file.
+/// Reads a JSON file. Returns `None` if it does not exist.
 pub fn read_json<T: serde::de::DeserializeOwned>(path: &Path) -> std::io::Result<Option<T>> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),

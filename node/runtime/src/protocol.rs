@@ -1,22 +1,25 @@
-//! What a shim and the daemon say to each other over the shim's socket. Version 1, for ever readable:
-//! an old shim lives on under a new daemon. A frame is version (1 byte), kind (1), length (4, big
-//! endian), payload.
+//! The protocol between the daemon and a shim, over the shim's socket. Version 1 must stay readable forever, because old shims keep running
+//! under a new daemon.
+//!
+//! ```text
+//! version (1 byte) | kind (1 byte) | length (4 bytes, big-endian) | payload
+//! ```
 
 use crate::runtime::Size;
 
 pub const VERSION: u8 = 1;
 pub const HEADER: usize = 6;
-/// Larger frames end the connection.
+/// The largest payload. A larger frame closes the connection.
 pub const LARGEST: usize = 64 * 1024;
 
-/// Client to shim.
+/// The frame kinds from a client to the shim.
 pub const ATTACH: u8 = 1;
 pub const STDIN: u8 = 2;
 pub const CLOSE_STDIN: u8 = 3;
 pub const RESIZE: u8 = 4;
 pub const STATE: u8 = 5;
 pub const SIGNAL: u8 = 6;
-/// Shim to client.
+/// The frame kinds from the shim to a client.
 pub const STDOUT: u8 = 16;
 pub const STDERR: u8 = 17;
 pub const EXIT: u8 = 18;
@@ -80,9 +83,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_back() {
+    fn frames_round_trip() {
         let mut buffer = frame(STDIN, b"abc");
-        // Pinned: an old shim must understand it.
+        // These bytes are pinned, because old shims must understand them.
         assert_eq!(buffer, [1, 2, 0, 0, 0, 3, b'a', b'b', b'c']);
         encode(
             RESIZE,

@@ -19,7 +19,7 @@ const FILE: &str = "run.json";
 /// The exit code that containerd reports for a container whose exit was not observed.
 const UNKNOWN_EXIT: i32 = 255;
 
-/// Fields are only ever added, with a default. It holds no environment or arguments: those may be secrets.
+/// For compatibility, fields may only be added, and need a default. The environment and arguments are left out, since they may be secret.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub id: String,
@@ -44,7 +44,7 @@ impl Record {
         }
     }
 
-    /// `None` if there is no readable record: the pod's status in the API is then the only witness.
+    /// Returns `None` if there is no readable record. The pod's status in the API is then the only evidence of the run.
     pub fn load(layer: &Path) -> Option<Self> {
         read_json(&layer.join(FILE)).ok().flatten()
     }
@@ -56,7 +56,7 @@ impl Record {
         layer.parent().map_or(Ok(()), files::flush_directory)
     }
 
-    /// The container as it is known after a reboot. `found_at` stands in for an interruption time that could not be saved.
+    /// Describes the container after a reboot. `found_at` replaces an interruption time that could not be saved.
     pub fn into_container(self, layer: &Path, found_at: Timestamp) -> Container {
         let state = match load_exit(layer) {
             Some(exit) => ContainerState::Exited(exit),

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// An exec that hangs while it starts must not keep a pod from being deleted.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// How long a removal waits for starting execs. One that hangs must not keep a pod from being deleted.
+const MAX_WAIT: Duration = Duration::from_secs(5);
 
 /// A lock on a container's directory.
 pub struct Lock(File);
@@ -17,17 +17,17 @@ impl Drop for Lock {
     }
 }
 
-/// None if the container is being removed, or has been.
+/// Postpones the container's removal until the lock is dropped. Returns `None` if it is being removed or has been.
 pub fn postpone(dir: &Path) -> Option<Lock> {
     let file = File::open(dir).ok()?;
     file.try_lock_shared().ok()?;
     dir.join(crate::paths::SPEC).exists().then_some(Lock(file))
 }
 
-/// Waits for the execs that are starting. Blocks.
+/// Begins a removal: waits for the execs that are starting, and keeps out new ones. Blocks.
 pub fn begin(dir: &Path) -> Option<Lock> {
     let (file, since) = (File::open(dir).ok()?, Instant::now());
-    while file.try_lock().is_err() && since.elapsed() < PATIENCE {
+    while file.try_lock().is_err() && since.elapsed() < MAX_WAIT {
         std::thread::sleep(Duration::from_millis(10));
     }
     Some(Lock(file))

@@ -1,4 +1,4 @@
-//! The edge: what a node daemon can ask of a container runtime. Real: `Shims`. In memory: `fake`.
+//! The [`Runtime`] trait, through which the node daemon runs containers. `Shims` is the real implementation, and `fake` an in-memory one.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -32,8 +32,8 @@ pub enum RuntimeError {
     NotRunning(String),
     #[error("container {0} already exists")]
     Exists(String),
-    /// The container's process could not be started: the user's mistake most often (no such
-    /// executable, no such user). Upstream reason: `RunContainerError` / `StartError`.
+    /// The container's process could not be started, usually because of a user's mistake such as a missing executable or an unknown user.
+    /// Upstream reason: `RunContainerError` / `StartError`.
     #[error("failed to start container {id}: {message}")]
     Start { id: String, message: String },
     #[error("failed to exec in container {id}: {message}")]
@@ -66,8 +66,8 @@ pub type Input = Box<dyn AsyncWrite + Send + Unpin>;
 pub type Output = Box<dyn AsyncRead + Send + Unpin>;
 pub type ExitCode = Pin<Box<dyn Future<Output = Result<i32, RuntimeError>> + Send>>;
 
-/// The streams of an exec or an attach. With a terminal everything comes on `stdout`. Dropping
-/// `exit` ends an exec'd process (SIGKILL); it does not touch an attached container.
+/// The streams of an exec or an attach. With a terminal, all output comes on `stdout`. Dropping `exit` kills an exec'd process with
+/// SIGKILL, but does not affect an attached container.
 pub struct Session {
     /// Dropping it closes the process's stdin.
     pub stdin: Option<Input>,
@@ -79,7 +79,7 @@ pub struct Session {
     pub exit: ExitCode,
 }
 
-/// What a short command said (probes, hooks). `output` is stdout and stderr, cut at a limit.
+/// The result of a short command, such as a probe or a hook. `output` is stdout followed by stderr, truncated at a limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExecOutput {
     pub code: i32,
@@ -88,30 +88,30 @@ pub struct ExecOutput {
 
 #[async_trait]
 pub trait Runtime: Send + Sync + 'static {
-    /// Makes the namespaces, `/dev/shm` and cgroup of a pod; gives the existing sandbox when there is one.
+    /// Creates a pod's namespaces, `/dev/shm` and cgroup. Returns the existing sandbox if there is one.
     async fn create_sandbox(&self, spec: SandboxSpec) -> Result<Sandbox, RuntimeError>;
-    /// Undoes `create_sandbox`; Ok when there is none. All containers must have been removed.
+    /// Undoes `create_sandbox`, and succeeds if there is no sandbox. All its containers must have been removed.
     async fn remove_sandbox(&self, pod_uid: &str) -> Result<(), RuntimeError>;
     async fn sandboxes(&self) -> Result<Vec<Sandbox>, RuntimeError>;
-    /// One of [`Self::sandboxes`].
+    /// The sandbox of one pod, if it exists.
     async fn sandbox_of(&self, pod_uid: &str) -> Result<Option<Sandbox>, RuntimeError> {
         let mut all = self.sandboxes().await?.into_iter();
         Ok(all.find(|sandbox| sandbox.spec.pod_uid == pod_uid))
     }
 
-    /// Creates and starts; returns once the process runs, or with why it could not.
+    /// Creates and starts a container. Returns once its process runs.
     async fn start(&self, spec: ContainerSpec) -> Result<Started, RuntimeError>;
     async fn state(&self, id: &str) -> Result<ContainerState, RuntimeError>;
-    /// All containers, running or ended, that have not been removed.
+    /// All containers that have not been removed, whether running or exited.
     async fn list(&self) -> Result<Vec<Container>, RuntimeError>;
-    /// One of [`Self::list`].
+    /// One container, if it exists.
     async fn container(&self, id: &str) -> Result<Option<Container>, RuntimeError> {
         let mut all = self.list().await?.into_iter();
         Ok(all.find(|container| container.id() == id))
     }
-    /// Sends a signal to the first process. Ok when it has already ended.
+    /// Sends a signal to the container's first process. Succeeds if that has already exited.
     async fn signal(&self, id: &str, signal: i32) -> Result<(), RuntimeError>;
-    /// Kills what runs, unmounts, deletes the writable layer. Logs stay. Ok when there is none.
+    /// Kills the container, unmounts it, and deletes its writable layer, but not its logs. Succeeds if there is no such container.
     async fn remove(&self, id: &str) -> Result<(), RuntimeError>;
 
     /// Deletes the writable layers of all exited containers. Their state stays known.
@@ -124,7 +124,7 @@ pub trait Runtime: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Who a container runs or ran as. Unknown after a reboot.
+    /// The user and groups that a container runs or ran as. They are unknown after a reboot.
     async fn user(&self, _id: &str) -> Option<User> {
         None
     }
@@ -135,7 +135,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 
     async fn exec(&self, id: &str, spec: ExecSpec) -> Result<Session, RuntimeError>;
-    /// Streams of the container's first process from now on.
+    /// Attaches to the streams of the container's first process. Earlier output is not replayed.
     async fn attach(&self, id: &str, stdin: bool) -> Result<Session, RuntimeError>;
 
     async fn stats(&self, id: &str) -> Result<Stats, RuntimeError>;
@@ -151,10 +151,10 @@ pub trait Runtime: Send + Sync + 'static {
         resources: crate::spec::Resources,
     ) -> Result<(), RuntimeError>;
 
-    /// A hint for each container that ends; a receiver that lags must list again.
+    /// Subscribes to notifications of container exits. A receiver that lags must list the containers again.
     fn exits(&self) -> broadcast::Receiver<ContainerExit>;
 
-    /// Runs a command to its end or to `timeout`, keeping at most `limit` bytes of output.
+    /// Runs a command until it exits or `timeout` expires, keeping at most `limit` bytes of output.
     async fn exec_sync(
         &self,
         id: &str,
@@ -194,7 +194,7 @@ pub trait Runtime: Send + Sync + 'static {
     }
 }
 
-/// Reads to the end, keeps the first `limit` bytes.
+/// Reads the stream to its end, and keeps the first `limit` bytes.
 async fn read_up_to(stream: Option<Output>, limit: usize, into: &mut Vec<u8>) {
     let Some(mut stream) = stream else { return };
     let mut buffer = [0u8; 4096];

@@ -1,5 +1,5 @@
-//! A pod's namespaces, `/dev/shm` and control group: made once, kept by bind mounts, found again by a
-//! restarted daemon. A pause process exists only for a shared PID namespace.
+//! A pod's sandbox: its namespaces, `/dev/shm` and cgroup. Bind mounts keep the namespaces alive, so a restarted daemon finds them again. A
+//! pause process exists only for a shared PID namespace.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -19,13 +19,13 @@ mod users;
 
 const FILE: &str = "sandbox.json";
 const SHM: u64 = 64 * 1024 * 1024;
-/// containerd's defaults for a pod's own network: any user may listen on a low port and send a ping.
+/// containerd's defaults for a pod's network namespace: any user may listen on a privileged port and send a ping.
 const NETWORK_SYSCTLS: [(&str, &str); 2] = [
     ("net.ipv4.ip_unprivileged_port_start", "0"),
     ("net.ipv4.ping_group_range", "0 2147483647"),
 ];
 
-fn named(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
+fn with_context(what: impl std::fmt::Display) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{what}: {error}"))
 }
 
@@ -37,8 +37,8 @@ pub fn save(dir: &Path, sandbox: &Sandbox) -> io::Result<()> {
     write_atomic(&dir.join(FILE), &serde_json::to_vec(sandbox)?)
 }
 
-/// All but the pause process. To be called on a thread of its own that then ends: it leaves the
-/// machine's namespaces.
+/// Creates everything except the pause process. Call it on a dedicated thread that exits afterwards, because it moves the thread out of the
+/// host's namespaces.
 pub fn create(
     dir: &Path,
     spec: SandboxSpec,
@@ -49,12 +49,14 @@ pub fn create(
     let group = cgroup::pod_group(parent, spec.qos, &spec.pod_uid);
     hierarchy
         .create(&group)
-        .map_err(named("pod control group"))?;
+        .map_err(with_context("pod control group"))?;
     hierarchy
         .limit(&group, &spec.resources)
-        .map_err(named("pod control group"))?;
+        .map_err(with_context("pod control group"))?;
     let first_id = spec.own_users.then(|| id_ranges::take(dir, &spec.pod_uid));
-    let first_id = first_id.transpose().map_err(named("user namespace"))?;
+    let first_id = first_id
+        .transpose()
+        .map_err(with_context("user namespace"))?;
     let shm = (!spec.host_ipc).then(|| dir.join("shm"));
     if let Some(shm) = &shm {
         fs::create_dir_all(shm)?;
@@ -63,7 +65,7 @@ pub fn create(
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
         mount(Some("shm"), shm, Some("tmpfs"), flags, Some(data.as_str()))
             .map_err(io::Error::from)
-            .map_err(named("mounting /dev/shm"))?;
+            .map_err(with_context("mounting /dev/shm"))?;
     }
     let net = !spec.host_network;
     let mut flags = CloneFlags::empty();
@@ -77,19 +79,19 @@ pub fn create(
         Some(first) => users::enter(&dir.join("user"), first, flags).map(Some),
         None => unshare(flags).map(|()| None).map_err(io::Error::from),
     };
-    let users = users.map_err(named("new namespaces"))?;
+    let users = users.map_err(with_context("new namespaces"))?;
     if net {
         nix::unistd::sethostname(&spec.hostname)
             .map_err(io::Error::from)
-            .map_err(named("host name"))?;
-        loopback_up().map_err(named("loopback"))?;
+            .map_err(with_context("host name"))?;
+        loopback_up().map_err(with_context("loopback"))?;
         for (name, value) in NETWORK_SYSCTLS {
-            // A user namespace does not have all those groups.
+            // This may fail in a user namespace, which does not have all those groups.
             let _ = pod_sysctl(users.as_ref(), name, value);
         }
     }
     for (name, value) in &spec.sysctls {
-        pod_sysctl(users.as_ref(), name, value).map_err(named(format!("sysctl {name}")))?;
+        pod_sysctl(users.as_ref(), name, value).map_err(with_context(format!("sysctl {name}")))?;
     }
     let kept = |name: &str, wanted: bool| -> io::Result<Option<PathBuf>> {
         if !wanted {
@@ -118,10 +120,10 @@ pub fn keep(namespace: &Path, target: &Path) -> io::Result<()> {
     File::create(target)?;
     let none = None::<&str>;
     mount(Some(namespace), target, none, MsFlags::MS_BIND, none)
-        .map_err(|errno| named(target.display())(errno.into()))
+        .map_err(|errno| with_context(target.display())(errno.into()))
 }
 
-/// Undoes everything, also what a failed or interrupted `create` left. Blocks.
+/// Removes the sandbox, including whatever a failed or interrupted `create` left. Blocks.
 pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) -> io::Result<()> {
     let sandbox = load(dir).unwrap_or(None);
     let pause = sandbox.as_ref().and_then(|sandbox| sandbox.pause);
@@ -142,16 +144,16 @@ pub fn remove(dir: &Path, hierarchy: &Hierarchy, parent: &str, pod_uid: &str) ->
         }
     }
     id_ranges::release(dir, pod_uid)?;
-    caravel_tree::remove(dir).map_err(named(dir.display()))
+    caravel_tree::remove(dir).map_err(with_context(dir.display()))
 }
 
 fn unmount(path: &Path) -> io::Result<()> {
     loop {
         match umount2(path, MntFlags::MNT_DETACH) {
             Ok(()) => {}
-            // Not a mount point (any more), or nothing there.
+            // The path is no longer a mount point, or does not exist.
             Err(Errno::EINVAL | Errno::ENOENT) => return Ok(()),
-            Err(errno) => return Err(named(path.display())(errno.into())),
+            Err(errno) => return Err(with_context(path.display())(errno.into())),
         }
     }
 }
@@ -172,7 +174,7 @@ fn pod_sysctl(users: Option<&Users>, name: &str, value: &str) -> io::Result<()> 
     }
 }
 
-/// Into the namespaces that this thread is in: the kernel shows each thread its own.
+/// Writes a sysctl in the calling thread's namespaces. The kernel shows each thread its own `/proc/sys`.
 fn sysctl(name: &str, value: &str) -> io::Result<()> {
     fs::OpenOptions::new()
         .write(true)
@@ -180,7 +182,8 @@ fn sysctl(name: &str, value: &str) -> io::Result<()> {
         .write_all(value.as_bytes())
 }
 
-/// `name` has its parts between dots; a dot inside of a part is written as a slash: `net.ipv4.conf.eth0/1.rp_filter`.
+/// The file of a sysctl. Dots separate the parts of `name`, and a dot within a part is written as a slash:
+/// `net.ipv4.conf.eth0/1.rp_filter`.
 fn sysctl_file(name: &str) -> io::Result<PathBuf> {
     let swapped = |character| match character {
         '.' => '/',
@@ -204,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn where_a_setting_lies() {
+    fn sysctl_names_map_to_files() {
         for (name, path) in [
             (
                 "kernel.shm_rmid_forced",

@@ -1,6 +1,7 @@
-//! `caravel shim`: one small single-threaded process per container. It makes the container with
-//! libcontainer, holds its streams, writes its log and, last, how it ended. It outlives the daemon.
-//! It must never start a thread or a runtime: libcontainer clones.
+//! `caravel shim`: one small single-threaded process for each container. It creates the container with libcontainer, holds its streams,
+//! writes its log, and finally records its exit status. It outlives the daemon.
+//!
+//! The shim must never start a thread or an async runtime, because libcontainer clones the process.
 #![allow(unsafe_code)]
 
 use std::ffi::OsString;
@@ -36,7 +37,7 @@ mod title;
 mod trial;
 mod volumes;
 
-/// What the shim tells the daemon that started it, as one line of JSON.
+/// The shim's report to the daemon that started it, sent as one line of JSON.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Report {
     Started(Started),
@@ -44,18 +45,19 @@ pub enum Report {
     Failed(String),
 }
 
-/// What the daemon leaves for the shim beside the specification.
+/// The shim's inputs besides the `ContainerSpec`. The daemon writes them to the container's directory.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Order {
     pub sandbox: Sandbox,
     /// The container's own control group.
     pub group: String,
-    /// Holds the writable layer.
+    /// The directory of the writable layer.
     pub layer: PathBuf,
 }
 
-/// `args` are those after the word `shim`: `parent <room for a title>`, `pause <directory>` or `trial <JSON>`. To be called before the
-/// program starts any thread.
+/// The shim's entry point. Call it before the program starts any thread.
+///
+/// `args` follow the word `shim`: `parent <padding for the process title>`, `pause <directory>` or `trial <JSON>`.
 pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let args: Vec<OsString> = args.into_iter().collect();
     let [verb, dir] = args.as_slice() else {
@@ -68,7 +70,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     let stdout = || fds::own(1).map(File::from);
     let code = match verb.to_str() {
         Some("parent") => parent::run(run),
-        // What the daemon of an earlier release runs, between the replacement of its program and its restart.
+        // The daemon of an earlier release uses this verb, between the replacement of its executable and its restart.
         Some("run") => stdout().map_or(1, |report| run(&dir, report)),
         Some("pause") => stdout().map_or(1, |report| pause::run(&dir, report)),
         Some("trial") => trial::run(dir.as_os_str().as_encoded_bytes()),
@@ -77,8 +79,8 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     std::process::exit(code)
 }
 
-/// Away from the daemon's session and process tree; not a session leader, so that opening a terminal
-/// never makes it ours.
+/// Detaches from the daemon's session and process tree. The fork ensures that this process is not a session leader, so opening a terminal
+/// never makes that its controlling terminal.
 fn detach() {
     let _ = setsid();
     // SAFETY: this process has one thread, so the child may do anything.
@@ -90,7 +92,7 @@ fn detach() {
     let _ = std::env::set_current_dir("/");
 }
 
-/// Points the standard streams at nothing; errors of libraries go to a file in the container's directory.
+/// Redirects stdin and stdout to `/dev/null`, and stderr, where libraries report errors, to `shim.log` in the container's directory.
 fn redirect_streams(dir: &Path) -> std::io::Result<()> {
     let null: OwnedFd = OpenOptions::new()
         .read(true)
@@ -108,7 +110,7 @@ fn redirect_streams(dir: &Path) -> std::io::Result<()> {
 fn send(report: &mut File, message: &Report) {
     if let Ok(mut line) = serde_json::to_vec(message) {
         line.push(b'\n');
-        // The daemon may have died meanwhile; it will find the files.
+        // The daemon may have died in the meantime. Its successor will find the files.
         let _ = report.write_all(&line);
     }
 }
@@ -174,7 +176,7 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
         &serde_json::to_vec(&started).map_err(|e| text(&e))?,
     )
     .map_err(|e| text(&e))?;
-    // Blocked only now: what is blocked before a fork stays blocked in the container.
+    // SIGCHLD is blocked only now, because a signal that is blocked before the fork stays blocked in the container.
     let mut child = SigSet::empty();
     child.add(Signal::SIGCHLD);
     child.thread_block().map_err(|e| text(&e))?;

@@ -1,5 +1,5 @@
-//! The real runtime: every container is a shim process and a directory, and the directories are the
-//! only memory. Whatever this process forgets when it is killed, it finds again by scanning.
+//! The real runtime. Each container is a shim process and a directory, and those directories are the only state. A restarted daemon finds
+//! everything again by scanning them.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -41,22 +41,22 @@ mod trial;
 
 pub use trial::try_container;
 
-/// A shim must report within this time; then it is killed. The kubelet's `runtimeRequestTimeout`.
+/// A shim that does not report within this time is killed. The value is the kubelet's `runtimeRequestTimeout`.
 const START: Duration = Duration::from_secs(120);
 /// How long a killed container may take to be reaped before `remove` gives up (and is called again).
 const REMOVE: Duration = Duration::from_secs(10);
-/// Exit hints kept for a slow receiver.
+/// The exit notifications that are buffered for a slow receiver.
 const HINTS: usize = 1024;
 
 #[derive(Clone, Debug)]
 pub struct ShimsConfig {
     /// The program to re-execute: it must dispatch `shim` and `exec-helper`.
     pub program: PathBuf,
-    /// `/run/caravel`: forgotten at reboot.
+    /// The run directory, such as `/run/caravel`, which a reboot clears.
     pub run: PathBuf,
-    /// `/var/lib/caravel/node`: writable layers.
+    /// The data directory, such as `/var/lib/caravel/node`, which holds the writable layers.
     pub data: PathBuf,
-    /// Cgroup below which all pods are, `/caravel`.
+    /// The parent cgroup of all pods, such as `/caravel`.
     pub cgroup_parent: String,
 }
 
@@ -68,17 +68,17 @@ pub struct Shims {
     boot_id: String,
     opened_at: Timestamp,
     exits: broadcast::Sender<ContainerExit>,
-    /// Containers whose end somebody is already waiting for.
+    /// The containers whose exit a task is already waiting for.
     watched: Mutex<BTreeSet<String>>,
-    /// Containers and sandboxes being made: their directories are incomplete.
+    /// The containers and sandboxes that are being created, whose directories are incomplete.
     starting: Mutex<BTreeSet<String>>,
-    /// One pause process is revived at a time.
+    /// Allows only one pause process to be restarted at a time.
     reviving: tokio::sync::Mutex<()>,
     exec_number: std::sync::atomic::AtomicU64,
 }
 
 impl Shims {
-    /// Makes the directories, adopts what runs, and starts to wait for its end.
+    /// Creates the directories, adopts the running containers, and starts to watch for their exits.
     pub async fn open(config: ShimsConfig) -> Result<Arc<Shims>, RuntimeError> {
         let paths = Paths::new(&config.run, &config.data);
         for dir in [paths.containers(), paths.sandboxes(), paths.layers()] {
@@ -140,7 +140,7 @@ impl Shims {
                 state,
                 earlier_boot: false,
             })),
-            // Removed while we looked, or its making was interrupted before anything ran.
+            // The container was removed in the meantime, or its creation was interrupted before anything ran.
             (None, _) | (_, Err(RuntimeError::NoContainer(_))) => Ok(None),
             (_, Err(error)) => Err(error),
         }
@@ -162,7 +162,7 @@ impl Shims {
         Ok(self.paths.container(id))
     }
 
-    /// What the container's shim was told.
+    /// Reads the inputs that the container's shim was given.
     fn order(&self, id: &str) -> Result<Order, RuntimeError> {
         let order: Option<Order> = read_json(&self.directory(id)?.join(paths::SANDBOX))
             .map_err(RuntimeError::io(format!("reading container {id}")))?;
@@ -193,7 +193,7 @@ impl Shims {
     fn read_state(&self, id: &str) -> Result<ContainerState, RuntimeError> {
         let dir = self.directory(id)?;
         let read = |what: &str| RuntimeError::io(format!("reading {what} of container {id}"));
-        // The shim before the exit file: a shim that ends in between has written it by then.
+        // Check the shim before the exit file: a shim that exits in between has written the file by then.
         let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).map_err(read(paths::SHIM))?;
         let alive = shim.is_some_and(|shim| shim.is_alive());
         if let Some(exit) = read_json::<Exit>(&dir.join(paths::EXIT)).map_err(read(paths::EXIT))? {
@@ -232,8 +232,8 @@ impl Shims {
         }
     }
 
-    /// A pause process that was killed took every process of its namespace with it: the next container
-    /// gets a new one, and the pod keeps its address.
+    /// Restarts a pause process that was killed, which also killed every process in its namespace. The next container joins the new
+    /// namespace, and the pod keeps its IP address.
     async fn revive(&self, pod_uid: &str) -> Result<(), RuntimeError> {
         let _one = self.reviving.lock().await;
         let mut sandbox = self.sandbox(pod_uid)?;
@@ -269,7 +269,7 @@ impl Shims {
         }
     }
 
-    /// Hints at the container's end when it comes, once per container and daemon.
+    /// Watches the container's shim, and sends one notification when it exits.
     fn follow(&self, spec: &ContainerSpec) {
         let Ok(dir) = self.directory(&spec.id) else {
             return;
@@ -286,7 +286,7 @@ impl Shims {
             let (hierarchy, layer) = (self.hierarchy.clone(), self.paths.layer(&spec.id));
             let check = move || {
                 let _ = recovery::copy_exit(&dir, &layer);
-                // A shim that was killed leaves its container behind: it must not run beside its successor.
+                // A killed shim leaves its container running. Kill it, or it would run beside its replacement.
                 if !exit.exists()
                     && let Ok(Some(order)) = read_json::<Order>(&order)
                 {
@@ -298,7 +298,7 @@ impl Shims {
     }
 }
 
-/// Takes a name out of the set of those being made, however the making ends.
+/// Removes a name from `starting` when dropped, however the creation turns out.
 struct Starting<'a>(&'a Shims, String);
 
 impl<'a> Starting<'a> {
@@ -340,10 +340,10 @@ impl Runtime for Shims {
             self.config.cgroup_parent.clone(),
         );
         let target = dir.clone();
-        let made =
+        let created =
             background::on_own_thread(move || sandbox::create(&target, spec, &hierarchy, &parent))
                 .await;
-        let mut sandbox = match made {
+        let mut sandbox = match created {
             Ok(sandbox) => sandbox,
             Err(error) => {
                 self.remove_sandbox(&pod_uid).await?;
@@ -463,7 +463,7 @@ impl Runtime for Shims {
         if !dir.exists() && !self.paths.layer(id).exists() {
             return Ok(());
         }
-        // Killed first, and its shim left to write the last of the log.
+        // Kill the container first, and let its shim write the rest of the log.
         if let Ok(ContainerState::Running(_)) = self.read_state(id) {
             self.signal(id, libc::SIGKILL).await?;
             let shim: Option<Process> = read_json(&dir.join(paths::SHIM)).unwrap_or(None);

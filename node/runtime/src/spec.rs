@@ -1,6 +1,7 @@
-//! What the caller asks for: sandboxes, containers, exec sessions. Plain values, stored as JSON in
-//! the state directory so that a later version of the daemon can read what an earlier one started:
-//! fields are only ever added, with a default.
+//! The runtime's inputs: the specifications of sandboxes, containers and exec sessions.
+//!
+//! They are stored as JSON in the state directory, where a later release must be able to read them. So fields may only be added, and need a
+//! default.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::runtime::Size;
 
-/// Quality of service of a pod: which cgroup parent it gets.
+/// A pod's QoS class, which selects its parent cgroup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Qos {
     Guaranteed,
@@ -33,7 +34,7 @@ pub struct SandboxSpec {
     pub share_pid: bool,
     pub sysctls: BTreeMap<String, String>,
     pub qos: Qos,
-    /// Limits of the pod's cgroup (sum over its containers); zero/None fields are left alone.
+    /// The limits of the pod's cgroup, which cover all its containers. Fields that are `None` are left unchanged.
     pub resources: Resources,
     /// Bytes of `/dev/shm`; 64 MiB when absent.
     pub shm_size: Option<u64>,
@@ -43,7 +44,7 @@ pub struct SandboxSpec {
     pub runtime: Option<PathBuf>,
 }
 
-/// Limits as the cgroup wants them.
+/// Resource limits in the units of cgroups.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {
@@ -57,7 +58,7 @@ pub struct Resources {
     /// Bytes.
     pub memory_limit: Option<i64>,
     pub pids: Option<i64>,
-    /// Page size as the kernel names it (`2MB`) -> bytes.
+    /// The limit in bytes for each page size, named as the kernel does (`2MB`).
     pub hugepages: BTreeMap<String, u64>,
 }
 
@@ -95,9 +96,9 @@ pub struct Mount {
     /// Also submounts are read-only (`recursiveReadOnly`).
     pub recursive_read_only: bool,
     pub propagation: Propagation,
-    /// The source is not the pod's own: while it is read-only, no mount point is created in it.
+    /// The source does not belong to the pod, as with a `hostPath`. If such a mount is read-only, no mount point is created in it.
     pub foreign: bool,
-    /// Of `noexec`, `nodev` and `nosuid`.
+    /// Any of `noexec`, `nodev` and `nosuid`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub options: Vec<String>,
 }
@@ -136,14 +137,14 @@ pub struct Security {
     pub seccomp: Seccomp,
     /// `procMount: Unmasked`.
     pub unmasked_proc: bool,
-    /// The name of a profile that is loaded.
+    /// The name of an AppArmor profile that is already loaded.
     pub apparmor: Option<String>,
 }
 
 /// Which PID namespace the container's first process is in.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PidMode {
-    /// As the sandbox says: host, shared or a new one.
+    /// As the sandbox specifies: the host's, the pod's shared one, or a new one.
     #[default]
     Sandbox,
     /// That of another running container (`targetContainerName` of an ephemeral container).
@@ -155,16 +156,16 @@ pub enum PidMode {
 pub struct Device {
     pub source: PathBuf,
     pub target: PathBuf,
-    /// Of `r`, `w`, `m`.
+    /// Any of the letters `r`, `w` and `m` (mknod).
     pub permissions: String,
-    /// Whether it is a block device, and its major and minor number. With these, `source` is not read.
+    /// Whether it is a block device, and its major and minor number. If this is set, `source` is not read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub number: Option<(bool, i64, i64)>,
-    /// Its mode, user and group in the container, where they are not those of `source`.
+    /// The mode, UID and GID in the container, where they differ from those of `source`.
     pub access: [Option<u32>; 3],
 }
 
-/// A program of the machine that runs at a stage of the container's life.
+/// An OCI hook: a program on the host that runs at one stage of the container's lifecycle.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hook {
@@ -176,11 +177,11 @@ pub struct Hook {
     pub timeout_seconds: Option<i64>,
 }
 
-/// Where the CRI log goes. The shim rotates: `path`, `path.<timestamp>`.
+/// The location and rotation of the CRI log. The shim rotates `path` to `path.<timestamp>`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogSpec {
-    /// Absent: output is discarded (still seen by attach).
+    /// If absent, no log is written, but attached clients still get the output.
     pub path: Option<PathBuf>,
     /// Bytes after which the file is rotated.
     pub max_size: u64,
@@ -220,7 +221,7 @@ pub struct ContainerSpec {
     /// The image's `VOLUME`s: directories on the node's disk, writable also under a read-only root.
     pub writable: Vec<PathBuf>,
     pub resources: Resources,
-    /// Clamped to what this machine lets the daemon set.
+    /// It is ignored if this machine does not let the daemon set it.
     pub oom_score_adj: Option<i32>,
     pub security: Security,
     pub pid: PidMode,
@@ -229,7 +230,7 @@ pub struct ContainerSpec {
     pub hooks: Vec<Hook>,
     pub tty: bool,
     pub stdin: bool,
-    /// The container's stdin closes when the first attached client goes.
+    /// The container's stdin closes when the first attached client disconnects.
     pub stdin_once: bool,
     pub log: LogSpec,
     /// The process writes a few files and exits, instead of executing `args`. See [`crate::trial`].
@@ -249,6 +250,6 @@ pub struct ExecSpec {
     /// Added to the container's environment.
     pub env: Vec<(String, String)>,
     pub size: Option<Size>,
-    /// A probe or a hook: if the session is dropped before the output has ended, everything that it started is killed too.
+    /// For probes and hooks. If the session is dropped before the output has ended, every process that the command started is killed too.
     pub kill_children: bool,
 }

@@ -1,4 +1,4 @@
-//! What the runtime knows about what it runs.
+//! The runtime's outputs: the state and statistics of sandboxes and containers.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::spec::{ContainerSpec, SandboxSpec};
 
-/// A process of this boot: the pid alone could have been reused.
+/// Identifies a process of this boot. The PID alone could have been reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
     pub pid: i32,
@@ -20,7 +20,7 @@ pub struct Process {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Users {
     pub namespace: PathBuf,
-    /// The machine's UID and GID for the pod's root.
+    /// The host UID and GID of the pod's root user.
     pub first: u32,
 }
 
@@ -29,8 +29,8 @@ impl Users {
     pub const COUNT: u32 = 1 << 16;
 }
 
-/// What `create_sandbox` made. Paths are bind mounts of namespaces; absent where the pod uses the
-/// host's.
+/// A sandbox that `create_sandbox` has created. The paths are bind mounts of its namespaces, and are absent for those that it does not
+/// have.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Sandbox {
     pub spec: SandboxSpec,
@@ -49,9 +49,9 @@ pub struct Sandbox {
 }
 
 impl Sandbox {
-    /// What a UID or GID of the pod is on the machine.
+    /// Maps a UID or GID in the pod to the host's.
     pub fn host_id(&self, id: u32) -> u32 {
-        id.saturating_add(self.users.as_ref().map_or(0, |it| it.first))
+        id.saturating_add(self.users.as_ref().map_or(0, |users| users.first))
     }
 }
 
@@ -62,13 +62,13 @@ pub struct Started {
     pub started_at: Timestamp,
 }
 
-/// How a container ended. Written by the shim before it exits.
+/// A container's exit status, which the shim writes before it exits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
     /// As a shell reports it: 128 + signal when killed.
     pub code: i32,
     pub signal: Option<i32>,
-    /// A process of it was killed for exceeding the memory limit and it did not end with 0.
+    /// One of its processes was OOM-killed, and the exit code is not 0.
     pub oom: bool,
     pub started_at: Timestamp,
     pub finished_at: Timestamp,
@@ -110,7 +110,7 @@ impl Container {
     }
 }
 
-/// "Look again": this container has ended. Carries no other truth.
+/// A notification that a container has exited. The receiver must read the container's state for anything more.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ContainerExit {
     pub id: String,
@@ -131,15 +131,15 @@ pub struct User {
 pub struct Stats {
     /// The path below each controller's mount point.
     pub cgroup: String,
-    /// Nanoseconds of CPU used since the cgroup was made.
+    /// Nanoseconds of CPU used since the cgroup was created.
     pub cpu_nanos: u64,
     pub memory_usage: u64,
-    /// Usage without inactive file pages: what eviction and `kubectl top` look at.
+    /// Usage without inactive file pages, which is what eviction and `kubectl top` use.
     pub memory_working_set: u64,
     pub memory_rss: u64,
     pub memory_cache: u64,
     pub memory_swap: u64,
-    /// Periods of the CPU limit, those in which it was reached, and the time lost by that.
+    /// The number of CFS periods. The next two fields count the throttled periods and the throttled time.
     pub cpu_periods: u64,
     pub throttled_periods: u64,
     pub throttled_nanos: u64,
@@ -149,7 +149,7 @@ pub struct Stats {
     pub pids: u64,
 }
 
-/// What lies in a container's writable layer. Costs a walk through it.
+/// The disk usage of a container's writable layer. Measuring it walks the whole layer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Written {
     pub bytes: u64,

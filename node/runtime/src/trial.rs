@@ -1,6 +1,6 @@
-//! Proves that this machine can run containers by running one, without an image, in the node's data directory.
+//! The *trial*: a throwaway container without an image, which checks that this machine can run containers in its data directory.
 //!
-//! The container is made by `caravel shim trial` (see `shim/trial.rs`), since libcontainer needs a process with one thread.
+//! `caravel shim trial` creates the container (see `shim/trial.rs`), since libcontainer needs a single-threaded process.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,18 +10,18 @@ use serde::{Deserialize, Serialize};
 /// libcontainer calls `mount_setattr` for every mount.
 pub const MINIMUM_KERNEL: (u32, u32) = (5, 12);
 
-/// Where and what to try.
+/// The inputs of a trial.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Trial {
     /// The node's data directory. It need not exist.
     pub data: PathBuf,
     /// The trial's cgroup is created below this one, which must exist, and is removed again.
     pub cgroup_parent: String,
-    /// Only mounts a root file system: an external runtime does the rest on this node.
+    /// Only test mounting a root file system, because an external runtime does the rest on this node.
     pub root_only: bool,
 }
 
-/// Why no container ran. Each displays as its cause; see [`TrialError::remedy`].
+/// Why the trial failed. `Display` gives the cause, and [`TrialError::remedy`] says what to do.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TrialError {
     #[error("the kernel lacks the system call mount_setattr")]
@@ -50,7 +50,7 @@ impl TrialError {
         }
     }
 
-    /// For an error while the root file system in `data` is prepared or written.
+    /// Classifies an error that occurred while the root file system in `data` was prepared or written.
     pub(crate) fn of_data(data: &Path, step: &str, error: &io::Error) -> Self {
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
@@ -64,7 +64,7 @@ impl TrialError {
 /// The directory of the image that the container replaces.
 pub(crate) const REPLACED: &str = "replaced";
 
-/// Runs in the container instead of a program: it needs a whiteout, an opaque directory and a new file in the upper layer.
+/// Runs in the trial container instead of a program. It makes overlayfs create a whiteout, an opaque directory and a new file.
 pub(crate) fn write_files(root: &Path) -> io::Result<()> {
     let directory = root.join(REPLACED);
     std::fs::remove_file(directory.join("file"))?;

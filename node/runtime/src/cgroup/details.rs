@@ -9,7 +9,7 @@ use super::stats::{UNLIMITED, keyed, oom_kills};
 pub struct Details {
     pub user_nanos: u64,
     pub system_nanos: u64,
-    /// As in version 1, from 2 to 262144.
+    /// The CPU shares on the scale of version 1, from 2 to 262144.
     pub cpu_shares: u64,
     /// Microseconds in each `cpu_period`.
     pub cpu_quota: Option<u64>,
@@ -22,15 +22,15 @@ pub struct Details {
     /// How often the memory limit was reached.
     pub limit_hits: u64,
     pub memory_reservation: Option<u64>,
-    /// Of memory and swap together.
+    /// The limit on memory and swap together.
     pub memory_swap_limit: Option<u64>,
-    /// Of swap alone; only in version 2.
+    /// The limit on swap alone, which only version 2 has.
     pub swap_limit: Option<u64>,
     pub oom_kills: u64,
     pub pids_limit: Option<u64>,
     /// The processes in this group itself.
     pub processes: Vec<i32>,
-    /// By `MAJOR:MINOR` of the block device.
+    /// I/O counters by the block device's `MAJOR:MINOR`.
     pub io: BTreeMap<String, DeviceIo>,
     pub cpu_pressure: Option<Pressure>,
     pub memory_pressure: Option<Pressure>,
@@ -60,7 +60,7 @@ pub struct Stall {
 }
 
 impl Pressure {
-    /// `None` for the empty text of a kernel without PSI.
+    /// Parses a `*.pressure` file. Returns `None` for the empty text of a kernel without PSI.
     pub fn parse(text: &str) -> Option<Self> {
         let stall = |kind: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(kind))?;
@@ -77,7 +77,7 @@ impl Pressure {
     }
 }
 
-/// Blocks.
+/// Reads the group's details. Blocks.
 pub fn read(hierarchy: &Hierarchy, group: &str) -> Details {
     let file = |controller: &str, name: &str| {
         let directory = hierarchy.directory(controller, group);
@@ -183,7 +183,7 @@ fn version_2(file: &dyn Fn(&str) -> String) -> Details {
     }
 }
 
-/// `None` for each way to say "no limit".
+/// Parses a limit. Returns `None` for every spelling of "no limit".
 fn limit(text: &str) -> Option<u64> {
     text.trim().parse().ok().filter(|value| *value < UNLIMITED)
 }

@@ -5,7 +5,7 @@ use std::{fs, io};
 use super::Hierarchy;
 
 impl Hierarchy {
-    /// Returns whether all processes are frozen yet. Call it until they are.
+    /// Requests a freeze, and returns whether all processes are frozen yet. Call it repeatedly until they are.
     pub fn freeze(&self, group: &str) -> io::Result<bool> {
         let directory = self
             .directory("freezer", group)

@@ -1,12 +1,13 @@
-//! Reads a group's counters. Absent files count as zero: controllers differ between machines.
-//! Working set as the kubelet computes it: usage minus inactive file pages.
+//! Reads a cgroup's counters. Missing files count as zero, because the controllers differ between machines.
+//!
+//! The working set is computed as in the kubelet: usage minus inactive file pages.
 
 use std::path::Path;
 
 use super::Hierarchy;
 use crate::state::{Stats, Written};
 
-/// A "no limit" of version 1: the largest page-aligned value.
+/// Values from here up mean "no limit". Version 1 reports that as the largest page-aligned value.
 pub(super) const UNLIMITED: u64 = 1 << 62;
 
 pub fn read(hierarchy: &Hierarchy, group: &str) -> Stats {
@@ -83,11 +84,12 @@ pub(super) fn keyed(text: &str, key: &str) -> u64 {
         .unwrap_or(0)
 }
 
-/// Only [`Stats::cpu_nanos`], for which one file is read.
+/// Reads only [`Stats::cpu_nanos`], which needs a single file.
 pub fn cpu_nanos(hierarchy: &Hierarchy, group: &str) -> u64 {
     let file = |controller, name| {
         let directory = hierarchy.directory(controller, group);
-        let text = directory.and_then(|it| std::fs::read_to_string(it.join(name)).ok());
+        let text =
+            directory.and_then(|directory| std::fs::read_to_string(directory.join(name)).ok());
         text.unwrap_or_default()
     };
     if matches!(hierarchy, Hierarchy::V2 { .. }) {
@@ -97,7 +99,7 @@ pub fn cpu_nanos(hierarchy: &Hierarchy, group: &str) -> u64 {
     }
 }
 
-/// How many processes of the group the kernel has killed for want of memory.
+/// The number of the group's processes that the OOM killer has killed.
 pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
     let Some(directory) = hierarchy.directory("memory", group) else {
         return 0;
@@ -112,7 +114,7 @@ pub fn oom_kills(hierarchy: &Hierarchy, group: &str) -> u64 {
     )
 }
 
-/// Bytes and inodes below a directory, as `du -x` counts: a file with several names once, and no other file system.
+/// The bytes and inodes below a directory, counted like `du -x`: hard links count once, and other file systems are skipped.
 pub fn disk(directory: &Path) -> Written {
     let caravel_tree::Usage { bytes, inodes } = caravel_tree::usage(directory);
     Written { bytes, inodes }

@@ -1,14 +1,14 @@
-//! Kills a probe or a hook with everything that it started: its session, and all descendants of that.
+//! Kills an exec probe or hook with everything that it started: the processes of its session, and all their descendants.
 //!
-//! Only processes in the container's cgroup are considered. They are stopped before any is killed, so that none forks, loses its
-//! parent, or goes on to the next line of a script meanwhile.
+//! Only processes in the container's cgroup are considered. All are stopped before any is killed, so that none can fork, lose its parent,
+//! or run the next line of a script in the meantime.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::cgroup::Hierarchy;
 use crate::state::Process;
 
-/// A process that forks faster than it is found is left to the container's limits.
+/// The limit on search rounds. Processes that fork faster than they are found are left to the container's limits.
 const ROUNDS: usize = 32;
 
 #[derive(Clone, Copy)]
@@ -18,7 +18,7 @@ struct Relations {
     session: i32,
 }
 
-/// `leader` leads a session and has not been reaped.
+/// Kills the session of `leader` in the cgroup `group`. `leader` must not have been reaped yet.
 pub fn kill(leader: i32, group: &str) {
     let hierarchy = Hierarchy::detect();
     let mut stopped = BTreeMap::new();
@@ -60,9 +60,9 @@ fn relations(pid: i32) -> Option<Relations> {
 
 fn family(leader: i32, all: &[Relations]) -> BTreeSet<i32> {
     let mut below: BTreeMap<i32, Vec<i32>> = BTreeMap::new();
-    for one in all {
-        below.entry(one.parent).or_default().push(one.pid);
-        below.entry(one.session).or_default().push(one.pid);
+    for process in all {
+        below.entry(process.parent).or_default().push(process.pid);
+        below.entry(process.session).or_default().push(process.pid);
     }
     let (mut family, mut pending) = (BTreeSet::new(), vec![leader]);
     while let Some(pid) = pending.pop() {

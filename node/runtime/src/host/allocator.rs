@@ -6,7 +6,7 @@ use std::ptr::null_mut;
 /// A shim allocates little, so jemalloc's caches and spare pages would be a quarter of its memory.
 pub const SHIM_SETTINGS: &str = "tcache:false,narenas:1,dirty_decay_ms:0";
 
-/// Makes this process and its forks reuse freed pages. Returns whether jemalloc accepted that.
+/// Makes this process and its forks keep freed pages for reuse. Returns whether jemalloc accepted the setting.
 ///
 /// With a shim's settings, each line of the mount table that libcontainer parses costs an `madvise` and a page fault.
 pub fn keep_freed_pages() -> bool {

@@ -13,12 +13,12 @@ use nix::sys::socket::{
 
 use crate::runtime::Size;
 
-/// Most descriptors in one message.
-const MOST: usize = 4;
-/// Bytes of one message.
+/// The maximum number of descriptors in one message.
+const MAX_FDS: usize = 4;
+/// The maximum size of one message, in bytes.
 pub const MAX_PAYLOAD: usize = 8192;
 
-/// Connected sockets that keep the boundaries of messages, and see the other's end.
+/// Creates a pair of connected sockets that preserve message boundaries, and notice when the peer closes.
 pub fn message_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     let (family, kind) = (AddressFamily::Unix, SockType::SeqPacket);
     Ok(socketpair(family, kind, None, SockFlag::SOCK_CLOEXEC)?)
@@ -37,10 +37,10 @@ pub fn send(socket: &impl AsRawFd, payload: &[u8], fds: &[RawFd]) -> io::Result<
     Ok(())
 }
 
-/// One message and the descriptors that came with it; an empty payload is the end.
+/// Receives one message and its descriptors. An empty payload means that the peer has closed the socket.
 pub fn receive(socket: &impl AsRawFd) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut payload = vec![0u8; MAX_PAYLOAD];
-    let mut space = nix::cmsg_space!([RawFd; MOST]);
+    let mut space = nix::cmsg_space!([RawFd; MAX_FDS]);
     let mut buffers = [IoSliceMut::new(&mut payload)];
     let (length, fds) = {
         let message = recvmsg::<()>(
@@ -65,7 +65,7 @@ pub fn receive(socket: &impl AsRawFd) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     Ok((payload, fds))
 }
 
-/// Accepts one connection, which must already be waiting or come soon, and takes one descriptor.
+/// Accepts one connection within five seconds, and receives one descriptor over it.
 pub fn receive_one(listener: &UnixListener) -> io::Result<OwnedFd> {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
     use std::os::fd::AsFd;
@@ -99,7 +99,7 @@ pub fn resize(terminal: &impl AsRawFd, size: Size) -> io::Result<()> {
     Ok(())
 }
 
-/// Points stdin, stdout and stderr elsewhere.
+/// Redirects this process's stdin, stdout and stderr.
 pub fn redirect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()> {
     for (from, to) in [(stdin, 0), (stdout, 1), (stderr, 2)] {
         nix::unistd::dup2(from.as_raw_fd(), to)?;
@@ -107,14 +107,14 @@ pub fn redirect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Resu
     Ok(())
 }
 
-/// A copy of one of this process's own descriptors, away from 0 to 2.
+/// Duplicates one of this process's descriptors to a number above 2.
 pub fn own(fd: RawFd) -> io::Result<OwnedFd> {
     let copy = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(3))?;
     // SAFETY: the kernel has just made this descriptor for us.
     Ok(unsafe { OwnedFd::from_raw_fd(copy) })
 }
 
-/// Sets a network interface of this thread's network namespace up.
+/// Brings up a network interface in this thread's network namespace.
 pub fn link_up(name: &[u8]) -> io::Result<()> {
     let socket: OwnedFd = std::net::UdpSocket::bind("127.0.0.1:0")
         .map(OwnedFd::from)
@@ -141,7 +141,7 @@ pub fn link_up(name: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// The descriptor, watched by the runtime's reactor.
+/// Registers the descriptor with Tokio's reactor.
 pub fn watch(fd: OwnedFd) -> io::Result<tokio::io::unix::AsyncFd<OwnedFd>> {
     // SAFETY: an OwnedFd gives the same open descriptor for as long as it lives.
     unsafe { tokio::io::unix::AsyncFd::register(fd) }.map_err(io::Error::from)

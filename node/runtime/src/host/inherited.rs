@@ -4,7 +4,7 @@ use nix::sched::{CpuSet, sched_setaffinity};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::Pid;
 
-/// Directories that the node creates for a pod must be readable by the pod's user. Applies to the whole process.
+/// Sets the umask of the whole process, because directories that the node creates for a pod must be readable by the pod's user.
 pub fn reset_umask() {
     umask(Mode::from_bits_truncate(0o022));
 }

@@ -11,8 +11,8 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path};
 
-/// Files that name users are small; a larger one is cut.
-const LARGEST: u64 = 4 * 1024 * 1024;
+/// The limit on a file that is read, such as `/etc/passwd`. A larger one is truncated.
+const MAX_FILE_SIZE: u64 = 4 * 1024 * 1024;
 
 #[repr(C)]
 struct OpenHow {
@@ -55,7 +55,7 @@ fn open_root(root: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(root, flags, Mode::empty())?)
 }
 
-/// A small text file's content; empty when there is none.
+/// Reads a small text file below `root`. The result is empty if there is no regular file at `path`.
 pub fn read(root: &Path, path: &str) -> io::Result<String> {
     let fd = match open(
         &open_root(root)?,
@@ -78,7 +78,7 @@ pub fn read(root: &Path, path: &str) -> io::Result<String> {
         return Ok(String::new());
     }
     let mut bytes = Vec::new();
-    file.take(LARGEST).read_to_end(&mut bytes)?;
+    file.take(MAX_FILE_SIZE).read_to_end(&mut bytes)?;
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
@@ -109,7 +109,7 @@ pub fn make_directory(root: &Path, path: &Path) -> io::Result<()> {
     open(&top, &done, libc::O_PATH | libc::O_DIRECTORY).map(drop)
 }
 
-/// What is at `path`, opened without following it if it is a symbolic link.
+/// Opens `path` below `root` with `O_PATH`. If it is a symbolic link, the link itself is opened.
 pub fn entry(root: &Path, path: &Path) -> io::Result<File> {
     open(&open_root(root)?, path, libc::O_PATH | libc::O_NOFOLLOW).map(File::from)
 }
@@ -138,7 +138,7 @@ pub fn make_file(root: &Path, path: &Path, mode: u32) -> io::Result<()> {
     }
 }
 
-/// Where a directory below `root` really lies, with the image's links followed inside it.
+/// Returns the host path of a directory below `root`, with the image's symbolic links resolved inside `root`.
 pub fn resolve(root: &Path, path: &Path) -> io::Result<std::path::PathBuf> {
     let directory = open(&open_root(root)?, path, libc::O_PATH | libc::O_DIRECTORY)?;
     std::fs::read_link(format!("/proc/self/fd/{}", directory.as_raw_fd()))

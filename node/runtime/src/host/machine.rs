@@ -22,7 +22,7 @@ pub struct DeviceNode {
 }
 
 impl DeviceNode {
-    /// None when `path` is not a device.
+    /// Returns `None` if `path` is not a device.
     pub fn read(path: &Path) -> std::io::Result<Option<DeviceNode>> {
         let meta = std::fs::metadata(path)?;
         let block = meta.file_type().is_block_device();
@@ -43,7 +43,7 @@ impl DeviceNode {
     pub fn of(device: &crate::spec::Device) -> std::io::Result<Option<DeviceNode>> {
         let [mode, uid, gid] = device.access;
         Ok(Self::on_machine(device)?.map(|node| DeviceNode {
-            mode: mode.map_or(node.mode, |it| it & 0o777),
+            mode: mode.map_or(node.mode, |bits| bits & 0o777),
             uid: uid.unwrap_or(node.uid),
             gid: gid.unwrap_or(node.gid),
             ..node
@@ -70,9 +70,9 @@ impl DeviceNode {
 pub struct Machine {
     pub hierarchy: Hierarchy,
     pub bounding: BTreeSet<&'static str>,
-    /// Soft and hard RLIMIT_NOFILE of this process: what may be given on.
+    /// This process's soft and hard RLIMIT_NOFILE, which bound what a container can get.
     pub open_files: (u64, u64),
-    /// Hard RLIMIT_NPROC and RLIMIT_CORE of this process.
+    /// This process's hard RLIMIT_NPROC, followed by its hard RLIMIT_CORE.
     pub most_processes: u64,
     pub largest_core: u64,
     /// The CPUs' `thermal_throttle` directories: a side channel, which the kubelet masks.
@@ -108,7 +108,7 @@ impl Machine {
     }
 }
 
-/// Upstream skips the same folders: they belong to the container's own `/dev`.
+/// The entries of `/dev` that are not passed to privileged containers, because each container has its own. Upstream skips the same.
 const OWN: &[&str] = &[
     "pts",
     "shm",

@@ -1,9 +1,10 @@
-//! libcontainer fails on a mount table that is not UTF-8, and any pod can make it so by renaming the directory behind its `subPath`.
+//! Hides mounts whose paths are not UTF-8. libcontainer fails on a mount table with such a path, and any pod can cause one by renaming the
+//! directory behind its `subPath`.
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-/// If there are such mounts, moves this process into a mount namespace without them. Only for a process with one thread.
+/// If there are such mounts, moves this process into a mount namespace without them. The process must be single-threaded.
 pub fn hide_undecodable() -> std::io::Result<()> {
     let table = caravel_tree::mounts::table()?;
     if std::str::from_utf8(&table).is_ok() {

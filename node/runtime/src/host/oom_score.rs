@@ -13,7 +13,8 @@ pub fn set_own(score: i32) -> bool {
     std::fs::write(FILE, score.to_string()).is_ok()
 }
 
-/// Lowering it needs a privilege that this process may lack; then the container keeps what the process has.
+/// Returns `wanted` if this process may set that score. Lowering it needs a privilege, without which the container inherits the current
+/// one.
 pub fn attainable(wanted: i32) -> Option<i32> {
     let before = own();
     let attainable = set_own(wanted.clamp(-1000, 1000));

@@ -7,8 +7,8 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 
 use crate::state::Process;
 
-/// Start time in clock ticks since boot: field 22 of `/proc/<pid>/stat`, whose second field may hold
-/// blanks and parentheses. None for a zombie too: it has ended.
+/// The process's start time in clock ticks since boot, or `None` if it does not exist or is a zombie. This is field 22 of
+/// `/proc/<pid>/stat`, whose second field may contain spaces and parentheses.
 pub fn start_time(pid: i32) -> Option<u64> {
     // A process chooses its name, which need not be UTF-8.
     let stat = std::fs::read(format!("/proc/{pid}/stat")).ok()?;
@@ -25,7 +25,7 @@ fn parse_stat(stat: &str) -> Option<u64> {
 }
 
 impl Process {
-    /// The process with this pid now.
+    /// Identifies the process that currently has this PID.
     pub fn of(pid: i32) -> Option<Process> {
         start_time(pid).map(|start_time| Process { pid, start_time })
     }
@@ -34,18 +34,18 @@ impl Process {
         start_time(self.pid) == Some(self.start_time)
     }
 
-    /// A descriptor that becomes readable when the process ends; None when it already has.
+    /// Opens a descriptor that becomes readable when the process exits. Returns `None` if it has already exited.
     pub fn pidfd(&self) -> io::Result<Option<OwnedFd>> {
         let fd = match pidfd_open(self.pid) {
             Ok(fd) => fd,
             Err(error) if error.raw_os_error() == Some(libc::ESRCH) => return Ok(None),
             Err(error) => return Err(error),
         };
-        // Checked after the open: from here on the descriptor means this very process.
+        // The start time is checked after the open, which proves that the descriptor refers to this process.
         Ok(self.is_alive().then_some(fd))
     }
 
-    /// Sends a signal; false when the process has already ended.
+    /// Sends a signal. Returns false if the process has already exited.
     pub fn signal(&self, signal: i32) -> io::Result<bool> {
         let Some(fd) = self.pidfd()? else {
             return Ok(false);

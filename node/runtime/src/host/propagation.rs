@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MsFlags, mount};
 
-/// Shares the mount that holds `path`, and the mounts below that one. Changes nothing if it is shared already.
+/// Makes the mount that contains `path` shared, with all mounts below it. Does nothing if it is already shared.
 ///
 /// # Errors
 /// The mount table cannot be read or changed.
@@ -30,7 +30,7 @@ pub fn share(path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Of several mounts at one point, the last one is on top.
+/// Returns the mount point that contains `path`, unless it is shared. Of several mounts at one point, the last is on top.
 fn unshared_mount(table: &[u8], path: &Path) -> Option<PathBuf> {
     let (point, line) = caravel_tree::mounts::mount_points(table)
         .filter(|(point, _)| path.starts_with(point))

@@ -1,12 +1,12 @@
-//! Short names for Unix sockets. An address holds 107 bytes, and a container's directory alone takes 88 of them.
+//! Short paths for Unix sockets. A socket address holds 107 bytes, and a container's directory alone takes 88 of them.
 
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// A path through an open descriptor of the socket's directory. Any process of root can use it while this value exists, so pass a
-/// reference: a function that takes the value may drop it before it connects.
+/// A path to a socket through an open descriptor of its directory, as `/proc/PID/fd/N/NAME`. Any root process can use it, but only while
+/// this value exists. So pass a reference: a function that takes the value may drop it before it connects.
 pub struct SocketPath {
     _directory: File,
     path: PathBuf,

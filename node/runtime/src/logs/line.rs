@@ -11,7 +11,7 @@ pub struct Line<'a> {
     pub content: &'a [u8],
 }
 
-/// `line` without its newline. None for what is not a log line (a write cut by a full disk).
+/// Parses `line`, which must not include its newline. Returns `None` if it is malformed, such as a write that a full disk cut short.
 pub fn parse(line: &[u8]) -> Option<Line<'_>> {
     let (timestamp, rest) = split(line)?;
     let (stream, rest) = split(rest)?;
@@ -40,7 +40,7 @@ fn split(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 impl Line<'_> {
-    /// An unreadable time counts as new: better shown than lost.
+    /// Whether the line is older than `since`. A line with an unreadable time is not, because showing it is better than losing it.
     pub fn is_before(&self, since: Timestamp) -> bool {
         self.timestamp
             .parse::<Timestamp>()

@@ -1,4 +1,4 @@
-//! A container's OCI hooks. Pure.
+//! Converts a container's hooks to OCI hooks. Pure.
 
 use std::collections::BTreeMap;
 
@@ -16,22 +16,25 @@ const STAGES: [&str; 6] = [
     "poststart",
     "poststop",
 ];
-/// For a hook without a time-out of its own.
+/// The timeout of a hook that has none of its own.
 const TIMEOUT_SECONDS: i64 = 60;
 
 pub(super) fn build(hooks: &[Hook]) -> Result<Option<Hooks>, OciSpecError> {
     let mut stages = BTreeMap::<&str, Vec<_>>::new();
-    for it in hooks {
-        if !STAGES.contains(&it.stage.as_str()) {
-            return Err(OciSpecError::Other(format!("unknown hook {:?}", it.stage)));
+    for hook in hooks {
+        if !STAGES.contains(&hook.stage.as_str()) {
+            return Err(OciSpecError::Other(format!(
+                "unknown hook {:?}",
+                hook.stage
+            )));
         }
-        let timeout = it
+        let timeout = hook
             .timeout_seconds
-            .filter(|it| *it > 0)
+            .filter(|seconds| *seconds > 0)
             .unwrap_or(TIMEOUT_SECONDS);
-        let args = Some(&it.args).filter(|it| !it.is_empty());
-        let hook = json!({"path": it.path, "args": args, "env": it.env, "timeout": timeout});
-        stages.entry(&it.stage).or_default().push(hook);
+        let args = Some(&hook.args).filter(|args| !args.is_empty());
+        let entry = json!({"path": hook.path, "args": args, "env": hook.env, "timeout": timeout});
+        stages.entry(&hook.stage).or_default().push(entry);
     }
     let built = (!stages.is_empty()).then(|| serde_json::from_value(json!(stages)));
     Ok(built.transpose()?)

@@ -1,5 +1,5 @@
-//! The container's mounts: the kernel's file systems, the pod's `/dev/shm`, its own cgroups to read,
-//! then the caller's, which arrive in the order in which they are to be mounted.
+//! Builds the container's mounts: the kernel's file systems, the pod's `/dev/shm`, the container's cgroups, and then the caller's mounts,
+//! which are already in mount order.
 
 use std::path::{Path, PathBuf};
 
@@ -12,20 +12,20 @@ use crate::spec::{self, Propagation};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// What libcontainer creates in `/dev` after the mounts. It fails where one exists already, and deletes `ptmx`.
+/// The entries that libcontainer creates in `/dev` after the mounts. It fails if one already exists, and deletes `ptmx`.
 const CREATED: &[&str] = &[
     "null", "zero", "full", "tty", "random", "urandom", "ptmx", "kcore", "fd", "stdin", "stdout",
     "stderr",
 ];
 
-/// Whether a mount of the caller hides `path`.
+/// Whether one of the caller's mounts hides `path`.
 pub fn is_covered(spec: &spec::ContainerSpec, path: &Path) -> bool {
     spec.mounts
         .iter()
         .any(|mount| path.starts_with(&mount.target))
 }
 
-/// Whether the mount must wait until libcontainer has filled the container's own `/dev`.
+/// Whether this is a *late* mount, which must wait until libcontainer has populated the container's own `/dev`.
 pub fn is_late(spec: &spec::ContainerSpec, mount: &spec::Mount) -> bool {
     let in_own_dev = mount.target.starts_with("/dev") && is_covered(spec, Path::new("/dev"));
     in_own_dev || is_default_device(&mount.target)
@@ -43,7 +43,7 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
     let mut list = Vec::new();
     let mut add =
         |target: &str, typ: &str, source: &str, options: &[&str]| -> Result<(), OciSpecError> {
-            // libcontainer needs `/dev/pts` for a terminal, also where a late mount hides it afterwards.
+            // libcontainer needs `/dev/pts` for a terminal, even if a late mount hides it afterwards.
             if target == "/dev/pts" || !taken(target) {
                 list.push(mount(
                     target,
@@ -161,7 +161,7 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
     Ok(list)
 }
 
-/// Paths to make read-only once everything is mounted in them.
+/// The paths to make read-only once everything below them is mounted.
 pub fn read_only_after(context: &Context<'_>) -> Vec<String> {
     let own = !is_covered(context.spec, Path::new(CGROUPS));
     match context.machine.hierarchy {

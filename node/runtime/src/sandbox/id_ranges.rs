@@ -1,6 +1,7 @@
-//! Gives each pod with a user namespace its own range of the machine's IDs.
+//! Assigns each pod with a user namespace its own range of host UIDs and GIDs.
 //!
-//! A range is taken by a symlink to the pod's UID. A reboot forgets them, which is harmless: volumes are ID-mapped, so no file keeps one.
+//! A range is claimed by a symlink from its first ID to the pod's UID. A reboot clears the claims. That is harmless, because volumes are
+//! ID-mapped, so no file on disk has an ID from a range.
 
 use std::fs;
 use std::io;
@@ -9,10 +10,10 @@ use std::path::{Path, PathBuf};
 
 use crate::state::Users;
 
-/// Above what `useradd` and systemd hand out, and below 2^31, where some programs fail.
+/// The default range is above what `useradd` and systemd assign, and below 2^31, where some programs fail.
 const DEFAULT: Range<u32> = 0x7000_0000..0x7FFE_0000;
 
-/// Beside the sandboxes.
+/// The directory of the claims, which is beside the directory of the sandboxes.
 fn directory(sandbox: &Path) -> PathBuf {
     sandbox
         .parent()
@@ -20,7 +21,7 @@ fn directory(sandbox: &Path) -> PathBuf {
         .with_file_name("id-ranges")
 }
 
-/// The first ID of a free range.
+/// Claims a free range, and returns its first ID.
 pub fn take(sandbox: &Path, pod_uid: &str) -> io::Result<u32> {
     let read = |path| of_kubelet(&fs::read_to_string(path).unwrap_or_default());
     let ids = match (read("/etc/subuid"), read("/etc/subgid")) {
@@ -49,7 +50,7 @@ pub fn release(sandbox: &Path, pod_uid: &str) -> io::Result<()> {
         .flatten()
         .flatten()
     {
-        if fs::read_link(entry.path()).is_ok_and(|it| it == Path::new(pod_uid)) {
+        if fs::read_link(entry.path()).is_ok_and(|owner| owner == Path::new(pod_uid)) {
             fs::remove_file(entry.path())?;
         }
     }
@@ -60,12 +61,13 @@ pub fn release(sandbox: &Path, pod_uid: &str) -> io::Result<()> {
 fn of_kubelet(text: &str) -> Result<Option<Range<u32>>, ()> {
     let mut lines = text
         .lines()
-        .filter_map(|it| it.trim().strip_prefix("kubelet:"));
+        .filter_map(|line| line.trim().strip_prefix("kubelet:"));
     let Some(line) = lines.next() else {
         return Ok(None);
     };
-    let number =
-        |it: &str| (it.parse().ok()).filter(|it: &u32| *it > 0 && it.is_multiple_of(Users::COUNT));
+    let number = |text: &str| {
+        (text.parse().ok()).filter(|value: &u32| *value > 0 && value.is_multiple_of(Users::COUNT))
+    };
     let range = line.split_once(':').and_then(|(start, length)| {
         let start = number(start)?;
         Some(start..start.checked_add(number(length)?)?)

@@ -1,6 +1,6 @@
-//! Creates a pod's user namespace, and the other namespaces that it has to own.
+//! Creates a pod's user namespace, and the other namespaces that it must own.
 //!
-//! A process with threads cannot enter a user namespace, so a short-lived child creates them all.
+//! A multi-threaded process cannot enter a user namespace, so a short-lived child creates them all.
 #![allow(unsafe_code)]
 
 use std::fs::{self, File};
@@ -15,7 +15,7 @@ use nix::unistd::{ForkResult, Pid, fork};
 
 use crate::state::Users;
 
-/// Moves this thread into new namespaces of the `owned` kinds, and keeps their user namespace at `target`.
+/// Moves this thread into new namespaces of the `owned` kinds, and bind-mounts the user namespace that owns them at `target`.
 pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> {
     let (mut ours, theirs) = UnixStream::pair()?;
     // SAFETY: the child makes only system calls, and ends without running a destructor.
@@ -39,7 +39,7 @@ pub fn enter(target: &Path, first: u32, owned: CloneFlags) -> io::Result<Users> 
             "{error} (is the sysctl user.max_user_namespaces too low?)"
         ))
     })?;
-    // Before the other namespaces exist: their files in /proc and /sys go to the user that is root then.
+    // Write the maps before the other namespaces exist, because their files in /proc and /sys belong to whoever is root at creation.
     for map in ["uid_map", "gid_map"] {
         fs::write(proc.join(map), format!("0 {first} {}", Users::COUNT))?;
     }
@@ -67,7 +67,7 @@ impl Drop for Holder {
     }
 }
 
-/// Takes each step when told to, and answers with its error number. Ends when the daemon does.
+/// The child's body. It unshares each step when the parent sends a byte, and responds with the error number. It exits if the daemon does.
 fn hold(socket: i32, steps: [CloneFlags; 2]) -> ! {
     let mut byte = 0u8;
     // SAFETY: these calls are async-signal-safe, and the one byte that they point to outlives them.
@@ -87,7 +87,8 @@ fn hold(socket: i32, steps: [CloneFlags; 2]) -> ! {
     }
 }
 
-/// Runs `work` with the pod's root as this thread's user. From Linux 6.9 on, nobody else may write the sysctls of the pod's IPC namespace.
+/// Runs `work` with the pod's root as this thread's effective user. Since Linux 6.9, no other user may write the sysctls of the pod's IPC
+/// namespace.
 pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
     // SAFETY: the call takes numbers. Unlike the C library's function, it changes this thread alone.
     let set = |uid: u32| unsafe { libc::syscall(libc::SYS_setresuid, u32::MAX, uid, u32::MAX) };
@@ -97,9 +98,11 @@ pub fn as_root_of<T>(users: &Users, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// A value of `net.ipv4.ping_group_range` in the machine's GIDs, which is how the kernel reads what the daemon writes.
+/// Translates a value of `net.ipv4.ping_group_range` to host GIDs, because the kernel interprets the daemon's write that way.
 pub fn host_groups(users: &Users, range: &str) -> Option<String> {
-    let numbers = range.split_whitespace().map(|it| it.parse::<u32>().ok());
+    let numbers = range
+        .split_whitespace()
+        .map(|word| word.parse::<u32>().ok());
     let [low, high] = numbers.collect::<Option<Vec<_>>>()?[..] else {
         return None;
     };

@@ -23,7 +23,7 @@ const DEFAULT: &[&str] = &[
     "AUDIT_WRITE",
 ];
 
-/// In the kernel's order: the position is the capability's number.
+/// All capabilities in the kernel's order, so that the index is the capability's number.
 pub const ALL: &[&str] = &[
     "CHOWN",
     "DAC_OVERRIDE",
@@ -68,7 +68,7 @@ pub const ALL: &[&str] = &[
     "CHECKPOINT_RESTORE",
 ];
 
-/// Names without `CAP_`, from the `CapBnd` line of a `/proc/<pid>/status`.
+/// Parses the bounding set from the `CapBnd` line of `/proc/<pid>/status`. The names have no `CAP_` prefix.
 pub fn bounding(status: &str) -> BTreeSet<&'static str> {
     let mask = status
         .lines()

@@ -15,21 +15,21 @@ use rustix::fs::{FileType, Uid};
 
 use crate::external::Streams;
 
-/// The part of a container's confinement that an exec'd process takes on by itself.
+/// The part of a container's confinement that an exec'd process applies to itself.
 #[derive(Clone)]
 pub struct Confinement {
     pub capabilities: LinuxCapabilities,
     pub seccomp: Option<LinuxSeccomp>,
     /// The process adopts its orphaned descendants, so that they can be found and killed.
     pub subreaper: bool,
-    /// Its stdin becomes its controlling terminal.
+    /// Whether the process makes its stdin its controlling terminal.
     pub take_terminal: bool,
-    /// The pod's user namespace, which libcontainer does not join for an exec. It is given the machine's IDs for the user.
+    /// The pod's user namespace. libcontainer does not join it for an exec, and is therefore given the user's host IDs.
     pub users: Option<std::rc::Rc<std::fs::File>>,
 }
 
 impl Confinement {
-    /// To be called in the new process, which has its user but still all capabilities.
+    /// Call this in the new process, which already has its user but still has all capabilities.
     pub fn apply(&self, process: &Process) -> Result<(), String> {
         let uid = process.user().uid();
         for stream in [
@@ -53,7 +53,7 @@ impl Confinement {
         if self.subreaper {
             nix::sys::prctl::set_child_subreaper(true).map_err(|errno| errno.to_string())?;
         }
-        // As late as possible: the profile may refuse the calls that drop capabilities.
+        // Load the filter as late as possible, because the profile may deny the calls that drop capabilities.
         let late = process.no_new_privileges() == Some(true);
         if !late {
             self.load_filter()?;
@@ -88,7 +88,7 @@ pub fn with_streams(builder: ContainerBuilder, streams: Streams) -> ContainerBui
     }
 }
 
-/// Makes `uid` the owner of a pipe or a terminal: opening `/dev/stdout` checks its permissions anew. `/dev/null` is left alone.
+/// Makes `uid` the owner of a pipe or a terminal, because opening `/dev/stdout` checks the permissions again. `/dev/null` is left alone.
 pub fn give_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
     let kind = FileType::from_raw_mode(rustix::fs::fstat(&stream)?.st_mode);
     if kind == FileType::Fifo || io::IsTerminal::is_terminal(&stream.as_fd()) {
@@ -97,7 +97,7 @@ pub fn give_stream(stream: impl AsFd, uid: u32) -> io::Result<()> {
     Ok(())
 }
 
-/// As [`give_stream`], for the terminal of this master.
+/// Like [`give_stream`], for the slave side of this terminal master.
 pub fn give_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
     let flags = libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC;
     // SAFETY: the request takes flags, not a pointer.
@@ -109,7 +109,8 @@ pub fn give_terminal(master: &OwnedFd, uid: u32) -> io::Result<()> {
     give_stream(unsafe { OwnedFd::from_raw_fd(peer) }, uid)
 }
 
-/// Leaves what this process has from the daemon and would pass on: its umask, and its session keyring, which all containers would share.
+/// Resets what this process inherited from the daemon and would pass on: the umask, and the session keyring, which all containers would
+/// otherwise share.
 pub fn leave_daemon_session() {
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     // SAFETY: a null name asks for a new anonymous keyring. The call fails on a kernel without keyrings, where none is shared.

@@ -21,7 +21,7 @@ const ALL: u32 = MKNOD | READ | WRITE;
 const BLOCK: u32 = 1;
 const CHARACTER: u32 = 2;
 
-/// Something that is allowed.
+/// An allowed access to a set of devices. An absent major or minor number is a wildcard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Rule {
     kind: u32,
@@ -39,7 +39,7 @@ const fn character(major: u32, minor: Option<u32>) -> Rule {
     }
 }
 
-const fn any_made(kind: u32) -> Rule {
+const fn mknod_any(kind: u32) -> Rule {
     Rule {
         kind,
         major: None,
@@ -48,10 +48,10 @@ const fn any_made(kind: u32) -> Rule {
     }
 }
 
-/// As libcontainer has them for version 1. Any node may be made, but not opened.
-const OF_ALL: &[Rule] = &[
-    any_made(CHARACTER),
-    any_made(BLOCK),
+/// The rules that every container gets, as libcontainer has them for version 1. Any device node may be created, but not opened.
+const DEFAULT_RULES: &[Rule] = &[
+    mknod_any(CHARACTER),
+    mknod_any(BLOCK),
     // null, zero, full, random, urandom; tty, console, ptmx; pts; net/tun
     character(1, Some(3)),
     character(1, Some(5)),
@@ -65,23 +65,23 @@ const OF_ALL: &[Rule] = &[
     character(10, Some(200)),
 ];
 
-/// What a container may do; none where it may do everything.
+/// The container's allowlist, or `None` if it may use every device.
 pub fn rules(oci: &Spec) -> Option<Vec<Rule>> {
     let resources = oci.linux().as_ref()?.resources().as_ref()?;
-    let mut fenced = false;
+    let mut is_restricted = false;
     let mut allowed = Vec::new();
     for rule in resources.devices().iter().flatten() {
         match rule.typ().unwrap_or_default() {
             LinuxDeviceType::A => {
-                fenced = !rule.allow();
+                is_restricted = !rule.allow();
                 allowed.clear();
             }
             kind if rule.allow() => allowed.push(of(kind, rule)),
             _ => {}
         }
     }
-    allowed.extend(OF_ALL);
-    fenced.then_some(allowed)
+    allowed.extend(DEFAULT_RULES);
+    is_restricted.then_some(allowed)
 }
 
 fn of(kind: LinuxDeviceType, rule: &LinuxDeviceCgroup) -> Rule {
@@ -103,12 +103,12 @@ fn of(kind: LinuxDeviceType, rule: &LinuxDeviceCgroup) -> Rule {
     }
 }
 
-/// One instruction of the kernel's machine, as it lies in memory.
+/// One eBPF instruction, in the kernel's memory layout.
 #[repr(C)]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Instruction {
     code: u8,
-    /// Destination in the lower half, source in the upper.
+    /// The destination register in the low four bits, and the source register in the high four.
     registers: u8,
     offset: i16,
     value: i32,
@@ -131,9 +131,10 @@ const fn instruction(code: u8, to: u8, from: u8, offset: i16, value: u32) -> Ins
     }
 }
 
-/// It is handed (access << 16 | kind, major, minor) in register 1 and answers 1 where a rule allows the whole access.
+/// Compiles the rules. The program receives a pointer to (access << 16 | kind, major, minor) in register 1, and returns 1 if one rule
+/// allows the whole access.
 fn program(rules: &[Rule]) -> Vec<Instruction> {
-    const ANSWER: u8 = 0;
+    const RESULT: u8 = 0;
     const KIND: u8 = 2;
     const ACCESS: u8 = 3;
     const MAJOR: u8 = 4;
@@ -149,26 +150,26 @@ fn program(rules: &[Rule]) -> Vec<Instruction> {
     for rule in rules {
         let mut steps = vec![
             instruction(JUMP_UNLESS_EQUAL, KIND, 0, 0, rule.kind),
-            instruction(COPY, ANSWER, ACCESS, 0, 0),
-            instruction(AND, ANSWER, 0, 0, ALL & !rule.access),
-            instruction(JUMP_UNLESS_EQUAL, ANSWER, 0, 0, 0),
+            instruction(COPY, RESULT, ACCESS, 0, 0),
+            instruction(AND, RESULT, 0, 0, ALL & !rule.access),
+            instruction(JUMP_UNLESS_EQUAL, RESULT, 0, 0, 0),
         ];
         let numbers = [(MAJOR, rule.major), (MINOR, rule.minor)];
         steps.extend(numbers.iter().filter_map(|(register, number)| {
             number.map(|number| instruction(JUMP_UNLESS_EQUAL, *register, 0, 0, number))
         }));
-        steps.push(instruction(SET, ANSWER, 0, 0, 1));
+        steps.push(instruction(SET, RESULT, 0, 0, 1));
         steps.push(instruction(EXIT, 0, 0, 0, 0));
         let length = steps.len();
         for (at, step) in steps.iter_mut().enumerate() {
             if step.code == JUMP_UNLESS_EQUAL {
-                // On to the next rule. A rule has eight steps at most.
+                // A mismatch jumps to the next rule. The offset fits, because a rule has at most eight instructions.
                 step.offset = i16::try_from(length - at - 1).unwrap_or_default();
             }
         }
         program.extend(steps);
     }
-    program.push(instruction(SET, ANSWER, 0, 0, 0));
+    program.push(instruction(SET, RESULT, 0, 0, 0));
     program.push(instruction(EXIT, 0, 0, 0, 0));
     program
 }
@@ -188,7 +189,7 @@ struct Load {
     attached_as: u32,
 }
 
-/// `BPF_PROG_ATTACH`'s.
+/// `BPF_PROG_ATTACH`'s part of `union bpf_attr`.
 #[repr(C)]
 struct Attach {
     group: u32,
@@ -201,7 +202,7 @@ const PROG_LOAD: libc::c_long = 5;
 const PROG_ATTACH: libc::c_long = 8;
 const CGROUP_DEVICE_PROGRAM: u32 = 15;
 const CGROUP_DEVICE: u32 = 6;
-/// Fences of groups above hold, too.
+/// With this flag, the filters of ancestor cgroups apply too.
 const ALLOW_MULTI: u32 = 2;
 
 fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
@@ -214,7 +215,7 @@ fn bpf<T>(command: libc::c_long, attributes: &T) -> io::Result<i32> {
     }
 }
 
-/// Lets the processes of the group at `directory` do what `rules` allow, and nothing else with devices.
+/// Attaches a device filter to the cgroup at `directory`, which denies everything that `rules` do not allow.
 pub fn fence(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     let program = program(rules);
     let load = Load {
@@ -246,7 +247,7 @@ pub fn fence(directory: &Path, rules: &[Rule]) -> io::Result<()> {
     bpf(PROG_ATTACH, &attach).map(drop)
 }
 
-/// In a user namespace nobody can make device nodes, and nobody may load programs.
+/// Whether `uid_map` is that of the initial user namespace. In any other, no process can create device nodes or load eBPF programs.
 pub fn has_all_users(uid_map: &str) -> bool {
     uid_map.split_whitespace().eq(["0", "0", "4294967295"])
 }
@@ -259,7 +260,7 @@ mod tests {
 
     use super::*;
 
-    /// The kernel's machine, as far as these programs use it.
+    /// An eBPF interpreter for the instructions that these programs use.
     fn run(program: &[Instruction], kind: u32, access: u32, major: u32, minor: u32) -> bool {
         let given = [access << 16 | kind, major, minor];
         let mut registers = [0u32; 16];
@@ -347,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_holds_to_it() {
+    fn the_kernel_enforces_the_filter() {
         if caravel_support::skip::without_root() {
             return;
         }

@@ -13,7 +13,7 @@ use oci_spec::runtime::{
     LinuxSeccompBuilder, LinuxSeccompOperator, LinuxSyscall, LinuxSyscallBuilder,
 };
 
-/// (capabilities of which one permits them, calls); "" = never.
+/// Each entry has the capabilities of which any one permits the calls, and then the calls. With `""`, they are never permitted.
 const REFUSED: &[(&str, &[&str])] = &[
     (
         "",
@@ -99,7 +99,10 @@ const NEW_NAMESPACES: u64 = 0x7e02_0000;
 pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, OciSpecError> {
     let mut calls: Vec<LinuxSyscall> = Vec::new();
     for (capability, names) in REFUSED {
-        if !capability.split(' ').any(|one| capabilities.contains(one)) {
+        if !capability
+            .split(' ')
+            .any(|permitting| capabilities.contains(permitting))
+        {
             let names: Vec<String> = names.iter().map(|name| name.to_string()).collect();
             calls.push(refuse(names, libc::EPERM, None)?);
         }
@@ -111,7 +114,7 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
         {
             calls.push(refuse_where("clone", bit, bit)?);
         }
-        // Its flags lie in memory, out of the filter's sight: libc falls back to clone.
+        // The flags of `clone3` are in memory, where the filter cannot inspect them. With ENOSYS, libc falls back to `clone`.
         calls.push(refuse(vec!["clone3".into()], libc::ENOSYS, None)?);
     }
     for family in [libc::AF_ALG, libc::AF_VSOCK] {
@@ -132,7 +135,7 @@ pub fn runtime_default(capabilities: &BTreeSet<&str>) -> Result<LinuxSeccomp, Oc
         .build()
 }
 
-/// A profile as runc reads it. For `SCMP_CMP_MASKED_EQ` runc takes `value` as the mask, and libcontainer takes `valueTwo`.
+/// Parses a profile with runc's semantics. For `SCMP_CMP_MASKED_EQ`, runc takes `value` as the mask, but libcontainer takes `valueTwo`.
 pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
     let mut profile: LinuxSeccomp = serde_json::from_slice(json)?;
     let mut calls = profile.syscalls().clone();
@@ -149,7 +152,7 @@ pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
     Ok(profile)
 }
 
-/// Refuses the call where its first argument, masked, has this value.
+/// Denies the call if its first argument, masked with `mask`, equals `value`.
 fn refuse_where(name: &str, mask: u64, value: u64) -> Result<LinuxSyscall, OciSpecError> {
     refuse(
         vec![name.into()],

@@ -7,12 +7,12 @@ use std::time::Duration;
 
 use nix::unistd::{ForkResult, fork};
 
-/// A child writes `rest` to `client` and exits, or gives up when the client takes nothing for `patience`.
-pub fn deliver(mut client: &UnixStream, rest: &[u8], patience: Duration) {
+/// Forks a child that writes `rest` to `client` and exits. The child gives up if the client reads nothing for `stall_timeout`.
+pub fn deliver(mut client: &UnixStream, rest: &[u8], stall_timeout: Duration) {
     // SAFETY: the shim has one thread.
     if let Ok(ForkResult::Child) = unsafe { fork() } {
         let _ = client.set_nonblocking(false);
-        let _ = client.set_write_timeout(Some(patience));
+        let _ = client.set_write_timeout(Some(stall_timeout));
         let _ = client.write_all(rest);
         // SAFETY: ends the child without running the shim's destructors.
         unsafe { libc::_exit(0) }

@@ -1,7 +1,12 @@
-//! The files of a container in a user namespace: ID-mapped mounts show the image and the volumes with the owners that they have on disk.
+//! Mounts for a container in a user namespace. ID-mapped mounts show it the image and the volumes with the owners that they have on disk.
 //!
-//! The container sets up its own mounts as a user without rights on the machine, who cannot reach the node's directories. So the shim
-//! stages all that it needs in a mount namespace of its own, which disappears by itself.
+//! The container sets up its own mounts as a user without privileges on the host, who cannot reach the node's directories. So the shim
+//! *stages* every source: it mounts it at a world-accessible path, in a temporary mount namespace of its own.
+//!
+//! ```text
+//! /var/lib/kubelet/pods/UID/volumes/...   ID-mapped, staged at /dev/shm/0
+//! the container's root                    staged at /sys/block
+//! ```
 
 use std::fs::{self, File};
 use std::io;
@@ -20,10 +25,10 @@ use crate::oci::is_default_device;
 use crate::spec::ContainerSpec;
 use crate::state::{Sandbox, Users};
 
-/// Every machine has it, and anybody can reach it. It is covered in the shim's namespace only.
+/// Where sources are staged. Every machine has this directory, and any user can reach it. It is mounted over only in the shim's namespace.
 const STAGE: &str = "/dev/shm";
-/// The same for the root, whose path runc needs outside that namespace too, for an exec. It must not be the start of a mount's
-/// target, such as `/dev/pts`: runc would take that target for a path in the root.
+/// Where the root is staged. For an exec, runc needs this path to exist outside the shim's namespace too. It must not be a prefix of a
+/// mount's target, such as `/dev/pts`, or runc would treat that target as a path in the root.
 const ROOT: &str = "/sys/block";
 const NONE: Option<&str> = None;
 
@@ -53,7 +58,7 @@ impl Mapper {
         attach(&tree, target)
     }
 
-    /// What the shim has created in the container's root, such as its working directory, is to belong to the pod's root.
+    /// Gives the pod's root user the files that the shim has created in the container's root, such as the working directory.
     fn adopt(&self, upper: &Path, rootfs: &Path) -> io::Result<()> {
         let found = upper.symlink_metadata()?;
         if found.uid() == 0 {
@@ -68,7 +73,7 @@ impl Mapper {
         Ok(())
     }
 
-    /// Returns the specification with paths that the pod's root can reach.
+    /// Stages the sources, and returns the specification with their staged paths, which the pod's root user can reach.
     pub fn stage(
         &self,
         oci: &Spec,
@@ -90,10 +95,10 @@ impl Mapper {
         let mut mounts = oci.mounts().clone().unwrap_or_default();
         for bind in mounts
             .iter_mut()
-            .filter(|it| it.typ().as_deref() == Some("bind"))
+            .filter(|entry| entry.typ().as_deref() == Some("bind"))
         {
             let source = bind.source().clone().unwrap_or_default();
-            // The container's own cgroups do not exist yet, and anybody can reach them.
+            // The container's own cgroups do not exist yet, and need no staging, because any user can reach them.
             if source.starts_with("/sys/fs/cgroup") {
                 continue;
             }
@@ -102,9 +107,9 @@ impl Mapper {
             if !has_pod_ids && !is_exempt(&tree) {
                 self.map(&tree, &source)?;
             }
-            // Set here, the kernel locks them for the container, which may have the right to mount.
+            // Apply restrictions such as `ro` here, so that the kernel locks them against a container that may remount.
             let mut options = bind.options().clone().unwrap_or_default();
-            for option in options.extract_if(.., |it| restriction(it).is_some()) {
+            for option in options.extract_if(.., |name| restriction(name).is_some()) {
                 let depth = if option == "rro" {
                     linux::AT_RECURSIVE
                 } else {
@@ -112,7 +117,7 @@ impl Mapper {
                 };
                 set(&tree, restriction(&option).unwrap_or(0), 0, depth)?;
             }
-            options.retain(|it| it != "rw");
+            options.retain(|option| option != "rw");
             bind.set_options(Some(options));
             bind.set_source(Some(staged(tree)));
         }
@@ -121,7 +126,7 @@ impl Mapper {
             if let Some(path) = namespace
                 .path()
                 .clone()
-                .filter(|it| !it.starts_with("/proc"))
+                .filter(|namespace_path| !namespace_path.starts_with("/proc"))
             {
                 namespace.set_path(Some(staged(clone(&path)?)));
             }
@@ -138,14 +143,19 @@ impl Mapper {
             attach(&tree, &path)?;
         }
         let devices = linux.devices_mut().take().unwrap_or_default();
-        let devices = devices.iter().filter(|it| !is_default_device(it.path()));
+        let devices = devices
+            .iter()
+            .filter(|device| !is_default_device(device.path()));
         for (index, device) in devices.enumerate() {
             let source = Path::new(STAGE).join(format!("device-{index}"));
             // A privileged container sees the machine's devices, and must not own them.
-            let is_given = spec.devices.iter().any(|it| it.target == *device.path());
+            let is_given = spec
+                .devices
+                .iter()
+                .any(|given| given.target == *device.path());
             mounts.push(self.device(device, source, is_given)?);
         }
-        // A user namespace may mount these two only where it already sees all of one, and parts of the machine's may be covered.
+        // A user namespace may mount these two only if a fully visible instance exists, and parts of the host's may be mounted over.
         for kind in ["proc", "sysfs"] {
             let target = Path::new(STAGE).join(kind);
             fs::create_dir(&target)?;
@@ -155,7 +165,7 @@ impl Mapper {
         Ok(oci)
     }
 
-    /// A user namespace cannot create devices.
+    /// Creates a device node at `source` and returns a bind mount of it, because a user namespace cannot create devices.
     fn device(&self, device: &LinuxDevice, source: PathBuf, is_given: bool) -> io::Result<Mount> {
         let kind = match device.typ() {
             LinuxDeviceType::B => SFlag::S_IFBLK,
@@ -163,8 +173,9 @@ impl Mapper {
         };
         let number = makedev(device.major().unsigned_abs(), device.minor().unsigned_abs());
         mknod(&source, kind, Mode::empty(), number)?;
-        let id =
-            |id: Option<u32>| Some(self.first + id.filter(|it| *it < Users::COUNT).unwrap_or(0));
+        let id = |id: Option<u32>| {
+            Some(self.first + id.filter(|number| *number < Users::COUNT).unwrap_or(0))
+        };
         if is_given {
             lchown(&source, id(device.uid()), id(device.gid()))?;
         }
@@ -195,14 +206,17 @@ impl Drop for Mapper {
     }
 }
 
-/// Devices and image volumes cannot be mapped, and anybody may read them. Their files belong to nobody in the pod.
+/// Whether the mount is a character device or an image volume. These cannot be ID-mapped, and any user may read them. In the pod, their
+/// files belong to `nobody`.
 fn is_exempt(tree: &OwnedFd) -> bool {
     let is_device =
-        rustix::fs::fstat(tree).is_ok_and(|it| it.st_mode & libc::S_IFMT == libc::S_IFCHR);
-    is_device || rustix::fs::fstatfs(tree).is_ok_and(|it| it.f_type == libc::OVERLAYFS_SUPER_MAGIC)
+        rustix::fs::fstat(tree).is_ok_and(|stat| stat.st_mode & libc::S_IFMT == libc::S_IFCHR);
+    is_device
+        || rustix::fs::fstatfs(tree)
+            .is_ok_and(|statfs| statfs.f_type == libc::OVERLAYFS_SUPER_MAGIC)
 }
 
-/// The attribute for a mount option.
+/// The mount attribute for a restricting option, such as `ro`.
 pub fn restriction(option: &str) -> Option<u64> {
     match option {
         "ro" | "rro" => Some(libc::MOUNT_ATTR_RDONLY),
@@ -231,7 +245,7 @@ fn set(tree: &OwnedFd, attr_set: u64, users: i32, depth: u32) -> io::Result<()> 
     set.map_err(io::Error::other)
 }
 
-/// Creates the mount point too.
+/// Attaches a detached mount at `target`, creating the mount point first.
 fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     match rustix::fs::fstat(tree)?.st_mode & libc::S_IFMT {
         libc::S_IFDIR => fs::create_dir_all(target)?,

@@ -17,20 +17,20 @@ use crate::host::inside;
 use crate::paths::{COPIED, VOLUMES, write_atomic};
 use crate::spec::{ContainerSpec, Mount, Propagation};
 
-/// Further volumes stay in the writable layer.
-const MOST: usize = 128;
-/// So does a volume with directories deeper than this.
-const DEEPEST: usize = 256;
-/// And one with which a container's copies exceed these. They are not charged to the pod, and delay its start.
+/// The limit on a container's image volumes. Further ones stay in the writable layer.
+const MAX_VOLUMES: usize = 128;
+/// A volume with directories deeper than this also stays in the writable layer.
+const MAX_DEPTH: usize = 256;
+/// So does a volume that would take the container's copies over these limits. Copies are not charged to the pod, and delay its start.
 const MAX_BYTES: u64 = 512 << 20;
 const MAX_ENTRIES: u32 = 100_000;
 const MAX_TIME: Duration = Duration::from_secs(30);
-/// The kernel's file systems hide the image's files there.
+/// The kernel's file systems hide the image's files at these paths.
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 /// The kernel's limit for a list of extended attributes, and for a value.
 const XATTR_BYTES: usize = 64 * 1024;
 
-/// Returns `spec` with a mount for each volume. `first_id` is the node's UID and GID of the pod's root.
+/// Copies the volumes, and returns `spec` with a mount for each. `first_id` is the host UID and GID of the pod's root user.
 pub fn mount(
     spec: &ContainerSpec,
     rootfs: &Path,
@@ -54,15 +54,15 @@ pub fn mount(
             links: HashMap::new(),
             buffer: vec![0; XATTR_BYTES],
         };
-        if index < MOST && copy.entry(&in_image, &on_disk, 0).is_ok() {
+        if index < MAX_VOLUMES && copy.entry(&in_image, &on_disk, 0).is_ok() {
             budget = copy.budget;
             mounts.push(Mount::bind(on_disk, target, false));
             continue;
         }
-        // Also when the disk is too full for the copy: the container can run without one.
+        // The copy failed, perhaps because the disk is full. The container can run without it.
         caravel_tree::remove(&on_disk)?;
         if spec.security.read_only_root {
-            // Bound onto itself, it stays writable.
+            // A bind mount onto itself keeps the directory writable under a read-only root.
             mounts.push(Mount::bind(in_image, target, false));
         }
     }
@@ -83,15 +83,15 @@ pub fn mount(
     Ok(whole)
 }
 
-/// A container with a `Bidirectional` mount starts with all mounts shared. What is mounted within its volumes must not reach the node.
+/// Stops mounts within the volumes from propagating to the node. A container with a `Bidirectional` mount starts with all mounts shared.
 fn make_private(directory: &Path) -> nix::Result<()> {
     let none = None::<&str>;
     nix::mount::mount(Some(directory), directory, none, MsFlags::MS_BIND, none)?;
     nix::mount::mount(none, directory, none, MsFlags::MS_PRIVATE, none)
 }
 
-/// The volumes' directories, without symlinks. Leaves out those in another volume, and those in a mount of the pod, whose data they
-/// would hide.
+/// Returns the volumes' directories with symlinks resolved. It omits those inside another volume, and those inside a mount of the pod,
+/// whose data they would hide.
 fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
     if spec.writable.is_empty() {
         return Ok(Vec::new());
@@ -111,7 +111,7 @@ fn targets(spec: &ContainerSpec, rootfs: &Path) -> io::Result<Vec<PathBuf>> {
         }
         match inside::make_directory(rootfs, &volume) {
             Ok(()) => drop(found.insert(resolve(&volume)?)),
-            // Images that call a file a volume run elsewhere, too.
+            // Other runtimes also run images that declare a file as a volume.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound) => {}
             Err(error) => return Err(error),
@@ -154,14 +154,14 @@ impl Budget {
 struct Copy {
     first_id: u32,
     budget: Budget,
-    /// The first copy of each file that has several names.
+    /// The first copy of each file with several hard links, by device and inode.
     links: HashMap<(u64, u64), PathBuf>,
     buffer: Vec<u8>,
 }
 
 impl Copy {
     fn entry(&mut self, from: &Path, to: &Path, depth: usize) -> io::Result<()> {
-        if depth > DEEPEST {
+        if depth > MAX_DEPTH {
             return Err(ErrorKind::InvalidFilename.into());
         }
         self.budget.take(0, 1)?;
@@ -205,7 +205,7 @@ impl Copy {
             .filter(|name| !name.is_empty())
         {
             if let Ok(length) = rustix::fs::lgetxattr(from, name, &mut self.buffer[..]) {
-                // Not every file system has every kind of attribute.
+                // Errors are ignored, because not every file system supports every kind of attribute.
                 let _ =
                     rustix::fs::lsetxattr(to, name, &self.buffer[..length], XattrFlags::empty());
             }
@@ -277,7 +277,7 @@ mod tests {
         fs::hard_link(data.join("in/file"), data.join("second")).unwrap();
         symlink("/etc", data.join("link")).unwrap();
         fs::set_permissions(&data, Permissions::from_mode(0o1777)).unwrap();
-        fs::create_dir_all(root.path().join("d/".repeat(DEEPEST + 2))).unwrap();
+        fs::create_dir_all(root.path().join("d/".repeat(MAX_DEPTH + 2))).unwrap();
 
         fs::create_dir(root.path().join("big")).unwrap();
         File::create(root.path().join("big/sparse"))

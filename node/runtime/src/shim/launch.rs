@@ -1,5 +1,5 @@
-//! Makes a container out of its stored specification: mounts the root, resolves the user, writes the
-//! OCI bundle and calls libcontainer. Runs in the single-threaded shim only.
+//! Launches a container from its stored specification: mounts the root, resolves the user, writes the OCI bundle, and calls libcontainer or
+//! an external runtime. This runs only in the single-threaded shim.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -41,7 +41,7 @@ pub struct Streams {
     pub stdin: Option<OwnedFd>,
     pub stdout: Option<OwnedFd>,
     pub stderr: Option<OwnedFd>,
-    /// Master of the container's terminal; then the three above are absent.
+    /// The master side of the container's terminal. If it is set, the three streams above are absent.
     pub terminal: Option<OwnedFd>,
 }
 
@@ -50,7 +50,7 @@ pub struct Launched {
     pub streams: Streams,
 }
 
-/// Every error is a sentence for the pod's status.
+/// Creates and starts the container. An error is a message for the pod's status.
 pub fn launch(
     dir: &Path,
     layer: &Path,
@@ -66,8 +66,8 @@ pub fn launch(
             })?;
         }
     }
-    // From another namespace, the container's mounts would not reach the node.
-    if (spec.mounts.iter()).all(|it| it.propagation != Propagation::Bidirectional) {
+    // Hiding mounts needs a new mount namespace, from which `Bidirectional` mounts would not propagate to the node.
+    if (spec.mounts.iter()).all(|mount| mount.propagation != Propagation::Bidirectional) {
         crate::host::mount_table::hide_undecodable()
             .map_err(|error| format!("mount table: {error}"))?;
     }
@@ -87,7 +87,10 @@ pub fn launch(
     let spec = &spec;
     check(spec, sandbox)?;
     let oci = specification(spec, sandbox, group, dir, &rootfs)?;
-    let uid = oci.process().as_ref().map_or(0, |it| it.user().uid());
+    let uid = oci
+        .process()
+        .as_ref()
+        .map_or(0, |process| process.user().uid());
     let uid = sandbox.host_id(uid);
     let save = |oci: &oci_spec::runtime::Spec| {
         (oci.save(dir.join("config.json")))
@@ -125,7 +128,7 @@ pub fn launch(
         streams.terminal = Some(master);
         let _ = std::fs::remove_file(&console_path);
     }
-    // Before start: it cannot have been reaped yet.
+    // Identify the process before it starts, when it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
     if let Err(error) = Hierarchy::detect().confine_memory(group, spec.resources.memory_limit) {
         // The shim's standard error is shim.log. A full disk must not fail the start either.
@@ -151,7 +154,7 @@ pub fn launch(
     match created {
         Created::By(runtime) => runtime.start()?,
         Created::Here(mut container, diagnosis) => {
-            fence_off_devices(&oci, group).map_err(|error| {
+            restrict_devices(&oci, group).map_err(|error| {
                 format!("failed to deny access to the machine's devices: {error}")
             })?;
             volumes::finish(pid, spec, &devices)
@@ -159,23 +162,23 @@ pub fn launch(
             (container.start()).map_err(|error| diagnosis.explain(&error))?;
         }
     }
-    // An exec reads the bundle too, and does not see what was staged.
+    // Save the bundle again with the original paths, because an exec reads it too and cannot see the staged mounts.
     if mapper.is_some() {
         save(&oci)?;
     }
     Ok(Launched { process, streams })
 }
 
-/// A container that waits to be started.
+/// A container that was created but not started, by libcontainer (`Here`) or by an external runtime (`By`).
 enum Created<'a> {
     Here(Box<Container>, Diagnosis),
     By(External<'a>),
 }
 
-/// What a user namespace or an external runtime cannot do.
+/// Rejects settings that a user namespace or an external runtime cannot support.
 fn check(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
     let is_external = sandbox.spec.runtime.is_some();
-    let late = spec.mounts.iter().find(|it| oci::is_late(spec, it));
+    let late = spec.mounts.iter().find(|mount| oci::is_late(spec, mount));
     match (late, spec.binary_env.first()) {
         (Some(mount), _) if sandbox.users.is_some() && !is_external => Err(format!(
             "a pod with hostUsers: false cannot mount a volume at {:?}",
@@ -188,7 +191,7 @@ fn check(spec: &ContainerSpec, sandbox: &Sandbox) -> Result<(), String> {
     }
 }
 
-/// The shim's ends, and the container's.
+/// Creates the pipes for the container's streams. Returns the shim's ends and the container's ends.
 fn pipes(has_stdin: bool, uid: u32) -> io::Result<(Streams, external::Streams)> {
     let pipe = || {
         let ends = pipe2(OFlag::O_CLOEXEC)?;
@@ -243,8 +246,8 @@ fn create(
     Ok((pid.as_raw(), Created::Here(Box::new(container), diagnosis)))
 }
 
-/// libcontainer has done it on cgroup version 1.
-fn fence_off_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()> {
+/// Attaches the device filter on cgroup version 2. On version 1, libcontainer has already applied the rules.
+fn restrict_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()> {
     let hierarchy = Hierarchy::detect();
     let (Hierarchy::V2 { .. }, Some(rules)) = (&hierarchy, devices::rules(oci)) else {
         return Ok(());
@@ -286,7 +289,7 @@ fn specification(
     let mut ids = [identity.uid, identity.gid]
         .into_iter()
         .chain(identity.additional.iter().copied());
-    if let Some(id) = ids.find(|it| sandbox.users.is_some() && *it >= Users::COUNT) {
+    if let Some(id) = ids.find(|id| sandbox.users.is_some() && *id >= Users::COUNT) {
         return Err(format!(
             "user or group {id} is above 65535, the highest ID with hostUsers: false"
         ));
@@ -350,7 +353,7 @@ fn specification(
         profile,
     })
     .map_err(|error| error.to_string())?;
-    // libcontainer changes the directory as root. `Payload` does it as the container's user.
+    // libcontainer changes directory as root, which may not enter this one. `Payload` does it later as the container's user.
     if !root_may_enter
         && sandbox.spec.runtime.is_none()
         && let Some(process) = oci.process_mut()
@@ -360,7 +363,7 @@ fn specification(
     Ok(oci)
 }
 
-/// The layers' paths are long and many, and mount data is one page: short links stand for them.
+/// Mounts the container's overlay. The mount options are limited to one page, so short symlinks replace the layers' many long paths.
 pub(super) fn mount_root(
     dir: &Path,
     layer: &Path,
@@ -389,7 +392,7 @@ pub(super) fn mount_root(
     link("w", &layer.join("work"))?;
     std::env::set_current_dir(&links)?;
     let data = format!("lowerdir={},upperdir=u,workdir=w", names.join(":"));
-    // A writable layer never outlives a crash of the machine: its writes need no sync.
+    // `volatile` skips syncs, which is safe because a writable layer is never used after a crash of the machine.
     let result = overlay(rootfs, &format!("{data},volatile")).or_else(|_| overlay(rootfs, &data));
     std::env::set_current_dir("/")?;
     result

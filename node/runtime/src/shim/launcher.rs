@@ -13,14 +13,14 @@ use nix::unistd::{ForkResult, fork};
 use super::launch::{Launched, Streams};
 use crate::host::{allocator, fds};
 
-/// Returns what `launch` returns in the child.
+/// Runs `launch` in a forked child, and returns its result.
 pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Launched, String> {
     let failed = |error: io::Error| format!("failed to run the launcher: {error}");
     let (ours, theirs) = fds::message_pair().map_err(failed)?;
     // SAFETY: this process has one thread.
     match unsafe { fork() }.map_err(|errno| failed(errno.into()))? {
         ForkResult::Child => {
-            // The daemon kills a shim that takes too long.
+            // The daemon kills a shim that takes too long, and the launcher must die with it.
             let _ = nix::sys::prctl::set_pdeathsig(Signal::SIGKILL);
             allocator::keep_freed_pages();
             let sent = send(&theirs, &launch());
@@ -28,7 +28,7 @@ pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Lau
             unsafe { libc::_exit(i32::from(sent.is_err())) }
         }
         ForkResult::Parent { child } => {
-            // Not until the socket closes: a container that was never started holds a copy of it.
+            // Wait for the child, not for the socket to close, because a container that was never started holds a copy of the socket.
             let status = waitpid(child, None).map_err(|errno| failed(errno.into()))?;
             fds::set_nonblocking(&ours).map_err(failed)?;
             let message = fds::receive(&ours);
@@ -39,7 +39,7 @@ pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Lau
     }
 }
 
-/// A process with its streams, or the text of an error without any.
+/// Sends the process with its stream descriptors, or an error message without descriptors.
 fn send(socket: &OwnedFd, result: &Result<Launched, String>) -> io::Result<()> {
     match result {
         Ok(Launched { process, streams }) => {

@@ -1,6 +1,8 @@
-//! Writes a container's output as a CRI log: `<RFC3339Nano> <stdout|stderr> <F|P> <line>`, and rotates
-//! it. A full disk loses lines, never the container. Upstream: containerd `pkg/cri/io/logger.go`;
-//! rotated names as the kubelet's `container_log_manager.go` (`<file>.<timestamp>`).
+//! Writes a container's output as a CRI log, `<RFC3339Nano> <stdout|stderr> <F|P> <line>`, and rotates it. On a full disk, lines are lost
+//! but the container keeps running.
+//!
+//! Upstream: containerd `pkg/cri/io/logger.go`. Rotated files are named `<file>.<timestamp>`, as in the kubelet's
+//! `container_log_manager.go`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -9,8 +11,8 @@ use std::path::{Path, PathBuf};
 
 use crate::spec::LogSpec;
 
-/// Longer lines are written in parts.
-const LONGEST: usize = 16 * 1024;
+/// A longer line is split into partial (`P`) entries.
+const MAX_LINE: usize = 16 * 1024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
@@ -63,7 +65,7 @@ impl Log {
         Ok(())
     }
 
-    /// Takes what the container wrote; complete lines reach the file before this returns.
+    /// Appends output from the container. Complete lines reach the file before this returns.
     pub fn write(&mut self, source: Source, bytes: &[u8]) {
         if self.file.is_none() {
             return;
@@ -78,7 +80,7 @@ impl Log {
         self.flush();
     }
 
-    /// What has no newline at the end of a stream is written as a part.
+    /// Writes any unterminated last line of each stream as a partial entry.
     pub fn finish(&mut self) {
         for source in [Source::Stdout, Source::Stderr] {
             if !self.unfinished(source).is_empty() {
@@ -97,7 +99,7 @@ impl Log {
 
     fn part(&mut self, source: Source, mut bytes: &[u8]) {
         loop {
-            let room = LONGEST - self.unfinished(source).len();
+            let room = MAX_LINE - self.unfinished(source).len();
             if bytes.len() <= room {
                 self.unfinished(source).extend_from_slice(bytes);
                 return;
@@ -128,7 +130,7 @@ impl Log {
             return;
         }
         if self.spec.max_size > 0 && self.size >= self.spec.max_size {
-            // On failure the old file just grows on.
+            // If rotation fails, the old file keeps growing.
             let _ = self.rotate();
         }
         if let Some(file) = &mut self.file
@@ -137,7 +139,7 @@ impl Log {
             self.size += self.batch.len() as u64;
         }
         self.batch.clear();
-        self.batch.shrink_to(2 * LONGEST);
+        self.batch.shrink_to(2 * MAX_LINE);
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -161,7 +163,7 @@ impl Log {
     }
 }
 
-/// Earlier files of the same log, oldest first.
+/// The rotated files of a log, oldest first.
 pub fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
     let (Some(parent), Some(name)) = (
         path.parent(),
@@ -173,11 +175,11 @@ pub fn rotated(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(parent)? {
         let entry = entry?;
-        let is_one = entry.file_name().to_str().is_some_and(|name| {
+        let is_rotated = entry.file_name().to_str().is_some_and(|name| {
             name.strip_prefix(&prefix)
                 .is_some_and(|stamp| stamp.starts_with(|c: char| c.is_ascii_digit()))
         });
-        if is_one {
+        if is_rotated {
             files.push(entry.path());
         }
     }
@@ -209,11 +211,11 @@ mod tests {
         log.write(Source::Stdout, b"one\ntw");
         log.write(Source::Stderr, b"oops\n\n");
         log.write(Source::Stdout, b"o\nend");
-        log.write(Source::Stderr, &vec![b'x'; LONGEST + 1]);
+        log.write(Source::Stderr, &vec![b'x'; MAX_LINE + 1]);
         log.finish();
         let text = fs::read_to_string(&path)
             .unwrap()
-            .replace(&"x".repeat(LONGEST), "X");
+            .replace(&"x".repeat(MAX_LINE), "X");
         assert_eq!(
             text,
             "T stdout F one\nT stderr F oops\nT stderr F \nT stdout F two\nT stderr P X\nT stdout P end\nT stderr P x\n"

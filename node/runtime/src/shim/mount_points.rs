@@ -1,7 +1,8 @@
-//! Where each of a container's mounts really lands, in which order, and the mount points for them.
+//! Resolves the targets of a container's mounts, puts them in mount order, and creates their mount points.
 //!
-//! Targets are resolved as the container will see them: through the symlinks of the image and of the volumes mounted further out,
-//! also dangling ones. Mount points are created before anything is mounted, so a volume can lie in a read-only one.
+//! Targets are resolved as the container will see them, through the symlinks of the image and of enclosing volumes, even dangling ones. For
+//! example, if the image links `/var/run` to `/run`, a volume at `/var/run/secrets` is mounted at `/run/secrets`. Mount points are created
+//! before anything is mounted, so a volume can be inside a read-only one.
 
 use std::ffi::OsString;
 use std::io::{self, ErrorKind};
@@ -13,27 +14,28 @@ use rustix::fs::{Access, AtFlags};
 use crate::host::inside;
 use crate::spec::Mount;
 
-/// Symlinks in one path, as the kernel allows.
-const MOST_LINKS: usize = 40;
-/// The order depends on the symlinks, and the symlinks on the order. This is enough unless they chain through many volumes.
+/// The kernel's limit on the symlinks in one path.
+const MAX_LINKS: usize = 40;
+/// The limit on rounds of sorting and resolving. The mount order depends on the symlinks, and the visible symlinks depend on the order.
+/// This is enough unless symlinks chain through many volumes.
 const ROUNDS: usize = 4;
 /// File systems that libcontainer mounts: the image's files there are hidden.
 const KERNEL: [&str; 3] = ["/dev", "/proc", "/sys"];
 
-/// The container's files: the root with these mounts, outer ones first.
+/// The file tree that the container will see: its root with these mounts, outer ones first.
 struct View<'a> {
     rootfs: &'a Path,
     mounts: &'a [Mount],
 }
 
-/// A path of the container on this machine.
+/// Where a container path is on the host: `rest` below `root`, which is the source of `mount` or else the root file system.
 struct Location<'a> {
     mount: Option<&'a Mount>,
     root: &'a Path,
     rest: &'a Path,
 }
 
-/// The mounts with resolved targets, in the order to mount them. Every error is a sentence for the pod's status.
+/// Creates the mount points, and returns the mounts with resolved targets in mount order. An error is a message for the pod's status.
 pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
     let failed = |mount: &Mount, error: io::Error| {
         format!("cannot mount a volume at {:?}: {error}", mount.target)
@@ -75,7 +77,8 @@ pub fn prepare(rootfs: &Path, wanted: &[Mount]) -> Result<Vec<Mount>, String> {
     Ok(placed)
 }
 
-/// Creates the working directory, which may be in a volume. Permission is denied if root may not enter it, as on NFS with `root_squash`.
+/// Creates the working directory, which may be in a volume. Fails with `PermissionDenied` if root may not enter it, as on NFS with
+/// `root_squash`.
 pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io::Result<()> {
     let view = View { rootfs, mounts };
     let cwd = view.resolve(cwd)?;
@@ -93,7 +96,7 @@ pub fn make_working_directory(rootfs: &Path, mounts: &[Mount], cwd: &Path) -> io
 }
 
 impl<'a> View<'a> {
-    /// None in a file system of the kernel.
+    /// Finds a container path on the host. Returns `None` if it is in one of the kernel's file systems.
     fn locate(&self, path: &'a Path) -> Option<Location<'a>> {
         let mount = self
             .mounts
@@ -123,7 +126,7 @@ impl<'a> View<'a> {
             }
             if let Some(link) = self.read_link(&resolved) {
                 links += 1;
-                if links > MOST_LINKS {
+                if links > MAX_LINKS {
                     return Err(io::Error::from_raw_os_error(libc::ELOOP));
                 }
                 resolved.pop();
@@ -148,7 +151,7 @@ impl<'a> View<'a> {
         })?;
         let is_proc = || {
             rustix::fs::statfs(&mount.source)
-                .is_ok_and(|it| it.f_type == rustix::fs::PROC_SUPER_MAGIC)
+                .is_ok_and(|statfs| statfs.f_type == rustix::fs::PROC_SUPER_MAGIC)
         };
         if mount.target == Path::new("/proc") && !is_proc() {
             return Err(io::Error::other(
@@ -203,7 +206,7 @@ impl<'a> View<'a> {
         }
         match (directory, read_only) {
             (true, _) => inside::make_directory(root, rest),
-            // No permissions: a ConfigMap's or Secret's volume can tell it from its own files.
+            // Mode 0 lets a ConfigMap or Secret volume distinguish the mount point from its own files.
             (false, Some(_)) => inside::make_file(root, rest, 0),
             (false, None) => inside::make_file(root, rest, 0o644),
         }

@@ -20,7 +20,7 @@ use crate::host::fds;
 pub fn run(shim: fn(&Path, File) -> i32) -> i32 {
     let mut title = Title::of_this_process();
     title.set(&[b"shim", b"parent"]);
-    // Cached, so that no shim reads the mount table for it.
+    // Detect the hierarchy now, so that every shim inherits the cached result instead of reading the mount table.
     Hierarchy::detect();
     on_child_exit(SigHandler::SigIgn);
     loop {
@@ -46,7 +46,7 @@ pub fn run(shim: fn(&Path, File) -> i32) -> i32 {
     }
 }
 
-/// While SIGCHLD is ignored, the kernel reaps the children.
+/// Sets the SIGCHLD disposition. While the signal is ignored, the kernel reaps the children.
 fn on_child_exit(handler: SigHandler) {
     // SAFETY: the callers pass no function.
     let _ = unsafe { signal(Signal::SIGCHLD, handler) };

@@ -1,4 +1,4 @@
-//! The pause process: PID 1 of a pod's shared PID namespace. It reaps and waits, nothing else.
+//! The pause process: PID 1 of a pod's shared PID namespace. It only reaps orphans and waits.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -28,23 +28,23 @@ pub fn run(dir: &Path, mut report: File) -> i32 {
     0
 }
 
-/// As upstream's pause image.
+/// The UID and GID of upstream's pause image.
 const USER: u32 = 65535;
 
-/// A child creates the namespace, because it has to be in the pod's user namespace for that.
+/// Starts the pause process from a child, which must enter the pod's user namespace to create the PID namespace.
 fn begin(dir: &Path) -> std::io::Result<Process> {
     let (mut reader, mut writer) = std::io::pipe()?;
     // SAFETY: this process has one thread.
     if let ForkResult::Child = unsafe { fork() }? {
-        let told = start(dir).map_or_else(|error| error.to_string(), |pid| pid.to_string());
-        let _ = writer.write_all(told.as_bytes());
+        let reply = start(dir).map_or_else(|error| error.to_string(), |pid| pid.to_string());
+        let _ = writer.write_all(reply.as_bytes());
         // SAFETY: ends the child without running its parent's destructors.
         unsafe { libc::_exit(0) }
     }
     drop(writer);
-    let mut told = String::new();
-    reader.read_to_string(&mut told)?;
-    let pid: i32 = told.parse().map_err(|_| std::io::Error::other(told))?;
+    let mut reply = String::new();
+    reader.read_to_string(&mut reply)?;
+    let pid: i32 = reply.parse().map_err(|_| std::io::Error::other(reply))?;
     let process = Process::of(pid).ok_or_else(|| std::io::Error::other("it exited immediately"))?;
     crate::sandbox::keep(format!("/proc/{pid}/ns/pid").as_ref(), &dir.join("pid"))?;
     write_atomic(&dir.join(paths::SHIM), &serde_json::to_vec(&process)?)?;
@@ -53,12 +53,12 @@ fn begin(dir: &Path) -> std::io::Result<Process> {
 
 /// The pod's containers can see this process and may be allowed to trace it, so it has no privileges and an empty root.
 fn start(dir: &Path) -> std::io::Result<Pid> {
-    // The user namespace last: it takes the right to do the rest.
+    // Join the user namespace last, because that gives up the privilege to join the others.
     let [net, ipc, uts, users] =
         ["net", "ipc", "uts", "user"].map(|name| File::open(dir.join(name)).ok());
     let root = dir.join("empty");
     std::fs::create_dir_all(&root)?;
-    // A mount that is attached nowhere has no `..`.
+    // A detached mount has no `..`, so the chroot cannot be escaped.
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
     let root = create_syscall().open_tree(libc::AT_FDCWD, root.to_str(), flags);
     let root = root.map_err(std::io::Error::other)?;
@@ -69,7 +69,7 @@ fn start(dir: &Path) -> std::io::Result<Pid> {
     }
     unshare(CloneFlags::CLONE_NEWPID)?;
     nix::unistd::setgroups(&[])?;
-    // Only the namespace's root loses its capabilities with its user.
+    // Become the namespace's root first. Only a change of user away from root drops the capabilities.
     nix::unistd::setuid(Uid::from_raw(0))?;
     nix::unistd::setgid(Gid::from_raw(USER))?;
     nix::unistd::setuid(Uid::from_raw(USER))?;
@@ -82,7 +82,7 @@ fn start(dir: &Path) -> std::io::Result<Pid> {
 }
 
 fn wait_for_ever() -> ! {
-    // Nothing of the daemon may be kept open: it waits for the end of the report.
+    // Close the inherited descriptors, because the daemon waits for the report pipe to close.
     for fd in 2..64 {
         let _ = nix::unistd::close(fd);
     }

@@ -1,6 +1,8 @@
-//! The shim's life after the start: one poll loop between the container's streams, its log, attached
-//! clients and the end of the container. Nothing in it blocks, and every buffer has a limit: a slow
-//! client slows the container down for a while and is then cut off.
+//! The shim's main loop after the start. One `poll` loop relays between the container's streams, its log and attached clients, until the
+//! container exits.
+//!
+//! Nothing in the loop blocks, and every buffer has a limit. A slow client applies backpressure to the container for a while, and is then
+//! disconnected.
 
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -24,16 +26,17 @@ use crate::protocol;
 use crate::spec::ContainerSpec;
 use crate::state::{Exit, Started};
 
-/// Bytes held for one client before the container has to wait.
+/// The bytes that are buffered for one client before the container's output is no longer read.
 const CLIENT_BUFFER: usize = 256 * 1024;
-/// After the container's exit its pipes are emptied whatever the clients do. They hold less than this.
+/// The extra buffer after the container's exit, so that its pipes are drained whatever the clients do. They hold less than this.
 const LAST_OUTPUT: usize = 4 * 1024 * 1024;
-/// How long a client may refuse to read before it is cut off. Behind large socket buffers a slow one takes nothing for minutes.
-const PATIENCE: Duration = Duration::from_secs(300);
-/// Bytes held for the container's stdin before clients have to wait.
+/// How long a client may read nothing before it is disconnected. With large socket buffers, even a slow reader can appear stalled for
+/// minutes.
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
+/// The bytes that are buffered for the container's stdin before clients are no longer read.
 const STDIN_BUFFER: usize = 64 * 1024;
-const MOST_CLIENTS: usize = 16;
-/// How long output may still come after the end, from processes of other containers that opened the streams.
+const MAX_CLIENTS: usize = 16;
+/// How long output is still read after the exit. It may come from processes of other containers that opened the streams.
 const DRAIN: Duration = Duration::from_secs(2);
 
 struct Client {
@@ -59,8 +62,8 @@ pub struct Relay {
     clients: Vec<Client>,
     pending_stdin: Vec<u8>,
     close_stdin: bool,
-    /// The container's PID namespace is its own: when its first process ends, all have ended.
-    alone: bool,
+    /// The container has its own PID namespace, so all its processes have exited once the first one has.
+    has_own_pid_namespace: bool,
     ended: Option<(i32, Option<i32>)>,
 }
 
@@ -74,7 +77,7 @@ impl Relay {
         started: Started,
         listener: UnixListener,
         log: Log,
-        alone: bool,
+        has_own_pid_namespace: bool,
     ) -> io::Result<Relay> {
         let mut child = SigSet::empty();
         child.add(Signal::SIGCHLD);
@@ -105,19 +108,19 @@ impl Relay {
             clients: Vec::new(),
             pending_stdin: Vec::new(),
             close_stdin: false,
-            alone,
+            has_own_pid_namespace,
             ended: None,
         })
     }
 
     pub fn run(mut self) {
-        // A child that ended before SIGCHLD was blocked sends no second signal.
+        // Reap first, because a child that exited before SIGCHLD was blocked sends no second signal.
         self.reap();
         while self.ended.is_none() {
-            self.turn(None);
+            self.poll_once(None);
         }
         let kills = stats::oom_kills(&self.hierarchy, &self.group);
-        if !self.alone {
+        if !self.has_own_pid_namespace {
             self.hierarchy.kill(&self.group);
         }
         let deadline = Instant::now() + DRAIN;
@@ -126,7 +129,7 @@ impl Relay {
             || self.streams.terminal.is_some())
             && Instant::now() < deadline
         {
-            self.turn(Some(deadline));
+            self.poll_once(Some(deadline));
         }
         self.finish(kills);
     }
@@ -156,12 +159,12 @@ impl Relay {
             .into_iter()
             .filter(|client| !client.output.is_empty())
         {
-            super::final_output::deliver(&client.stream, &client.output, PATIENCE);
+            super::final_output::deliver(&client.stream, &client.output, STALL_TIMEOUT);
         }
     }
 
-    /// Waits for something to do, until `deadline` if there is one, and does it.
-    fn turn(&mut self, deadline: Option<Instant>) {
+    /// Waits for events, until `deadline` if there is one, and handles them.
+    fn poll_once(&mut self, deadline: Option<Instant>) {
         let room = CLIENT_BUFFER + self.ended.map_or(0, |_| LAST_OUTPUT);
         let congested = self.clients.iter().any(|client| client.output.len() > room);
         let stdin_full = self.pending_stdin.len() > STDIN_BUFFER;
@@ -243,12 +246,12 @@ impl Relay {
             .filter(|(_, events)| !events.is_empty())
             .collect();
         for (watch, events) in ready {
-            self.act(watch, events);
+            self.handle_event(watch, events);
         }
         self.expire();
     }
 
-    fn act(&mut self, watch: Watch, events: PollFlags) {
+    fn handle_event(&mut self, watch: Watch, events: PollFlags) {
         match watch {
             Watch::Signals => {
                 while let Ok(Some(_)) = self.signals.read_signal() {}
@@ -259,19 +262,19 @@ impl Relay {
             Watch::Stderr => self.output(Source::Stderr),
             Watch::Terminal => {
                 if events.intersects(PollFlags::POLLOUT) {
-                    self.feed();
+                    self.write_stdin();
                 }
                 if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
                     self.output(Source::Stdout);
                 }
             }
-            Watch::Stdin => self.feed(),
+            Watch::Stdin => self.write_stdin(),
             Watch::Client(index) => {
                 if events.intersects(PollFlags::POLLOUT) {
                     self.clients[index].flush();
                 }
                 if events.intersects(PollFlags::POLLIN | PollFlags::POLLHUP | PollFlags::POLLERR) {
-                    self.hear(index);
+                    self.read_from_client(index);
                 }
             }
         }
@@ -295,7 +298,7 @@ impl Relay {
 
     fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
-            if self.clients.len() >= MOST_CLIENTS || stream.set_nonblocking(true).is_err() {
+            if self.clients.len() >= MAX_CLIENTS || stream.set_nonblocking(true).is_err() {
                 continue;
             }
             self.clients.push(Client {
@@ -310,7 +313,7 @@ impl Relay {
         }
     }
 
-    /// One read of what the container wrote: to the log, then to everybody attached.
+    /// Reads once from the container's output, and copies the bytes to the log and to every attached client.
     fn output(&mut self, source: Source) {
         let slot = match (&self.streams.terminal, source) {
             (Some(_), _) => &mut self.streams.terminal,
@@ -338,8 +341,8 @@ impl Relay {
         }
     }
 
-    /// Gives the container what clients typed.
-    fn feed(&mut self) {
+    /// Writes the clients' pending input to the container's stdin.
+    fn write_stdin(&mut self) {
         let Some(fd) = self
             .streams
             .terminal
@@ -364,7 +367,7 @@ impl Relay {
         }
     }
 
-    fn hear(&mut self, index: usize) {
+    fn read_from_client(&mut self, index: usize) {
         let mut buffer = [0u8; 16 * 1024];
         let client = &mut self.clients[index];
         match client.stream.read(&mut buffer) {
@@ -382,7 +385,7 @@ impl Relay {
         }
         loop {
             match protocol::take(&mut self.clients[index].input) {
-                Ok(Some((kind, payload))) => self.obey(index, kind, &payload),
+                Ok(Some((kind, payload))) => self.handle_frame(index, kind, &payload),
                 Ok(None) => return,
                 Err(_) => {
                     self.clients[index].gone = true;
@@ -392,7 +395,7 @@ impl Relay {
         }
     }
 
-    fn obey(&mut self, index: usize, kind: u8, payload: &[u8]) {
+    fn handle_frame(&mut self, index: usize, kind: u8, payload: &[u8]) {
         let client = &mut self.clients[index];
         match kind {
             protocol::ATTACH => {
@@ -401,11 +404,11 @@ impl Relay {
             }
             protocol::STDIN if client.stdin => {
                 self.pending_stdin.extend_from_slice(payload);
-                self.feed();
+                self.write_stdin();
             }
             protocol::CLOSE_STDIN if client.stdin => {
                 client.stdin = false;
-                self.stdin_left();
+                self.on_stdin_client_done();
             }
             protocol::RESIZE => {
                 if let (Some(size), Some(terminal)) =
@@ -436,28 +439,28 @@ impl Relay {
         }
     }
 
-    /// A client that wrote to stdin is done: the container's stdin ends with it only if it asked so.
-    fn stdin_left(&mut self) {
+    /// Handles the end of a client's input. The container's stdin is closed only with `stdinOnce` and without a terminal.
+    fn on_stdin_client_done(&mut self) {
         if self.spec.stdin_once && self.streams.terminal.is_none() {
             self.close_stdin = true;
-            self.feed();
+            self.write_stdin();
         }
     }
 
-    /// Forgets clients that went, and those that do not read.
+    /// Drops the clients that have disconnected or have stalled for too long.
     fn expire(&mut self) {
         let mut left = false;
         for client in &mut self.clients {
             if client.output.len() <= CLIENT_BUFFER {
                 client.stalled = None;
-            } else if client.stalled.get_or_insert_with(Instant::now).elapsed() > PATIENCE {
+            } else if client.stalled.get_or_insert_with(Instant::now).elapsed() > STALL_TIMEOUT {
                 client.gone = true;
             }
             left |= client.gone && client.stdin;
         }
         self.clients.retain(|client| !client.gone);
         if left {
-            self.stdin_left();
+            self.on_stdin_client_done();
         }
     }
 }

@@ -17,7 +17,7 @@ impl Title {
         Self(&mut all[name.map_or(0, |length| length + 1)..])
     }
 
-    /// Cuts what does not fit.
+    /// Replaces the arguments with `words`, truncated to fit.
     pub fn set(&mut self, words: &[&[u8]]) {
         let text = words.join(&0);
         let length = text.len().min(self.0.len().saturating_sub(1));
@@ -26,7 +26,7 @@ impl Title {
     }
 }
 
-/// Fields 48 and 49 of `/proc/PID/stat`.
+/// The start and end address of the arguments, from fields 48 and 49 of `/proc/PID/stat`.
 fn arguments(stat: &str) -> Option<(usize, usize)> {
     let mut fields = stat.rsplit_once(") ")?.1.split(' ').skip(45);
     let (start, end) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);

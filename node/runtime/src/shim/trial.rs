@@ -1,4 +1,4 @@
-//! `caravel shim trial`: runs one container the way a pod's are run, and prints the result.
+//! `caravel shim trial`: runs one throwaway container the way that a pod's containers are run, and prints the result.
 //!
 //! Its mounts are in a mount namespace of its own, and disappear with it.
 
@@ -18,7 +18,7 @@ use crate::sandbox;
 use crate::spec::{ContainerSpec, Resources, SandboxSpec};
 use crate::trial::{self, REPLACED, Trial, TrialError};
 
-/// Of the trial's directory and cgroup, before its process ID. No container's ID starts with a dot.
+/// The name of the trial's directory and cgroup is this prefix and its process ID. No container ID starts with a dot.
 const PREFIX: &str = ".caravel-trial-";
 const NONE: Option<&str> = None;
 
@@ -67,7 +67,7 @@ pub fn run(argument: &[u8]) -> i32 {
     )
 }
 
-/// Names of trials whose process was killed.
+/// The directories of earlier trials whose process was killed.
 fn leftovers(parent: &Path) -> Vec<String> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -89,7 +89,7 @@ fn attempt(
     let create = || {
         fs::create_dir_all(image.join(REPLACED))?;
         fs::write(image.join(REPLACED).join("file"), "image")?;
-        // What would otherwise be created in the upper layer, where a full disk has no error of its own.
+        // Create these in the image. They would otherwise be created in the upper layer, where a full disk gives no specific error.
         for directory in ["dev", "proc", "sys"] {
             fs::create_dir(image.join(directory))?;
         }
@@ -110,7 +110,7 @@ fn attempt(
         ..ContainerSpec::default()
     };
 
-    // The root alone first, to tell the data directory's faults from others.
+    // Test the root file system alone first, to distinguish faults of the data directory from others.
     let rootfs = run.join("root").join(ROOTFS);
     launch::mount_root(&run.join("root"), &top.join("root"), &spec, &rootfs, None)
         .map_err(|error| of_data("mount an overlay", error))?;

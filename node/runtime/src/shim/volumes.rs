@@ -1,4 +1,4 @@
-//! What libcontainer leaves undone of a container's mounts: mounts over `/dev` with their propagation, and devices outside it.
+//! Completes the mounts that libcontainer cannot make: mounts over `/dev`, mount propagation, and devices outside `/dev`.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -17,13 +17,13 @@ use nix::unistd::{ForkResult, fork};
 use crate::spec::{ContainerSpec, Mount, Propagation};
 use crate::{host::inside, oci};
 
-/// libcontainer creates devices below `/dev` only. The others are created there too, and get a mount point. Returns the mounts that
-/// [`finish`] has to make.
+/// Moves devices whose path is outside `/dev` to a temporary path in it, because libcontainer creates devices only there. Each gets a mount
+/// point at its real path. Returns the bind mounts that [`finish`] must make.
 pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
     let outside = spec
         .devices
         .iter_mut()
-        .filter(|it| !it.target.starts_with("/dev"));
+        .filter(|device| !device.target.starts_with("/dev"));
     let mut moves = Vec::new();
     for (index, device) in outside.enumerate() {
         let target = std::mem::replace(&mut device.target, format!("/dev/.device-{index}").into());
@@ -33,7 +33,7 @@ pub fn relocate_devices(spec: &mut ContainerSpec) -> Vec<Mount> {
     moves
 }
 
-/// To be called between the container's creation and its start. A child does it, since the shim must stay in its own namespace.
+/// Call this between the container's creation and its start. A forked child does the work, since the shim must stay in its own namespace.
 pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<()> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let late = spec.mounts.iter().filter(|mount| oci::is_late(spec, mount));
@@ -56,7 +56,7 @@ pub fn finish(pid: i32, spec: &ContainerSpec, devices: &[Mount]) -> io::Result<(
     }
 }
 
-/// A copy of the source's mounts that is attached nowhere yet.
+/// Clones the source's mounts into a detached tree, with the mount's restrictions applied.
 fn detached(mount: &Mount) -> io::Result<OwnedFd> {
     let kernel = create_syscall();
     let recursive = linux::AT_RECURSIVE;
@@ -82,7 +82,7 @@ fn detached(mount: &Mount) -> io::Result<OwnedFd> {
     for attribute in mount
         .options
         .iter()
-        .filter_map(|it| super::idmap::restriction(it))
+        .filter_map(|option| super::idmap::restriction(option))
     {
         set(attribute, 0, 0)?;
     }
@@ -104,7 +104,7 @@ fn inside_container(
     mounts: &[Mount],
 ) -> io::Result<()> {
     setns(namespace, CloneFlags::CLONE_NEWNS)?;
-    // runc's name for this link.
+    // libcontainer calls this link `/dev/kcore`, and runc calls it `/dev/core`.
     let _ = caravel_host::files::rename("/dev/kcore", "/dev/core");
     let attach = |tree: &OwnedFd, target: &Path| {
         let target = inside::entry(Path::new("/"), target)?;
@@ -129,7 +129,8 @@ fn set_propagation(mounts: &[Mount]) -> nix::Result<()> {
             Propagation::HostToContainer => MsFlags::MS_SLAVE,
             Propagation::Bidirectional => continue,
         };
-        // A mount that was cut off from the machine cannot be joined to it again.
+        // Do not recurse over an inner mount that needs other propagation, because propagation from the host cannot be restored once it is
+        // cut.
         let must_stay = |inner: &Mount| {
             inner.target.starts_with(&outer.target)
                 && ![Propagation::Private, outer.propagation].contains(&inner.propagation)
@@ -142,7 +143,7 @@ fn set_propagation(mounts: &[Mount]) -> nix::Result<()> {
             flags,
             None::<&str>,
         ) {
-            // Hidden by a later mount.
+            // The target is hidden by a later mount.
             Err(Errno::EINVAL | Errno::ENOENT) => {}
             other => other?,
         }

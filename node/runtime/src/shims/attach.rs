@@ -14,7 +14,7 @@ use crate::protocol;
 use crate::runtime::{Input, RuntimeError, Session};
 use crate::spec::ContainerSpec;
 
-/// Bytes between the shim and a caller that does not read.
+/// The bytes that are buffered between the shim and a caller that does not read.
 const BUFFER: usize = 64 * 1024;
 
 impl Shims {

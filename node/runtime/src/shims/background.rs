@@ -1,5 +1,5 @@
-//! The runtime's background work: waiting for processes, blocking work on threads of its own, and
-//! carrying an attached container's streams.
+//! The runtime's background work: waiting for processes, running blocking work on dedicated threads, and relaying an attached container's
+//! streams.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -16,8 +16,8 @@ use crate::state::{ContainerExit, Exit, Process};
 /// How long a detaching client still gets output, such as the response to its last input.
 const LINGER: std::time::Duration = std::time::Duration::from_secs(1);
 
-/// Runs blocking work on a fresh thread that ends with it: some of it leaves the machine's namespaces,
-/// and a runtime's thread must never do that.
+/// Runs blocking work on a new thread that exits afterwards. Some of this work leaves the host's namespaces, which a Tokio thread must
+/// never do.
 pub async fn on_own_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
@@ -30,7 +30,7 @@ pub async fn on_own_thread<T: Send + 'static>(
         .map_err(|_| io::Error::other("the thread panicked"))?
 }
 
-/// Resolves when the process has ended.
+/// Resolves when the process has exited.
 pub async fn end_of(process: Process) {
     if let Ok(Some(fd)) = process.pidfd()
         && let Ok(fd) = crate::host::fds::watch(fd)
@@ -39,7 +39,7 @@ pub async fn end_of(process: Process) {
     }
 }
 
-/// Ends with the shim, which ends with the container.
+/// Spawns a task that waits for the shim to exit, which follows its container's exit. The task then runs `check` and sends `hint`.
 pub fn hint_at_end(
     shim: Process,
     check: impl FnOnce() + Send + 'static,
@@ -49,15 +49,15 @@ pub fn hint_at_end(
     caravel_host::spawn(async move {
         end_of(shim).await;
         caravel_host::blocking(check);
-        // Nobody listening is fine: the files tell the truth.
+        // It is fine if there is no receiver, because the exit is recorded in the files.
         let _ = to.send(hint);
     });
 }
 
-/// What the caller of an attach holds on the other side.
+/// The relay's ends of the streams and channels of an attach session.
 pub struct Carried {
     pub stdin: Option<DuplexStream>,
-    /// The container's stdin stays open, so the session ends with the client's.
+    /// The container's stdin stays open when the client closes its own, so that closes the session.
     pub detaches: bool,
     pub resize: mpsc::Receiver<Size>,
     pub stdout: DuplexStream,
@@ -65,7 +65,7 @@ pub struct Carried {
     pub exit: oneshot::Sender<Result<i32, RuntimeError>>,
 }
 
-/// Ends when the shim closes the socket, or when the caller has dropped everything.
+/// Spawns the relay between the shim's socket and the session. It stops when the shim closes the socket, or the caller drops the session.
 pub fn carry(socket: UnixStream, carried: Carried) {
     let (from, to) = socket.into_split();
     let Carried {
@@ -78,9 +78,9 @@ pub fn carry(socket: UnixStream, carried: Carried) {
     } = carried;
     caravel_host::spawn(async move {
         let end = tokio::select! {
-            end = outwards(from, stdout, stderr) => end,
+            end = forward_output(from, stdout, stderr) => end,
             () = async {
-                let _kept = inwards(to, stdin, resize, detaches).await;
+                let _kept = forward_input(to, stdin, resize, detaches).await;
                 match detaches {
                     true => tokio::time::sleep(LINGER).await,
                     false => std::future::pending().await,
@@ -92,7 +92,7 @@ pub fn carry(socket: UnixStream, carried: Carried) {
     });
 }
 
-async fn outwards(
+async fn forward_output(
     mut from: OwnedReadHalf,
     mut stdout: DuplexStream,
     mut stderr: DuplexStream,
@@ -106,7 +106,7 @@ async fn outwards(
         while let Some((kind, payload)) = protocol::take(&mut buffer)
             .map_err(|error| RuntimeError::Refused(format!("shim: {error:?}")))?
         {
-            // A caller that reads only one of the streams does not hold up the other.
+            // Write errors are ignored, so that a caller that has dropped one stream still gets the other.
             match kind {
                 protocol::STDOUT => drop(stdout.write_all(&payload).await),
                 protocol::STDERR => drop(stderr.write_all(&payload).await),
@@ -126,8 +126,8 @@ async fn outwards(
     }
 }
 
-/// Gives the socket back when there is nothing more to say: closing it would detach.
-async fn inwards(
+/// Forwards stdin and terminal sizes to the shim. It returns the socket when it is done, because closing that would detach.
+async fn forward_input(
     mut to: OwnedWriteHalf,
     mut stdin: Option<DuplexStream>,
     mut resize: mpsc::Receiver<Size>,

@@ -1,4 +1,4 @@
-//! The control groups above the pods. Upstream: pkg/kubelet/cm/qos_container_manager_linux.go.
+//! The cgroups of the QoS classes, above the pods. Upstream: pkg/kubelet/cm/qos_container_manager_linux.go.
 
 use super::Shims;
 use crate::cgroup::qos_group;
@@ -14,7 +14,7 @@ impl Shims {
         )
     }
 
-    /// Burstable weighs as much as its pods request; BestEffort has the least weight there is.
+    /// Sets the CPU weight of the classes. Burstable gets the sum of its pods' requests, and BestEffort gets the minimum.
     pub(super) async fn weigh_classes(&self) {
         let Ok(pods) = self.sandboxes().await else {
             return;

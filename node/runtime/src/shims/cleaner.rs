@@ -9,7 +9,7 @@ use crate::paths::{self, Paths, read_json};
 use crate::shim::Order;
 use crate::state::Process;
 
-/// Blocks.
+/// Removes the container. Blocks.
 pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Result<()> {
     let dir = paths.container(id);
     let _no_execs = crate::removal::begin(&dir);
@@ -19,8 +19,9 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
         shim.signal(libc::SIGKILL)?;
     }
     if let Some(order) = order {
-        // The rest is removed all the same: a runtime that is broken or uninstalled must not keep a pod from being deleted.
-        if let Some(Err(error)) = External::of(&order.sandbox, &dir).map(|it| it.delete()) {
+        // Continue after an error, because a broken or uninstalled runtime must not keep a pod from being deleted.
+        if let Some(Err(error)) = External::of(&order.sandbox, &dir).map(|runtime| runtime.delete())
+        {
             tracing::debug!(
                 error,
                 id,
@@ -31,12 +32,12 @@ pub(super) fn clear(paths: &Paths, hierarchy: &Hierarchy, id: &str) -> io::Resul
     }
     unmount_all(&dir.join(paths::ROOTFS))?;
     unmount_volumes(&paths.layer(id))?;
-    // The record first: a record without its state directory means a reboot.
+    // Remove the run record first, because a record without a state directory would look like a reboot.
     remove(&paths.layer(id))?;
     remove(&dir)
 }
 
-/// A directory that does not exist is no error.
+/// Removes a directory tree, and succeeds if it does not exist.
 pub(super) fn remove(directory: &Path) -> io::Result<()> {
     match caravel_tree::remove(directory) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => Err(io::Error::new(

@@ -1,4 +1,4 @@
-//! Exec: starts a helper process, gives it the streams, and hears from it how the command ended.
+//! Exec: starts a helper process, passes it the streams, and receives the command's exit code from it.
 
 use std::ffi::OsStr;
 use std::io;
@@ -34,7 +34,7 @@ struct Helper {
 }
 
 impl Helper {
-    async fn hear(&self) -> io::Result<(Message, Option<OwnedFd>)> {
+    async fn receive_message(&self) -> io::Result<(Message, Option<OwnedFd>)> {
         let (bytes, mut fds) = loop {
             let mut guard = self.control.readable().await?;
             if let Ok(result) = guard.try_io(|control| fds::receive(control.get_ref())) {
@@ -147,7 +147,7 @@ impl Shims {
         };
 
         let (running, exited) = oneshot::channel();
-        let first = tokio::time::timeout(START, helper.hear())
+        let first = tokio::time::timeout(START, helper.receive_message())
             .await
             .map_err(|_| RuntimeError::Timeout(START))?;
         match first.map_err(broken)? {
@@ -181,7 +181,7 @@ impl Shims {
         }
         let id = id.to_owned();
         session.exit = Box::pin(async move {
-            let end = helper.hear().await;
+            let end = helper.receive_message().await;
             drop(running);
             let _ = helper.child.wait().await;
             match end {
@@ -206,7 +206,7 @@ fn nonblocking(fd: OwnedFd) -> io::Result<OwnedFd> {
     Ok(fd)
 }
 
-/// The container's own process, with another command.
+/// Builds the OCI process for an exec: the container's own, with a different command.
 fn process(oci: &Spec, spec: &ExecSpec) -> Option<OciProcess> {
     let mut process = oci.process().clone()?;
     let mut env = process.env().clone().unwrap_or_default();
@@ -217,7 +217,7 @@ fn process(oci: &Spec, spec: &ExecSpec) -> Option<OciProcess> {
     process.set_env(Some(env));
     process.set_args(Some(spec.args.clone()));
     process.set_terminal(Some(spec.tty));
-    // Applied by the process itself before it becomes the command: later would be a race.
+    // The process applies the size itself before it executes the command. Resizing afterwards would be a race.
     let size = spec.size.filter(|_| spec.tty);
     let size = size.map(|size| {
         BoxBuilder::default()
@@ -226,7 +226,7 @@ fn process(oci: &Spec, spec: &ExecSpec) -> Option<OciProcess> {
             .build()
     });
     process.set_console_size(size.and_then(Result::ok));
-    // The helper sets what it can attain.
+    // The helper sets the score, if it is permitted to.
     process.set_oom_score_adj(None);
     Some(process)
 }

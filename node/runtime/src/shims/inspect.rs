@@ -8,7 +8,7 @@ use crate::cgroup::stats::disk;
 use crate::paths::{COPIED, VOLUMES, read_json};
 use crate::state::{User, Written};
 
-/// From the OCI bundle, which containers of earlier releases have too.
+/// Reads the user from the OCI bundle, which containers of earlier releases have too.
 pub(super) fn user(directory: &Path) -> Option<User> {
     #[derive(Deserialize)]
     struct Bundle {
@@ -22,7 +22,7 @@ pub(super) fn user(directory: &Path) -> Option<User> {
     Some(bundle.process.user)
 }
 
-/// The writable layer, and the growth of the image's volumes. Blocks.
+/// Measures the writable layer, plus the growth of the image's volumes. Blocks.
 pub(super) fn written(layer: &Path) -> Written {
     let (upper, volumes) = (disk(&layer.join("upper")), disk(&layer.join(VOLUMES)));
     let copied = read_json::<[u64; 2]>(&layer.join(COPIED)).ok().flatten();

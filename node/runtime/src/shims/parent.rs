@@ -1,4 +1,4 @@
-//! The daemon's connection to the process that forks shims. It is started at the first request, and again if it was killed.
+//! The daemon's connection to the *parent*, the process that forks shims. It is started on the first request, and again if it was killed.
 
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -13,14 +13,14 @@ use tokio::sync::Mutex;
 use super::program;
 use crate::host::{allocator, fds};
 
-/// Bytes of the parent's command line, which each shim overwrites with its container's directory.
+/// The padding in the parent's command line, in bytes. Each shim overwrites it with its container's directory.
 const TITLE: usize = 256;
 
 #[derive(Default)]
 pub struct Parent(Mutex<Option<AsyncFd<OwnedFd>>>);
 
 impl Parent {
-    /// Has a shim forked for the container in `dir`. Returns the pipe of its report.
+    /// Asks the parent to fork a shim for the container in `dir`. Returns the pipe on which the shim reports.
     pub async fn fork(&self, program: &Path, dir: &Path) -> io::Result<pipe::Receiver> {
         let (reader, writer) = io::pipe()?;
         let request = |socket: &OwnedFd| {
@@ -52,7 +52,7 @@ async fn start(program: &Path) -> io::Result<AsyncFd<OwnedFd>> {
         .stdin(theirs)
         .stdout(Stdio::null())
         .stderr(Stdio::null());
-    // It detaches at once.
+    // The parent detaches immediately, so this does not wait long.
     let status = command.status().await?;
     if !status.success() {
         return Err(io::Error::other(format!(

@@ -1,7 +1,7 @@
 //! Runs this program from a read-only mount, as runc runs itself.
 //!
-//! A container's process is a fork of the shim or the exec helper until it executes its command. Through `/proc/self/exe` a
-//! container's root could otherwise keep hold of the node's binary, and change its mode or contents.
+//! A container's process is a fork of the shim or the exec helper until it executes its command. Without the read-only mount, a container's
+//! root user could open the node's binary through `/proc/self/exe`, and change its mode or contents.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -13,7 +13,8 @@ use libcontainer::syscall::linux::{AT_EMPTY_PATH, MOUNT_ATTR_RDONLY, MountAttr};
 use libcontainer::syscall::syscall::create_syscall;
 use tokio::process::Command;
 
-/// The program's directory, not the file: the process keeps its name, and an upgraded binary is found. It is attached nowhere.
+/// A detached read-only mount of the program's directory. Mounting the directory rather than the file preserves the process's name, and
+/// finds an upgraded binary.
 static DIRECTORY: OnceLock<OwnedFd> = OnceLock::new();
 
 pub fn command(program: &Path) -> Command {

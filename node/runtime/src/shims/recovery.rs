@@ -12,7 +12,7 @@ use crate::record::{self, Record};
 use crate::spec::ContainerSpec;
 use crate::state::{Exit, Started};
 
-/// Blocks. Errors are logged: a node with a full disk must still start.
+/// Runs the recovery. Blocks. Errors are only logged, because a node with a full disk must still start.
 pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
     for id in names(&paths.containers()).unwrap_or_default() {
         if let Err(error) = discard_unstarted(paths, &id) {
@@ -26,7 +26,8 @@ pub(super) fn recover(paths: &Paths, boot_id: &str, now: Timestamp) {
     }
 }
 
-/// The last daemon may have stopped before a container had its shim. That is no run, so even a pod that never restarts gets another.
+/// Removes a container that had no shim yet when the previous daemon stopped. It never ran, so it must not count as a run, and even a pod
+/// that never restarts gets another attempt.
 fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     let state = paths.container(id);
     let (spec, aside) = (state.join(paths::SPEC), state.join("withdrawn.json"));
@@ -42,7 +43,8 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     if has_shim()? {
         return Ok(());
     }
-    // A shim writes its file before it reads the specification. One that is still on its way is either seen here, or starts nothing.
+    // A shim writes its own file before it reads the specification. So once the specification is moved away, a shim that is still starting
+    // is either seen here, or starts nothing.
     if spec.try_exists()? {
         caravel_host::files::rename(&spec, &aside)?;
         if has_shim()? {
@@ -53,9 +55,9 @@ fn discard_unstarted(paths: &Paths, id: &str) -> io::Result<()> {
     remove(&state)
 }
 
-/// The node's directories may hold other files too.
+/// Whether a name looks like a container ID. The node's directories may hold other files too.
 fn is_container_id(name: &str) -> bool {
-    matches!(name.len(), 32 | 64) && name.bytes().all(|it| it.is_ascii_hexdigit())
+    matches!(name.len(), 32 | 64) && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 fn recover_one(paths: &Paths, id: &str, boot_id: &str, now: Timestamp) -> io::Result<()> {
@@ -89,7 +91,12 @@ fn adopt(state: &Path, layer: &Path, boot_id: &str, now: Timestamp) -> io::Resul
         return Ok(());
     };
     let started = read_json::<Started>(&state.join(paths::STARTED))?;
-    Record::new(&spec, boot_id, started.map_or(now, |it| it.started_at)).save(layer)?;
+    Record::new(
+        &spec,
+        boot_id,
+        started.map_or(now, |started| started.started_at),
+    )
+    .save(layer)?;
     copy_exit(state, layer)
 }
 

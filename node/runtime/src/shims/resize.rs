@@ -5,7 +5,7 @@ use crate::runtime::RuntimeError;
 use crate::sandbox;
 use crate::spec::Resources;
 
-/// An absent limit must be written too, because the cgroup may have had one.
+/// Replaces absent limits with -1 (unlimited), so that an earlier limit is removed.
 fn explicit(resources: &Resources) -> Resources {
     Resources {
         cpu_quota: resources.cpu_quota.or(Some(-1)),

@@ -28,17 +28,19 @@ impl Shims {
         }
     }
 
-    /// Under a runtime such as runsc, the process that the node knows is the sandbox and not the container's command.
+    /// Sends the signal through the external runtime, if there is one, and returns whether that worked. Under a runtime such as runsc, the
+    /// process that the node knows is the sandbox, not the container's command.
     async fn signal_through_runtime(&self, id: &str, signal: i32) -> bool {
         let Some(order) = self
             .order(id)
             .ok()
-            .filter(|it| it.sandbox.spec.runtime.is_some())
+            .filter(|order| order.sandbox.spec.runtime.is_some())
         else {
             return false;
         };
         let dir = self.paths.container(id);
-        let kill = move || Ok(External::of(&order.sandbox, &dir).map(|it| it.kill(signal)));
+        let kill =
+            move || Ok(External::of(&order.sandbox, &dir).map(|runtime| runtime.kill(signal)));
         matches!(background::on_own_thread(kill).await, Ok(Some(Ok(()))))
     }
 }

@@ -21,8 +21,8 @@ impl Shims {
         self.wait_for(dir, report).await
     }
 
-    /// The pod may be able to read this process's memory, so it shares no addresses with the shims, and has none of the daemon's
-    /// environment, which may hold a join token.
+    /// Starts the pause process by a fresh exec, because the pod may be able to read its memory. It thus shares no memory layout with the
+    /// shims, and gets none of the daemon's environment, which may hold a join token.
     pub(super) async fn start_pause(&self, dir: &Path) -> Result<Report, RuntimeError> {
         let report = async {
             let mut child = program::command(&self.config.program)

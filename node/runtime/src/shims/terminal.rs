@@ -1,5 +1,4 @@
-//! A terminal's master side as an async stream. EIO is how a terminal says that nobody is on the
-//! other side any more.
+//! A terminal's master side as an async stream. EIO means that the other side is closed, and is reported as the end of the stream.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -13,7 +12,7 @@ use tokio::sync::oneshot;
 
 use crate::host::fds;
 
-/// More than a terminal's buffers hold.
+/// An upper bound on what a terminal's buffers hold.
 const BUFFERED: usize = 128 * 1024;
 
 pub struct Terminal(AsyncFd<OwnedFd>, Reading);
@@ -22,7 +21,7 @@ enum Reading {
     Always,
     /// Until the sender is dropped.
     Until(oneshot::Receiver<()>),
-    /// Only what is buffered, and at most this much: a background process may go on writing.
+    /// Only the buffered output, and at most this many bytes, because a background process may keep writing.
     Rest(usize),
 }
 
@@ -32,7 +31,7 @@ impl Terminal {
         Ok(Terminal(fds::watch(fd)?, Reading::Always))
     }
 
-    /// The output ends with what was written before `exited`, as a login's does, although background jobs keep the terminal open.
+    /// Ends the output after what was written before `exited`, as a login session does, even if background jobs keep the terminal open.
     pub fn until(self, exited: oneshot::Receiver<()>) -> Terminal {
         Terminal(self.0, Reading::Until(exited))
     }

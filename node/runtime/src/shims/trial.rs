@@ -6,10 +6,10 @@ use std::process::Stdio;
 use super::{START, program};
 use crate::trial::{Trial, TrialError};
 
-/// Takes some tens of milliseconds, and leaves nothing behind. `program` must dispatch `shim`.
+/// Runs a trial container, which takes some tens of milliseconds and leaves nothing behind. `program` must dispatch `shim`.
 ///
 /// # Errors
-/// Why a pod's container would not start either.
+/// The trial failed, so a pod's container would not start either.
 pub async fn try_container(program: &Path, trial: &Trial) -> Result<(), TrialError> {
     let failed = |error: &dyn std::fmt::Display| TrialError::Start(error.to_string());
     let argument = serde_json::to_string(trial).map_err(|error| failed(&error))?;
