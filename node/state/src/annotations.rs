@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 
 use tokio::sync::watch;
 
-/// `None` removes an annotation.
+/// The wanted value of each annotation. `None` removes the annotation.
 pub type Desired = BTreeMap<&'static str, Option<String>>;
 
 #[derive(Clone, Default)]
 pub struct Annotations(watch::Sender<Desired>);
 
 impl Annotations {
-    /// Subscribers are woken only if this is a change.
+    /// Sets or removes an annotation. Subscribers are woken only if the value changes.
     pub fn set(&self, key: &'static str, value: Option<String>) {
         self.0
             .send_if_modified(|all| all.insert(key, value.clone()) != Some(value));

@@ -13,7 +13,8 @@ pub use crate::connector::{Connector, Transport};
 use crate::metrics::{self, METRICS};
 
 const DEADLINE: Duration = Duration::from_secs(10);
-/// For a while after a request took longer, which it does if a webhook hangs and is then ignored.
+/// The deadline for `LONG_FOR` after a request has exceeded the normal one. That happens if an admission webhook hangs until the server
+/// ignores it.
 const LONG_DEADLINE: Duration = Duration::from_secs(65);
 const LONG_FOR: Duration = Duration::from_secs(300);
 /// The minimum time between two attempts to connect.
@@ -31,7 +32,7 @@ struct Inner {
 }
 
 impl Api {
-    /// Waits for a server as long as it takes.
+    /// Connects to an API server, and retries indefinitely until one is reachable.
     pub async fn connect(connector: Arc<dyn Connector>, transport: Transport) -> Self {
         loop {
             match connector.connect(transport).await {
@@ -61,7 +62,7 @@ impl Api {
         caravel_client::Api::namespaced(self.client(), namespace)
     }
 
-    /// Runs one request under the deadline; moves to another server where this one cannot be reached.
+    /// Runs one request with a deadline. If the server cannot be reached, later requests go to another one.
     pub async fn request<T>(
         &self,
         request: impl Future<Output = kube::Result<T>>,
@@ -79,7 +80,8 @@ impl Api {
         result
     }
 
-    /// As [`Self::request`], always with the short deadline: no webhook delays the Lease, and it detects a dead server.
+    /// Like [`Self::request`], but always with the short deadline. No webhook delays a Lease renewal, and it must detect a dead server
+    /// quickly.
     pub async fn heartbeat<T>(
         &self,
         request: impl Future<Output = kube::Result<T>>,
@@ -87,7 +89,7 @@ impl Api {
         self.within(DEADLINE, request).await
     }
 
-    /// As [`Self::request`], with the caller's deadline.
+    /// Like [`Self::request`], with the caller's deadline.
     pub async fn within<T>(
         &self,
         deadline: Duration,
@@ -123,8 +125,9 @@ impl Api {
         }
     }
 
-    /// After a watcher's error: whether to poll it again, so that it resumes from its last version. Otherwise the caller starts a new
-    /// one, which lists everything. It resumes if the connection failed or the server is busy, and there is no other address to try.
+    /// Decides whether to keep polling a watcher after an error, which resumes it from its last resource version. That is the case if the
+    /// connection failed or the server is busy, and there is no other server to try. Otherwise the caller must start a new watcher, which
+    /// lists everything again.
     pub async fn resumes(&self, error: &watcher::Error) -> bool {
         if !self.0.connector.has_several_servers() && is_transient(error) {
             return true;
@@ -133,7 +136,7 @@ impl Api {
         false
     }
 
-    /// After a stream has failed: finds out with a request of its own whether to fail over.
+    /// Probes the server after a stream has failed, and fails over if it does not respond.
     pub async fn check_server(&self) {
         if self.0.connector.has_several_servers() {
             let probe = self.client();
@@ -147,7 +150,7 @@ impl Api {
         }
     }
 
-    /// Later requests use new connections. Watches that are open stay on theirs.
+    /// Replaces the client, so that later requests use new connections. Open watches keep their old ones.
     pub async fn reconnect(&self) {
         let mut last_reconnect = self.0.last_reconnect.lock().await;
         if last_reconnect.is_some_and(|at| at.elapsed() < RECONNECT) {
@@ -184,6 +187,7 @@ fn is_transient(error: &watcher::Error) -> bool {
     }
 }
 
+/// The HTTP status code of an error response, or `None` if the server did not send one.
 pub fn code(error: &kube::Error) -> Option<u16> {
     match error {
         kube::Error::Api(status) => Some(status.code),

@@ -1,4 +1,4 @@
-//! The names of the objects that a watch has changed in its store since a consumer last looked.
+//! Tracks which objects a watch has changed in its store since the consumer last processed it.
 
 use std::collections::HashSet;
 
@@ -12,7 +12,7 @@ const MAX_NAMES: usize = 10_000;
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Changed {
-    /// At first, and after a list.
+    /// Any object may have changed. This is the state at first, after a list, and beyond `MAX_NAMES`.
     #[default]
     All,
     Only(HashSet<ObjectName>),
@@ -28,7 +28,7 @@ impl Changed {
 pub struct Changes(Mutex<Changed>);
 
 impl Changes {
-    /// To be called after the store has the event, and `take` before the store is read: then no change is missed.
+    /// Records a watch event. No change is missed if this is called after the store is updated, and `take` before the store is read.
     pub fn record<K: Lookup>(&self, event: &Event<K>) {
         let mut changed = self.0.lock();
         match (event, &mut *changed) {

@@ -16,7 +16,7 @@ impl Connectivity {
         }
     }
 
-    /// No server has registered this node since the daemon started, and static pods no longer wait for that.
+    /// Whether the node is standalone: no API server has registered it since the daemon started, so it runs its static pods without one.
     pub fn is_standalone(&self) -> bool {
         *self.standalone.borrow()
     }
@@ -25,12 +25,12 @@ impl Connectivity {
         self.standalone.send_replace(is_standalone);
     }
 
-    /// The API is the node's offline cache.
+    /// Whether the node is offline: its API client talks to the node's read-only offline cache.
     pub fn is_offline(&self) -> bool {
         self.is_offline
     }
 
-    /// Whether there is a server to write to.
+    /// Whether there is an API server to write to.
     pub fn can_report(&self) -> bool {
         !self.is_standalone() && !self.is_offline
     }

@@ -8,7 +8,8 @@ use kube::Client;
 pub enum Transport {
     /// One HTTP/2 connection for all requests and watches.
     Multiplexed,
-    /// HTTP/1.1, where a request that times out closes its connection. The Lease must not wait for a ping to fail.
+    /// HTTP/1.1, where a request that times out closes its connection. The Lease uses this, so that it need not wait for an HTTP/2 ping to
+    /// detect a dead connection.
     Exclusive,
 }
 
@@ -17,7 +18,7 @@ pub trait Connector: Send + Sync {
     /// Returns a client that shares no connection with earlier ones.
     async fn connect(&self, transport: Transport) -> Result<Client, ConnectError>;
 
-    /// Whether a new client may reach another server than the last one did.
+    /// Whether a new client may reach a different server than the last one did.
     fn has_several_servers(&self) -> bool;
 }
 

@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use crate::api::{Api, code};
 
 const QUEUE: usize = 1024;
-/// Events remembered for counting.
+/// The number of Events that are remembered in order to count their repetitions.
 const REMEMBERED: usize = 4096;
 /// The maximum length of a message, in bytes.
 const MESSAGE: usize = 1024;
-/// Events of one type about one object: so many in a row, then one in each period.
+/// The rate limit for Events of one type about one object: a burst of this many, and then one in each `PERIOD`.
 const BURST: u32 = 25;
 const PERIOD: Duration = Duration::from_secs(300);
 
@@ -55,7 +55,7 @@ impl Events {
         self.emit(reference(pod), kind, reason, message.into());
     }
 
-    /// About one container of a pod.
+    /// Emits an Event about one container of a pod.
     pub fn container(
         &self,
         pod: &Pod,
@@ -171,10 +171,11 @@ impl EventWriter {
     }
 }
 
+/// Deduplicates and rate-limits Events. `known` maps (UID, field path, reason, message) to the Event's name and count.
 #[derive(Default)]
 struct Recorder {
     known: HashMap<(String, String, String, String), (String, i32)>,
-    /// By the uid of an object: when it has its whole burst again.
+    /// The rate limiter's state by object UID and Event type: the time at which the full burst is available again.
     refilled: HashMap<(String, Kind), Instant>,
 }
 
@@ -208,7 +209,7 @@ impl Recorder {
             message.clone(),
         );
         if !self.allows(&key.0, kind, Instant::now()) {
-            // Counted all the same: the next one that is written has the true number.
+            // A suppressed Event is still counted, so that the next one that is written has the true count.
             self.known
                 .entry(key)
                 .and_modify(|(_, count)| *count = count.saturating_add(1));
@@ -223,7 +224,7 @@ impl Recorder {
                 .await;
             match patched {
                 Ok(_) => drop(self.known.insert(key, (name, count + 1))),
-                // It has expired: the next one is a new one.
+                // The Event has expired, so the next occurrence creates a new one.
                 Err(error) if code(&error) == Some(404) => drop(self.known.remove(&key)),
                 Err(error) => tracing::debug!(%error, reason, "event not counted"),
             }
@@ -271,7 +272,7 @@ impl Recorder {
                 }
                 self.known.insert(key, (name, 1));
             }
-            // The namespace is terminating: nobody will read it.
+            // The usual cause is a terminating namespace, where nobody would read the Event.
             Err(error) => tracing::debug!(%error, reason, "event not recorded"),
         }
     }

@@ -1,6 +1,8 @@
-//! Fills the stores of Services, EndpointSlices and Nodes from the node feed (ADR 87), or from watches where there is no feed.
+//! Fills the stores of Services, EndpointSlices and Nodes from the node feed (ADR 87), or from watches if the server has no feed.
 //!
-//! The objects have only the fields that `caravel_feed::project` keeps.
+//! The *node feed* is one stream from the API server that replaces those three watches. It delivers a snapshot and then *batches* of
+//! changes, which are applied to a *table* of all the objects. The objects have only the fields that `caravel_feed::project` keeps.
+//! *Relays* pass the table on to the node's DNS server and Ingress proxy.
 
 use std::convert::Infallible;
 use std::path::Path;
@@ -23,7 +25,7 @@ mod outage;
 use grace::Grace;
 use outage::Outage;
 
-/// A node that uses watches tries the feed again after one to two times this long.
+/// A node that uses watches tries the feed again after a random delay between this period and twice this period.
 const PROBE_PERIOD: Duration = Duration::from_secs(30);
 
 fn probe_delay() -> Duration {
@@ -41,7 +43,7 @@ pub struct NodeFeed {
     state: watch::Sender<FeedState>,
 }
 
-/// Keeps the relays from serving the last table of a component that has panicked.
+/// Marks the feed as stopped when dropped, so that the relays do not keep serving the last table after a panic.
 struct StopOnDrop<'a>(&'a watch::Sender<FeedState>);
 
 impl Drop for StopOnDrop<'_> {
@@ -66,7 +68,7 @@ impl NodeFeed {
         Component::restarting("node-feed", self.clone(), Self::run)
     }
 
-    /// It is auxiliary, because DNS and the proxy watch by themselves without it.
+    /// The relays' component. It is auxiliary, because without it, DNS and the proxy watch the API themselves.
     pub fn relay_component(&self, run_dir: &Path) -> Component {
         let relay = |directory: &str, kinds: &'static [Kind]| Relay {
             directory: run_dir.join(directory),
@@ -102,7 +104,7 @@ impl NodeFeed {
         }
     }
 
-    /// Returns the first snapshot that arrives whole.
+    /// Retries the feed periodically, and returns the first complete snapshot.
     async fn probe(&self) -> Table {
         loop {
             sleep(probe_delay()).await;
@@ -114,7 +116,8 @@ impl NodeFeed {
         }
     }
 
-    /// Resumes from a `table` that the stores do not have. Returns an error that retries do not cure.
+    /// Follows the feed and updates the stores, until an error occurs that retrying will not fix. `table` is a snapshot to resume from,
+    /// which the stores do not have yet.
     async fn follow(&self, mut table: Option<Table>) -> FeedError {
         let mut follower = Follower::since(table.as_ref().map_or(0, |table| table.revision));
         let mut stored = None;

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 /// `caravel doctor` recognizes this text, so it must not change.
 pub const NO_POD_RANGE: &str = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:the node has no pod range yet";
 
-/// In the order in which the Ready condition lists their problems.
+/// The source of a problem. The variants are in the order in which the Ready condition lists their problems.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
     Shutdown,

@@ -1,15 +1,16 @@
-//! How fit the node is to announce load balancer addresses, as far as its Lease shows. Pure.
+//! Derives from the node's Lease renewals how fit it is to announce load balancer addresses. Pure.
 //!
-//! Nodes notice an outage of the API, and its end, some seconds apart. The gaps between the levels keep that from moving addresses.
+//! Nodes notice the start and the end of an API outage some seconds apart. So after each change, a node is `Fair` for `MARGIN` before it
+//! becomes `Poor` or `Good`. That keeps an outage that affects all nodes from moving addresses between them.
 
 use std::time::{Duration, Instant};
 
 use caravel_network::announce::Fitness;
 
-/// Longer than the time between two renewals.
+/// This is longer than the time between two renewals.
 const MARGIN: Duration = Duration::from_secs(25);
 
-/// Whether the last renewal succeeded, and since when that has been so. `None` until one has failed.
+/// Whether the last renewal succeeded, and since when renewals have had that result. It is `None` until one has failed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Heartbeat(Option<(bool, Instant)>);
 

@@ -1,6 +1,7 @@
 //! The machine's capacity, free resources, identity and name resolution.
 //!
-//! CPUs, memory and disks can be resized while the daemon runs, so they are read again for each report. An unreadable value is empty, as the kubelet reports it.
+//! CPUs, memory and disks can be resized while the daemon runs, so they are read again for each report. A value that cannot be read is
+//! reported as empty, as the kubelet does.
 
 pub mod huge_pages;
 
@@ -31,7 +32,7 @@ pub trait MachineInfo: Send + Sync {
     /// The CPU time that a cgroup has used, or zero if it does not exist. `cgroup` is a path from the runtime's statistics.
     fn cgroup_cpu_nanos(&self, cgroup: &str) -> u64;
 
-    /// The file system that holds a directory.
+    /// The capacity and free space of the file system that contains a directory.
     fn space(&self, directory: &Path) -> io::Result<Space>;
 
     /// A text file of the system, such as /etc/hosts, resolv.conf or /proc/sys/kernel/hostname.
@@ -96,7 +97,7 @@ impl MachineInfo for LocalMachine {
 #[derive(Clone, Debug, Default)]
 pub struct Machine {
     pub cpu_milli: i64,
-    /// Bytes.
+    /// The total memory in bytes.
     pub memory: i64,
     pub swap: i64,
     pub huge_pages: huge_pages::Reserved,
@@ -106,13 +107,14 @@ pub struct Machine {
     pub kernel: String,
     pub os_image: String,
     pub in_user_namespace: bool,
-    /// Bytes of the file system that holds pods.
+    /// The size in bytes of the file system that holds pods.
     pub storage: i64,
     pub pids: i64,
 }
 
 impl Machine {
-    /// Changes when the machine is resized. Some file systems report a slightly different size all the time.
+    /// A value that changes when the machine is resized. Storage is rounded to GiB, because some file systems constantly report slightly
+    /// different sizes.
     pub fn size(&self) -> (i64, i64, i64, huge_pages::Reserved) {
         (
             self.cpu_milli,
@@ -130,7 +132,7 @@ impl Machine {
                 .to_owned()
         };
         let uname = nix::sys::utsname::uname().ok();
-        let of = |value: Option<&std::ffi::OsStr>| {
+        let to_text = |value: Option<&std::ffi::OsStr>| {
             value.unwrap_or_default().to_string_lossy().into_owned()
         };
         Self {
@@ -153,7 +155,7 @@ impl Machine {
             machine_id: text("/etc/machine-id"),
             system_uuid: text("/sys/class/dmi/id/product_uuid"),
             boot_id: text("/proc/sys/kernel/random/boot_id"),
-            kernel: of(uname.as_ref().map(|uname| uname.release())),
+            kernel: to_text(uname.as_ref().map(|uname| uname.release())),
             os_image: text("/etc/os-release")
                 .lines()
                 .find_map(|line| line.strip_prefix("PRETTY_NAME="))
@@ -165,7 +167,7 @@ impl Machine {
     }
 }
 
-/// Counts a list such as `0-3,8`. The daemon's own affinity does not count: containers do not inherit it.
+/// Counts the CPUs in a list such as `0-3,8`. The daemon's own affinity is ignored, because containers do not inherit it.
 fn count_cpus(list: &str) -> Option<i64> {
     let count = |range: &str| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -194,7 +196,7 @@ pub fn pid_capacity() -> Option<i64> {
         .min()
 }
 
-/// Bytes of one line of /proc/meminfo.
+/// The value of one line of /proc/meminfo, in bytes.
 pub fn meminfo(name: &str) -> Option<i64> {
     let text = fs::read_to_string("/proc/meminfo").ok()?;
     let line = text.lines().find_map(|line| line.strip_prefix(name))?;
@@ -208,7 +210,7 @@ pub fn meminfo(name: &str) -> Option<i64> {
 /// One file system.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Disk {
-    /// Bytes.
+    /// The total size in bytes. `free` is in bytes too.
     pub total: i64,
     pub free: i64,
     /// Zero where the file system allocates inodes dynamically.

@@ -1,6 +1,6 @@
 //! The node's counters and histograms, under the kubelet's names (`pkg/kubelet/metrics`).
 //!
-//! They belong to the process, so they keep counting when the daemon starts again with new certificates.
+//! They are global to the process, so they keep counting when the agent restarts with new certificates.
 
 pub mod runtime;
 
@@ -14,7 +14,7 @@ use caravel_exporter::prometheus::{
 use caravel_exporter::{MetricsError, Registry};
 use k8s_openapi::api::core::v1::{Pod, Volume};
 
-/// Seconds, for what may include a pull or an attachment.
+/// Histogram buckets in seconds, for operations that may include an image pull or a volume attachment.
 const SLOW: &[f64] = &[
     0.1, 0.25, 0.5, 1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0, 1800.0,
 ];

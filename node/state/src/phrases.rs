@@ -1,6 +1,6 @@
 //! The phrases by which `caravel doctor` and `caravel install` recognize a node's problems.
 //!
-//! Only the text reaches them, also from nodes of earlier releases, so it must not change.
+//! Those commands see only the text, which may come from nodes of earlier releases, so it must not change.
 
 pub const SHUTTING_DOWN: &str = "node is shutting down";
 pub const ADDRESS_GONE: &str = "is not on any network interface";
@@ -9,5 +9,5 @@ pub const RULES_NOT_APPLIED: &str = "Service rules cannot be applied";
 pub const FIREWALL_BLOCKS: &str = "firewall keeps pods from reaching";
 pub const KEEPS_EXITING: &str = "keeps exiting";
 pub const UNCHECKED: &str = "have not been reached from the pods' bridge yet";
-/// Begins the warning about a label that the API refuses.
+/// The start of the warning about a label that the API server rejects.
 pub const NODE_LABEL: &str = "node-label ";

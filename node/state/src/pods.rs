@@ -1,6 +1,6 @@
-//! The node's view of its pods, for the components that serve logs, exec and statistics.
+//! The node's pod table, which the components that serve logs, exec and statistics read.
 //!
-//! Written by the pods' actors, read by the server; a view is a value and never blocks its writer.
+//! Each pod's actor publishes a [`PodView`] here. A view is an immutable snapshot, so a reader that holds one never blocks the actor.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -26,25 +26,25 @@ pub struct PodView {
     /// The object with the status that the actor last computed.
     pub pod: Arc<Pod>,
     pub uid: String,
-    /// The pod's network namespace; absent on the host's network or before there is one.
+    /// The pod's network namespace. It is absent with `hostNetwork`, and before the sandbox exists.
     pub netns: Option<PathBuf>,
     pub ip: Option<std::net::IpAddr>,
-    /// In the other IP family.
+    /// The pod's address in the other IP family.
     pub second_ip: Option<std::net::IpAddr>,
-    /// By container name: init, app and ephemeral containers that were started at least once.
+    /// The init, main and ephemeral containers that have started at least once, by name.
     pub containers: BTreeMap<String, ContainerView>,
     /// The paths of its volumes, by name.
     pub volumes: BTreeMap<String, PathBuf>,
     /// A container is running or starting.
     pub runs: bool,
-    /// The API has the status that `pod` shows.
+    /// The API server has the status that `pod` shows.
     pub reported: bool,
     /// Its containers, address and volumes are released.
     pub cleaned: bool,
 }
 
 impl PodView {
-    /// The image of any of its containers: as resolved in the status, or else as the pod names it.
+    /// The image of one of the pod's containers: the resolved name from the status, or else the name in the spec.
     pub fn image(&self, container: &str) -> &str {
         let lists = self.pod.status.iter().flat_map(|status| {
             [
@@ -57,20 +57,20 @@ impl PodView {
             .flatten()
             .flatten()
             .find(|status| status.name == container);
-        let asked = || {
+        let in_spec = || {
             let mut all = caravel_pod::spec::containers(self.pod.spec.as_ref()?);
             all.find(|own| own.name == container)?.image.as_deref()
         };
         status
             .map(|status| status.image.as_str())
-            .or_else(asked)
+            .or_else(in_spec)
             .unwrap_or_default()
     }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ContainerView {
-    /// The runtime's id of the newest attempt; absent once it was removed.
+    /// The runtime's ID of the newest attempt. It is absent once the container was removed.
     pub id: Option<String>,
     pub running: bool,
     /// CRI log of the newest attempt, and of the one before.
@@ -84,20 +84,20 @@ pub struct Pods {
     views: Arc<RwLock<BTreeMap<String, Arc<PodView>>>>,
     are_known: Arc<AtomicBool>,
     probes: Arc<RwLock<BTreeMap<String, BTreeMap<ProbeResult, u64>>>>,
-    /// What CSI drivers report, by the volume's path.
+    /// The usage that CSI drivers and the storage monitor report, by the volume's path.
     usage: Arc<RwLock<BTreeMap<PathBuf, VolumeUsage>>>,
-    /// When each pod's last pause ended, or will end at the latest.
+    /// When each pod's last pause for a backup ended, or will end at the latest.
     pauses: Arc<RwLock<BTreeMap<String, Instant>>>,
 }
 
-/// Of bytes and of inodes: the total, what is available and what is used.
+/// A volume's bytes and then its inodes, each as `[total, available, used]`.
 pub type VolumeUsage = [Option<[u64; 3]>; 2];
 
-/// Container, type of probe, and whether it succeeded.
+/// The container's name, the type of probe, and whether it succeeded.
 pub type ProbeResult = (String, &'static str, bool);
 
 impl Pods {
-    /// Whether the pods that ran before this daemon started are all here.
+    /// Whether the table has all the pods from before this daemon started.
     pub fn are_known(&self) -> bool {
         self.are_known.load(Ordering::Acquire)
     }
@@ -111,7 +111,7 @@ impl Pods {
         self.are_known().then(|| self.list())
     }
 
-    /// The pods with their current status. `None` until all are known and have one.
+    /// The pods with their current status. Returns `None` until all pods are known and have a status.
     pub fn with_status(&self) -> Option<Vec<Arc<Pod>>> {
         let views = self.all()?;
         let pod = |view: &Arc<PodView>| view.pod.status.is_some().then(|| view.pod.clone());
@@ -129,7 +129,7 @@ impl Pods {
         self.usage.read().get(path).copied()
     }
 
-    /// By namespace and name; of two with the same name the one that is not terminating.
+    /// Finds a pod by namespace and name. If two have the same name, it prefers the one that is not terminating.
     pub fn get(&self, namespace: &str, name: &str) -> Option<Arc<PodView>> {
         let pods = self.views.read();
         let mut found = pods.values().filter(|view| {

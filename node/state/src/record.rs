@@ -1,4 +1,4 @@
-//! A value that outlives the daemon and a power failure, as one JSON file (ADR 25).
+//! A value that is stored as one JSON file, so that it survives a restart of the daemon and a power failure (ADR 25).
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -20,12 +20,13 @@ pub enum RecordError {
 pub struct Record<T> {
     path: PathBuf,
     value: Mutex<T>,
-    /// The file's content.
+    /// The file's content as last written, to skip writes that would change nothing.
     saved: tokio::sync::Mutex<Vec<u8>>,
 }
 
 impl<T: Serialize + DeserializeOwned + Default> Record<T> {
-    /// A damaged file is an error: without it, a volume in use could be detached and a device be given twice.
+    /// Loads the value, or its default if there is no file. A damaged file is an error, because without the record, a volume in use could
+    /// be detached or a device assigned twice.
     pub fn open(path: PathBuf) -> Result<Self, RecordError> {
         let value = match fs::read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(T::default()),

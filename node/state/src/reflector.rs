@@ -16,14 +16,14 @@ use tokio::time::{Instant, sleep};
 use crate::api::Api;
 use crate::changes::Changes;
 
-/// Resuming a watch costs a server little.
+/// The delay before a watch is resumed. It is short, because resuming costs a server little.
 pub const RESUME_DELAY: Duration = Duration::from_millis(500);
 /// The maximum is far below client-go's 30 s, because Services are stale until the list succeeds.
 const RELIST: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(3)).jittered();
 /// A watch that lasted this long resets the back-off.
 const STABLE_AFTER: Duration = Duration::from_secs(30);
 
-/// Spaces the lists of a watch that keeps failing.
+/// The back-off between the lists of a watch that keeps failing.
 pub struct Relists {
     backoff: Backoff,
     last_list: Instant,
@@ -119,7 +119,7 @@ where
         }
     }
 
-    /// Returns when the watch cannot be resumed.
+    /// Lists and then watches. Returns when the watch cannot be resumed.
     async fn list_and_watch(&self) {
         let mut events =
             caravel_client::Api::<K>::all(self.api.client()).watcher(self.config.clone());
@@ -149,7 +149,7 @@ where
             Event::Init | Event::InitApply(_) => return write(),
             Event::Apply(_) | Event::Delete(_) => write(),
             Event::InitDone => {
-                // This frees the objects of the previous list.
+                // This may take a while, because it frees the objects of the previous list.
                 caravel_host::blocking(write);
                 self.synced.send_replace(true);
             }

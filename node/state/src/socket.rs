@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use socket2::{Domain, Socket, Type};
 use tokio::net::TcpListener;
 
-/// `[::]` accepts IPv4 too, whatever the machine's default is.
+/// Listens on `address`. `[::]` accepts IPv4 too, regardless of the machine's default.
 pub fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     let socket = Socket::new(
         Domain::for_address(address),

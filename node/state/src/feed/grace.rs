@@ -1,7 +1,8 @@
-//! Keeps a Service's last endpoints for a moment after this node has reconnected to the servers.
+//! Keeps routing to a Service's last endpoints for a short time after this node has reconnected to the API servers.
 //!
-//! The servers mark the pods of silent nodes as not ready. When a partition heals, the first node to return would stop routing to
-//! the pods of the others, which served it all along, until those nodes have reported them again.
+//! During a partition, the control plane marks the pods of unreachable nodes as not ready. When it heals, the first node to reconnect would
+//! stop routing to the other nodes' pods, which were serving all along, until those nodes have reported them again. So an EndpointSlice
+//! that lost all its ready endpoints during the outage keeps them for up to `PERIOD`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +11,7 @@ use caravel_feed::{HEARTBEAT, Kind, Table};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-/// For the other nodes to reconnect and report their pods.
+/// The time that the other nodes get to reconnect and report their pods.
 const PERIOD: Duration = Duration::from_secs(30);
 /// Batches that were queued during a short outage arrive within this time.
 const BACKLOG: Duration = Duration::from_secs(2);
@@ -18,14 +19,14 @@ const BACKLOG: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Grace {
     last_batch: Option<Instant>,
-    /// When the last outage ended, and the table by which the node routed during it.
+    /// When the last outage ended, and the table that the node routed by during it.
     outage: Option<(Instant, Table)>,
-    /// The slices that have had no ready endpoint since then. A pod that fails later gets no grace.
+    /// The slices that have had no ready endpoint since the outage. A pod that fails later gets no grace period.
     held: BTreeSet<String>,
 }
 
 impl Grace {
-    /// The table to route by after a batch, given the one that is `routed` by and the servers' one.
+    /// Returns the table to route by after a batch. `routed` is the one in use so far, and `table` is the server's.
     pub fn amend(&mut self, routed: Option<&Table>, table: &Table, now: Instant) -> Table {
         if self
             .last_batch
@@ -58,7 +59,7 @@ impl Grace {
     }
 }
 
-/// If the `new` slice has no ready endpoint, marks those as ready that were so in the `old` one and are not terminating.
+/// If the `new` slice has no ready endpoint, returns it with those marked ready that were ready in `old` and are not terminating.
 fn restore(old: &[u8], new: &[u8]) -> Option<String> {
     let is_ready = |endpoint: &Value| endpoint["conditions"]["ready"] != false;
     let mut slice: Value = serde_json::from_slice(new).ok()?;
@@ -108,7 +109,7 @@ mod tests {
 
     #[test]
     fn only_the_last_endpoints_that_were_lost_during_an_outage_are_kept() {
-        // The second of each batch with the servers' table, and the table to route by at last.
+        // Each row has the batches, as a time in seconds and the server's table, and then the expected final table.
         for (batches, expected) in [
             ("0: a+ b+; 10: a- b-", "a- b-"),
             ("0: a+ b+; 60: a- b-", "a+ b+"),

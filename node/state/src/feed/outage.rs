@@ -1,13 +1,14 @@
-//! Decides when a node gives up a failing feed for watches: only if the server keeps serving lists meanwhile.
+//! Decides when a node falls back from a failing feed to watches, which it does only if the server keeps serving lists.
 //!
-//! After an outage of the servers, all nodes must resume the feed, because their lists would overload the first server to return.
+//! After an outage of the servers themselves, all nodes must resume the feed, because their lists would overload the first server to
+//! return.
 
 use tokio::time::Instant;
 
 use super::probe_delay;
 use crate::api::Api;
 
-/// This many lists in a row must succeed.
+/// The number of consecutive list requests that must succeed.
 const CHECKS: u32 = 3;
 
 #[derive(Default)]
@@ -17,7 +18,7 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// Call it after each failure of the feed.
+    /// Whether the server works except for its feed. Call this after each failure of the feed.
     pub(super) async fn affects_only_feed(&mut self, api: &Api) -> bool {
         let now = Instant::now();
         if now >= *self.next_check.get_or_insert_with(|| now + probe_delay()) {

@@ -10,7 +10,7 @@ use serde_json::json;
 use super::*;
 use crate::api::{Connector, Transport};
 
-/// Without a table, it is of a release that has no feed. A stream ends after its first batch.
+/// A mock server. Without a table, it acts as a release that has no feed. Each stream closes after its first batch.
 #[derive(Clone, Default)]
 struct Server {
     table: Arc<Mutex<Option<Table>>>,

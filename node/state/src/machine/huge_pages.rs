@@ -6,7 +6,7 @@ use caravel_api::Quantity;
 use k8s_openapi::api::core::v1::NodeStatus;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
 
-/// Bytes reserved, by the bytes of a page.
+/// The reserved bytes for each page size, which is also in bytes.
 pub type Reserved = BTreeMap<i64, i64>;
 
 pub(super) fn read() -> Reserved {
@@ -26,7 +26,7 @@ pub(super) fn read() -> Reserved {
     entries.flatten().filter_map(of_size).collect()
 }
 
-/// The number, and `K`, `M` or `G`, the largest that divides it.
+/// Expresses `bytes` in the largest of the binary units `K`, `M` and `G` that divides it.
 fn scaled(bytes: i64) -> (i64, char) {
     let units = [(30, 'G'), (20, 'M')].into_iter();
     let mut fitting = units.filter(|(shift, _)| bytes.trailing_zeros() >= *shift);
@@ -34,13 +34,13 @@ fn scaled(bytes: i64) -> (i64, char) {
     (bytes >> shift, unit)
 }
 
-/// A page size as the files of cgroups name it: `2MB`.
+/// A page size as it appears in cgroup file names, such as `2MB`.
 pub fn cgroup_name(bytes: i64) -> String {
     let (number, unit) = scaled(bytes);
     format!("{number}{unit}B")
 }
 
-/// The bytes of a page, for a resource such as `hugepages-2Mi`.
+/// The page size in bytes of a resource such as `hugepages-2Mi`.
 pub fn page_size(resource: &str) -> Option<i64> {
     Some(
         Quantity::parse(resource.strip_prefix("hugepages-")?)
@@ -49,7 +49,7 @@ pub fn page_size(resource: &str) -> Option<i64> {
     )
 }
 
-/// Adds them to capacity and allocatable, and takes them out of the allocatable memory.
+/// Adds the reserved pages to capacity and allocatable, and subtracts them from the allocatable memory.
 pub fn advertise(reserved: &Reserved, status: &mut NodeStatus) {
     let text = |bytes| match scaled(bytes) {
         (0, _) => "0".to_owned(),

@@ -1,6 +1,7 @@
-//! Counts and times the calls of a container runtime, under the names of the matching CRI calls, and publishes their effects for CRI clients.
+//! Wraps a container runtime to count and time its calls, under the names of the matching CRI calls. It also publishes their effects as
+//! events for CRI clients.
 //!
-//! Every call also leaves the async workers here: the runtime keeps its state in files, and reads cgroups.
+//! Every call is moved off the async workers here, because the runtime blocks on its state files and on cgroups.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
