@@ -1,14 +1,14 @@
-//! Bounds the responses that clients have not read yet, for each connection and for all.
+//! Limits the memory of responses that clients have not read yet, for each connection and in total.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Bytes. A client of Kubernetes' library accepts no larger message than one connection may hold.
+/// The limits in bytes. The one for a connection is the largest message that Kubernetes' CRI client accepts.
 pub(crate) const OF_CONNECTION: usize = 16 << 20;
 pub(crate) const OF_ALL: usize = 64 << 20;
-/// A response up to this size is not counted, so that it passes when others have used the budget up.
+/// A response up to this size is not counted, so that it is sent even when others have used up the budget.
 pub(crate) const SMALL: usize = 16 << 10;
 
 #[derive(Clone)]
@@ -38,6 +38,7 @@ impl Default for Budget {
 }
 
 impl Budget {
+    /// Returns a budget with its own per-connection limit, which shares the total limit with this one.
     #[must_use]
     pub fn for_another_connection(&self) -> Self {
         Self {
@@ -46,7 +47,7 @@ impl Budget {
         }
     }
 
-    /// The same bytes, counted until the last of them is written or dropped. `None` if they do not fit.
+    /// Wraps `bytes` so that they count against the budget until they are written or dropped. Returns `None` if they do not fit.
     pub fn hold(&self, bytes: Bytes) -> Option<Bytes> {
         if bytes.len() <= SMALL {
             return Some(bytes);

@@ -17,10 +17,10 @@ pub struct Container {
     pub attempt: u32,
     pub spec: ContainerSpec,
     pub state: ContainerState,
-    /// Its entry in the pod's spec, if the pod is known.
+    /// The container's entry in the pod's spec, if the pod is known.
     pub declared: Option<v1::Container>,
     pub log: PathBuf,
-    /// The image as the pod names it, and normalised.
+    /// The image as the pod's spec names it. `image_name` is its normalized form.
     pub image_asked: String,
     pub image_name: String,
     /// `REPOSITORY@DIGEST` if the image has one, or else its ID.
@@ -60,7 +60,7 @@ impl Container {
         }
     }
 
-    /// The runtime creates and starts a container in one step.
+    /// The creation time is the start time, because the runtime creates and starts a container in one step.
     fn created_at(&self) -> i64 {
         nanos(self.started_at().unwrap_or(self.sandbox.created_at))
     }
@@ -83,7 +83,7 @@ impl Container {
         let declared = self.declared.as_ref().unwrap_or(&none);
         let pod = self.sandbox.pod.as_ref().and_then(|pod| pod.spec.as_ref());
         let grace = pod.and_then(|spec| spec.termination_grace_period_seconds);
-        // The codec has no smaller type that holds a container.
+        // Wrap the container in a `PodSpec`, because the codec cannot encode a container by itself.
         let encoded = caravel_codec::to_value(&v1::PodSpec {
             containers: vec![declared.clone()],
             ..v1::PodSpec::default()
@@ -148,7 +148,7 @@ impl Container {
         }
     }
 
-    /// A list names the image by its ID, and a status by its name.
+    /// The container's entry in a list. It names the image by its ID, whereas a status uses its name.
     pub fn summary(&self) -> cri::Container {
         cri::Container {
             id: self.id().to_owned(),

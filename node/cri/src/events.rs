@@ -1,4 +1,12 @@
-//! The events of `GetContainerEvents`: their way from the runtime to subscribers, and their order.
+//! Delivers the events of `GetContainerEvents` from the runtime to subscribers, in order.
+//!
+//! The runtime publishes *transitions*. A [`Tracker`] turns them into one event for each *stage* that a container or sandbox passes:
+//!
+//! ```text
+//! Started   Created, Started
+//! Removed   Stopped, Deleted   (the exit has not been reported yet)
+//! Exited    (no event: the container is already deleted)
+//! ```
 //!
 //! Publishing never waits. A subscriber that falls behind is dropped.
 
@@ -16,7 +24,7 @@ use crate::sandbox::{Sandbox, nanos, sandbox_id};
 use crate::snapshot::Snapshot;
 
 pub(crate) const MAX_SUBSCRIBERS: usize = 32;
-/// Transitions that wait for one subscriber.
+/// The number of transitions that may be queued for one subscriber.
 pub(crate) const BACKLOG: usize = 1024;
 const STAGES: [Stage; 4] = [
     Stage::Created,
@@ -25,7 +33,7 @@ const STAGES: [Stage; 4] = [
     Stage::Deleted,
 ];
 
-/// What the runtime has done. It may be repeated, and an exit may overtake a start or follow a removal.
+/// A change that the runtime has made. It may be reported twice, and an exit may arrive before its start or after its removal.
 #[derive(Clone, Debug)]
 pub enum Transition {
     SandboxCreated { pod: String },
@@ -55,7 +63,7 @@ impl Feed {
     }
 }
 
-/// An event without its statuses.
+/// An event, before the statuses of its pod are added.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Event {
     pub pod: String,
@@ -75,7 +83,7 @@ fn stage_of(container: &Container) -> Option<Stage> {
 }
 
 impl Tracker {
-    /// What exists at the start has no events for the stages that it has passed.
+    /// Starts from the current state. Stages that existing sandboxes and containers have already passed produce no events.
     pub fn new(snapshot: &Snapshot) -> Self {
         let sandboxes = snapshot
             .sandboxes
@@ -105,7 +113,7 @@ impl Tracker {
             Transition::SandboxRemoved { pod } => {
                 self.advance(&sandbox_id(&pod), None, Stage::Deleted)
             }
-            // Only now is the sandbox known to have its network.
+            // The sandbox counts as started only now, because only now is it known to have its network.
             Transition::Started { pod, id } => [sandbox_id(&pod), id]
                 .iter()
                 .flat_map(|id| self.advance(id, Some(&pod), Stage::Started))
@@ -115,7 +123,7 @@ impl Tracker {
         }
     }
 
-    /// Without `pod`, an unknown ID is ignored.
+    /// Moves `id` to the stage `to`, and returns an event for each stage that it passes. An unknown ID is ignored unless `pod` is given.
     fn advance(&mut self, id: &str, pod: Option<&str>, to: Stage) -> Vec<Event> {
         let (pod, from) = match (self.0.remove(id), pod) {
             (Some((pod, from)), _) => (pod, Some(from)),
@@ -139,7 +147,7 @@ impl Tracker {
 }
 
 impl Event {
-    /// With the statuses of its pod as of `snapshot`, or only the ID and UID of a sandbox that has been deleted since.
+    /// Builds the CRI message, with the pod's statuses from `snapshot`. A sandbox that has been deleted since has only its ID and UID.
     pub fn message(self, snapshot: &Snapshot, now: Timestamp) -> cri::ContainerEvent {
         let sandbox = snapshot
             .sandboxes

@@ -1,4 +1,4 @@
-//! Images as the CRI describes and names them, and the login that comes with a pull.
+//! Describes and finds images in the CRI's terms, and reads the credentials of a pull request.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,7 +29,7 @@ pub fn describe(image: &Image, pinned: &BTreeSet<String>) -> cri::Image {
     }
 }
 
-/// A name without a tag or a digest selects all images of its repository.
+/// The images that a list filter selects. A name without a tag or a digest selects all images of its repository.
 pub fn matching<'a>(images: &'a [Image], filter: &str) -> Result<Vec<&'a Image>, Status> {
     let has_version = filter
         .rsplit('/')
@@ -55,7 +55,7 @@ pub fn matching<'a>(images: &'a [Image], filter: &str) -> Result<Vec<&'a Image>,
     Ok(of_repository)
 }
 
-/// By a name, or else by a prefix of its ID.
+/// Finds an image by its name, or else by a prefix of its ID.
 pub fn find<'a>(images: &'a [Image], name: &str) -> Result<Option<&'a Image>, Status> {
     if let Ok(reference) = Reference::parse(name) {
         let pinned = reference.digest.as_ref().map(|digest| reference.at(digest));
@@ -81,7 +81,7 @@ pub fn find<'a>(images: &'a [Image], name: &str) -> Result<Option<&'a Image>, St
     }
 }
 
-/// Of the image's configuration blob.
+/// The `info` of a verbose image status, built from the image's configuration blob.
 pub fn info(configuration: &[u8]) -> BTreeMap<String, String> {
     let spec: Value = serde_json::from_slice(configuration).unwrap_or_default();
     let layers = spec["rootfs"]["diff_ids"].as_array().into_iter().flatten();
@@ -94,7 +94,7 @@ pub fn info(configuration: &[u8]) -> BTreeMap<String, String> {
     crate::info::wrap(&json!({"chainID": chain, "imageSpec": spec}))
 }
 
-/// `None` if the request has no login, or one for another registry.
+/// The credentials of a pull request. Returns `None` if it has none, or if they are for a different registry.
 pub fn credential(auth: &cri::Auth, image: &Reference) -> Result<Option<Credential>, Status> {
     let server = auth.server_address.rsplit("://").next().unwrap_or_default();
     let server = match server.split('/').next().unwrap_or_default() {

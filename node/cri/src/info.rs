@@ -1,4 +1,4 @@
-//! The `info` of a verbose status. The CRI leaves it open; tools read containerd's keys, so these are the same.
+//! The `info` of a verbose status. The CRI does not define its content, but tools read containerd's keys, so it uses the same ones.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ fn annotations(sandbox: &Sandbox, kind: &str) -> Value {
     })
 }
 
-/// `bundle` is the container's OCI `config.json`, which a reboot deletes.
+/// A container's `info`. `bundle` is its OCI `config.json`, which no longer exists after a reboot.
 pub fn of_container(
     container: &Container,
     bundle: Option<&[u8]>,
@@ -105,7 +105,8 @@ fn container_config(container: &Container, user: Option<&User>) -> Value {
     })
 }
 
-/// Few sandboxes have a pause process. For the others, `pid` is that of a running container, which is in the same network namespace.
+/// A sandbox's `info`. Few sandboxes have a pause process. For the others, `pid` is that of a running container, which is in the same
+/// network namespace.
 pub fn of_sandbox<'a>(
     sandbox: &Sandbox,
     mut containers: impl Iterator<Item = &'a Container>,

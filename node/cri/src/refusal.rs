@@ -1,8 +1,9 @@
-//! The calls that a node refuses, and why. It alone creates and deletes pods and containers, so that they match the API's objects.
+//! The CRI calls that a node refuses, with the reason. Only the agent creates and deletes pods and containers, so that they match the API's
+//! objects.
 
 use tonic::Status;
 
-/// For the path of a gRPC call. `None` if the call is served, or unknown.
+/// The error for the gRPC call at `path`, or `None` if the call is served or unknown.
 pub fn refusal(path: &str) -> Option<Status> {
     let method = path.strip_prefix("/runtime.v1.RuntimeService/")?;
     let refused = |why| Status::failed_precondition(format!("{method} is refused: {why}"));

@@ -18,14 +18,14 @@ pub struct Sandbox {
     pub namespace: String,
     pub name: String,
     pub created_at: Timestamp,
-    /// Its namespaces. Absent if only containers from before a reboot are left.
+    /// The runtime's sandbox. It is absent if only containers from before a reboot are left.
     pub runtime: Option<caravel_runtime::Sandbox>,
-    /// Absent until a restarted daemon has read its pods.
+    /// The Pod object. It is absent until a restarted daemon has read its pods.
     pub pod: Option<Arc<Pod>>,
     pub ips: Vec<IpAddr>,
 }
 
-/// 64 hexadecimal digits, which tools expect. A pod keeps it for life.
+/// Derives a sandbox ID from the pod's UID, so that it never changes. It has 64 hexadecimal digits, as tools expect.
 pub fn sandbox_id(pod_uid: &str) -> String {
     hex::encode(Sha256::digest(pod_uid))
 }
@@ -53,7 +53,7 @@ impl Sandbox {
         }
     }
 
-    /// The labels that name the pod, which its containers have too.
+    /// The labels that identify the pod, which its containers have too.
     pub(crate) fn identity(&self) -> Labels {
         Labels::from([
             ("io.kubernetes.pod.name".into(), self.name.clone()),
@@ -62,7 +62,7 @@ impl Sandbox {
         ])
     }
 
-    /// A pod's own labels cannot replace those that name it.
+    /// The pod's own labels plus the identifying ones, which the pod cannot override.
     pub(crate) fn labels(&self) -> Labels {
         let own = self
             .pod
@@ -83,6 +83,7 @@ impl Sandbox {
         annotations
     }
 
+    /// Which namespaces the pod shares with the node, among its containers, or not at all.
     pub(crate) fn namespaces(&self) -> cri::NamespaceOptions {
         let none = caravel_runtime::SandboxSpec::default();
         let spec = self.runtime.as_ref().map_or(&none, |sandbox| &sandbox.spec);

@@ -8,6 +8,7 @@ use tonic::Status;
 use crate::container::Container;
 use crate::sandbox::{Labels, Sandbox};
 
+/// The node's sandboxes and containers at one moment.
 #[derive(Clone, Debug, Default)]
 pub struct Snapshot {
     pub sandboxes: Vec<Arc<Sandbox>>,
@@ -76,7 +77,7 @@ impl Snapshot {
         (self.containers.iter()).filter(|container| container.sandbox.id == sandbox.id)
     }
 
-    /// An ambiguous prefix selects nothing, so that a script does not act on the wrong pod.
+    /// The sandboxes that match `filter`. An ambiguous ID prefix selects nothing, so that a script does not act on the wrong pod.
     pub fn select_sandboxes(&self, filter: &cri::SandboxFilter) -> Vec<&Arc<Sandbox>> {
         let id = self.sandbox(&filter.id).ok().map(|sandbox| &sandbox.id);
         let selected = self.sandboxes.iter().filter(|sandbox| {

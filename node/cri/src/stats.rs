@@ -1,4 +1,4 @@
-//! Counters of cgroups and file systems as the CRI's statistics.
+//! Converts the counters of cgroups and file systems to the CRI's statistics.
 
 use std::path::Path;
 
@@ -13,7 +13,7 @@ use crate::sandbox::{Sandbox, nanos};
 pub struct Sample {
     pub at: Timestamp,
     pub stats: Stats,
-    /// Unknown at the first reading.
+    /// The CPU usage rate, which is unknown at the first reading.
     pub nanocores: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! Tables for lookups, filters, statuses, events and budgets.
+//! Table tests of lookups, filters, statuses, events and budgets.
 
 use std::sync::Arc;
 
