@@ -1,6 +1,12 @@
-//! The directory of kept logs: one folder for each pod, with its record and the files that left `/var/log/pods`.
+//! The archive of *kept logs*: the logs of deleted pods and earlier container runs, which are moved here from `/var/log/pods`. Logs that
+//! are still there are *live*.
 //!
-//! Keeping is best effort. A full or broken disk loses logs, and never holds up a pod.
+//! ```text
+//! kept-logs/UID/pod.json                        the pod's record
+//! kept-logs/UID/web.1767225600000000000.0.log   was web/0.log in the pod's log directory
+//! ```
+//!
+//! Keeping logs is best effort. A full or broken disk loses logs, but never delays a pod.
 
 mod index;
 mod namespaces;
@@ -20,14 +26,14 @@ use crate::quota::KeptFile;
 use crate::record::PodRecord;
 use index::Index;
 
-/// Below the node's data directory.
+/// The archive's directory, below the node's data directory.
 pub const DIRECTORY: &str = "kept-logs";
 
-/// If either is zero, nothing is kept.
+/// The limits of the archive. If either is zero, nothing is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Retention {
     pub max_bytes: u64,
-    /// From the moment that a file was kept.
+    /// How long a file is kept, counted from when it was moved to the archive.
     pub max_age: Duration,
 }
 
@@ -45,7 +51,7 @@ pub(crate) struct Source {
 }
 
 impl Archive {
-    /// `pod_logs` is `/var/log/pods`. Limits that were lowered take effect with the first [`Archive::sweep`].
+    /// Loads the archive at `root`. `pod_logs` is `/var/log/pods`. Lowered limits take effect with the first [`Archive::sweep`].
     #[must_use]
     pub fn open(root: PathBuf, pod_logs: PathBuf, mut retention: Retention) -> Self {
         if retention.max_age.is_zero() {
@@ -57,23 +63,23 @@ impl Archive {
         }
     }
 
-    /// Records a pod that is on this node, or its new labels. True if its namespace's UID has yet to be established.
+    /// Records a pod that is on this node, or its new labels. Returns true if its record still lacks the UID of its namespace.
     pub fn track(&self, record: PodRecord) -> bool {
         self.index.lock().track(record)
     }
 
-    /// Keeps the log of one run of a container. The caller then deletes what is left of it.
+    /// Moves the log of one run of a container to the archive. The caller then deletes whatever remains of it.
     pub fn keep_run(&self, uid: &str, container: &str, restart: u32, now: Timestamp) {
         let is_run = |name: &LogName| name.container == container && name.restart == restart;
         self.keep(uid, &is_run, now);
     }
 
-    /// Keeps all logs of a pod that leaves the node. The caller then deletes what is left of them.
+    /// Moves all logs of a pod that leaves the node to the archive. The caller then deletes whatever remains of them.
     pub fn keep_pod(&self, uid: &str, now: Timestamp) {
         self.keep(uid, &|_| true, now);
     }
 
-    /// The pod has left the node, and its directory below `/var/log/pods` is deleted.
+    /// Records that the pod has left the node. Its directory below `/var/log/pods` must already be deleted.
     pub fn untrack(&self, uid: &str) {
         let mut index = self.index.lock();
         if let Some(pod) = index.pods.get_mut(uid) {
@@ -91,7 +97,7 @@ impl Archive {
         let mut live = files::live(&from);
         live.retain(|file| selects(&file.name));
         for file in live {
-            // Without the lock: across file systems, this is a copy.
+            // The lock is not held here, because a move across file systems is a copy.
             let to = directory.join(file.name.kept());
             match files::move_tail(&file.path, &to, max_bytes, now) {
                 Ok(size) => {
@@ -111,7 +117,7 @@ impl Archive {
         }
     }
 
-    /// Enforces both limits, and deletes the records of pods that left nothing.
+    /// Enforces both limits, and deletes the records of departed pods that have no kept logs.
     pub fn sweep(&self, now: Timestamp) {
         let oldest = now.checked_sub(self.retention.max_age);
         let oldest = oldest.unwrap_or(Timestamp::MIN);
@@ -123,7 +129,7 @@ impl Archive {
         }
     }
 
-    /// For disk pressure: deletes half of what is kept, from the largest namespaces. False if nothing was kept.
+    /// Relieves disk pressure by deleting half of the archive, from the largest namespaces first. Returns false if it was empty.
     pub fn release_half(&self) -> bool {
         let mut index = self.index.lock();
         let used = index.quota.used();

@@ -1,4 +1,4 @@
-//! The names of log files, live and kept, and how one is moved or shortened.
+//! The names of live and kept log files, and the functions that move or shorten one.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom};
@@ -16,7 +16,7 @@ pub(crate) struct LogName {
     pub written: Timestamp,
     pub container: String,
     pub restart: u32,
-    /// Its name below `/var/log/pods`: `3.log`, with a suffix if it was rotated.
+    /// The file's name below `/var/log/pods`, such as `3.log`, with a suffix if it was rotated.
     original: String,
 }
 
@@ -30,7 +30,8 @@ impl LogName {
         })
     }
 
-    /// `CONTAINER.NANOSECONDS.ORIGINAL`. The time keeps the runs of a static pod apart, which may return with the same UID.
+    /// The file's name in the archive: `CONTAINER.NANOSECONDS.ORIGINAL`. The time distinguishes the runs of a static pod, which may come
+    /// back with the same UID.
     pub fn kept(&self) -> String {
         let written = self.written.as_nanosecond();
         format!("{}.{written}.{}", self.container, self.original)
@@ -81,8 +82,8 @@ pub(crate) fn live(directory: &Path) -> Vec<LiveFile> {
     files
 }
 
-/// Moves the last `max_bytes` of `from` to `to`, from the start of a line, and returns their size. `kept` becomes the modification time.
-/// If the file had to be copied, `from` is left to the caller.
+/// Moves at most the last `max_bytes` of `from` to `to`, starting at a line boundary, and returns the new size. `kept` becomes the
+/// modification time. If the file had to be copied, the caller must delete `from`.
 pub(crate) fn move_tail(
     from: &Path,
     to: &Path,
@@ -107,7 +108,7 @@ pub(crate) fn move_tail(
     })
 }
 
-/// Readers see the old file or the whole new one. Nothing is flushed: a power cut may lose kept logs.
+/// Replaces a file atomically. Nothing is flushed, so a power failure may lose kept logs.
 pub(crate) fn replace<T>(
     path: &Path,
     write: impl FnOnce(&mut &File) -> io::Result<T>,

@@ -16,19 +16,19 @@ use tokio::time::Instant;
 use crate::{Archive, PodRecord, Retention};
 
 const SWEEP: Duration = Duration::from_secs(60);
-/// How often every namespace is read. A search does not wait for that: it names the namespace's UID.
+/// How often all namespaces are read again. Searches do not depend on that, because they name the namespace's UID.
 const RECHECK: Duration = Duration::from_secs(600);
-/// Pods that start together share one request.
+/// The delay before namespaces are read, so that pods that start together share one request.
 const BATCH: Duration = Duration::from_secs(1);
 
 pub struct KeptLogs {
     pub archive: Archive,
-    /// A record lacks its namespace's UID.
+    /// Notified when a record lacks its namespace's UID.
     unbound: Notify,
 }
 
 impl KeptLogs {
-    /// Blocks.
+    /// Loads the archive. Blocks.
     pub fn open(data_dir: &Path, pod_logs: &Path, retention: Retention) -> Arc<Self> {
         let root = data_dir.join(crate::DIRECTORY);
         Arc::new(Self {
@@ -37,9 +37,9 @@ impl KeptLogs {
         })
     }
 
-    /// Records a pod, or its change. Blocks.
+    /// Records a new or changed pod. Blocks.
     pub fn track(&self, pod: &Pod) {
-        // Of a pod that was deleted while the daemon was down, only the name is known. Its record is on disk.
+        // For a pod that was deleted while the daemon was down, only the name is known, which must not overwrite its record on disk.
         let is_known = (pod.spec.as_ref()).is_some_and(|spec| !spec.containers.is_empty());
         if is_known && self.archive.track(record(pod)) {
             self.unbound.notify_one();
@@ -91,7 +91,7 @@ impl KeptLogs {
         let current = current.and_then(|namespace| wire::Namespace::of(&namespace.metadata));
         let undecided = caravel_host::blocking(|| self.archive.reconcile(&pods, current.as_ref()));
         for record in undecided {
-            // A pod that exists both before and after the namespace was read is of that namespace.
+            // A pod that existed both before and after the namespace was read belongs to that namespace.
             let pods = api.namespaced::<Pod>(name);
             let pod = api.request(pods.get_opt(&record.name)).await;
             let exists = match pod {

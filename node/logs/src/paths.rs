@@ -3,11 +3,11 @@
 //! A file name has at most 255 bytes. Where the kubelet's name is too long to work, the pod's name in it is shortened.
 
 const MAX_FILE_NAME: usize = 255;
-/// The kubelet cuts a link's name at its end. With fewer digits of the container's ID, two runs could get the same link.
+/// The kubelet truncates a link's name, which ends with the container's ID. With fewer digits than this, two runs could get the same link.
 const MIN_ID: usize = 8;
 const SUFFIX: &str = ".log";
 
-/// The name of a pod's directory in `/var/log/pods`. A pod's name that is read back from it gives the same directory.
+/// The name of a pod's directory in `/var/log/pods`. A shortened pod name that is parsed from it maps to the same directory.
 #[must_use]
 pub fn log_directory(namespace: &str, pod: &str, uid: &str) -> String {
     let pod = fitting(pod, namespace.len() + uid.len() + 2);
@@ -26,7 +26,7 @@ pub fn log_link(namespace: &str, pod: &str, container: &str, id: &str) -> String
     format!("{pod}{middle}{id}{SUFFIX}")
 }
 
-/// As much of a pod's name as fits beside `taken` other bytes. It remains a valid name.
+/// Truncates a pod's name to fit in a file name with `taken` other bytes. The result is still a valid name.
 fn fitting(pod: &str, taken: usize) -> &str {
     let free = MAX_FILE_NAME.saturating_sub(taken);
     if pod.len() <= free {

@@ -1,6 +1,7 @@
 //! Decides which kept log is deleted next. Pure.
 //!
-//! The namespace that uses the most loses its oldest file, so one that stays within an equal share loses nothing to the others.
+//! The oldest file of the namespace that uses the most space is deleted first. So a namespace that stays within an equal share of the limit
+//! never loses logs because of the others.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +9,14 @@ use jiff::Timestamp;
 
 use crate::files::LogName;
 
-/// Each file counts as at least this part of the size limit, which bounds their number.
+/// Each file counts as at least `1 / MAX_FILES` of the size limit, which bounds the number of files.
 pub(crate) const MAX_FILES: u64 = 10_000;
-/// A pod's directory and record, and a file's last block.
+/// The bytes that are added to each file's size, for its pod's directory and record and for its last block.
 const OVERHEAD: u64 = 16 << 10;
-/// A namespace's last file is halved down to this size before it is deleted.
+/// A namespace's only file is halved repeatedly, down to this size, before it is deleted.
 const SMALLEST_TAIL: u64 = 8 << 10;
 
-/// Ordered by age.
+/// A file in the archive. Files sort by when they were kept, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeptFile {
     pub kept: Timestamp,
@@ -27,14 +28,14 @@ pub(crate) struct KeptFile {
 pub(crate) struct Victim {
     pub namespace: String,
     pub file: KeptFile,
-    /// How many of its last bytes stay.
+    /// If set, the file is shortened to this many of its last bytes instead of being deleted.
     pub tail: Option<u64>,
 }
 
 #[derive(Default)]
 struct Share {
     cost: u64,
-    /// With their sizes. Never empty.
+    /// The namespace's files with their sizes. It is never empty.
     files: BTreeMap<KeptFile, u64>,
 }
 
@@ -79,7 +80,7 @@ impl Quota {
         }
     }
 
-    /// `None` if no more than `max_bytes` are used.
+    /// The next file to delete or shorten, or `None` if at most `max_bytes` are used.
     pub fn victim(&self, max_bytes: u64) -> Option<Victim> {
         if self.used() <= max_bytes {
             return None;

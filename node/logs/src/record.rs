@@ -1,4 +1,4 @@
-//! `pod.json`: what a search needs to know of a pod after its deletion. A stored format (ADR 68).
+//! `pod.json`: what a search needs to know about a pod after its deletion. This is a stored format (ADR 68).
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use caravel_log_search::Owner;
 use caravel_log_search::wire::Namespace;
 use serde::{Deserialize, Serialize};
 
-/// A node holds up to 10,000 records in memory.
+/// The labels of a record are limited, because a node holds up to 10,000 records in memory.
 const MAX_LABELS: usize = 32;
 const MAX_LABEL_BYTES: usize = 2048;
 /// The quotes and separators of one label.
@@ -16,7 +16,7 @@ const LABEL_OVERHEAD: usize = 6;
 #[serde(rename_all = "camelCase")]
 pub struct PodRecord {
     pub namespace: String,
-    /// Absent until the node has established it.
+    /// The UID of the namespace, which is absent until the node has determined it.
     pub namespace_uid: Option<String>,
     pub name: String,
     pub uid: String,
@@ -27,7 +27,7 @@ pub struct PodRecord {
 }
 
 impl PodRecord {
-    /// As many of a pod's labels as a record holds, the shortest first.
+    /// Selects as many of a pod's labels as fit in a record, shortest first.
     #[must_use]
     pub fn bounded_labels(labels: &BTreeMap<String, String>) -> BTreeMap<String, String> {
         let size = |(key, value): &(&String, &String)| key.len() + value.len() + LABEL_OVERHEAD;
@@ -43,11 +43,12 @@ impl PodRecord {
             .collect()
     }
 
-    /// Whether the pod is known to be of this namespace, and not of an earlier one with its name. No clock is involved.
+    /// Whether the pod is known to belong to this namespace, and not to an earlier one of the same name. This compares UIDs or resource
+    /// versions, never clocks.
     pub(crate) fn is_of(&self, namespace: &Namespace, is_live: bool) -> bool {
         self.namespace == namespace.name
             && match (self.revision, &self.namespace_uid) {
-                // A static pod runs on while its namespace is replaced.
+                // A static pod keeps running while its namespace is deleted and created again.
                 (None, _) if is_live => true,
                 (_, Some(uid)) => *uid == namespace.uid,
                 (Some(revision), None) => revision >= namespace.revision,

@@ -1,7 +1,7 @@
 //! One search over a namespace's logs on this node, in steps that the caller schedules.
 //!
-//! All files are read backwards together, the newest unread part first. A search that stops early is therefore complete from some
-//! time on, and says from which.
+//! All files are read backwards together, always continuing with the one whose unread part is newest. A search that stops early therefore
+//! has all matches from some time onwards, and reports that time.
 
 mod cursor;
 #[cfg(test)]
@@ -23,14 +23,15 @@ pub struct Search {
     until: Timestamp,
     max_scanned_bytes: u64,
     sources: Vec<Source>,
-    /// By the time that no unread line exceeds, and a number. With the index of the source.
+    /// The unfinished files, each with the index of its source. The key is the latest possible time of the file's unread lines, and a
+    /// number that makes it unique.
     cursors: BTreeMap<(Timestamp, usize), (Cursor, usize)>,
     newest: Newest,
     scanned_bytes: u64,
 }
 
 impl Search {
-    /// Lists the files. The error says what is wrong with the query.
+    /// Prepares a search by listing its files. An error describes what is wrong with the query.
     pub fn new(
         archive: &Archive,
         request: &Request,
@@ -65,7 +66,7 @@ impl Search {
         })
     }
 
-    /// The time of the newest line that is unread and could be a result.
+    /// The latest possible time of an unread line, if such a line could still be a result.
     fn pending(&self) -> Option<Timestamp> {
         let ((bound, _), _) = self.cursors.last_key_value()?;
         self.newest.wants(*bound).then_some(*bound)
@@ -75,7 +76,7 @@ impl Search {
         self.scanned_bytes >= self.max_scanned_bytes
     }
 
-    /// Searches until `should_pause`, which is asked after each line. False if there is nothing more to do.
+    /// Searches until `should_pause`, which is called after each line, returns true. Returns false when the search is finished.
     pub fn advance(&mut self, should_pause: &mut dyn FnMut() -> bool) -> bool {
         while self.pending().is_some()
             && !self.is_over_budget()
@@ -84,7 +85,8 @@ impl Search {
             let source = &self.sources[index];
             let name = cursor.name.clone();
             self.scanned_bytes += cursor.read_block(&mut |line, since| {
-                // A costly pattern must not use up the time on lines that an earlier search has covered.
+                // Skip lines after `until` before matching, so that a costly pattern spends no time on lines that an earlier search has
+                // covered.
                 let is_too_new = name.written > self.until
                     && line
                         .timestamp
@@ -110,7 +112,7 @@ impl Search {
         self.pending().is_some() && !self.is_over_budget()
     }
 
-    /// The matches so far, oldest first. An unfinished search counts as out of time.
+    /// Returns the matches so far, oldest first. An unfinished search that is within its byte budget is reported as out of time.
     #[must_use]
     pub fn finish(self) -> (Vec<Line>, Summary) {
         let limit = if self.is_over_budget() {
@@ -137,7 +139,8 @@ fn selects(query: &Query, selector: &Selector, Source { record, .. }: &Source) -
         && selector.matches(&record.labels)
 }
 
-/// A file that is being moved is listed once: live files come first, and a kept one with the same name replaces it.
+/// Creates a cursor for each of a pod's files. One that is being moved is listed once, because the kept file replaces the live one of the
+/// same name.
 fn open(source: &Source, container: Option<&str>) -> impl Iterator<Item = Cursor> {
     let mut cursors = BTreeMap::new();
     for file in files::live(&source.live_directory) {

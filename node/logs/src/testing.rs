@@ -1,4 +1,4 @@
-//! A node's two directories, for tests.
+//! A test fixture with a node's live and kept log directories.
 
 use std::fs::{self, File};
 use std::io::Write as _;
@@ -26,10 +26,12 @@ pub(crate) fn namespace(name: &str, uid: &str, revision: u64) -> Namespace {
     }
 }
 
-/// `parameters` as in a URL, without escapes.
+/// Builds a search request. `parameters` is a URL query string without escapes.
 pub(crate) fn request(namespace: &Namespace, parameters: &str) -> Request {
     let get = |name: &str| {
-        let mut pairs = parameters.split('&').filter_map(|it| it.split_once('='));
+        let mut pairs = parameters
+            .split('&')
+            .filter_map(|pair| pair.split_once('='));
         pairs.find(|(key, _)| *key == name).map(|(_, value)| value)
     };
     Request {
@@ -55,7 +57,7 @@ impl Node {
         Self { top, archive }
     }
 
-    /// Its UID is its name, and it was seen at revision 10.
+    /// Tracks a pod whose UID is its name, at revision 10.
     pub fn start(&self, namespace: &str, name: &str) -> PodRecord {
         let record = PodRecord {
             namespace: namespace.into(),
@@ -73,7 +75,7 @@ impl Node {
         self.top.path().join("pods").join(pod.log_directory())
     }
 
-    /// `file` is as `main/0.log`. Each line has its second.
+    /// Writes a log file such as `main/0.log`. Each line comes with its time in seconds.
     pub fn write(&self, pod: &PodRecord, file: &str, lines: &[(i64, impl AsRef<str>)]) {
         let path = self.directory(pod).join(file);
         fs::create_dir_all(path.parent().unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! What the directory of kept logs holds, in memory. Each change is made on disk and here together.
+//! The in-memory index of the archive. Each change is applied to the disk and to the index together.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -18,17 +18,17 @@ const RECORD: &str = "pod.json";
 pub(super) struct Pod {
     /// Shared with the searches that are running.
     pub record: Arc<PodRecord>,
-    /// It is on this node, and may still leave logs.
+    /// The pod is still on this node, so more of its logs may be kept later.
     pub is_live: bool,
     is_saved: bool,
-    /// With the time at which each was kept.
+    /// The pod's kept files, each with the time at which it was kept.
     files: BTreeMap<LogName, Timestamp>,
 }
 
 pub(super) struct Index {
     root: PathBuf,
     pod_logs: PathBuf,
-    /// By UID.
+    /// The pods, by UID.
     pub pods: BTreeMap<String, Pod>,
     pub quota: Quota,
 }
@@ -45,7 +45,7 @@ impl Pod {
 }
 
 impl Index {
-    /// Logs without a readable record have no known owner, and are deleted.
+    /// Reads the index from disk. Logs without a readable record have no known owner, and are deleted.
     pub fn load(root: PathBuf, pod_logs: PathBuf, max_bytes: u64) -> Self {
         let mut index = Self {
             root,
@@ -73,7 +73,10 @@ impl Index {
             } else if let Some(name) = LogName::parse_kept(&name)
                 && let Ok(metadata) = entry.metadata()
             {
-                let kept = metadata.modified().ok().and_then(|it| it.try_into().ok());
+                let kept = metadata
+                    .modified()
+                    .ok()
+                    .and_then(|time| time.try_into().ok());
                 let file = KeptFile {
                     kept: kept.unwrap_or(name.written),
                     name,
@@ -96,7 +99,7 @@ impl Index {
         let uid = record.uid.clone();
         let pod = (self.pods.entry(uid.clone())).or_insert_with(|| Pod::new(record.clone(), false));
         record.namespace_uid.clone_from(&pod.record.namespace_uid);
-        // A newer revision alone is not worth a write.
+        // A newer revision alone does not justify rewriting the record.
         Arc::make_mut(&mut pod.record).revision = record.revision;
         pod.is_saved &= *pod.record == record;
         pod.record = Arc::new(record);
@@ -106,7 +109,7 @@ impl Index {
         is_unbound
     }
 
-    /// Where a pod's files come from, and where they go.
+    /// Saves the pod's record, and returns its live and its kept directory.
     pub fn prepare_move(&mut self, uid: &str) -> Option<(PathBuf, PathBuf)> {
         self.save(uid);
         let from = self.live_directory(&self.pods.get(uid)?.record);
@@ -138,12 +141,12 @@ impl Index {
         }
     }
 
-    /// Counts a file that is on disk.
+    /// Adds a file that is already on disk to the index and the quota.
     pub fn insert(&mut self, file: KeptFile, size: u64) {
         let Some(pod) = self.pods.get_mut(&file.pod_uid) else {
             return;
         };
-        // It is kept twice if the daemon was killed before it deleted the original.
+        // A file is kept a second time if the daemon was killed before it deleted the original.
         if let Some(kept) = pod.files.insert(file.name.clone(), file.kept) {
             let replaced = KeptFile {
                 kept,
@@ -197,7 +200,8 @@ impl Index {
         self.remove_if_unused(&file.pod_uid);
     }
 
-    /// Forgets a pod that is gone and has no files. One that was deleted while the node was off has yet to leave its own.
+    /// Forgets a pod that has left the node and has no kept files. A pod whose live directory still exists stays, because it was deleted
+    /// while the node was off and its logs have yet to be moved.
     pub fn remove_if_unused(&mut self, uid: &str) {
         let is_unused = |pod: &Pod| {
             !pod.is_live && pod.files.is_empty() && !self.live_directory(&pod.record).exists()
@@ -209,7 +213,7 @@ impl Index {
     }
 }
 
-/// A pod's folder is flat.
+/// Removes a pod's directory, which has no subdirectories.
 fn remove_directory(directory: &Path) {
     for entry in files::entries(directory) {
         let _ = fs::remove_file(entry.path());

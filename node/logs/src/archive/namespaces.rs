@@ -1,4 +1,7 @@
-//! Binds records to the UID of their namespace, and deletes the logs of namespaces that are gone.
+//! Binds records to the UID of their namespace, and deletes the logs of deleted namespaces.
+//!
+//! A namespace can be deleted and created again under the same name, and the new one must not see the old one's logs. A pod does not name
+//! its namespace's UID, so a record is *unbound* until the node has read the namespace.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +11,7 @@ use super::Archive;
 use crate::record::PodRecord;
 
 impl Archive {
-    /// The names of all namespaces with a record here, or of those with one that lacks the UID.
+    /// The names of the namespaces that have records. With `only_unbound`, only those that have an unbound record.
     pub fn namespaces(&self, only_unbound: bool) -> BTreeSet<String> {
         let index = self.index.lock();
         let records = index.pods.values().map(|pod| &pod.record);
@@ -18,7 +21,8 @@ impl Archive {
             .collect()
     }
 
-    /// The UIDs of a namespace's pods. Take them before reading the namespace: its state says nothing about pods that come later.
+    /// The UIDs of a namespace's pods. Call this before reading the namespace, because its state proves nothing about pods that are added
+    /// later.
     pub fn pods_of(&self, namespace: &str) -> BTreeSet<String> {
         let index = self.index.lock();
         let records = index.pods.values().map(|pod| &pod.record);
@@ -28,8 +32,10 @@ impl Archive {
             .collect()
     }
 
-    /// Applies what the API says of the namespace of `pods`; `None` if it does not exist. Returns the records that it does not
-    /// decide, since the namespace changed after their pod was last seen. If such a pod still exists, [`Archive::bind`] it.
+    /// Binds or deletes the logs of `pods` according to their namespace as the API has it, which is `None` if it does not exist.
+    ///
+    /// Returns the records that remain undecided, because the namespace changed after their pod was last seen. The caller checks whether
+    /// each such pod still exists, and passes the result to [`Archive::bind`].
     pub fn reconcile(
         &self,
         pods: &BTreeSet<String>,
@@ -67,7 +73,7 @@ impl Archive {
         undecided
     }
 
-    /// Settles a record that [`Archive::reconcile`] left undecided. Without a UID, no search will see the pod.
+    /// Binds a record that [`Archive::reconcile`] left undecided. Without a namespace UID, no search will find the pod.
     pub fn bind(&self, pod_uid: &str, namespace_uid: Option<&str>) {
         let namespace_uid = namespace_uid.unwrap_or_default();
         self.index.lock().bind(pod_uid, namespace_uid);

@@ -1,4 +1,4 @@
-//! What is kept, for how long, and for whom.
+//! Tests of which logs are kept, for how long, and for which namespace.
 
 use std::fs;
 use std::path::Path;
@@ -129,7 +129,7 @@ fn the_first_format_of_kept_logs_still_opens() {
             fs::copy(file.path(), copy.join(file.file_name())).unwrap();
         }
     }
-    // What a power cut can leave.
+    // These are files that a power failure can leave behind.
     let damaged = top.path().join("kept/damaged");
     fs::create_dir(&damaged).unwrap();
     fs::write(damaged.join("pod.json"), "").unwrap();

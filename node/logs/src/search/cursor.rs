@@ -1,6 +1,6 @@
-//! Reads one CRI log file backwards, a block at a time. It holds no descriptor in between, so a search can cover thousands of files.
+//! Reads one CRI log file backwards, one block at a time. It keeps no file open in between, so a search can cover thousands of files.
 //!
-//! The times in a file are taken to rise. After the node's clock was set back, a time range can miss lines.
+//! Timestamps in a file are assumed to increase. If the node's clock was set back, a time range can miss lines.
 
 use std::fs::{self, File};
 use std::os::unix::fs::{DirEntryExt as _, FileExt as _, MetadataExt as _};
@@ -11,24 +11,24 @@ use jiff::{SignedDuration, Timestamp};
 
 use crate::files::{self, LogName};
 
-/// Several times the longest line that a shim writes.
+/// The block size, which is several times the longest line that a shim writes.
 const BLOCK: u64 = 64 << 10;
-/// Modification times come from a coarser clock than the times of lines.
+/// The tolerance on a file's modification time, which comes from a coarser clock than the timestamps of its lines.
 const SLACK: SignedDuration = SignedDuration::from_secs(1);
 
 pub(super) struct Cursor {
     pub name: LogName,
     path: PathBuf,
-    /// Where the file goes if it is kept during the search.
+    /// The file's path if it is moved to the archive during the search.
     kept_path: PathBuf,
     inode: u64,
     size: u64,
     /// The bytes before this offset are unread.
     end: u64,
     since: Timestamp,
-    /// No unread line that is wanted is newer.
+    /// No unread line in the time range is newer than this.
     bound: Timestamp,
-    /// The file may end with lines after `bound`.
+    /// The file may end with lines that are newer than `bound`, which the first read skips.
     must_seek: bool,
 }
 
@@ -53,29 +53,29 @@ impl Cursor {
         self.bound = self.bound.min(until);
     }
 
-    /// `None` when the time range has been read.
+    /// The latest possible time of an unread line, or `None` once the time range has been read.
     pub fn bound(&self) -> Option<Timestamp> {
         (self.end > 0 && self.bound >= self.since).then_some(self.bound)
     }
 
-    /// Follows a file that was rotated or kept since it was listed.
+    /// Opens the file, even if it was rotated or moved to the archive since it was listed.
     fn open(&self) -> Option<File> {
         let open = |path: &PathBuf, is_same: &dyn Fn(fs::Metadata) -> bool| {
             let file = File::open(path).ok()?;
             file.metadata().is_ok_and(is_same).then_some(file)
         };
-        let by_inode = |path: &PathBuf| open(path, &|it| it.ino() == self.inode);
+        let by_inode = |path: &PathBuf| open(path, &|metadata| metadata.ino() == self.inode);
         let rotated = || {
             let mut siblings = files::entries(self.path.parent()?);
             by_inode(&siblings.find(|entry| entry.ino() == self.inode)?.path())
         };
         by_inode(&self.path)
-            .or_else(|| open(&self.kept_path, &|it| it.len() == self.size))
+            .or_else(|| open(&self.kept_path, &|metadata| metadata.len() == self.size))
             .or_else(rotated)
     }
 
-    /// Passes lines to `visit`, newest first and with the start of the time range, until it returns false or the block ends.
-    /// Returns how many bytes that took. A file that is deleted meanwhile just ends.
+    /// Reads one block, and calls `visit` with each line, newest first, and the start of the time range. It stops early if `visit` returns
+    /// false. Returns the number of bytes consumed. A file that was deleted in the meantime counts as finished.
     pub fn read_block(&mut self, visit: &mut dyn FnMut(&Line<'_>, Timestamp) -> bool) -> u64 {
         let block = self.open().and_then(|file| {
             if std::mem::take(&mut self.must_seek) {
@@ -89,7 +89,7 @@ impl Cursor {
         };
         let end = self.end;
         let start = end - block.len() as u64;
-        // What follows the last newline is still being written. What precedes the first belongs to the next block.
+        // The bytes after the last newline are still being written, and those before the first belong to the next block.
         let mut lines = block.rsplit(|byte| *byte == b'\n').peekable();
         let mut position = end - lines.next().map_or(0, <[u8]>::len) as u64;
         let mut oldest = None;
@@ -105,7 +105,7 @@ impl Cursor {
                 }
             }
         }
-        // A block without a whole line is not a shim's.
+        // Skip a block that has no complete line, which a shim never writes.
         self.end = if position < end { position } else { start };
         if let Some(time) = oldest.and_then(|text| text.parse().ok()) {
             self.bound = self.bound.min(time);
@@ -113,7 +113,7 @@ impl Cursor {
         end - self.end
     }
 
-    /// Bisects to within a block of the last line that is not after `bound`.
+    /// Bisects the file, and moves `end` to within a block of the last line that is not newer than `bound`.
     fn seek(&mut self, file: &File) {
         let mut low = 0;
         while self.end - low > BLOCK {

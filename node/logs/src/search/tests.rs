@@ -1,4 +1,4 @@
-//! Searches against a plain filter of the same lines, and their limits.
+//! Compares searches with a plain filter of the same lines, and tests their limits.
 
 use std::fs;
 
