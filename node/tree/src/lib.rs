@@ -1,7 +1,8 @@
 //! Removes, measures and visits directory trees that a tenant wrote: volumes, writable layers, image layers.
 //!
-//! Such a tree has any depth and changes while it is read. Nothing here recurses, builds a path, follows a symlink below the top or
-//! enters a mount, and a million levels take fewer than 80 open files. Use it in place of `std::fs::remove_dir_all`. Every function blocks.
+//! Such a tree can have any depth, and can change while it is read. So this crate never recurses, builds a path, follows a symlink below
+//! the top, or enters a mount. A million levels need fewer than 80 open files. Use it in place of `std::fs::remove_dir_all`. Every function
+//! blocks.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod mounts;

@@ -1,30 +1,32 @@
-//! The mount table of the calling process. It is bytes, not text: a pod chooses the name of the directory behind its `subPath`.
+//! The mount table of the calling thread. It is handled as bytes, because a pod chooses the name of the directory behind its `subPath`,
+//! which need not be UTF-8.
 
 use std::ffi::OsString;
 use std::io;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-/// The content of `/proc/self/mountinfo`.
+/// Reads `/proc/thread-self/mountinfo`.
 ///
 /// # Errors
-/// What the system said.
+/// The file cannot be read.
 pub fn table() -> io::Result<Vec<u8>> {
     std::fs::read("/proc/thread-self/mountinfo")
 }
 
 /// Each mount point of a table, with its line.
 pub fn mount_points(table: &[u8]) -> impl Iterator<Item = (PathBuf, &[u8])> {
-    let lines = table.split(|it| *it == b'\n');
-    lines.filter_map(|line| Some((unescape(line.split(|it| *it == b' ').nth(4)?), line)))
+    let lines = table.split(|byte| *byte == b'\n');
+    lines.filter_map(|line| Some((unescape(line.split(|byte| *byte == b' ').nth(4)?), line)))
 }
 
-/// Blanks and the like are written as octal numbers.
+/// Decodes a path, in which the kernel writes spaces and similar characters as octal escapes such as `\040`.
 fn unescape(mut rest: &[u8]) -> PathBuf {
     let mut path = Vec::new();
     while let Some(first) = rest.first() {
         let digits = rest.get(1..4).filter(|_| *first == b'\\');
-        let octal = digits.and_then(|it| u8::from_str_radix(std::str::from_utf8(it).ok()?, 8).ok());
+        let octal =
+            digits.and_then(|digits| u8::from_str_radix(std::str::from_utf8(digits).ok()?, 8).ok());
         path.push(octal.unwrap_or(*first));
         rest = &rest[if octal.is_some() { 4 } else { 1 }..];
     }

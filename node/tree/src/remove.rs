@@ -1,4 +1,4 @@
-//! Removal of a tree. Whatever is mounted in it stays untouched, and the removal fails with `ResourceBusy`.
+//! Removes a tree. Anything that is mounted in it stays untouched, and makes the removal fail with `ResourceBusy`.
 
 use std::ffi::{CString, OsStr};
 use std::fs::File;
@@ -12,13 +12,15 @@ use rustix::io::Errno;
 
 use crate::walk::{open, walk};
 
-/// Some file systems skip entries of a directory that shrinks while it is listed, and a process may still be writing.
+/// The limit on passes over the tree. One is not always enough: some file systems skip entries of a directory that shrinks while it is
+/// listed, and a process may still be writing.
 const PASSES: usize = 64;
 
-/// Removes a file, a symlink, or a directory with its contents. A path that does not exist is no error.
+/// Removes a file, a symlink, or a directory with its contents. It succeeds if the path does not exist.
 ///
 /// # Errors
-/// The first entry that could not be removed, after all others were. `ResourceBusy` if `path` or something in it is a mount point.
+/// The error of the first entry that could not be removed, after all others were. It is `ResourceBusy` if `path` or something in it is a
+/// mount point.
 pub fn remove(path: &Path) -> io::Result<()> {
     let (Some(parent), Some(name)) = (path.parent(), path.file_name()) else {
         return Err(io::ErrorKind::InvalidInput.into());
@@ -29,7 +31,7 @@ pub fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// As [`remove`], for the entry `name` of an open directory.
+/// Like [`remove`], for the entry `name` of an open directory.
 ///
 /// # Errors
 /// As [`remove`].

@@ -1,4 +1,4 @@
-//! Trees that are deep, wide, random, changing, and that contain symlinks and mounts.
+//! Tests on trees that are deep, wide, random or changing, and on trees with symlinks and mounts.
 
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -13,7 +13,7 @@ use rustix::fs::{Mode, OFlags, mkdirat, openat};
 
 use super::*;
 
-/// Directories named `d` within each other. Returns the innermost.
+/// Creates nested directories named `d`, and returns the innermost.
 fn nest(top: &Path, depth: usize) -> OwnedFd {
     let mut fd = OwnedFd::from(File::open(top).unwrap());
     for _ in 0..depth {

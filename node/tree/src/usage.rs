@@ -1,4 +1,4 @@
-//! Disk usage of a tree, as `du -x` counts it: allocated blocks, a file with several links once, no mounted file system.
+//! The disk usage of a tree, counted like `du -x`: allocated blocks, hard-linked files once, and no mounted file systems.
 
 use std::collections::HashSet;
 use std::path::Path;
@@ -13,7 +13,7 @@ pub struct Usage {
     pub inodes: u64,
 }
 
-/// The usage of everything below `directory`, without the directory itself. What cannot be read counts as zero.
+/// The usage of everything below `directory`, without the directory itself. Entries that cannot be read count as zero.
 pub fn usage(directory: &Path) -> Usage {
     let mut usage = Usage::default();
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;

@@ -1,9 +1,15 @@
-//! The walk: depth first, relative to directory descriptors, children before their directory.
+//! Walks a tree depth first, relative to directory descriptors, and visits a directory after its children.
 //!
-//! Of the directories above the current one only a few stay open, ever further apart towards the top: about four for each doubling
-//! of the depth. The others are reopened by name from the nearest open one and checked by device and inode. `..` is never used: it
-//! could lead out of a tree that is being moved, and on a bind mount each lookup of it takes time proportional to the depth.
-//! Memory grows with the depth only: one name and offset per level.
+//! A *level* is one directory on the path from the top to the current one. Only a few levels stay open, spaced further apart towards the
+//! top: about four for each doubling of the depth. At depth 32, these are open:
+//!
+//! ```text
+//! 0       4       8       12      16  18  20  22  24 25 26 27 28 29 30 31
+//! ```
+//!
+//! On the way back up, the others are reopened by name from the nearest open one, and checked by device and inode. `..` is never used: it
+//! could lead out of a tree that is being moved, and on a bind mount each lookup of it takes time proportional to the depth. Memory grows
+//! only with the depth, by one name and one offset for each level.
 
 use std::ffi::{CStr, CString};
 use std::io;
@@ -24,7 +30,7 @@ pub struct Entry<'a> {
     pub parent: BorrowedFd<'a>,
     pub parent_inode: u64,
     pub name: &'a CStr,
-    /// Of the entry itself, not of a symlink's target.
+    /// The metadata of the entry itself, not of a symlink's target.
     pub stat: &'a Statx,
 }
 
@@ -33,17 +39,17 @@ impl Entry<'_> {
         file_type(self.stat)
     }
 
-    /// Something is mounted here. The walk does not enter it, and `stat` describes the mounted file system.
+    /// Whether something is mounted here. The walk does not enter it, and `stat` describes the mounted file system.
     pub fn is_mount(&self) -> bool {
         is_mount(self.stat)
     }
 }
 
-/// A directory on the way from the top to the current one.
+/// A directory on the path from the top to the current one.
 struct Level {
     name: CString,
     identity: (u32, u32, u64),
-    /// Where its listing continues.
+    /// The offset at which its listing continues.
     offset: u64,
     fd: Option<OwnedFd>,
 }
@@ -110,7 +116,7 @@ fn next_directory(
         if file_type(stat) == FileType::Directory && !is_mount(stat) {
             match open(parent, name) {
                 Ok(child) => return Ok(Some((name.to_owned(), child))),
-                // Replaced or mounted over since the stat.
+                // The directory was replaced or mounted over since the stat.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP | Errno::XDEV) => continue,
                 Err(Errno::ACCESS) => {}
                 Err(errno) => return Err(errno.into()),
@@ -126,7 +132,7 @@ fn next_directory(
     Ok(None)
 }
 
-/// Closes the levels that have come out of reach by one step down.
+/// Closes the levels that are out of reach after descending one level. See `REACH`.
 fn close_distant(above: &mut [Level]) {
     let depth = above.len();
     let steps = (0..usize::BITS).map(|power| 1usize << power);
@@ -138,7 +144,8 @@ fn close_distant(above: &mut [Level]) {
     }
 }
 
-/// Takes the last level off `above`, opened. If directories were moved, that is the deepest level still in its place.
+/// Pops the last level from `above`, and reopens it if necessary. If directories were moved, it returns the deepest level that is still in
+/// place.
 fn ascend(above: &mut Vec<Level>) -> Option<(Level, OwnedFd)> {
     let open = above.iter().rposition(|level| level.fd.is_some())?;
     for index in open + 1..above.len() {
@@ -164,7 +171,7 @@ impl Level {
         })
     }
 
-    /// None if its name leads to something else by now.
+    /// Returns `None` if the name now refers to something else.
     fn reopen(&self, parent: &OwnedFd) -> Option<OwnedFd> {
         let fd = open(parent.as_fd(), &self.name).ok()?;
         (identity(&fd).ok()? == self.identity).then_some(fd)
@@ -176,7 +183,7 @@ pub(crate) fn open(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<Ow
     openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV)
 }
 
-/// Does not wait for the server of a network file system that is mounted at `name`.
+/// Reads an entry's metadata, without waiting for the server of a network file system that is mounted at `name`.
 fn stat(parent: BorrowedFd<'_>, name: &CStr) -> rustix::io::Result<Statx> {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT | AtFlags::STATX_DONT_SYNC;
     statx(parent, name, flags, StatxFlags::BASIC_STATS)
