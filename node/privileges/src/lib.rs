@@ -1,6 +1,6 @@
-//! Takes from a daemon the privileges that it does not need: its user, its capabilities and system calls (ADR 45).
+//! Drops the privileges that a daemon does not need: its root user, its capabilities and system calls (ADR 45).
 //!
-//! Capabilities and seccomp filters belong to a thread, so they are set before the process starts a second one.
+//! Capabilities and seccomp filters belong to a thread, so they must be set before the process starts a second one.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod process;

@@ -1,4 +1,4 @@
-//! Changes this process's user and capabilities, for good.
+//! Irreversibly changes this process's user and capabilities.
 
 use std::io;
 
@@ -8,7 +8,8 @@ use nix::unistd::{Gid, Uid, setgroups, setresgid, setresuid};
 
 use crate::seccomp;
 
-/// For a node's service: becomes `user`, with only the capabilities in `keep` and the system calls of a network server.
+/// Confines one of a node's services. It switches to `user`, and keeps only the capabilities in `keep` and the system calls of a network
+/// server.
 pub fn confine(user: Option<u32>, keep: &[Capability]) -> io::Result<()> {
     limit_bounding_set(keep)?;
     if let Some(id) = user {
@@ -25,7 +26,8 @@ pub fn confine(user: Option<u32>, keep: &[Capability]) -> io::Result<()> {
     seccomp::allow_only_serving().map_err(io::Error::other)
 }
 
-/// For a server, which keeps its user: drops the other capabilities, and the system calls that administer a machine.
+/// Restricts a control plane server, which keeps its user. It drops the capabilities that are not in `keep`, and denies the system calls
+/// that administer a machine.
 pub fn restrict(keep: &[Capability]) -> io::Result<()> {
     limit_bounding_set(keep)?;
     limit_capabilities(keep)?;
@@ -33,7 +35,8 @@ pub fn restrict(keep: &[Capability]) -> io::Result<()> {
     seccomp::deny_administration().map_err(io::Error::other)
 }
 
-/// Without `CAP_SETPCAP` the set stays, and `no_new_privs` alone keeps the process from regaining anything.
+/// Reduces the bounding set to `keep`. That needs `CAP_SETPCAP`; without it, `no_new_privs` alone keeps the process from regaining
+/// capabilities.
 fn limit_bounding_set(keep: &[Capability]) -> io::Result<()> {
     let own = |set| caps::read(None, set).map_err(io::Error::other);
     if !own(CapSet::Effective)?.contains(&Capability::CAP_SETPCAP) {
@@ -47,7 +50,7 @@ fn limit_bounding_set(keep: &[Capability]) -> io::Result<()> {
     Ok(())
 }
 
-/// The inheritable and ambient sets keep the same ones, for a server that is not root and restarts itself.
+/// Reduces the capability sets to `keep`. The inheritable and ambient sets retain those too, for a non-root server that re-executes itself.
 fn limit_capabilities(keep: &[Capability]) -> io::Result<()> {
     let kept = |set| -> io::Result<CapsHashSet> {
         let mut own = caps::read(None, set).map_err(io::Error::other)?;

@@ -3,7 +3,7 @@
 use libseccomp::error::SeccompError;
 use libseccomp::{ScmpAction, ScmpArgCompare, ScmpCompareOp, ScmpFilterContext, ScmpSyscall};
 
-/// What the node's services may call with any arguments. Names that an architecture lacks are skipped.
+/// The system calls that the node's services may make with any arguments. Names that an architecture lacks are skipped.
 const SERVING: &[&str] = &[
     // Memory.
     "brk madvise membarrier mmap mmap2 mprotect mremap munmap",
@@ -26,7 +26,7 @@ const SERVING: &[&str] = &[
     "getegid geteuid getgid getrandom getrlimit getrusage getuid prlimit64 setrlimit sysinfo ugetrlimit uname",
 ];
 
-/// What a server may not call.
+/// The system calls that a control plane server may not make.
 const ADMINISTRATION: &[&str] = &[
     "chroot fsconfig fsmount fsopen fspick mount mount_setattr move_mount open_tree pivot_root setns umount umount2 unshare",
     "kcmp pidfd_getfd process_madvise process_vm_readv process_vm_writev ptrace",
@@ -34,14 +34,15 @@ const ADMINISTRATION: &[&str] = &[
     "add_key io_uring_enter io_uring_register io_uring_setup keyctl mknod mknodat open_by_handle_at request_key userfaultfd",
 ];
 
-/// Other calls get `ENOSYS`, on which libc tries an older one: that is how `clone3`, whose flags a filter cannot see, becomes `clone`.
+/// Loads the services' allowlist. Other calls fail with `ENOSYS`, so that libc falls back to an older one. In particular, it replaces
+/// `clone3`, whose flags a filter cannot inspect, with `clone`.
 pub(crate) fn allow_only_serving() -> Result<(), SeccompError> {
     let mut filter = ScmpFilterContext::new(ScmpAction::Errno(libc::ENOSYS))?;
     for call in calls(SERVING) {
         filter.add_rule(ScmpAction::Allow, call)?;
     }
     let (int, thread) = (u64::from(u32::MAX), libc::CLONE_THREAD as u64);
-    // Name, argument, mask and value.
+    // The calls that are allowed only with certain arguments, as (name, argument index, mask, value).
     for (name, argument, mask, value) in [
         ("clone", 0, thread, thread),
         ("socket", 0, int, libc::AF_INET as u64),
@@ -71,7 +72,7 @@ pub(crate) fn deny_administration() -> Result<(), SeccompError> {
     for call in calls(&["clone3"]) {
         filter.add_rule(ScmpAction::Errno(libc::ENOSYS), call)?;
     }
-    // Without `CAP_SYS_ADMIN`, any other namespace needs this one first.
+    // Deny new user namespaces. Without `CAP_SYS_ADMIN`, creating any other namespace requires one first.
     let users = libc::CLONE_NEWUSER as u64;
     let matches = ScmpArgCompare::new(0, ScmpCompareOp::MaskedEqual(users), users);
     filter.add_rule_conditional(
@@ -87,7 +88,7 @@ fn calls(lines: &[&'static str]) -> impl Iterator<Item = ScmpSyscall> {
     names.flat_map(ScmpSyscall::from_name)
 }
 
-/// Its type differs between C libraries and architectures.
+/// Converts an `ioctl` request number, whose type differs between C libraries and architectures.
 fn request(number: impl TryInto<u64>) -> u64 {
     number.try_into().unwrap_or_default()
 }
@@ -99,7 +100,7 @@ mod tests {
 
     use socket2::{Domain, Socket, Type};
 
-    /// A filter binds only the thread that loads it, and that thread's children.
+    /// A filter applies only to the thread that loads it, and to that thread's children.
     #[test]
     fn a_service_can_serve_but_not_run_programs() {
         let confined = std::thread::spawn(|| {

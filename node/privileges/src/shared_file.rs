@@ -1,4 +1,5 @@
-//! Lets root use a socket or a directory that a service has created, without following a link that the service put in its place.
+//! Lets root use a socket or a directory that an unprivileged service has created, without following a symlink that the service put in its
+//! place.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -9,7 +10,7 @@ use std::path::{Path, PathBuf};
 pub struct SharedFile(File);
 
 impl SharedFile {
-    /// `path` is root's own link into the service's directory, or the file itself.
+    /// Opens the file. `path` is either root's own symlink into the service's directory, which is followed once, or the file itself.
     pub fn open(path: &Path) -> io::Result<Self> {
         let target = std::fs::read_link(path).unwrap_or_else(|_| path.to_owned());
         let file = OpenOptions::new()
@@ -22,7 +23,7 @@ impl SharedFile {
         Ok(Self(file))
     }
 
-    /// Valid while this value exists.
+    /// A path to the opened file, which is valid while this value exists.
     pub fn path(&self) -> PathBuf {
         format!("/proc/self/fd/{}", self.0.as_raw_fd()).into()
     }

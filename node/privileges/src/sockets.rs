@@ -1,7 +1,7 @@
-//! Listening sockets that belong to root although their process does not.
+//! Listening sockets that a service creates as root, before it drops its privileges, and binds later.
 //!
-//! Only sockets of one owner can share a port by `SO_REUSEPORT`. Root's let a service take over from one of an earlier release, which
-//! ran as root.
+//! Only sockets of the same owner can share a port through `SO_REUSEPORT`. With root's sockets, a service can take over from its
+//! predecessor of an earlier release, which ran as root.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ pub fn bind(
     let mut reserved = RESERVED.lock();
     match reserved
         .iter()
-        .position(|it| (it.0, it.1) == (domain, kind))
+        .position(|entry| (entry.0, entry.1) == (domain, kind))
     {
         Some(index) => bind(&reserved[index].2).map(|()| reserved.swap_remove(index).2),
         None => {

@@ -1,13 +1,15 @@
-//! The users of the node's services. They are in no `/etc/passwd`, so an installation creates nothing.
+//! The user IDs of the node's services. They are not in `/etc/passwd`, so an installation creates no users.
 
 use std::sync::LazyLock;
 
-/// Above the highest `runAsUser` that the API accepts: a pod with the same ID would share the kernel's limits for each user.
+/// The first service's ID. It is above the highest `runAsUser` that the API accepts, because a pod with the same ID would share the
+/// kernel's per-user limits with the service.
 const FIRST: u32 = 4_000_000_000;
-/// For a node in a user namespace of 65,536 IDs, such as an unprivileged LXC container. Images use the IDs just below 65,536.
+/// The first ID on a node in a user namespace of 65,536 IDs, such as an unprivileged LXC container. It avoids the IDs just below 65,536,
+/// which images use.
 const FIRST_IN_NAMESPACE: u32 = 60_900;
 
-/// A process that serves the network for a node.
+/// One of the node's network services, each of which runs in its own process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Service {
     Dns,
@@ -17,7 +19,7 @@ pub enum Service {
 }
 
 impl Service {
-    /// Its user and group ID. `None` if this process is not root, or its user namespace has no ID to spare.
+    /// The service's UID, which is also its GID. Returns `None` if this process is not root, or its user namespace has no ID to spare.
     pub fn user(self) -> Option<u32> {
         static MAP: LazyLock<Option<String>> =
             LazyLock::new(|| std::fs::read_to_string("/proc/self/uid_map").ok());
@@ -25,7 +27,7 @@ impl Service {
             .filter(|_| nix::unistd::geteuid().is_root())
     }
 
-    /// A kernel without user namespaces has no `uid_map`.
+    /// The first candidate ID that `uid_map` contains. The map is `None` on a kernel without user namespaces.
     fn user_in(self, uid_map: Option<&str>) -> Option<u32> {
         let candidates = [FIRST, FIRST_IN_NAMESPACE].map(|first| first + self as u32);
         candidates
@@ -34,7 +36,7 @@ impl Service {
     }
 }
 
-/// Whether no container may run as this user.
+/// Whether this UID belongs to a service, so that no container may run as it.
 pub fn is_reserved(uid: u32) -> bool {
     let services = [
         Service::Dns,
