@@ -90,7 +90,10 @@ pub(crate) fn admit(
     }
     // `NoSchedule` and `PreferNoSchedule` taints concern only the scheduler.
     let tolerations = spec.tolerations.as_deref().unwrap_or_default();
-    let mut taints = node.spec.iter().flat_map(|s| s.taints.iter().flatten());
+    let mut taints = node
+        .spec
+        .iter()
+        .flat_map(|node_spec| node_spec.taints.iter().flatten());
     if taints.any(|taint| taint.effect == "NoExecute" && !is_tolerated(taint, tolerations)) {
         return Err(Refusal::predicate(
             "TaintToleration",
@@ -201,7 +204,7 @@ impl HostPort {
 fn host_ports(pod: &Pod) -> Vec<HostPort> {
     let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
     containers
-        .flat_map(|c| c.ports.iter().flatten())
+        .flat_map(|container| container.ports.iter().flatten())
         .filter_map(|port| {
             Some(HostPort {
                 protocol: port.protocol.clone().unwrap_or_else(|| "TCP".into()),

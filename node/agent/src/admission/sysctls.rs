@@ -9,8 +9,12 @@ impl Sysctls {
     /// Checks that each of the pod's sysctls is allowed, and belongs to a namespace that the pod does not share with the host.
     pub(super) fn admit(&self, spec: &PodSpec) -> Result<(), Refusal> {
         let context = spec.security_context.as_ref();
-        let wanted = context.and_then(|c| c.sysctls.as_ref());
-        for name in wanted.into_iter().flatten().map(|s| dotted(&s.name)) {
+        let wanted = context.and_then(|context| context.sysctls.as_ref());
+        for name in wanted
+            .into_iter()
+            .flatten()
+            .map(|sysctl| dotted(&sysctl.name))
+        {
             let why = match Namespace::of(&name) {
                 Some(Namespace::Ipc) if spec.host_ipc == Some(true) => {
                     format!("{name:?} not allowed with host ipc enabled")

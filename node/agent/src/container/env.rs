@@ -32,7 +32,7 @@ pub(crate) fn environment(
     let links = pod
         .spec
         .as_ref()
-        .and_then(|s| s.enable_service_links)
+        .and_then(|spec| spec.enable_service_links)
         .unwrap_or(true);
     let of_services = service_variables(namespace, links, services);
     let mut result = Bounded::default();
@@ -152,7 +152,7 @@ fn from(
         return match objects.config_maps.get(&key.name) {
             None if optional => Ok(None),
             None => Err(EnvError(format!("configmap \"{}\" not found", key.name))),
-            Some(map) => match map.data.as_ref().and_then(|d| d.get(&key.key)) {
+            Some(map) => match map.data.as_ref().and_then(|data| data.get(&key.key)) {
                 None if optional => Ok(None),
                 None => Err(EnvError(format!(
                     "couldn't find key {} in ConfigMap {namespace}/{}",
@@ -167,7 +167,7 @@ fn from(
         return match objects.secrets.get(&key.name) {
             None if optional => Ok(None),
             None => Err(EnvError(format!("secret \"{}\" not found", key.name))),
-            Some(secret) => match secret.data.as_ref().and_then(|d| d.get(&key.key)) {
+            Some(secret) => match secret.data.as_ref().and_then(|data| data.get(&key.key)) {
                 None if optional => Ok(None),
                 None => Err(EnvError(format!(
                     "couldn't find key {} in Secret {namespace}/{}",
@@ -212,7 +212,7 @@ fn service_variables(
             continue;
         };
         let name = upper(service.metadata.name());
-        let Some(ports) = spec.ports.as_ref().filter(|p| !p.is_empty()) else {
+        let Some(ports) = spec.ports.as_ref().filter(|ports| !ports.is_empty()) else {
             continue;
         };
         let host = if ip.contains(':') {
@@ -223,7 +223,7 @@ fn service_variables(
         variables.insert(format!("{name}_SERVICE_HOST"), ip.to_owned());
         variables.insert(format!("{name}_SERVICE_PORT"), ports[0].port.to_string());
         for (index, port) in ports.iter().enumerate() {
-            if let Some(port_name) = port.name.as_deref().filter(|n| !n.is_empty()) {
+            if let Some(port_name) = port.name.as_deref().filter(|name| !name.is_empty()) {
                 variables.insert(
                     format!("{name}_SERVICE_PORT_{}", upper(port_name)),
                     port.port.to_string(),

@@ -26,15 +26,15 @@ pub(crate) struct DnsEnvironment<'a> {
 
 pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
     let spec = pod.spec.as_ref();
-    if spec.and_then(|s| s.host_network) == Some(true) {
+    if spec.and_then(|spec| spec.host_network) == Some(true) {
         return dns.host_name.to_owned();
     }
-    if let Some(name) = spec.and_then(|s| s.hostname_override.clone()) {
+    if let Some(name) = spec.and_then(|spec| spec.hostname_override.clone()) {
         return name;
     }
     let name = spec
-        .and_then(|s| s.hostname.clone())
-        .filter(|h| !h.is_empty())
+        .and_then(|spec| spec.hostname.clone())
+        .filter(|name| !name.is_empty())
         .or_else(|| pod.metadata.name.clone())
         .unwrap_or_default();
     let name = name
@@ -43,7 +43,7 @@ pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
         .trim_end_matches(['-', '.'])
         .to_owned();
     match domain(pod, dns) {
-        Some(domain) if spec.and_then(|s| s.set_hostname_as_fqdn) == Some(true) => {
+        Some(domain) if spec.and_then(|spec| spec.set_hostname_as_fqdn) == Some(true) => {
             format!("{name}.{domain}")
         }
         _ => name,
@@ -57,7 +57,7 @@ fn domain(pod: &Pod, dns: &DnsEnvironment<'_>) -> Option<String> {
         .filter(|spec| spec.hostname_override.is_none())?
         .subdomain
         .as_deref()
-        .filter(|s| !s.is_empty())?;
+        .filter(|name| !name.is_empty())?;
     Some(format!(
         "{subdomain}.{}.svc.{}",
         pod.metadata.namespace.as_deref()?,
@@ -67,7 +67,7 @@ fn domain(pod: &Pod, dns: &DnsEnvironment<'_>) -> Option<String> {
 
 pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], dns: &DnsEnvironment<'_>) -> String {
     let spec = pod.spec.as_ref();
-    let mut text = if spec.and_then(|s| s.host_network) == Some(true) {
+    let mut text = if spec.and_then(|spec| spec.host_network) == Some(true) {
         format!(
             "# Kubernetes-managed hosts file (host network).\n{}",
             dns.host_hosts
@@ -88,7 +88,7 @@ pub(crate) fn hosts(pod: &Pod, ips: &[IpAddr], dns: &DnsEnvironment<'_>) -> Stri
     };
     let aliases: Vec<_> = spec
         .into_iter()
-        .flat_map(|s| s.host_aliases.iter().flatten())
+        .flat_map(|spec| spec.host_aliases.iter().flatten())
         .collect();
     if !aliases.is_empty() {
         text.push_str("\n# Entries added by HostAliases.\n");

@@ -34,14 +34,14 @@ type Amounts<'a> = Option<&'a BTreeMap<String, Text>>;
 fn amounts(container: &Container) -> (Amounts<'_>, Amounts<'_>) {
     let resources = container.resources.as_ref();
     (
-        resources.and_then(|r| r.requests.as_ref()),
-        resources.and_then(|r| r.limits.as_ref()),
+        resources.and_then(|resources| resources.requests.as_ref()),
+        resources.and_then(|resources| resources.limits.as_ref()),
     )
 }
 
 fn amount(list: Amounts<'_>, name: &str) -> Option<Quantity> {
-    list.and_then(|l| l.get(name))
-        .and_then(|q| Quantity::parse(&q.0).ok())
+    list.and_then(|list| list.get(name))
+        .and_then(|text| Quantity::parse(&text.0).ok())
 }
 
 /// The container's CPU request in millicores. It defaults to the limit.
@@ -49,7 +49,7 @@ fn cpu_request(container: &Container) -> i64 {
     let (requests, limits) = amounts(container);
     amount(requests, "cpu")
         .or_else(|| amount(limits, "cpu"))
-        .map_or(0, |q| q.milli())
+        .map_or(0, |cpu| cpu.milli())
 }
 
 fn shares(milli: i64) -> u64 {
@@ -96,14 +96,14 @@ pub(crate) fn effective(spec: &PodSpec, container: &Container) -> Container {
 pub(crate) fn container(container: &Container) -> Resources {
     let (_, limits) = amounts(container);
     let cpu = amount(limits, "cpu")
-        .map(|q| q.milli())
+        .map(|cpu| cpu.milli())
         .filter(|milli| *milli > 0);
     Resources {
         cpu_shares: Some(shares(cpu_request(container))),
         cpu_quota: cpu.map(quota),
         cpu_period: cpu.map(|_| PERIOD.unsigned_abs()),
         memory_limit: amount(limits, "memory")
-            .map(|q| q.value())
+            .map(|memory| memory.value())
             .filter(|bytes| *bytes > 0),
         hugepages: limits
             .into_iter()
@@ -178,7 +178,7 @@ pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i
             let (requests, limits) = amounts(container);
             let requested = amount(requests, "memory")
                 .or_else(|| amount(limits, "memory"))
-                .map_or(0, |q| q.value());
+                .map_or(0, |memory| memory.value());
             let score = 1000 - 1000 * i128::from(requested) / i128::from(machine_memory.max(1));
             i32::try_from(score.clamp(3, 999)).unwrap_or(999)
         }

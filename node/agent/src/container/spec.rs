@@ -69,7 +69,7 @@ pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
     let sysctls = spec
         .security_context
         .as_ref()
-        .and_then(|s| s.sysctls.as_ref());
+        .and_then(|context| context.sysctls.as_ref());
     SandboxSpec {
         pod_uid: pod.metadata.uid().to_owned(),
         labels: pod_labels(pod),
@@ -81,7 +81,7 @@ pub(crate) fn sandbox(pod: &Pod, hostname: String) -> SandboxSpec {
         sysctls: sysctls
             .into_iter()
             .flatten()
-            .map(|s| (dotted(&s.name), s.value.clone()))
+            .map(|sysctl| (dotted(&sysctl.name), sysctl.value.clone()))
             .collect(),
         qos: qos::qos(spec),
         resources: qos::pod(spec),
@@ -157,13 +157,13 @@ pub(crate) fn container(
     let cwd = container
         .working_dir
         .clone()
-        .filter(|d| !d.is_empty())
-        .or_else(|| Some(image.working_dir.clone()).filter(|d| !d.is_empty()));
+        .filter(|path| !path.is_empty())
+        .or_else(|| Some(image.working_dir.clone()).filter(|path| !path.is_empty()));
     let mut labels = pod_labels(pod);
     let signal = container
         .lifecycle
         .as_ref()
-        .and_then(|l| l.stop_signal.clone())
+        .and_then(|lifecycle| lifecycle.stop_signal.clone())
         .or_else(|| image.stop_signal.clone());
     for (name, value) in [
         (label::CONTAINER, container.name.clone()),
@@ -200,7 +200,7 @@ pub(crate) fn container(
         .collect();
     let taken = |path: &str, all: &[Mount]| {
         let path = absolute(path);
-        all.iter().any(|m| m.target == path)
+        all.iter().any(|mount| mount.target == path)
     };
     let security = security(spec, container, &parts.seccomp_root);
     for (source, target) in parts.files {
@@ -252,14 +252,15 @@ pub(crate) fn container(
 fn is_always_read_only(spec: &PodSpec, volume: &str) -> bool {
     let mut volumes = spec.volumes.iter().flatten();
     let reads = |claim: &PersistentVolumeClaimVolumeSource| claim.read_only == Some(true);
-    volumes.any(|v| {
-        v.name == volume
-            && (has_written_files(v)
-                || v.image.is_some()
-                || v.csi
+    volumes.any(|source| {
+        source.name == volume
+            && (has_written_files(source)
+                || source.image.is_some()
+                || source
+                    .csi
                     .as_ref()
                     .is_some_and(|csi| csi.read_only == Some(true))
-                || v.persistent_volume_claim.as_ref().is_some_and(reads))
+                || source.persistent_volume_claim.as_ref().is_some_and(reads))
     })
 }
 
@@ -307,7 +308,7 @@ fn volume(spec: &PodSpec, mount: &VolumeMount, source: PathBuf) -> Mount {
     Mount {
         source,
         target: absolute(&mount.mount_path),
-        foreign: volumes.any(|v| v.name == mount.name && outlives_the_pod(v)),
+        foreign: volumes.any(|volume| volume.name == mount.name && outlives_the_pod(volume)),
         read_only: mount.read_only == Some(true) || is_always_read_only(spec, &mount.name),
         options: mount.bind_mount_options.clone().unwrap_or_default(),
         recursive_read_only: matches!(
@@ -329,21 +330,22 @@ fn user(spec: &PodSpec, container: &Container, image: String) -> UserSpec {
     );
     let id = |value: Option<i64>| value.and_then(|id| u32::try_from(id).ok());
     let groups = pod
-        .and_then(|s| s.supplemental_groups.as_ref())
+        .and_then(|context| context.supplemental_groups.as_ref())
         .into_iter()
         .flatten()
         .copied()
-        .chain(pod.and_then(|s| s.fs_group));
+        .chain(pod.and_then(|context| context.fs_group));
     UserSpec {
         image,
         uid: id(own
-            .and_then(|s| s.run_as_user)
-            .or_else(|| pod.and_then(|s| s.run_as_user))),
+            .and_then(|context| context.run_as_user)
+            .or_else(|| pod.and_then(|context| context.run_as_user))),
         gid: id(own
-            .and_then(|s| s.run_as_group)
-            .or_else(|| pod.and_then(|s| s.run_as_group))),
-        supplemental: groups.filter_map(|g| u32::try_from(g).ok()).collect(),
-        strict_groups: pod.and_then(|s| s.supplemental_groups_policy.as_deref()) == Some("Strict"),
+            .and_then(|context| context.run_as_group)
+            .or_else(|| pod.and_then(|context| context.run_as_group))),
+        supplemental: groups.filter_map(|gid| u32::try_from(gid).ok()).collect(),
+        strict_groups: pod.and_then(|context| context.supplemental_groups_policy.as_deref())
+            == Some("Strict"),
     }
 }
 
@@ -357,11 +359,11 @@ fn check_non_root(
     let own = container
         .security_context
         .as_ref()
-        .and_then(|s| s.run_as_non_root);
+        .and_then(|context| context.run_as_non_root);
     if own.or_else(|| {
         spec.security_context
             .as_ref()
-            .and_then(|s| s.run_as_non_root)
+            .and_then(|context| context.run_as_non_root)
     }) != Some(true)
     {
         return Ok(());
@@ -390,38 +392,43 @@ fn check_non_root(
 
 fn security(spec: &PodSpec, container: &Container, seccomp_root: &std::path::Path) -> Security {
     let own = container.security_context.as_ref();
-    let capabilities = own.and_then(|s| s.capabilities.as_ref());
-    let profile = own.and_then(|s| s.seccomp_profile.as_ref()).or_else(|| {
-        spec.security_context
-            .as_ref()
-            .and_then(|s| s.seccomp_profile.as_ref())
-    });
-    let privileged = own.and_then(|s| s.privileged) == Some(true);
+    let capabilities = own.and_then(|context| context.capabilities.as_ref());
+    let profile = own
+        .and_then(|context| context.seccomp_profile.as_ref())
+        .or_else(|| {
+            spec.security_context
+                .as_ref()
+                .and_then(|context| context.seccomp_profile.as_ref())
+        });
+    let privileged = own.and_then(|context| context.privileged) == Some(true);
     Security {
         privileged,
-        add_capabilities: capabilities.and_then(|c| c.add.clone()).unwrap_or_default(),
-        drop_capabilities: capabilities
-            .and_then(|c| c.drop.clone())
+        add_capabilities: capabilities
+            .and_then(|wanted| wanted.add.clone())
             .unwrap_or_default(),
-        no_new_privileges: own.and_then(|s| s.allow_privilege_escalation) == Some(false),
-        read_only_root: own.and_then(|s| s.read_only_root_filesystem) == Some(true),
+        drop_capabilities: capabilities
+            .and_then(|wanted| wanted.drop.clone())
+            .unwrap_or_default(),
+        no_new_privileges: own.and_then(|context| context.allow_privilege_escalation)
+            == Some(false),
+        read_only_root: own.and_then(|context| context.read_only_root_filesystem) == Some(true),
         seccomp: if privileged {
             Seccomp::Unconfined
         } else {
             seccomp(profile, seccomp_root)
         },
-        unmasked_proc: own.and_then(|s| s.proc_mount.as_deref()) == Some("Unmasked"),
+        unmasked_proc: own.and_then(|context| context.proc_mount.as_deref()) == Some("Unmasked"),
         apparmor: None,
     }
 }
 
 fn seccomp(profile: Option<&SeccompProfile>, root: &std::path::Path) -> Seccomp {
-    match profile.map(|p| p.type_.as_str()) {
+    match profile.map(|profile| profile.type_.as_str()) {
         Some("RuntimeDefault") => Seccomp::RuntimeDefault,
         Some("Localhost") => Seccomp::Localhost(
             root.join(
                 profile
-                    .and_then(|p| p.localhost_profile.as_deref())
+                    .and_then(|profile| profile.localhost_profile.as_deref())
                     .unwrap_or_default(),
             ),
         ),
@@ -446,7 +453,7 @@ fn image_id(image: &Image) -> String {
     image
         .references
         .iter()
-        .find(|r| r.contains('@'))
+        .find(|name| name.contains('@'))
         .cloned()
         .unwrap_or_else(|| image.id.clone())
 }

@@ -140,9 +140,9 @@ pub(crate) fn status(
             shown
                 .into_iter()
                 .take(MAX_IMAGES)
-                .map(|i| ContainerImage {
-                    names: Some(i.references.clone()),
-                    size_bytes: i64::try_from(i.size).ok(),
+                .map(|image| ContainerImage {
+                    names: Some(image.references.clone()),
+                    size_bytes: i64::try_from(image.size).ok(),
                 })
                 .collect(),
         ),
@@ -187,12 +187,16 @@ pub(crate) fn replace_addresses(patch: &mut serde_json::Value, known: &Node, set
 
 /// Whether `node` has the conditions that follow from `health`. Another client may have changed or removed them.
 pub(crate) fn has_conditions_of(node: &Node, health: &Health) -> bool {
-    let current = node.status.as_ref().and_then(|s| s.conditions.as_ref());
+    let current = node
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.as_ref());
     conditions(health, node, Timestamp::UNIX_EPOCH)
         .iter()
         .all(|ours| {
-            current.into_iter().flatten().any(|c| {
-                (&c.type_, &c.status, &c.reason) == (&ours.type_, &ours.status, &ours.reason)
+            current.into_iter().flatten().any(|theirs| {
+                (&theirs.type_, &theirs.status, &theirs.reason)
+                    == (&ours.type_, &ours.status, &ours.reason)
             })
         })
 }
@@ -265,11 +269,16 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
             ("Ready", false, ["KubeletNotReady", &problems])
         },
     ];
-    let before = known.status.as_ref().and_then(|s| s.conditions.as_ref());
+    let before = known
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.as_ref());
     let condition = |(kind, is_true, [reason, message]): (&str, bool, [&str; 2])| {
         let status = if is_true { "True" } else { "False" };
-        let unchanged =
-            before.and_then(|c| c.iter().find(|c| c.type_ == kind && c.status == status));
+        let unchanged = before.and_then(|all| {
+            all.iter()
+                .find(|old| old.type_ == kind && old.status == status)
+        });
         NodeCondition {
             type_: kind.into(),
             status: status.into(),
@@ -278,7 +287,7 @@ fn conditions(health: &Health, known: &Node, now: Timestamp) -> Vec<NodeConditio
             last_heartbeat_time: Some(time::time(now)),
             last_transition_time: Some(
                 unchanged
-                    .and_then(|c| c.last_transition_time.clone())
+                    .and_then(|old| old.last_transition_time.clone())
                     .unwrap_or_else(|| time::time(now)),
             ),
         }

@@ -219,14 +219,19 @@ impl ObjectCache {
         let uid = pod.metadata.uid().to_owned();
         let key = (uid.clone(), request.clone());
         let now = caravel_api::time::local();
-        if let Some(token) = self.tokens.lock().get(&key).filter(|t| t.renew > now) {
+        if let Some(token) = self
+            .tokens
+            .lock()
+            .get(&key)
+            .filter(|token| token.renew > now)
+        {
             return Ok(token.text.clone());
         }
         let account = pod
             .spec
             .as_ref()
-            .and_then(|s| s.service_account_name.clone())
-            .filter(|n| !n.is_empty())
+            .and_then(|spec| spec.service_account_name.clone())
+            .filter(|name| !name.is_empty())
             .unwrap_or_else(|| "default".into());
         let body = ApiTokenRequest {
             spec: Some(TokenRequestSpec {

@@ -163,7 +163,11 @@ impl WatchManager {
 
     /// The newest revision that the object's watch has delivered, or 0.
     pub fn newest(&self, key: &Key) -> u64 {
-        self.known.lock().objects.get(key).map_or(0, |o| o.seen)
+        self.known
+            .lock()
+            .objects
+            .get(key)
+            .map_or(0, |object| object.seen)
     }
 
     /// Records that the pod's volumes reflect this revision of the object, or a later one.
@@ -245,7 +249,7 @@ fn revision(object: &caravel_client::Raw) -> u64 {
 
 /// Parses a resource version, which upstream lets clients compare as a number. Returns 0 if there is none.
 pub(crate) fn number(version: Option<&str>) -> u64 {
-    version.and_then(|v| v.parse().ok()).unwrap_or(0)
+    version.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -185,8 +185,10 @@ pub(crate) struct Actor {
 }
 
 fn is_ready(status: Option<&PodStatus>) -> bool {
-    let mut all = status.iter().flat_map(|s| s.conditions.iter().flatten());
-    all.any(|c| c.type_ == "Ready" && c.status == "True")
+    let mut all = status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    all.any(|condition| condition.type_ == "Ready" && condition.status == "True")
 }
 
 fn is_not_found(error: &StepError<kube::Error>) -> bool {
@@ -398,9 +400,9 @@ impl Actor {
 
     fn container(&self, name: &str) -> Option<Container> {
         let spec = self.pod.spec.as_ref()?;
-        let own = caravel_pod::spec::containers(spec).find(|c| c.name == name);
+        let own = caravel_pod::spec::containers(spec).find(|container| container.name == name);
         own.map(|own| crate::container::qos::effective(spec, own))
-            .or_else(|| order::ephemeral(spec).find(|c| c.name == name))
+            .or_else(|| order::ephemeral(spec).find(|container| container.name == name))
     }
 
     /// Computes the status, and writes it if it has changed. Returns the time at which it will change without any event.

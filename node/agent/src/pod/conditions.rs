@@ -52,6 +52,7 @@ const YES: Verdict = Verdict {
     message: None,
 };
 
+/// A false condition with its reason.
 fn no(reason: &'static str, message: String) -> Verdict {
     Verdict {
         status: false,
@@ -145,17 +146,20 @@ fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
             message: containers.message.clone(),
         };
     }
-    let conditions = pod.status.as_ref().and_then(|s| s.conditions.as_ref());
+    let conditions = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.conditions.as_ref());
     let mut closed = Vec::new();
     for gate in pod
         .spec
         .iter()
-        .flat_map(|s| s.readiness_gates.iter().flatten())
+        .flat_map(|spec| spec.readiness_gates.iter().flatten())
     {
         match conditions
             .into_iter()
             .flatten()
-            .find(|c| c.type_ == gate.condition_type)
+            .find(|condition| condition.type_ == gate.condition_type)
         {
             None => closed.push(format!(
                 "corresponding condition of pod readiness gate \"{}\" does not exist.",
@@ -175,6 +179,7 @@ fn ready(pod: &Pod, containers: &Verdict) -> Verdict {
     }
 }
 
+/// Builds one condition, and keeps its transition time if its status has not changed.
 fn condition(
     pod: &Pod,
     kind: &str,
@@ -184,8 +189,11 @@ fn condition(
 ) -> PodCondition {
     let status = if verdict.status { "True" } else { "False" };
     let known = |from: Option<&PodStatus>| {
-        from.and_then(|s| s.conditions.as_ref())
-            .and_then(|c| c.iter().find(|c| c.type_ == kind && c.status == status))
+        from.and_then(|pod_status| pod_status.conditions.as_ref())
+            .and_then(|all| {
+                all.iter()
+                    .find(|old| old.type_ == kind && old.status == status)
+            })
             .cloned()
     };
     let before = known(previous).or_else(|| known(pod.status.as_ref()));
@@ -196,7 +204,7 @@ fn condition(
         message: verdict.message,
         last_transition_time: Some(
             before
-                .and_then(|c| c.last_transition_time)
+                .and_then(|old| old.last_transition_time)
                 .unwrap_or_else(|| time::time(now)),
         ),
         observed_generation: pod.metadata.generation,

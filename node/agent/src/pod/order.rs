@@ -21,17 +21,21 @@ pub(crate) enum Role {
 
 /// The init and main containers with their roles, in start order.
 pub(crate) fn containers(spec: &PodSpec) -> impl Iterator<Item = (&Container, Role)> {
-    let init = spec.init_containers.iter().flatten().map(|c| {
+    let init = spec.init_containers.iter().flatten().map(|container| {
         (
-            c,
-            if is_sidecar(c) {
+            container,
+            if is_sidecar(container) {
                 Role::Sidecar
             } else {
                 Role::Init
             },
         )
     });
-    init.chain(spec.containers.iter().map(|c| (c, Role::Main)))
+    init.chain(
+        spec.containers
+            .iter()
+            .map(|container| (container, Role::Main)),
+    )
 }
 
 /// The ephemeral containers, converted to `Container`.
@@ -61,11 +65,10 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
         return Vec::new();
     };
     // If a main container has started, the init containers were complete, even if their records are gone.
-    if spec
-        .containers
-        .iter()
-        .any(|c| seen.last(&c.name).is_some_and(|a| counts(spec, a)))
-    {
+    if spec.containers.iter().any(|container| {
+        seen.last(&container.name)
+            .is_some_and(|last| counts(spec, last))
+    }) {
         return Vec::new();
     }
     // The same holds for those before an init container that has started. So a sidecar that exits later blocks nothing.
@@ -76,8 +79,8 @@ pub(crate) fn incomplete(pod: &Pod, seen: &Observed) -> Vec<String> {
     };
     init.iter()
         .skip(init.iter().rposition(has_begun).unwrap_or(0))
-        .filter(|c| !done(spec, c, seen))
-        .map(|c| c.name.clone())
+        .filter(|container| !done(spec, container, seen))
+        .map(|container| container.name.clone())
         .collect()
 }
 
@@ -88,7 +91,7 @@ pub(crate) fn counts(spec: &PodSpec, attempt: &Attempt) -> bool {
 
 /// Whether this init container is complete.
 fn done(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
-    let Some(last) = seen.last(&container.name).filter(|a| counts(spec, a)) else {
+    let Some(last) = seen.last(&container.name).filter(|last| counts(spec, last)) else {
         return false;
     };
     if is_sidecar(container) {
@@ -96,7 +99,7 @@ fn done(spec: &PodSpec, container: &Container, seen: &Observed) -> bool {
             && seen
                 .probes
                 .get(&last.id)
-                .is_some_and(|p| p.started && p.hooked)
+                .is_some_and(|probes| probes.started && probes.hooked)
     } else {
         !last.must_restart && last.exit().is_some_and(|exit| exit.code == 0)
     }

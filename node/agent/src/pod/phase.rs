@@ -95,6 +95,7 @@ pub(crate) fn is_past_deadline(pod: &Pod, seen: &Observed, now: Timestamp) -> bo
     !(stored_final(pod, seen).is_some() || in_time && of_containers(pod, seen).is_final())
 }
 
+/// The outcome that follows from the containers' states and restart policies alone.
 fn of_containers(pod: &Pod, seen: &Observed) -> Phase {
     let Some(spec) = &pod.spec else {
         return Phase::Pending;

@@ -133,8 +133,8 @@ pub(crate) fn plan(pod: &Pod, seen: &Observed, now: Timestamp) -> Vec<Step> {
             .attempts
             .get(&container.name)
             .into_iter()
-            .flat_map(|a| a.iter().rev().skip(2))
-            .filter(|a| !a.running())
+            .flat_map(|attempts| attempts.iter().rev().skip(2))
+            .filter(|attempt| !attempt.running())
         {
             steps.push(Step::Remove {
                 container: container.name.clone(),
@@ -196,7 +196,7 @@ fn plan_container(
     let name = &container.name;
     let attempts = seen.attempts.get(name).map_or(&[][..], Vec::as_slice);
     let last = attempts.last();
-    if let Some(last) = last.filter(|a| a.running()) {
+    if let Some(last) = last.filter(|last| last.running()) {
         if seen.stopping.contains_key(&last.id) {
             return;
         }
@@ -296,7 +296,7 @@ fn stop_all(pod: &Pod, spec: &PodSpec, seen: &Observed, now: Timestamp) -> Vec<S
     for (container, attempt) in seen
         .attempts
         .iter()
-        .flat_map(|(name, list)| list.iter().map(move |a| (name, a)))
+        .flat_map(|(name, list)| list.iter().map(move |attempt| (name, attempt)))
     {
         if !attempt.running()
             || seen.restarting && !attempt.superseded
@@ -387,7 +387,7 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
     let spec = pod
         .spec
         .as_ref()
-        .and_then(|s| s.termination_grace_period_seconds);
+        .and_then(|spec| spec.termination_grace_period_seconds);
     pod.metadata
         .deletion_grace_period_seconds
         .or(spec)
@@ -398,15 +398,22 @@ pub(crate) fn grace(pod: &Pod) -> i64 {
 /// The restart count for a container of which the runtime has no attempt. After a reboot, it continues from the pod's status.
 fn known_restarts(pod: &Pod, container: &str) -> u32 {
     let status = pod.status.as_ref();
-    let all = status.into_iter().flat_map(|s| {
-        s.container_statuses
+    let all = status.into_iter().flat_map(|status| {
+        status
+            .container_statuses
             .iter()
             .flatten()
-            .chain(s.init_container_statuses.iter().flatten())
-            .chain(s.ephemeral_container_statuses.iter().flatten())
+            .chain(status.init_container_statuses.iter().flatten())
+            .chain(status.ephemeral_container_statuses.iter().flatten())
     });
-    let known = all.into_iter().find(|s| {
-        s.name == container && s.container_id.as_deref().is_some_and(|id| !id.is_empty())
+    let known = all.into_iter().find(|status| {
+        status.name == container
+            && status
+                .container_id
+                .as_deref()
+                .is_some_and(|id| !id.is_empty())
     });
-    known.map_or(0, |s| u32::try_from(s.restart_count).unwrap_or(0) + 1)
+    known.map_or(0, |status| {
+        u32::try_from(status.restart_count).unwrap_or(0) + 1
+    })
 }

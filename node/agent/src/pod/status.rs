@@ -56,8 +56,9 @@ pub(crate) fn status(
     // A pod that was rejected never had containers, so it has no container statuses.
     let never_ran = phase.is_final()
         && seen.attempts.is_empty()
-        && previous
-            .is_none_or(|p| p.container_statuses.is_none() && p.init_container_statuses.is_none());
+        && previous.is_none_or(|old| {
+            old.container_statuses.is_none() && old.init_container_statuses.is_none()
+        });
     let statuses_of = |list: &mut dyn Iterator<Item = (&Container, Role)>,
                        before: Option<&Vec<ContainerStatus>>|
      -> Option<Vec<ContainerStatus>> {
@@ -68,7 +69,7 @@ pub(crate) fn status(
                     c,
                     role,
                     seen,
-                    before.and_then(|b| b.iter().find(|s| s.name == c.name)),
+                    before.and_then(|all| all.iter().find(|old| old.name == c.name)),
                     phase,
                     now,
                 )
@@ -78,25 +79,25 @@ pub(crate) fn status(
     };
     let init = statuses_of(
         &mut order::containers(spec).filter(|(_, role)| *role != Role::Main),
-        previous.and_then(|p| p.init_container_statuses.as_ref()),
+        previous.and_then(|old| old.init_container_statuses.as_ref()),
     );
     let main = statuses_of(
         &mut order::containers(spec).filter(|(_, role)| *role == Role::Main),
-        previous.and_then(|p| p.container_statuses.as_ref()),
+        previous.and_then(|old| old.container_statuses.as_ref()),
     );
     let added: Vec<Container> = order::ephemeral(spec).collect();
     let ephemeral = statuses_of(
         &mut added.iter().map(|container| (container, Role::Ephemeral)),
-        previous.and_then(|p| p.ephemeral_container_statuses.as_ref()),
+        previous.and_then(|old| old.ephemeral_container_statuses.as_ref()),
     );
     let unready = main
         .iter()
         .flatten()
-        .chain(init.iter().flatten().filter(|s| {
+        .chain(init.iter().flatten().filter(|status| {
             spec.init_containers
                 .iter()
                 .flatten()
-                .any(|c| c.name == s.name && order::is_sidecar(c))
+                .any(|container| container.name == status.name && order::is_sidecar(container))
         }));
     let was_initialized = previous
         .into_iter()
@@ -119,8 +120,8 @@ pub(crate) fn status(
         is_resizing: !phase.is_final() && resize::is_in_progress(spec, seen),
         resize_error: seen.resize.error.clone(),
         unready: unready
-            .filter(|s| !s.ready)
-            .map(|s| s.name.clone())
+            .filter(|status| !status.ready)
+            .map(|status| status.name.clone())
             .collect(),
     };
     let both = |first: Option<std::net::IpAddr>, second: Option<std::net::IpAddr>| {
@@ -137,21 +138,21 @@ pub(crate) fn status(
     PodStatus {
         phase: Some(phase::phase(pod, seen, phase).as_str().into()),
         conditions: Some(conditions::conditions(pod, &facts, previous, now)),
-        message: message.or_else(|| previous.and_then(|p| p.message.clone())),
-        reason: reason.or_else(|| previous.and_then(|p| p.reason.clone())),
+        message: message.or_else(|| previous.and_then(|old| old.message.clone())),
+        reason: reason.or_else(|| previous.and_then(|old| old.reason.clone())),
         host_ip: hosts.iter().flatten().next().cloned(),
         host_ips: hosts.map(|all| all.into_iter().map(|ip| HostIP { ip }).collect()),
         pod_ip: ips.iter().flatten().next().cloned(),
         pod_ips: ips.map(|all| all.into_iter().map(|ip| PodIP { ip }).collect()),
         start_time: Some(
             previous
-                .and_then(|p| p.start_time.clone())
+                .and_then(|old| old.start_time.clone())
                 .unwrap_or_else(|| time::time(now)),
         ),
         qos_class: Some(
             pod.status
                 .as_ref()
-                .and_then(|s| s.qos_class.clone())
+                .and_then(|status| status.qos_class.clone())
                 .unwrap_or_else(|| qos::class(spec).to_owned()),
         ),
         observed_generation: pod.metadata.generation,
@@ -168,6 +169,7 @@ pub(crate) fn status(
     }
 }
 
+/// Computes the status of one container. `before` is its previous status, and `phase` is the pod's outcome.
 fn container(
     pod: &Pod,
     spec: &Container,
@@ -190,7 +192,7 @@ fn container(
         && (before
             .state
             .as_ref()
-            .is_some_and(|s| s.terminated.is_some())
+            .is_some_and(|state| state.terminated.is_some())
             || phase.is_final())
     {
         let ran = before.container_id.is_some();
@@ -255,14 +257,14 @@ fn container(
     }
     let probes = last
         .filter(|_| running)
-        .and_then(|a| seen.probes.get(&a.id));
-    let started = running && probes.is_some_and(|p| p.started && p.hooked);
+        .and_then(|attempt| seen.probes.get(&attempt.id));
+    let started = running && probes.is_some_and(|probes| probes.started && probes.hooked);
     let ready = match role {
         Role::Init => last
             .and_then(Attempt::exit)
             .is_some_and(|exit| exit.code == 0),
         Role::Ephemeral => false,
-        Role::Sidecar | Role::Main => started && probes.is_some_and(|p| p.ready),
+        Role::Sidecar | Role::Main => started && probes.is_some_and(|probes| probes.ready),
     };
     let actual =
         (last.filter(|_| running)).and_then(|attempt| seen.resize.containers.get(&attempt.id));
@@ -280,19 +282,24 @@ fn container(
             .filter(|_| role == Role::Main)
             .cloned(),
         name: spec.name.clone(),
-        image: last.map_or_else(|| image(spec).to_owned(), |a| a.image.clone()),
-        image_id: last.map(|a| a.image_id.clone()).unwrap_or_default(),
-        container_id: last.map(|a| id(&a.id)),
+        image: last.map_or_else(|| image(spec).to_owned(), |attempt| attempt.image.clone()),
+        image_id: last
+            .map(|attempt| attempt.image_id.clone())
+            .unwrap_or_default(),
+        container_id: last.map(|attempt| id(&attempt.id)),
         restart_count: i32::try_from(last.map_or_else(
-            || before.map_or(0, |b| b.restart_count.unsigned_abs()),
-            |a| a.restart,
+            || before.map_or(0, |old| old.restart_count.unsigned_abs()),
+            |attempt| attempt.restart,
         ))
         .unwrap_or(i32::MAX),
         ready,
         started: Some(started),
         state: Some(state),
         last_state,
-        allocated_resources: spec.resources.as_ref().and_then(|r| r.requests.clone()),
+        allocated_resources: spec
+            .resources
+            .as_ref()
+            .and_then(|resources| resources.requests.clone()),
         resources: Some(resize::reported(spec, actual)),
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()
@@ -340,7 +347,10 @@ fn lost(before: &ContainerStatus) -> ContainerStatus {
 }
 
 fn mounts(spec: &Container) -> Option<Vec<VolumeMountStatus>> {
-    let mounts = spec.volume_mounts.as_ref().filter(|m| !m.is_empty())?;
+    let mounts = spec
+        .volume_mounts
+        .as_ref()
+        .filter(|mounts| !mounts.is_empty())?;
     let one = |mount: &VolumeMount| VolumeMountStatus {
         name: mount.name.clone(),
         mount_path: mount.mount_path.clone(),
@@ -383,6 +393,7 @@ fn waiting(
     }
 }
 
+/// The reason and the message of a waiting container. `last` is the attempt that it would restart after.
 fn why_waiting(
     pod: &Pod,
     spec: &Container,
@@ -435,10 +446,12 @@ fn why_waiting(
     if last.is_some_and(|attempt| attempt.superseded) {
         return (super::restart_all::REASON.into(), None);
     }
-    let has_init = pod
-        .spec
-        .as_ref()
-        .is_some_and(|s| s.init_containers.as_ref().is_some_and(|i| !i.is_empty()));
+    let has_init = pod.spec.as_ref().is_some_and(|pod_spec| {
+        pod_spec
+            .init_containers
+            .as_ref()
+            .is_some_and(|init| !init.is_empty())
+    });
     (
         if has_init {
             "PodInitializing"
@@ -461,7 +474,7 @@ fn terminated(attempt: &Attempt) -> Option<ApiState> {
         exit_code: exit.code,
         signal: None,
         reason: Some(reason.into()),
-        message: attempt.message.clone().filter(|m| !m.is_empty()),
+        message: attempt.message.clone().filter(|text| !text.is_empty()),
         started_at: Some(time::time(exit.started_at)),
         finished_at: Some(time::time(exit.finished_at)),
     };

@@ -252,13 +252,13 @@ pub(crate) fn port(container: &Container, port: &IntOrString) -> Result<u16, Act
                 .ports
                 .iter()
                 .flatten()
-                .find(|p| p.name.as_deref() == Some(name))
-                .map(|p| p.container_port)
+                .find(|declared| declared.name.as_deref() == Some(name))
+                .map(|declared| declared.container_port)
         }),
     };
     number
-        .and_then(|n| u16::try_from(n).ok())
-        .filter(|n| *n > 0)
+        .and_then(|number| u16::try_from(number).ok())
+        .filter(|number| *number > 0)
         .ok_or(ActionError::UnknownPort)
 }
 
@@ -270,7 +270,7 @@ fn address(
 ) -> Result<String, ActionError> {
     let port = port(container, to)?;
     let host = host
-        .filter(|h| !h.is_empty())
+        .filter(|host| !host.is_empty())
         .map(str::to_owned)
         .or_else(|| ip.map(|ip| ip.to_string()))
         .ok_or(ActionError::NoAddress)?;

@@ -84,6 +84,7 @@ impl PodSource {
     }
 }
 
+/// The running pod source: the actors, and what was found on the node that no actor has taken over yet.
 struct Bound {
     inputs: PodSource,
     actors: BTreeMap<String, watch::Sender<PodUpdate>>,
@@ -185,6 +186,7 @@ impl Bound {
         }
     }
 
+    /// Handles the exit of an actor, and restarts it if it panicked.
     async fn ended(&mut self, ended: Result<(String, bool), JoinError>) {
         let Ok((uid, panicked)) = ended else { return };
         let actor = self.actors.remove(&uid);
@@ -382,7 +384,7 @@ impl Bound {
                 .as_ref()
                 .is_some_and(|status| status.start_time.is_some())
         };
-        let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|t| t.0);
+        let created = |pod: &Pod| pod.metadata.creation_timestamp.as_ref().map(|time| time.0);
         // Admitted pods are counted before any new one.
         pods.sort_by_key(|pod| (!begun(pod), created(pod)));
         for pod in pods {
@@ -414,10 +416,10 @@ impl Bound {
                 .or_else(|| {
                     self.containers
                         .get(&uid)
-                        .and_then(|c| c.first())
+                        .and_then(|containers| containers.first())
                         .map(Container::labels)
                 });
-            let text = |name: &str| labels.and_then(|l| l.get(name)).cloned();
+            let text = |name: &str| labels.and_then(|labels| labels.get(name)).cloned();
             let (namespace, name) = self.leftovers.get(&uid).cloned().flatten().unzip();
             let metadata = ObjectMeta {
                 name: text(label::POD).or(name),

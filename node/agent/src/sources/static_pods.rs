@@ -95,6 +95,7 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     Ok(pod)
 }
 
+/// The first field in a pod spec that refers to an API object.
 fn reference(value: &Value) -> Option<&str> {
     match value {
         Value::Array(items) => items.iter().find_map(reference),

@@ -17,7 +17,7 @@ impl Actor {
         let began = Instant::now();
         let mut exited = Vec::new();
         for (name, attempts) in &mut self.seen.attempts {
-            for attempt in attempts.iter_mut().filter(|a| a.running()) {
+            for attempt in attempts.iter_mut().filter(|attempt| attempt.running()) {
                 let _round = caravel_supervisor::busy();
                 let state = match self.executors.containers.runtime().state(&attempt.id).await {
                     Ok(state) => state,
@@ -55,7 +55,7 @@ impl Actor {
             .pod
             .spec
             .as_ref()
-            .and_then(|s| s.share_process_namespace)
+            .and_then(|spec| spec.share_process_namespace)
             == Some(true);
         if shared && !exited.is_empty() && self.seen.sandbox.is_ready() && !self.seen.cleaning {
             self.seen.sandbox = Stage::Absent;
@@ -64,8 +64,8 @@ impl Actor {
             self.stop_probes(&id);
             let file = self.node.paths.message_path(&self.pod, &name, restart);
             let log = self.node.paths.log_path(&self.pod, &name, restart);
-            let falls_back = self.container(&name).is_some_and(|c| {
-                c.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
+            let falls_back = self.container(&name).is_some_and(|container| {
+                container.termination_message_policy.as_deref() == Some("FallbackToLogsOnError")
             });
             let message = caravel_host::blocking(|| {
                 logs::termination_message(&file, &log, falls_back && !succeeded)
@@ -74,7 +74,7 @@ impl Actor {
                 .seen
                 .attempts
                 .get_mut(&name)
-                .and_then(|a| a.iter_mut().find(|a| a.id == id))
+                .and_then(|attempts| attempts.iter_mut().find(|attempt| attempt.id == id))
             {
                 attempt.message = message;
             }

@@ -63,6 +63,7 @@ impl Actor {
         }
     }
 
+    /// Whether the pod's IP address belongs to a former pod CIDR or network mode of the node.
     fn is_misplaced(&self) -> bool {
         let (Some(ip), Some(_)) = (self.seen.ip, &self.netns) else {
             return false;

@@ -124,6 +124,7 @@ impl Actor {
         Checkpoint::new(&self.node.paths.directory(&self.pod), name, id)
     }
 
+    /// Starts monitoring the pod's storage limits and volumes.
     pub(super) fn watch_limits(&mut self) {
         let lost = self.lost_mounts.0.clone();
         self.spawn(move |executors, pod| async move {
@@ -132,6 +133,7 @@ impl Actor {
         });
     }
 
+    /// Marks a running container to be restarted because it has lost its mount of a shared volume.
     pub(super) fn restart_for_mount(&mut self, LostMount { holder, volume }: &LostMount) {
         let last = self.seen.last(&holder.name);
         if last.is_some_and(|last| last.id == holder.id && last.running())
@@ -145,7 +147,9 @@ impl Actor {
     }
 
     fn stop_signal(&self, name: &str) -> i32 {
-        let of_pod = self.container(name).and_then(|c| c.lifecycle?.stop_signal);
+        let of_pod = self
+            .container(name)
+            .and_then(|container| container.lifecycle?.stop_signal);
         signal_number(
             of_pod
                 .or_else(|| self.stop_signals.get(name).cloned())
@@ -154,6 +158,7 @@ impl Actor {
         )
     }
 
+    /// Records a finished step's result.
     pub(super) fn done(&mut self, done: StepResult) {
         let now = caravel_api::time::now_micro();
         let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
@@ -351,7 +356,12 @@ impl Actor {
                     "Failed",
                     format!("Error: {}", error.message),
                 );
-                let failures = self.seen.failures.get(&name).map_or(0, |f| f.failures) + 1;
+                let failures = self
+                    .seen
+                    .failures
+                    .get(&name)
+                    .map_or(0, |failure| failure.failures)
+                    + 1;
                 let again = now
                     .saturating_add(SignedDuration::from_secs(
                         backoff::after_failures(failures).min(30),
@@ -403,8 +413,8 @@ impl Actor {
             .pod
             .spec
             .iter()
-            .flat_map(|s| s.volumes.iter().flatten())
-            .any(|v| v.downward_api.is_some() || v.projected.is_some());
+            .flat_map(|spec| spec.volumes.iter().flatten())
+            .any(|volume| volume.downward_api.is_some() || volume.projected.is_some());
         let relabelled = std::mem::take(&mut self.relabelled) && downward;
         let due = is_timer_due || relabelled || self.executors.volumes.are_stale(self.uid());
         if !due {

@@ -47,6 +47,7 @@ impl Actor {
         });
     }
 
+    /// Records the result of a postStart hook. Success starts the probes, and a failure kills the container.
     pub(super) fn hooked(
         &mut self,
         name: &str,
@@ -88,8 +89,8 @@ impl Actor {
             .iter()
             .flat_map(|(name, list)| {
                 list.iter()
-                    .filter(|a| a.running())
-                    .map(move |a| (name.clone(), a.id.clone()))
+                    .filter(|attempt| attempt.running())
+                    .map(move |attempt| (name.clone(), attempt.id.clone()))
             })
             .collect();
         for (name, id) in running {
@@ -114,7 +115,7 @@ impl Actor {
         let Some(container) = self.container(name) else {
             return;
         };
-        let started = self.seen.probes.get(id).is_none_or(|p| p.started);
+        let started = self.seen.probes.get(id).is_none_or(|probes| probes.started);
         let (sender, receiver) = watch::channel(started);
         let mut handles = Vec::new();
         for which in [
@@ -160,12 +161,10 @@ impl Actor {
     }
 
     pub(super) fn record_verdict(&mut self, verdict: &Verdict) {
-        let Some((name, _)) = self
-            .seen
-            .attempts
-            .iter()
-            .find(|(_, list)| list.iter().any(|a| a.id == verdict.id && a.running()))
-        else {
+        let Some((name, _)) = self.seen.attempts.iter().find(|(_, list)| {
+            list.iter()
+                .any(|attempt| attempt.id == verdict.id && attempt.running())
+        }) else {
             return;
         };
         let name = name.clone();

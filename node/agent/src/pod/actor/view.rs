@@ -37,14 +37,15 @@ impl Actor {
             }
         }
         // Containers that terminated before this daemon started appear only in the status, but their logs may still exist.
-        let statuses = self.last.iter().flat_map(|s| {
-            s.container_statuses
+        let statuses = self.last.iter().flat_map(|status| {
+            status
+                .container_statuses
                 .iter()
                 .flatten()
-                .chain(s.init_container_statuses.iter().flatten())
-                .chain(s.ephemeral_container_statuses.iter().flatten())
+                .chain(status.init_container_statuses.iter().flatten())
+                .chain(status.ephemeral_container_statuses.iter().flatten())
         });
-        for known in statuses.filter(|s| s.container_id.is_some()) {
+        for known in statuses.filter(|status| status.container_id.is_some()) {
             let restart = u32::try_from(known.restart_count).unwrap_or(0);
             containers
                 .entry(known.name.clone())

@@ -47,8 +47,8 @@ impl Tally {
     pub fn new(probe: &Probe) -> Self {
         let or = |value: Option<i32>, default: u32| {
             value
-                .and_then(|v| u32::try_from(v).ok())
-                .filter(|v| *v > 0)
+                .and_then(|count| u32::try_from(count).ok())
+                .filter(|count| *count > 0)
                 .unwrap_or(default)
         };
         Self {
@@ -97,8 +97,8 @@ pub(crate) async fn watch(mut watched: Watched) {
     let seconds = |value: Option<i32>, default: u64| {
         Duration::from_secs(
             value
-                .and_then(|v| u64::try_from(v).ok())
-                .filter(|v| *v > 0)
+                .and_then(|seconds| u64::try_from(seconds).ok())
+                .filter(|seconds| *seconds > 0)
                 .unwrap_or(default),
         )
     };

@@ -43,8 +43,8 @@ pub(crate) async fn stop(
     let hook = order
         .container
         .as_ref()
-        .and_then(|c| c.lifecycle.as_ref())
-        .and_then(|l| l.pre_stop.as_ref());
+        .and_then(|container| container.lifecycle.as_ref())
+        .and_then(|lifecycle| lifecycle.pre_stop.as_ref());
     // A hook that outlasts the grace period keeps running while the stop signal is sent. Dropping it would kill its process.
     let mut running = (hook.zip(order.container.as_ref()))
         .filter(|_| *deadline.borrow() > begun)
@@ -158,7 +158,7 @@ pub(crate) fn signal_number(text: &str) -> i32 {
         }
     }
     name.parse::<nix::sys::signal::Signal>()
-        .map_or(libc::SIGTERM, |s| s as i32)
+        .map_or(libc::SIGTERM, |signal| signal as i32)
 }
 
 #[cfg(test)]

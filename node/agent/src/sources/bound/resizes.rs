@@ -87,6 +87,7 @@ impl Bound {
         }
     }
 
+    /// Why the resize from `old` to `new` does not fit beside the other pods, or `None` if it does.
     fn obstacle(&self, uid: &str, new: &Pod, old: &Pod) -> Option<Pending> {
         let others = self.actors.iter().filter(|(other, _)| *other != uid);
         let others = Vec::from_iter(others.filter_map(|(uid, actor)| self.counts(uid, actor)));

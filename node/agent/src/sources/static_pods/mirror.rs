@@ -104,6 +104,7 @@ impl MirrorPods {
     }
 }
 
+/// Builds the mirror pod of a static pod. The Node owns it.
 fn of(pod: &Pod, node: &Node) -> Pod {
     let mut annotations = pod.metadata.annotations.clone().unwrap_or_default();
     annotations.insert(MIRROR.to_owned(), pod.metadata.uid().to_owned());
