@@ -148,8 +148,8 @@ impl Hierarchy {
         for file in ["cpuset.cpus", "cpuset.mems"] {
             let (own, above) = (directory.join(file), directory.join("..").join(file));
             if matches!(self, Hierarchy::V1 { .. }) && own.exists() {
-                let value = fs::read_to_string(&above).map_err(|e| with_path(&above, e))?;
-                fs::write(&own, value.trim()).map_err(|e| with_path(&own, e))?;
+                let value = fs::read_to_string(&above).map_err(|error| with_path(&above, error))?;
+                fs::write(&own, value.trim()).map_err(|error| with_path(&own, error))?;
             }
         }
         Ok(())

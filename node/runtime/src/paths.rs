@@ -61,9 +61,9 @@ pub fn safe_name(name: &str) -> bool {
     !name.is_empty()
         && name.len() <= 64
         && !name.starts_with('.')
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b == b'-' || b == b'.' || b == b'_')
+        && name.bytes().all(|byte| {
+            byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'.' || byte == b'_'
+        })
 }
 
 /// Writes a file so that a reader sees the old or the new content, never a part.

@@ -144,22 +144,23 @@ fn run(dir: &Path, mut report: File) -> i32 {
     }
 }
 
+/// Reads the inputs in `dir`, launches the container, and returns the relay that serves it.
 fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let me = Process::of(std::process::id() as i32).ok_or("/proc is not mounted")?;
     write_atomic(
         &dir.join(paths::SHIM),
-        &serde_json::to_vec(&me).map_err(|e| text(&e))?,
+        &serde_json::to_vec(&me).map_err(|error| text(&error))?,
     )
-    .map_err(|e| text(&e))?;
+    .map_err(|error| text(&error))?;
     let absent = || "the container's directory is incomplete".to_owned();
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))
-        .map_err(|e| text(&e))?
+        .map_err(|error| text(&error))?
         .ok_or_else(absent)?;
     let order: Order = read_json(&dir.join(paths::SANDBOX))
-        .map_err(|e| text(&e))?
+        .map_err(|error| text(&error))?
         .ok_or_else(absent)?;
-    nix::sys::prctl::set_child_subreaper(true).map_err(|e| text(&e))?;
+    nix::sys::prctl::set_child_subreaper(true).map_err(|error| text(&error))?;
     let log =
         log::Log::open(&spec.log).map_err(|error| format!("failed to open the log: {error}"))?;
     let socket = dir.join(paths::SOCKET);
@@ -173,13 +174,13 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
     let started = launch::started(launched.process);
     write_atomic(
         &dir.join(paths::STARTED),
-        &serde_json::to_vec(&started).map_err(|e| text(&e))?,
+        &serde_json::to_vec(&started).map_err(|error| text(&error))?,
     )
-    .map_err(|e| text(&e))?;
+    .map_err(|error| text(&error))?;
     // SIGCHLD is blocked only now, because a signal that is blocked before the fork stays blocked in the container.
     let mut child = SigSet::empty();
     child.add(Signal::SIGCHLD);
-    child.thread_block().map_err(|e| text(&e))?;
+    child.thread_block().map_err(|error| text(&error))?;
     let alone = oci::owns_pid_namespace(&spec, &order.sandbox);
     let relay = relay::Relay::new(
         dir.to_owned(),
@@ -191,6 +192,6 @@ fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
         log,
         alone,
     )
-    .map_err(|e| text(&e))?;
+    .map_err(|error| text(&error))?;
     Ok((relay, started))
 }

@@ -128,7 +128,7 @@ pub enum Seccomp {
 #[serde(default)]
 pub struct Security {
     pub privileged: bool,
-    /// With or without `CAP_`; `ALL` is allowed.
+    /// Capability names, with or without `CAP_`; `ALL` is allowed.
     pub add_capabilities: Vec<String>,
     pub drop_capabilities: Vec<String>,
     /// `allowPrivilegeEscalation: false`.
@@ -169,7 +169,7 @@ pub struct Device {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Hook {
-    /// As the OCI names it, such as `createContainer`.
+    /// The OCI name of the stage, such as `createContainer`.
     pub stage: String,
     pub path: PathBuf,
     pub args: Vec<String>,

@@ -65,7 +65,7 @@ pub struct Started {
 /// A container's exit status, which the shim writes before it exits.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Exit {
-    /// As a shell reports it: 128 + signal when killed.
+    /// The exit code as a shell reports it: 128 + signal when killed.
     pub code: i32,
     pub signal: Option<i32>,
     /// One of its processes was OOM-killed, and the exit code is not 0.

@@ -49,7 +49,7 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
                     target,
                     typ,
                     source,
-                    options.iter().map(|o| o.to_string()).collect(),
+                    options.iter().map(|option| option.to_string()).collect(),
                 )?);
             }
             Ok(())

@@ -103,7 +103,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
     if let Some(name) = name.filter(|_| !spec.strict_groups) {
         additional.extend(
             groups(group)
-                .filter(|(_, _, members)| members.split(',').any(|m| m == name))
+                .filter(|(_, _, members)| members.split(',').any(|member| member == name))
                 .map(|(_, gid, _)| gid),
         );
     }
@@ -113,7 +113,7 @@ pub fn resolve(spec: &UserSpec, passwd: &str, group: &str) -> Result<Identity, U
         uid,
         gid,
         additional: additional.into_iter().collect(),
-        home: home.filter(|h| !h.is_empty()),
+        home: home.filter(|home| !home.is_empty()),
     })
 }
 

@@ -39,12 +39,14 @@ const MAX_CLIENTS: usize = 16;
 /// How long output is still read after the exit. It may come from processes of other containers that opened the streams.
 const DRAIN: Duration = Duration::from_secs(2);
 
+/// A connection to the shim's socket, with its buffers.
 struct Client {
     stream: UnixStream,
     input: Vec<u8>,
     output: Vec<u8>,
     attached: bool,
     stdin: bool,
+    /// Since when the client has had a full buffer without reading.
     stalled: Option<Instant>,
     gone: bool,
 }
@@ -64,6 +66,7 @@ pub struct Relay {
     close_stdin: bool,
     /// The container has its own PID namespace, so all its processes have exited once the first one has.
     has_own_pid_namespace: bool,
+    /// The exit code and the signal of the container's first process, once it has exited.
     ended: Option<(i32, Option<i32>)>,
 }
 
@@ -134,6 +137,7 @@ impl Relay {
         self.finish(kills);
     }
 
+    /// Records the exit status, reports it to attached clients, and cleans up. `kills` is the number of OOM kills.
     fn finish(mut self, kills: u64) {
         self.log.finish();
         let (code, signal) = self.ended.unwrap_or((255, None));

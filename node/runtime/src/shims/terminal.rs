@@ -19,7 +19,7 @@ pub struct Terminal(AsyncFd<OwnedFd>, Reading);
 
 enum Reading {
     Always,
-    /// Until the sender is dropped.
+    /// Read normally until the sender is dropped, and then switch to `Rest`.
     Until(oneshot::Receiver<()>),
     /// Only the buffered output, and at most this many bytes, because a background process may keep writing.
     Rest(usize),
