@@ -1,7 +1,9 @@
-//! Addresses that move between the machines of a segment: those of load balancers, and the API's.
+//! Virtual IPs that fail over between the machines of a layer 2 segment: those of load balancers,
+//! and that of the API servers.
 //!
-//! The owner of an address advertises it in an Ethernet broadcast, and another machine takes over when that stops, much as in VRRP.
-//! The election needs no server and no port, and it uses the same wire as the ARP and NDP that it decides about. See ADR 23.
+//! The owner of an address advertises it in an Ethernet broadcast, and another machine takes over
+//! when that stops, much as in VRRP. The election needs no API server and no open port, and it runs
+//! on the same link as the ARP and NDP replies that depend on it. See ADR 23.
 
 mod election;
 mod frames;

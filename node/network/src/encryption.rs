@@ -1,4 +1,8 @@
-//! With WireGuard on: the peers and routes that the other nodes become, and the rules that let nothing pass in clear text. Pure.
+//! Plans WireGuard's peers and routes from the other nodes, and builds the nftables rules that drop
+//! unencrypted pod traffic. Pure.
+//!
+//! WireGuard *carries* a node's internal IP if that IP is among the peer's allowed IPs. A node's
+//! *bridge address* is the first address of its pod range.
 
 mod holders;
 mod steering;
@@ -30,7 +34,8 @@ pub struct EncryptedPlan {
     pub bridge_addresses: BridgeAddresses,
 }
 
-/// A node without a key gets no route, nor does one with an earlier node's key, which admission refuses.
+/// Computes the peers and routes. A node gets neither if it has no key, or if it has the key of an
+/// earlier node, which admission refuses.
 pub fn plan(
     own: &PeerNode,
     nodes: &[PeerNode],
@@ -62,7 +67,7 @@ pub fn plan(
         let via = gateway(cidr);
         plan.routes.routes.insert(Route { cidr, via });
         peer.allowed_ips.push(cidr);
-        // Behind another NAT, a node may have this one's address.
+        // A node behind another NAT may have the same private address as this node.
         let internal = node
             .site
             .addresses
@@ -110,8 +115,11 @@ pub fn is_unicast(ip: IpAddr) -> bool {
     !(is_special || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
 }
 
-/// Without its route, a packet for another node's pod would take the default one. And no host port may take over WireGuard's port,
-/// so the first translation of that port is to itself.
+/// Builds the table that drops pod traffic outside WireGuard. Without it, a packet for another
+/// node's pod would take the default route whenever its own route is missing.
+///
+/// The table also DNATs WireGuard's port to itself before any other rule, so that no host port can
+/// take it over.
 pub fn guard(
     cluster: Cidrs,
     bridge: &str,
@@ -142,7 +150,7 @@ add rule {table} leaving {ip} daddr {range} oifname != {inside} counter drop
 add rule {table} leaving {ip} saddr {range} {ip} daddr @nodes-{ip} oifname != {inside} counter drop
 "
         );
-        let nodes = node_ips.iter().filter(|it| family.has(**it));
+        let nodes = node_ips.iter().filter(|node_ip| family.has(**node_ip));
         let nodes = Vec::from_iter(nodes.map(IpAddr::to_string)).join(", ");
         if !nodes.is_empty() {
             script += &format!("add element {table} nodes-{ip} {{ {nodes} }}\n");
@@ -152,6 +160,7 @@ add rule {table} leaving {ip} saddr {range} {ip} daddr @nodes-{ip} oifname != {i
     RuleDiff { script }
 }
 
+/// Builds the script that removes the table of [`guard`].
 pub fn no_guard() -> RuleDiff {
     let script = removal(&format!("inet {LINK}"));
     RuleDiff { script }

@@ -1,7 +1,8 @@
-//! The host's own firewall, which pods' packets must pass too: an accept in Caravel's table does not help, since every table decides.
+//! Lets the pods' packets through the host's own firewall. An accept rule in Caravel's table is not
+//! enough, because any other table can still drop the packet.
 //!
-//! `iptables` adds rules where that is the custom, as for ufw and Docker. Other nftables tables belong to their owners, so `foreign` only
-//! names the commands that they need.
+//! `iptables` adds rules to the iptables chains, as is customary beside ufw and Docker. Other
+//! nftables tables are never changed: `foreign` only suggests commands to the administrator.
 
 mod foreign;
 mod iptables;
@@ -14,7 +15,7 @@ pub use foreign::{Hook, remedy, suspects};
 pub(crate) use iptables::remove;
 pub use iptables::{IptablesError, allow};
 
-/// What pods need of the host's firewall.
+/// The traffic that the host's firewall must allow for pods.
 #[derive(Clone, Debug)]
 pub struct Needs {
     pub pods: Cidrs,

@@ -1,9 +1,9 @@
-//! Which pod has which address of this node's range.
+//! IP address management (IPAM): allocates pod addresses from this node's range.
 //!
-//! One file per pod under the state directory (`<uid>` holds the address) is the whole truth, so a
-//! restarted daemon knows every address in use. Addresses are handed out in turn, so that one just
-//! freed is not given to a stranger at once. The network, the gateway (first) and the broadcast
-//! address are never given out. The address of a second IP family has the same offset in its range, and is not stored.
+//! The only state is one file per pod, named by its UID and containing its address, so a restarted
+//! daemon knows every address in use. Allocation is round-robin, so that a released address is not
+//! reused at once. The network, gateway (first) and broadcast addresses are never allocated. A
+//! pod's address in the second IP family has the same offset in its range, and is not stored.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use caravel_net::{Cidrs, nth, number};
 use ipnet::IpNet;
 
-/// Why an address could not be had or remembered.
+/// Why an address could not be allocated or stored.
 #[derive(Debug, thiserror::Error)]
 pub enum IpamError {
     /// Every address of the range is in use.
@@ -23,24 +23,23 @@ pub enum IpamError {
     Io {
         /// The file or directory concerned.
         path: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
 }
 
-/// The address book of one node.
+/// The address allocator of one node.
 #[derive(Debug)]
 pub struct Ipam {
     ranges: Cidrs,
     dir: PathBuf,
     taken: BTreeMap<String, IpAddr>,
     last: IpAddr,
-    /// Held for a moment by the probe of the network, and not stored.
+    /// Addresses that the network probe uses temporarily. They are not stored.
     reserved: Vec<IpAddr>,
 }
 
 impl Ipam {
-    /// Opens the book in `dir`, forgetting entries that lie outside the primary range.
+    /// Loads the allocations in `dir`, ignoring those outside the primary range.
     pub fn open(dir: &Path, ranges: Cidrs) -> Result<Self, IpamError> {
         let range = ranges.primary();
         let io = |source| IpamError::Io {
@@ -74,12 +73,12 @@ impl Ipam {
         })
     }
 
-    /// The address of this pod: the one it has, or the next free one.
+    /// Returns the pod's address, and allocates the next free one if it has none.
     pub fn allocate(&mut self, uid: &str) -> Result<IpAddr, IpamError> {
         if let Some(ip) = self.taken.get(uid) {
             return Ok(*ip);
         }
-        let ip = in_turn(self.ranges, self.last)
+        let ip = round_robin(self.ranges, self.last)
             .find(|ip| !self.is_used(*ip))
             .ok_or(IpamError::Exhausted(self.ranges.primary()))?;
         let path = self.dir.join(uid);
@@ -97,7 +96,7 @@ impl Ipam {
     pub(crate) fn reserve(&mut self) -> Option<[IpAddr; 2]> {
         self.unreserve();
         let first = gateway(self.ranges.primary());
-        let mut free = in_turn(self.ranges, first)
+        let mut free = round_robin(self.ranges, first)
             .rev()
             .filter(|ip| !self.is_used(*ip));
         let pair = [free.next()?, free.next()?];
@@ -111,14 +110,14 @@ impl Ipam {
         self.reserved.clear();
     }
 
-    /// Gives the pod's address back. Unknown pods are no error.
+    /// Releases the pod's address. An unknown pod is not an error.
     pub fn release(&mut self, uid: &str) -> Result<(), IpamError> {
         remove_stored(&self.dir, uid)?;
         self.taken.remove(uid);
         Ok(())
     }
 
-    /// Every pod with an address, for finding leftovers.
+    /// Lists each pod's UID and address.
     pub fn pods(&self) -> impl Iterator<Item = (&str, IpAddr)> {
         self.taken.iter().map(|(uid, ip)| (uid.as_str(), *ip))
     }
@@ -129,7 +128,7 @@ impl Ipam {
     }
 }
 
-/// The pods that have an entry in the book in `dir`, of whatever range.
+/// Returns the UIDs of the pods that have a record in `dir`, whatever its range.
 pub fn holders(dir: &Path) -> std::collections::BTreeSet<String> {
     let holder = |entry: std::fs::DirEntry| {
         let text = std::fs::read_to_string(entry.path()).ok()?;
@@ -151,7 +150,7 @@ pub fn remove_stored(dir: &Path, uid: &str) -> Result<(), IpamError> {
     }
 }
 
-/// The pod's address in the book in `dir`.
+/// Reads the pod's address from its record in `dir`.
 pub fn stored(dir: &Path, uid: &str) -> Option<IpAddr> {
     let text = std::fs::read_to_string(dir.join(uid)).ok()?;
     text.trim().parse().ok()
@@ -166,11 +165,12 @@ pub fn gateway(range: IpNet) -> IpAddr {
 pub fn second_ip(ranges: Cidrs, ip: IpAddr) -> Option<IpAddr> {
     let (primary, secondary) = (ranges.primary(), ranges.iter().nth(1)?);
     let offset = number(ip).checked_sub(number(primary.network()))?;
-    Some(nth(secondary, offset)).filter(|it| primary.contains(&ip) && secondary.contains(it))
+    Some(nth(secondary, offset))
+        .filter(|second| primary.contains(&ip) && secondary.contains(second))
 }
 
-/// Every address that a pod may have, beginning after `last`.
-fn in_turn(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = IpAddr> {
+/// Returns every allocatable address in round-robin order, beginning after `last`.
+fn round_robin(ranges: Cidrs, last: IpAddr) -> impl DoubleEndedIterator<Item = IpAddr> {
     let span = |range: IpNet| number(range.broadcast()) - number(range.network());
     // Short IPv6 addresses are easier to read, and no node runs more pods.
     let end = ranges.iter().map(span).fold(0xffff, u128::min);
@@ -184,47 +184,50 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hands_out_in_turn_and_remembers() {
+    fn allocation_is_round_robin_and_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let range: Cidrs = "10.42.1.0/29".parse().unwrap();
-        let mut book = Ipam::open(dir.path(), range).unwrap();
+        let mut allocator = Ipam::open(dir.path(), range).unwrap();
         let ips: Vec<_> = ["a", "b", "c"]
-            .map(|u| book.allocate(u).unwrap().to_string())
+            .map(|u| allocator.allocate(u).unwrap().to_string())
             .into();
         assert_eq!(ips, ["10.42.1.2", "10.42.1.3", "10.42.1.4"]);
         assert_eq!(
-            book.allocate("a").unwrap().to_string(),
+            allocator.allocate("a").unwrap().to_string(),
             "10.42.1.2",
             "asking twice changes nothing"
         );
-        book.release("a").unwrap();
+        allocator.release("a").unwrap();
         assert_eq!(
-            book.allocate("d").unwrap().to_string(),
+            allocator.allocate("d").unwrap().to_string(),
             "10.42.1.5",
             "a freed address rests"
         );
 
         assert_eq!(Vec::from_iter(holders(dir.path())), ["b", "c", "d"]);
-        let mut book = Ipam::open(dir.path(), range).unwrap();
-        assert_eq!(book.get("d").unwrap().to_string(), "10.42.1.5");
-        assert_eq!(book.allocate("e").unwrap().to_string(), "10.42.1.6");
+        let mut allocator = Ipam::open(dir.path(), range).unwrap();
+        assert_eq!(allocator.get("d").unwrap().to_string(), "10.42.1.5");
+        assert_eq!(allocator.allocate("e").unwrap().to_string(), "10.42.1.6");
         assert_eq!(
-            book.allocate("f").unwrap().to_string(),
+            allocator.allocate("f").unwrap().to_string(),
             "10.42.1.2",
             "wraps past the end"
         );
-        assert!(matches!(book.allocate("g"), Err(IpamError::Exhausted(_))));
-        book.release("nobody").unwrap();
+        assert!(matches!(
+            allocator.allocate("g"),
+            Err(IpamError::Exhausted(_))
+        ));
+        allocator.release("nobody").unwrap();
     }
 
     #[test]
     fn the_smaller_range_limits_both_families() {
         let dir = tempfile::tempdir().unwrap();
         let ranges: Cidrs = "fd00::/64,10.42.1.0/30".parse().unwrap();
-        let mut book = Ipam::open(dir.path(), ranges).unwrap();
-        let ip = book.allocate("a").unwrap();
+        let mut allocator = Ipam::open(dir.path(), ranges).unwrap();
+        let ip = allocator.allocate("a").unwrap();
         assert_eq!(ip.to_string(), "fd00::2");
         assert_eq!(second_ip(ranges, ip), "10.42.1.2".parse().ok());
-        assert!(book.allocate("b").is_err());
+        assert!(allocator.allocate("b").is_err());
     }
 }

@@ -1,5 +1,5 @@
-//! Taking this machine's part of the pods' network away. What is not ours stays: links are known by their names, routes by
-//! their protocol number, rules by their table.
+//! Removes the pod network from this machine, and nothing else. Caravel's links are recognized by
+//! their names, its routes by their protocol number, and its rules by their table.
 
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
@@ -7,7 +7,8 @@ use std::process::{Command, Stdio};
 use crate::links::Links;
 use crate::pods::{NetworkError, VETH};
 
-/// Removes pods' links, the bridge, the tunnel, routes to other nodes' pods, the DNS address and the packet rules. Doing it again is no error.
+/// Removes the pods' links, the bridge, the tunnel, the routes to other nodes' pods, the DNS
+/// address and the nftables rules. It is idempotent.
 ///
 /// # Errors
 /// When the kernel refuses.
@@ -39,11 +40,12 @@ pub async fn leave(bridge: &str, dns: Option<IpAddr>) -> Result<(), NetworkError
 pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
     let links = Links::open()?;
     for name in links.names(VETH).await? {
-        // Behind the prefix stands a part of a UID. Others' links may begin alike.
-        let of_a_pod = name[VETH.len()..]
+        // A pod's veth name continues with 13 hex digits of its UID. Other programs' links may have
+        // the same prefix.
+        let is_hex = name[VETH.len()..]
             .bytes()
             .all(|byte| byte.is_ascii_hexdigit());
-        if of_a_pod && name.len() == VETH.len() + 13 {
+        if is_hex && name.len() == VETH.len() + 13 {
             links.remove(&name).await?;
         }
     }
@@ -58,7 +60,7 @@ pub async fn disconnect(bridge: &str) -> Result<(), NetworkError> {
 }
 
 fn remove_table(family: &str, table: &str) {
-    // It fails where there is no such table.
+    // The command fails if the table does not exist, which is fine.
     let _ = Command::new("nft")
         .args(["delete", "table", family, table])
         .stdin(Stdio::null())

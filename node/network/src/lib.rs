@@ -1,10 +1,11 @@
-//! The network of one machine: pod addresses and links, routes and tunnels to the other nodes' pods, the
-//! packet rules that make Services, host ports and NetworkPolicies work, and addresses that move between machines.
+//! The network of one node: pod addresses and veth pairs, routes and tunnels to the other nodes'
+//! pods, the nftables rules for Services, host ports and NetworkPolicies, and virtual IPs.
 //!
-//! Decisions (`ipam`, `services::compile`, `services::diff`, `routes::plan`) are pure; the kernel is
-//! reached only through `links` (netlink) and `services::nft`. Pods hang on one bridge, each with a
-//! /32 or /128 address and the bridge as its gateway, so that every packet crosses the host's IP stack and
-//! Service translation can be undone on the way back without bridge netfilter.
+//! Decisions (`ipam`, `services::compile`, `services::diff`, `routes::plan`) are pure. `links`
+//! (netlink) and `services::nft` apply them to the kernel. All pods of a node are attached to one
+//! bridge, each with a /32 or /128 address and the bridge as its gateway. Every packet therefore
+//! crosses the host's IP stack, where a Service's DNAT is reversed for replies without bridge
+//! netfilter.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 pub mod announce;

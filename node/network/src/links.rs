@@ -1,6 +1,6 @@
-//! Links, addresses and routes of the current network namespace, by netlink.
+//! Configures the links, addresses and routes of the current network namespace through netlink.
 //!
-//! Every function is idempotent: what is already as asked is left alone.
+//! Every function is idempotent.
 
 mod drift;
 mod host_routes;
@@ -31,20 +31,18 @@ pub enum LinkError {
     /// The kernel refused.
     #[error("{doing}: {source}")]
     Netlink {
-        /// What was tried, on what.
+        /// The operation and its object.
         doing: String,
-        /// The kernel's answer.
         source: rtnetlink::Error,
     },
     /// A namespace or socket could not be opened.
     #[error("{doing}: {source}")]
     Io {
-        /// What was tried, on what.
+        /// The operation and its object.
         doing: String,
-        /// What the system said.
         source: std::io::Error,
     },
-    /// A link that must be there is not.
+    /// A required link does not exist.
     #[error("there is no link {0}")]
     NoLink(String),
 }
@@ -70,13 +68,14 @@ impl<T> ErrorContext<T> for std::io::Result<T> {
     }
 }
 
-/// A netlink socket of the namespace it was opened in.
+/// A netlink socket, bound to the network namespace in which it was opened.
 #[derive(Clone)]
 pub struct Links {
     handle: Handle,
 }
 
-fn exists<T>(result: Result<T, rtnetlink::Error>, code: i32) -> Result<(), rtnetlink::Error> {
+/// Treats the errno `code` as success, which makes an addition or a removal idempotent.
+fn ignore_errno<T>(result: Result<T, rtnetlink::Error>, code: i32) -> Result<(), rtnetlink::Error> {
     match result {
         Ok(_) => Ok(()),
         Err(rtnetlink::Error::NetlinkError(e)) if e.raw_code() == -code => Ok(()),
@@ -120,12 +119,13 @@ impl Links {
             .ok_or_else(|| LinkError::NoLink(name.to_owned()))
     }
 
-    /// Creates the bridge with a fixed hardware address, which pods remember as their gateway's. It is still down.
+    /// Creates the bridge if it is missing, without bringing it up. Its MAC address is fixed,
+    /// because pods cache it as their gateway's.
     pub async fn ensure_bridge(&self, name: &str, gateway: IpAddr) -> Result<u32, LinkError> {
         if self.index(name).await?.is_none() {
             let [a, b, c, d] = crate::tunnel::node_bytes(gateway);
             let bridge = LinkBridge::new(name).address(vec![0x02, 0xca, a, b, c, d]);
-            exists(
+            ignore_errno(
                 self.handle
                     .link()
                     .add(bridge.down().build())
@@ -159,16 +159,18 @@ impl Links {
             .doing(what)
     }
 
-    /// Adds an address to a link. It is usable at once: nothing else hands out these addresses.
+    /// Adds an address to a link. IPv6 duplicate address detection is skipped, because nothing else
+    /// allocates these addresses.
     pub async fn add_address(&self, index: u32, address: IpNet) -> Result<(), LinkError> {
         let mut add = (self.handle.address()).add(index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
             add.message_mut().header.flags = AddressHeaderFlags::Nodad;
         }
-        exists(add.execute().await, libc::EEXIST).doing(|| format!("add address {address}"))
+        ignore_errno(add.execute().await, libc::EEXIST).doing(|| format!("add address {address}"))
     }
 
-    /// Adds an address that the kernel removes after `seconds` unless this is called again. It is never a connection's source.
+    /// Adds an address that the kernel removes after `seconds` unless this is called again. The
+    /// address is deprecated, so the kernel never picks it as a source.
     pub(crate) async fn lease_address(
         &self,
         index: u32,
@@ -188,16 +190,17 @@ impl Links {
         (add.execute().await).doing(|| format!("add address {address}"))
     }
 
-    /// Adds an address that only this machine answers to (on the loopback link).
+    /// Adds an address to the loopback link.
     pub async fn add_local_address(&self, address: IpAddr) -> Result<(), LinkError> {
         let lo = self.must_index("lo").await?;
         self.add_address(lo, IpNet::from(address)).await
     }
 
-    /// Takes back what [`add_local_address`](Self::add_local_address) added; an address that is not there is no error.
+    /// Removes an address from the loopback link. A missing address is not an error.
     pub async fn remove_local_address(&self, address: IpAddr) -> Result<(), LinkError> {
         let lo = self.must_index("lo").await?;
-        self.remove_addresses(lo, |it| it.addr() == address).await
+        self.remove_addresses(lo, |assigned| assigned.addr() == address)
+            .await
     }
 
     /// Creates a veth pair: `name` here on the bridge, `eth0` in the namespace at `netns`.
@@ -220,7 +223,7 @@ impl Links {
                 .mtu(mtu)
                 .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
                 .build();
-            exists(self.handle.link().add(pair).execute().await, libc::EEXIST)
+            ignore_errno(self.handle.link().add(pair).execute().await, libc::EEXIST)
                 .doing(|| format!("create veth {name}"))?;
         }
         let index = self.must_index(name).await?;
@@ -229,7 +232,8 @@ impl Links {
             || format!("put {name} on the bridge"),
         )
         .await?;
-        // With br_netfilter on, a pod's call to its own Service goes back out of the port it came in by.
+        // With br_netfilter, a pod's packet to its own Service leaves by the port on which it
+        // arrived.
         let hairpin = rtnetlink::LinkBridgePort::new(index).hairpin(true).build();
         self.handle
             .link()
@@ -239,7 +243,8 @@ impl Links {
             .doing(|| format!("set hairpin mode on {name}"))
     }
 
-    /// Inside a pod: loopback and `eth0` up, and each address with the gateway that all of its family's traffic takes.
+    /// Configures a pod's namespace: brings up `lo` and `eth0`, and adds each address with a
+    /// default route through its gateway.
     pub async fn configure_pod(
         &self,
         addresses: &[(IpAddr, IpAddr)],
@@ -256,12 +261,12 @@ impl Links {
         Ok(())
     }
 
-    /// Removes a link; one that is not there is no error.
+    /// Removes a link. A missing link is not an error.
     pub async fn remove(&self, name: &str) -> Result<(), LinkError> {
         let Some(index) = self.index(name).await? else {
             return Ok(());
         };
-        exists(self.handle.link().del(index).execute().await, libc::ENODEV)
+        ignore_errno(self.handle.link().del(index).execute().await, libc::ENODEV)
             .doing(|| format!("remove link {name}"))
     }
 

@@ -1,4 +1,5 @@
-//! The ports on which the machine's own programs listen, from the socket tables of the current network namespace.
+//! Finds the ports on which the machine's programs listen, from the socket tables in `/proc` of the
+//! current network namespace.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -6,7 +7,7 @@ use std::net::IpAddr;
 
 use caravel_net::Port;
 
-/// Each table, its protocol, and the state of a socket that takes new peers.
+/// Each table's name and protocol, and the state of a listening TCP or unconnected UDP socket.
 const TABLES: [(&str, &str, &str); 4] = [
     ("tcp", "TCP", "0A"),
     ("tcp6", "TCP", "0A"),
@@ -14,7 +15,7 @@ const TABLES: [(&str, &str, &str); 4] = [
     ("udp6", "UDP", "07"),
 ];
 
-/// Each open port with its address, which is unspecified for all of them.
+/// The open ports with their addresses. The unspecified address means all addresses.
 #[derive(Clone, Debug, Default)]
 pub struct Listeners(pub BTreeSet<(IpAddr, Port)>);
 
@@ -29,11 +30,11 @@ impl Listeners {
     }
 }
 
-/// Without the sockets whose inodes are `ignored`.
+/// Reads the listening sockets, except those whose inodes are in `ignored`.
 pub fn read(ignored: &BTreeSet<u64>) -> Listeners {
     let mut found = BTreeSet::new();
     for (table, protocol, open) in TABLES {
-        // A kernel without IPv6 lacks two of them.
+        // A kernel without IPv6 lacks two of the tables.
         let Ok(file) = std::fs::File::open(format!("/proc/thread-self/net/{table}")) else {
             continue;
         };

@@ -1,4 +1,4 @@
-//! What a Node says of its WireGuard. Pure.
+//! Reads a node's WireGuard key, port and role from its Node object. Pure.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,8 @@ use caravel_net::node::{WIREGUARD_KEY, WIREGUARD_PORT, addresses};
 use caravel_wireguard::PublicKey;
 use k8s_openapi::api::core::v1::Node;
 
-/// A node cannot set this label on itself. With it, its internal IPs are carried although it does not answer there.
+/// With this label, a node's internal IPs are routed through WireGuard even if it does not answer
+/// probes there. A node cannot set the label on itself.
 const TRUSTED_ADDRESS: &str = "node-restriction.kubernetes.io/trusted-address";
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 

@@ -10,12 +10,15 @@ use nix::sys::socket::{
 };
 use tokio::io::unix::AsyncFd;
 
-/// How many nftables transactions this process has begun, and ended.
+/// The numbers of nftables transactions that this process has begun and has finished.
 static BEGUN: AtomicU64 = AtomicU64::new(0);
 static ENDED: AtomicU64 = AtomicU64::new(0);
 
-/// A large transaction overflows every subscription. If that counted as a change, the daemon's reconcilers would rebuild each other's
-/// tables without end. What another process does meanwhile is left to their timers.
+/// Marks a running nftables transaction of this process.
+///
+/// A large transaction overflows every subscription. If that counted as a change, the daemon's
+/// reconcilers would rebuild each other's tables forever. If another process changes a table at the
+/// same time, their periodic checks find it.
 pub(crate) struct OwnTransaction(());
 
 impl OwnTransaction {
@@ -35,12 +38,12 @@ impl Drop for OwnTransaction {
 pub struct Monitor {
     socket: AsyncFd<OwnedFd>,
     is_relevant: fn(&[u8]) -> bool,
-    /// For nftables: the own transactions that had ended before the last drain.
+    /// For nftables subscriptions: the value of `ENDED` at the last drain.
     drained: Option<AtomicU64>,
 }
 
 impl Monitor {
-    /// Links, addresses and routes, and the forwarding sysctls.
+    /// Subscribes to changes of links, addresses, routes and the forwarding sysctls.
     pub fn links() -> io::Result<Self> {
         let groups = [
             libc::RTNLGRP_LINK,
@@ -53,38 +56,40 @@ impl Monitor {
             libc::RTNLGRP_IPV6_ROUTE,
             libc::RTNLGRP_IPV6_NETCONF,
         ];
-        Self::open(SockProtocol::NetlinkRoute, &groups, |it| !renews_lease(it))
+        Self::open(SockProtocol::NetlinkRoute, &groups, |datagram| {
+            !renews_lease(datagram)
+        })
     }
 
     /// Changes to Caravel's nftables table, by any process.
     pub fn rules() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
-        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
-            names_table(it, "caravel")
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
+            names_table(datagram, "caravel")
         })
     }
 
     /// Changes to the NetworkPolicy tables, by any process.
     pub fn policies() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
-        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
-            names_table(it, crate::policy::TABLE)
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
+            names_table(datagram, crate::policy::TABLE)
         })
     }
 
     /// Changes to the table that guards the tunnel, by any process.
     pub fn tunnel_guard() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
-        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
-            names_table(it, crate::tunnel::LINK)
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
+            names_table(datagram, crate::tunnel::LINK)
         })
     }
 
     /// Changes to the table that blocks clear text, by any process.
     pub fn wireguard_guard() -> io::Result<Self> {
         let groups = [libc::NFNLGRP_NFTABLES.unsigned_abs()];
-        Self::open(SockProtocol::NetlinkNetFilter, &groups, |it| {
-            names_table(it, caravel_wireguard::LINK)
+        Self::open(SockProtocol::NetlinkNetFilter, &groups, |datagram| {
+            names_table(datagram, caravel_wireguard::LINK)
         })
     }
 
@@ -140,12 +145,15 @@ impl Monitor {
     pub fn drain(&self) -> bool {
         let mut buffer = [0; 16 * 1024];
         let mut changed = false;
-        let drained = (self.drained.as_ref()).map(|it| it.swap(ENDED.load(SeqCst), SeqCst));
+        let drained = (self.drained.as_ref()).map(|last| last.swap(ENDED.load(SeqCst), SeqCst));
         loop {
             match recv(self.socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
                 Ok(length) => changed |= (self.is_relevant)(&buffer[..length]),
-                // Notifications were dropped.
-                Err(Errno::ENOBUFS) => changed |= drained.is_none_or(|it| it == BEGUN.load(SeqCst)),
+                // Notifications were dropped. That counts as a change, unless this process has run
+                // a transaction since the last drain.
+                Err(Errno::ENOBUFS) => {
+                    changed |= drained.is_none_or(|ended| ended == BEGUN.load(SeqCst))
+                }
                 Err(Errno::EINTR) => {}
                 Err(_) => return changed,
             }
@@ -153,14 +161,16 @@ impl Monitor {
     }
 }
 
-/// A leased address is a deprecated one, and is renewed several times a second.
+/// Whether the notification only renews the lifetime of a virtual IP, which happens several times a
+/// second. Such addresses are recognized by being deprecated.
 fn renews_lease(datagram: &[u8]) -> bool {
     let is_deprecated = |flags: &u8| u32::from(*flags) & libc::IFA_F_DEPRECATED != 0;
     datagram.get(4..6) == Some(&libc::RTM_NEWADDR.to_ne_bytes())
         && datagram.get(18).is_some_and(is_deprecated)
 }
 
-/// The message types of tables, chains and rules come before those of sets, whose elements a program like fail2ban changes all day.
+/// Whether the notification is about a table, a chain or a rule. Their message types come before
+/// those of sets, which are ignored because programs such as fail2ban change them constantly.
 fn changes_rules(datagram: &[u8]) -> bool {
     let kind = datagram.get(4..6).and_then(|bytes| bytes.try_into().ok());
     kind.is_some_and(|kind| i32::from(u16::from_ne_bytes(kind) & 0xff) <= libc::NFT_MSG_DELRULE)

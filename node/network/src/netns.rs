@@ -1,8 +1,8 @@
-//! Working inside another network namespace.
+//! Runs code inside another network namespace.
 //!
-//! A thread that has entered a namespace is never given back to a pool: each call uses a throw-away
-//! thread with its own single-threaded runtime and netlink socket.
-//! The thread ends when its work returns, even if the caller has gone.
+//! A thread that has entered a namespace must not return to a pool, so each call starts a new
+//! thread with its own single-threaded runtime. The thread runs until its work returns, even if the
+//! caller is cancelled.
 
 use std::fs::File;
 use std::future::Future;
@@ -41,7 +41,7 @@ where
                 .build()?;
             Ok(runtime.block_on(work()))
         })();
-        // The caller may have gone away; then nobody wants the answer.
+        // The send fails only if the caller was cancelled.
         let _ = done.send(outcome);
     })?;
     result

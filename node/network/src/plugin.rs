@@ -1,4 +1,5 @@
-//! The machine's part in a pod network that a CNI plugin provides (ADR 67): what Services, DNS and NetworkPolicy still need of it.
+//! Host setup for a pod network that a CNI plugin provides (ADR 67): what Services, DNS and
+//! NetworkPolicies still need.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -20,10 +21,11 @@ pub enum Datapath {
     Routed,
     /// By a veth on a Linux bridge.
     Bridged,
-    /// Past the host's packet rules, as with macvlan or Open vSwitch.
+    /// Bypassing the host's netfilter rules, as with macvlan or Open vSwitch.
     Bypass,
 }
 
+/// Detects the datapath from a pod's `interface` and its peer on the host.
 pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datapath, NetworkError> {
     let inside = netns::within(namespace, move || async move {
         let links = Links::open()?;
@@ -46,7 +48,7 @@ pub async fn datapath(namespace: &Path, interface: &'static str) -> Result<Datap
     })
 }
 
-/// Has packets between the ports of a bridge pass the IP packet rules.
+/// Enables bridge netfilter, so that packets between the ports of a bridge pass the IP rules.
 pub async fn filter_bridges(cluster: Cidrs) -> Result<(), NetworkError> {
     spawn_blocking(move || {
         load_bridge_filter();
@@ -72,10 +74,11 @@ fn load_bridge_filter() {
     }
 }
 
-/// A second address of the node's DNS server. Another implementation of Services takes over the first, which is a cluster IP.
+/// Returns a second address for the node's DNS server. The first is a cluster IP, which a
+/// kube-proxy replacement would intercept.
 pub fn dns_alias(dns: IpAddr) -> IpAddr {
     match dns {
-        // That of NodeLocal DNSCache.
+        // The address that NodeLocal DNSCache uses.
         IpAddr::V4(_) => Ipv4Addr::new(169, 254, 20, 10).into(),
         IpAddr::V6(_) => Ipv6Addr::new(0xfd00, 0, 0, 0, 0x169, 0x254, 0x20, 0x10).into(),
     }
@@ -83,7 +86,7 @@ pub fn dns_alias(dns: IpAddr) -> IpAddr {
 
 /// Enables forwarding, and adds the addresses of the DNS server. Changes only what differs.
 pub async fn prepare(cluster: Cidrs, dns: &[IpAddr]) -> Result<(), NetworkError> {
-    // Flannel's agent exits without it, before any pod is on a bridge.
+    // Flannel's agent exits if br_netfilter is not loaded, even before any pod is on a bridge.
     static LOADED: Once = Once::new();
     blocking(|| LOADED.call_once(load_bridge_filter));
     for family in cluster.families() {
@@ -95,7 +98,7 @@ pub async fn prepare(cluster: Cidrs, dns: &[IpAddr]) -> Result<(), NetworkError>
     }
     let links = Links::open()?;
     for address in dns {
-        // Adding it again would be a netlink event, and so another reconcile.
+        // Adding an existing address would cause a netlink event, and so another reconcile.
         if !links.is_local(*address).await? {
             links.add_local_address(*address).await?;
         }

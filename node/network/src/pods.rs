@@ -1,4 +1,4 @@
-//! Connecting pods to the machine's bridge, and the machine to the other nodes' pods.
+//! The built-in pod network: attaches pods to the node's bridge, and routes to other nodes' pods.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ use crate::routes::RoutePlan;
 use crate::tunnel::{self, Tunnel};
 use crate::{netns, sysctl};
 
-/// Beginning of the names of our veth ends on the host.
+/// The prefix of the names of the pods' veths on the host.
 pub(crate) const VETH: &str = "cv";
 
-/// What the network of one node needs to know.
+/// The configuration of one node's pod network.
 #[derive(Debug, Clone)]
 pub struct NetworkConfig {
     /// Name of the bridge, at most 15 bytes.
@@ -28,15 +28,15 @@ pub struct NetworkConfig {
     pub pod_cidr: Cidrs,
     /// The range of all pods.
     pub cluster_cidr: Cidrs,
-    /// Bytes, until `repair` is given another.
+    /// The initial MTU in bytes. `repair` can change it.
     pub mtu: u32,
-    /// Where the address book is kept.
+    /// The directory in which IPAM stores its allocations.
     pub state_dir: PathBuf,
     /// Address on which this machine's own DNS server answers (the Service `kube-system/kube-dns`).
     pub dns_ip: IpAddr,
 }
 
-/// A pod's place in the network.
+/// The addresses of an attached pod.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Attached {
     /// The pod's address.
@@ -48,18 +48,17 @@ pub struct Attached {
 /// Why a pod could not be connected.
 #[derive(Debug, thiserror::Error)]
 pub enum NetworkError {
-    /// No address, or the book is unreadable.
+    /// No address is free, or the allocations cannot be read or written.
     #[error(transparent)]
     Ipam(#[from] IpamError),
     /// The kernel refused.
     #[error(transparent)]
     Link(#[from] LinkError),
-    /// A setting or namespace could not be reached.
+    /// A sysctl or a network namespace could not be accessed.
     #[error("{doing}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation that failed.
         doing: String,
-        /// What the system said.
         source: std::io::Error,
     },
 }
@@ -95,14 +94,14 @@ impl PodNetwork {
         self.config.pod_cidr
     }
 
-    fn place(&self, ip: IpAddr) -> Attached {
+    fn addresses_for(&self, ip: IpAddr) -> Attached {
         let second_ip = ipam::second_ip(self.config.pod_cidr, ip);
         Attached { ip, second_ip }
     }
 
     /// Restores what `open` and `attach` configured, with this MTU. `pods` are UIDs with their network namespaces.
     pub async fn repair(&self, pods: &[(String, PathBuf)], mtu: u32) -> Result<(), NetworkError> {
-        // Held throughout, so that a pod that is being detached is not connected again.
+        // The lock is held throughout, so that a pod that is being detached is not connected again.
         let ipam = self.ipam.lock().await;
         let bridge = prepare(&self.links, &self.config, mtu).await?;
         self.bridge.store(bridge, Ordering::Relaxed);
@@ -114,7 +113,8 @@ impl PodNetwork {
             {
                 let reconnected = async {
                     self.connect(netns, uid, ip).await?;
-                    // Last, so that it shows that the pod's end has the MTU too.
+                    // The host's end gets its MTU last, so a correct MTU there proves that the
+                    // pod's end has it.
                     Ok::<_, NetworkError>(self.links.raise(&veth_name(uid), mtu).await?)
                 };
                 match reconnected.await {
@@ -126,17 +126,17 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Connects the pod's namespace and returns its address; doing it again changes nothing.
+    /// Connects the pod's namespace and returns its addresses. It is idempotent.
     pub async fn attach(&self, netns: &Path, uid: &str) -> Result<Attached, NetworkError> {
         if self.address(uid).await.is_none() {
-            // It may still have an address of the node's former range.
+            // The pod may still have a veth with an address from the node's former range.
             self.links.remove(&veth_name(uid)).await?;
         }
         let mut ipam = self.ipam.lock().await;
         let ip = caravel_host::blocking(|| ipam.allocate(uid))?;
         drop(ipam);
         self.connect(netns, uid, ip).await?;
-        Ok(self.place(ip))
+        Ok(self.addresses_for(ip))
     }
 
     pub(crate) async fn connect(
@@ -150,7 +150,7 @@ impl PodNetwork {
         self.links
             .ensure_veth(&veth_name(uid), bridge, netns, mtu)
             .await?;
-        let addresses = std::iter::once(ip).chain(self.place(ip).second_ip);
+        let addresses = std::iter::once(ip).chain(self.addresses_for(ip).second_ip);
         let addresses: Vec<_> = addresses.zip(self.ranges().iter().map(gateway)).collect();
         let has_ipv6 = self.ranges().of(Family::V6).is_some();
         netns::within(netns, move || async move {
@@ -167,7 +167,7 @@ impl PodNetwork {
 
     /// Disconnects the pod and frees its address. Unknown pods are no error.
     pub async fn detach(&self, uid: &str) -> Result<(), NetworkError> {
-        // First, so that `repair` leaves the pod alone from here on.
+        // Release the address first, so that `repair` does not reconnect the pod.
         let mut ipam = self.ipam.lock().await;
         caravel_host::blocking(|| ipam.release(uid))?;
         drop(ipam);
@@ -188,11 +188,11 @@ impl PodNetwork {
         let ipam = self.ipam.lock().await;
         let each = ipam
             .pods()
-            .map(|(uid, ip)| (uid.to_owned(), self.place(ip)));
+            .map(|(uid, ip)| (uid.to_owned(), self.addresses_for(ip)));
         each.collect()
     }
 
-    /// Disconnects every pod that is not in `keep`: what a crash left behind.
+    /// Disconnects every pod that `keep` rejects, to clean up after a crash.
     pub async fn retain(&self, keep: impl Fn(&str) -> bool) -> Result<(), NetworkError> {
         let stale: Vec<String> = self
             .ipam
@@ -208,8 +208,8 @@ impl PodNetwork {
         Ok(())
     }
 
-    /// Makes the routes to other nodes' pods exactly these; the tunnel exists only while one needs it. Returns the errors of what the
-    /// kernel refused.
+    /// Sets the routes to other nodes' pods to exactly those of `plan`. The VXLAN link exists only
+    /// while a route needs it. Returns an error for each change that the kernel refused.
     pub async fn set_peers(
         &self,
         plan: &RoutePlan,
@@ -233,7 +233,7 @@ impl PodNetwork {
         Ok(refused)
     }
 
-    /// As [`Self::set_peers`], by WireGuard. Also returns its link's index and kind.
+    /// Like [`Self::set_peers`], but over WireGuard. Also returns the link's index and kind.
     pub async fn set_encrypted_peers(
         &self,
         plan: &EncryptedPlan,
@@ -241,7 +241,8 @@ impl PodNetwork {
         let (links, mtu) = (&self.links, self.mtu.load(Ordering::Relaxed));
         links.remove(tunnel::LINK).await?;
         let (link, implementation) = links.ensure_wireguard(self.ranges(), mtu).await?;
-        // The reply to what this host sends to a node port arrives here. WireGuard has checked its source.
+        // Use loose reverse path filtering, because the replies to this host's connections to a
+        // node port arrive on this link. WireGuard has already checked their source.
         let name = format!("net.ipv4.conf.{}.rp_filter", caravel_wireguard::LINK);
         caravel_host::blocking(|| sysctl::set(&name, "2"))
             .map_err(failed(format!("set {name}=2")))?;
@@ -256,7 +257,8 @@ impl PodNetwork {
         Ok(((link, implementation), refused))
     }
 
-    /// `link` is that of the tunnelled routes.
+    /// Adds and removes routes to match `plan`. `link` is the index of the link for tunnelled
+    /// routes.
     async fn set_routes(
         &self,
         plan: &RoutePlan,
@@ -268,7 +270,7 @@ impl PodNetwork {
             refused.extend(links.remove_route(route).await.err());
         }
         let missing = plan.routes.difference(&present);
-        for route in missing.filter(|it| link.is_some() || !it.is_tunnelled()) {
+        for route in missing.filter(|route| link.is_some() || !route.is_tunnelled()) {
             refused.extend(links.put_route(route, link).await.err());
         }
         Ok(refused)
@@ -280,8 +282,9 @@ pub(crate) fn failed(doing: impl Into<String>) -> impl FnOnce(std::io::Error) ->
     |source| NetworkError::Io { doing, source }
 }
 
-/// No pod may become another's router or the machine's, and a pod's packets must keep crossing the host. Without IPv6 in the cluster,
-/// the kernel need not have these settings.
+/// Makes a link ignore router advertisements and redirects, so that no pod can become a router for
+/// another pod or the host, and pod traffic keeps crossing the host. If the cluster does not use
+/// IPv6, errors are ignored, because the kernel may lack these settings.
 fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
     let names = [
         "accept_ra",
@@ -290,8 +293,8 @@ fn configure_ipv6(link: &str, is_used: bool) -> Result<(), NetworkError> {
         "disable_ipv6",
     ];
     for name in names.iter().take(if is_used { 4 } else { 1 }) {
-        let result =
-            sysctl::set_ipv6(link, name, "0").or_else(|it| if is_used { Err(it) } else { Ok(()) });
+        let result = sysctl::set_ipv6(link, name, "0")
+            .or_else(|error| if is_used { Err(error) } else { Ok(()) });
         result.map_err(failed(format!("set net.ipv6.conf.{link}.{name}=0")))?;
     }
     Ok(())
@@ -312,21 +315,23 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
     }
     if ranges.of(Family::V4).is_some() {
         set("net.ipv4.ip_forward", "1")?;
-        // Pods of one machine reach each other by way of the bridge's address; it must not tell them of a shorter way.
+        // Pods on one node reach each other through the gateway, which must not send them ICMP
+        // redirects to the direct path.
         set(&format!("net.ipv4.conf.{name}.send_redirects"), "0")?;
         set("net.ipv4.conf.all.send_redirects", "0")?;
     }
     let bridge = links.raise(name, mtu).await?;
     let address = |range: IpNet| IpNet::new(gateway(range), range.prefix_len()).unwrap_or(range);
-    let of_former_range = |found: IpNet| {
-        config.cluster_cidr.contains(found.addr()) && ranges.iter().all(|it| address(it) != found)
+    let is_from_former_range = |found: IpNet| {
+        config.cluster_cidr.contains(found.addr())
+            && ranges.iter().all(|range| address(range) != found)
     };
-    links.remove_addresses(bridge, of_former_range).await?;
+    links.remove_addresses(bridge, is_from_former_range).await?;
     for range in ranges.iter() {
         if !links.has_route(range, bridge).await? {
             // The kernel adds the route together with the address.
             links
-                .remove_addresses(bridge, |it| it == address(range))
+                .remove_addresses(bridge, |assigned| assigned == address(range))
                 .await?;
         }
         links.add_address(bridge, address(range)).await?;
@@ -335,7 +340,8 @@ async fn prepare(links: &Links, config: &NetworkConfig, mtu: u32) -> Result<u32,
     Ok(bridge)
 }
 
-/// At most 15 bytes, and different for different pods of one machine: 52 bits of the UID.
+/// Returns the name of a pod's veth on the host. It fits the limit of 15 bytes, and contains 52
+/// bits of the UID.
 pub fn veth_name(uid: &str) -> String {
     let hex: String = uid
         .chars()
@@ -349,7 +355,7 @@ pub fn veth_name(uid: &str) -> String {
 mod tests {
     use super::*;
 
-    /// A namespace of this test's own, held open by a file descriptor of a parked thread.
+    /// Creates a network namespace for this test, which a parked thread keeps alive.
     fn namespace() -> PathBuf {
         let (send, receive) = std::sync::mpsc::channel();
         std::thread::spawn(move || {

@@ -1,8 +1,9 @@
 //! NetworkPolicy on one machine: from policies, namespaces and pods to nftables rules.
 //!
-//! `compile` makes one namespace's chains, `sets` keeps the pods that they match, `filter` joins both in a table for routed packets,
-//! and `bridge` keeps pods from bypassing that table. `state` decides what a change compiles, and `Enforcer` applies the difference.
-//! The tables are separate from the Services' table and exist only while a policy does.
+//! `compile` builds one namespace's chains, `sets` maintains the sets of pods that they match, and
+//! `filter` joins both in a table for routed packets. `bridge` keeps pods from bypassing that
+//! table. `state` decides what to recompile after a change, and `Enforcer` applies the difference.
+//! The tables are separate from the Services' table, and exist only while a policy does.
 
 mod bridge;
 mod compile;
@@ -43,7 +44,7 @@ pub struct Objects {
     pub pods: OrdMap<String, Arc<Peer>>,
 }
 
-/// The keys of a namespace's objects. `0` is the character after `/`.
+/// Returns the key range of a namespace's objects. `0` is the character after `/`.
 fn keys_in(namespace: &str) -> Range<String> {
     format!("{namespace}/")..format!("{namespace}0")
 }
@@ -60,14 +61,15 @@ fn differences<'a, T: PartialEq>(
     })
 }
 
-/// What the rules depend on of this machine.
+/// The properties of this node that the rules depend on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Machine {
-    /// The node's pod ranges. For IPs in them `pods` counts, not what the API says.
+    /// The node's pod ranges. For IPs in them, the field `pods` is authoritative, not the API.
     pub ranges: Cidrs,
     /// False on a CNI plugin's network, where `ranges` only names the IP families, and the ports of a bridge get no rules.
     pub is_builtin: bool,
-    /// By UID, every pod that has an IP. A pod of which nothing else is known is isolated.
+    /// Every local pod that has an IP, by UID. A pod whose details are unknown (`None`) is
+    /// isolated.
     pub pods: BTreeMap<String, (Vec<IpAddr>, Option<Peer>)>,
     /// The node's DNS server, which policies select as the pod `k8s-app=kube-dns` of `kube-system`.
     pub dns: IpAddr,

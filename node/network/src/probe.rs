@@ -1,4 +1,5 @@
-//! Tries what a pod needs of the host's network, from two network namespaces that are on the bridge for a moment.
+//! Tests the pod network from two temporary network namespaces that are attached to the bridge like
+//! pods: DNS, the API load balancer, and pod-to-pod traffic.
 //!
 //! The kernel alone completes a TCP handshake, so those results do not depend on how busy the machine is, nor on any server.
 
@@ -19,13 +20,13 @@ use crate::pods::{NetworkError, PodNetwork, failed};
 /// Allows for a lost packet: TCP and ARP both repeat theirs after a second.
 const ATTEMPT: Duration = Duration::from_secs(1);
 const ATTEMPTS: u32 = 3;
-/// In place of a pod's UID.
+/// The names that the two namespaces use in place of pod UIDs.
 const NAMES: [&str; 2] = ["probe0", "probe1"];
 
 #[derive(Clone, Debug)]
 pub struct Targets {
     pub dns: IpAddr,
-    /// A name that cluster DNS answers itself.
+    /// A name that cluster DNS resolves without forwarding.
     pub name: String,
     pub api: SocketAddr,
 }
@@ -33,10 +34,11 @@ pub struct Targets {
 /// The targets that a probe of the pod network reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProbeResults {
-    /// Over UDP, without which no pod resolves a name. Any response counts: a DNS server that has no API server is not the host's fault.
+    /// Cluster DNS answered over UDP. Any response counts, because a DNS server without an API
+    /// server is not the fault of the host's network.
     pub dns: bool,
     pub api: bool,
-    /// One pod from another, which the host forwards.
+    /// One pod reached another, which requires the host to forward.
     pub neighbour: bool,
 }
 
@@ -49,7 +51,7 @@ impl ProbeResults {
 }
 
 impl Targets {
-    /// From the calling thread's network namespace.
+    /// Probes DNS and the API load balancer from the calling thread's network namespace.
     pub async fn reach(&self) -> ProbeResults {
         let (dns, api) = tokio::join!(self.resolves(), connects(self.api));
         ProbeResults {
@@ -59,7 +61,7 @@ impl Targets {
         }
     }
 
-    /// Over UDP, from the calling thread's network namespace.
+    /// Whether DNS answers a UDP query from the calling thread's network namespace.
     pub async fn resolves(&self) -> bool {
         let mut query = b"\xca\x7e\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         for label in self.name.split_terminator('.') {
@@ -90,7 +92,8 @@ async fn connects(address: SocketAddr) -> bool {
 }
 
 impl PodNetwork {
-    /// `None` if the pod range has no addresses to spare. Must not run twice at once.
+    /// Runs the probe. Returns `None` if the pod range has no spare addresses. Calls must not
+    /// overlap.
     pub async fn probe(&self, targets: &Targets) -> Result<Option<ProbeResults>, NetworkError> {
         let Some(ips) = self.ipam.lock().await.reserve() else {
             return Ok(None);
@@ -119,7 +122,7 @@ impl PodNetwork {
         targets: Targets,
     ) -> Result<ProbeResults, NetworkError> {
         for ((name, namespace), ip) in NAMES.into_iter().zip(namespaces).zip(ips) {
-            // A daemon that was killed may have left it.
+            // A killed daemon may have left the veth behind.
             self.disconnect(name).await?;
             self.connect(namespace, name, ip).await?;
         }

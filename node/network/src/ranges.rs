@@ -10,7 +10,10 @@ pub(crate) struct Ranges(Vec<(u128, u128)>);
 
 impl FromIterator<(u128, u128)> for Ranges {
     fn from_iter<I: IntoIterator<Item = (u128, u128)>>(ranges: I) -> Self {
-        let mut ranges: Vec<_> = ranges.into_iter().filter(|it| it.0 <= it.1).collect();
+        let mut ranges: Vec<_> = ranges
+            .into_iter()
+            .filter(|range| range.0 <= range.1)
+            .collect();
         ranges.sort_unstable();
         ranges.dedup_by(|next, last| {
             let joins = next.0 <= last.1.saturating_add(1);
@@ -30,7 +33,7 @@ impl Ranges {
             let net = cidr
                 .parse::<IpNet>()
                 .ok()
-                .filter(|it| family.has(it.addr()))?;
+                .filter(|net| family.has(net.addr()))?;
             Some((number(net.network()), number(net.broadcast())))
         };
         let mut allowed = Vec::new();
@@ -99,9 +102,10 @@ mod tests {
                     except: Some(vec![except.to_string()]),
                 });
                 let ranges = Ranges::of_blocks(written.iter(), family);
-                assert!(ranges.0.windows(2).all(|it| it[0].1 + 1 < it[1].0));
-                for ip in (base..=base + 7).map(|it| family.address(it)) {
-                    let allows = |it: &(IpNet, IpNet)| it.0.contains(&ip) && !it.1.contains(&ip);
+                assert!(ranges.0.windows(2).all(|pair| pair[0].1 + 1 < pair[1].0));
+                for ip in (base..=base + 7).map(|value| family.address(value)) {
+                    let allows =
+                        |block: &(IpNet, IpNet)| block.0.contains(&ip) && !block.1.contains(&ip);
                     assert_eq!(ranges.contains(number(ip)), allows(a) || allows(b));
                 }
             }

@@ -1,4 +1,4 @@
-//! Raw IP sockets, and the parts of the packets that are written to them.
+//! Helpers for raw IP sockets: opening one, and encoding addresses and checksums.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol, Socket, Type};
 
-/// Packets to a dead neighbour count against it while they wait for ARP, and must not block those to others.
+/// The send buffer is large because packets to a dead neighbour occupy it while they wait for ARP,
+/// and must not block packets to other nodes.
 const SEND_BUFFER: usize = 4 << 20;
 const RECEIVE_BUFFER: usize = 1 << 20;
 
@@ -14,7 +15,7 @@ const RECEIVE_BUFFER: usize = 1 << 20;
 pub(crate) fn socket(address: IpAddr, protocol: Protocol) -> io::Result<Socket> {
     let domain = Domain::for_address(SocketAddr::new(address, 0));
     let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
-    // In a user namespace, the default sizes remain.
+    // These calls fail in a user namespace, where the default sizes remain.
     let _ = setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER);
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &RECEIVE_BUFFER);
     Ok(socket)

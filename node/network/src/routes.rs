@@ -1,6 +1,7 @@
-//! Routes to the other nodes' pods: direct between neighbours, and through the tunnel otherwise. Pure.
+//! Plans the routes to other nodes' pods: direct to nodes on the same segment, and through the
+//! VXLAN tunnel otherwise. Pure.
 //!
-//! Only routes marked with our protocol number are ours; everything else on the machine is left alone.
+//! Caravel's routes are marked with its protocol number. All other routes are left alone.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,7 +33,8 @@ pub struct Route {
 }
 
 impl Route {
-    /// Through the tunnel, the next hop is the other node's bridge.
+    /// Whether the route uses a tunnel, in which case its next hop is the other node's bridge
+    /// address.
     pub fn is_tunnelled(&self) -> bool {
         self.via == gateway(self.cidr)
     }
@@ -45,12 +47,16 @@ pub struct RoutePlan {
     pub remotes: BTreeSet<Remote>,
     /// The ranges of nodes that have no IP family in common with this one.
     pub unreachable: Vec<IpNet>,
-    /// The ranges that another node had first.
+    /// The ranges that were skipped because an earlier node's range contains them.
     pub overlapping: Vec<IpNet>,
 }
 
-/// A peer's range counts only inside the `cluster`'s and outside this node's: no node may redirect other traffic to itself.
-/// Nor does it count inside that of an earlier peer. One that encloses an earlier range takes nothing from it: the longest prefix wins.
+/// Returns the pod ranges to route, each with its node.
+///
+/// A range must be inside the `cluster`'s range and apart from this node's, so that no node can
+/// redirect other traffic to itself. A range inside that of an earlier peer is added to
+/// `overlapping` instead. A range around an earlier one is harmless, because the longest prefix
+/// wins.
 pub(crate) fn owners<'a>(
     own: &PeerNode,
     peers: &'a [PeerNode],
@@ -58,12 +64,14 @@ pub(crate) fn owners<'a>(
     overlapping: &mut Vec<IpNet>,
 ) -> Vec<(&'a PeerNode, IpNet)> {
     let (mut owners, mut routed) = (Vec::new(), BTreeSet::new());
-    for (peer, cidr) in (peers.iter()).flat_map(|it| it.ranges.iter().map(move |cidr| (it, cidr))) {
+    for (peer, cidr) in
+        (peers.iter()).flat_map(|node| node.ranges.iter().map(move |cidr| (node, cidr)))
+    {
         let family = Family::of(cidr.addr());
         let is_apart = |own: IpNet| !own.contains(&cidr) && !cidr.contains(&own);
         if !own.ranges.of(family).is_some_and(is_apart)
             || !cluster.iter().any(|all| all.contains(&cidr))
-            || peer.site.addresses.iter().all(|it| cluster.contains(*it))
+            || peer.site.addresses.iter().all(|ip| cluster.contains(*ip))
         {
             continue;
         }
@@ -77,7 +85,7 @@ pub(crate) fn owners<'a>(
     owners
 }
 
-/// Without encryption.
+/// Plans the routes for a cluster without WireGuard.
 pub fn plan(own: &PeerNode, peers: &[PeerNode], cluster: Cidrs) -> RoutePlan {
     let mut plan = RoutePlan::default();
     for (peer, cidr) in owners(own, peers, cluster, &mut plan.overlapping) {
@@ -161,9 +169,9 @@ mod tests {
         ] {
             let cluster = "10.42.0.0/16,fd00::/56".parse().unwrap();
             let plan = plan(&own, &[node(ranges, address)], cluster);
-            let hops = (plan.routes.iter().map(|it| it.via))
-                .chain(plan.remotes.iter().map(|it| it.address));
-            let found = Vec::from_iter(hops.map(|it| it.to_string())).join(" ");
+            let hops = (plan.routes.iter().map(|route| route.via))
+                .chain(plan.remotes.iter().map(|remote| remote.address));
+            let found = Vec::from_iter(hops.map(|hop| hop.to_string())).join(" ");
             assert_eq!(found, expected, "{ranges} at {address}");
         }
     }

@@ -1,9 +1,11 @@
-//! Services on one machine: from the cluster's objects to packet rules.
+//! The Service proxy of one node, which replaces kube-proxy: from Services and EndpointSlices to
+//! nftables rules.
 //!
-//! `compile` says what one Service's rules should be, `table` which Services have changed, `diff` what to change, and a `Firewall`
-//! applies that as one transaction. A Service is elements of maps and usually no chain, so neither a change nor a new connection
-//! takes longer when there are more Services (ADR 24). `reserved` says what no Service may take, `budget` and `turns` what one
-//! namespace may cost.
+//! `compile` builds one Service's rules, `table` finds the Services to recompile, `diff` computes
+//! the script, and a `Firewall` applies it as one transaction. A Service consists of map elements
+//! and usually has no chain, so neither a change nor a new connection takes longer when there are
+//! more Services (ADR 24). `reserved` lists the addresses and ports that no Service may take.
+//! `budget` and `turns` limit what one namespace can cost the others.
 
 mod affinity;
 mod base;
@@ -61,12 +63,13 @@ pub enum FirewallError {
     TimedOut(u64),
 }
 
-/// Packet rules of one network namespace. All or nothing; applying the same rules twice changes nothing.
+/// The nftables rules of one network namespace. A change is applied atomically.
 pub trait Firewall: Send {
     /// Applies the change as one transaction.
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError>;
-    /// Forgets UDP flows to these destinations that lead anywhere else than is said.
+    /// Deletes the conntrack entries of UDP flows to these destinations, unless they lead to one of
+    /// the listed endpoints.
     fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
-    /// Whether our table is there (somebody may have flushed the rules).
+    /// Whether Caravel's table exists. Another program may have flushed the ruleset.
     fn present(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;
 }

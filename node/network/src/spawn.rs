@@ -1,4 +1,4 @@
-//! Background tasks of this crate: only the pump of a netlink socket, which ends with its last handle.
+//! This crate's only background task, which drives a netlink connection.
 
 use std::future::Future;
 

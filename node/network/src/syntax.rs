@@ -1,4 +1,4 @@
-//! The words of nftables for each IP family.
+//! The nftables keywords of each IP family.
 
 use caravel_net::Family;
 
@@ -25,7 +25,8 @@ impl Syntax for Family {
     }
 }
 
-/// Commands that succeed whether or not the table (`ip caravel`) exists.
+/// Returns commands that delete a table, such as `ip caravel`, and succeed even if it does not
+/// exist.
 pub(crate) fn removal(table: &str) -> String {
     format!("add table {table}\ndelete table {table}\n")
 }

@@ -15,16 +15,17 @@ pub(crate) fn set_ipv6(link: &str, name: &str, value: &str) -> io::Result<()> {
     write(&Path::new(IPV6).join(link).join(name), value)
 }
 
-/// Forwarding makes a link ignore router advertisements, and the machine would lose the default route that it has from them.
+/// Enables IPv6 forwarding. That makes links ignore router advertisements, so `accept_ra` is first
+/// raised to 2, or the machine would lose its default route.
 pub(crate) fn forward_ipv6() -> io::Result<()> {
-    let read = |path: &Path| std::fs::read_to_string(path).map(|it| it.trim().to_owned());
+    let read = |path: &Path| std::fs::read_to_string(path).map(|text| text.trim().to_owned());
     if read(&Path::new(IPV6).join("all/forwarding"))? == "1" {
         return Ok(());
     }
     for link in std::fs::read_dir(IPV6)?.flatten() {
         let path = link.path().join("accept_ra");
         let is_link = link.file_name() != "default" && link.file_name() != "all";
-        if is_link && read(&path).is_ok_and(|it| it == "1") {
+        if is_link && read(&path).is_ok_and(|value| value == "1") {
             // The link may be gone by now.
             let _ = write(&path, "2");
         }

@@ -14,7 +14,7 @@ use crate::syntax::{Syntax as _, removal};
 pub const LINK: &str = "caravel-vxlan";
 pub(crate) const VNI: u32 = 67;
 
-/// This node's end.
+/// This node's tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tunnel {
     /// The address that the other nodes send to.
@@ -24,7 +24,7 @@ pub struct Tunnel {
     pub port: u16,
 }
 
-/// Another node's end, for one of its pod ranges.
+/// Another node's tunnel endpoint, for one of its pod ranges.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Remote {
     pub next_hop: IpAddr,
@@ -53,8 +53,9 @@ pub(crate) fn mac(ranges: Cidrs) -> [u8; 6] {
     [0x02, 0xcc, a, b, c, d]
 }
 
-/// VXLAN has no authentication, and what it carries may have any source address. So only the other nodes may send to the port, and
-/// no node passes on a packet for it that would leave with the node's own address.
+/// Builds the table that protects the VXLAN port. VXLAN has no authentication, and an inner packet
+/// may have any source address. So only the other nodes may send to the port, and no node forwards
+/// a packet to it that would leave with the node's own address.
 pub fn guard(tunnel: Option<&Tunnel>, remotes: &BTreeSet<Remote>, bridge: &str) -> RuleDiff {
     let mut script = removal(&format!("inet {LINK}"));
     let Some(Tunnel {
@@ -66,7 +67,10 @@ pub fn guard(tunnel: Option<&Tunnel>, remotes: &BTreeSet<Remote>, bridge: &str) 
         return RuleDiff { script };
     };
     let (ip, addr) = (Family::of(*address).ip(), Family::of(*address).addr());
-    let nodes: BTreeSet<String> = remotes.iter().map(|it| it.address.to_string()).collect();
+    let nodes: BTreeSet<String> = remotes
+        .iter()
+        .map(|remote| remote.address.to_string())
+        .collect();
     let nodes = Vec::from_iter(nodes).join(", ");
     let to_own = if *is_local {
         format!("{ip} daddr {address} ")

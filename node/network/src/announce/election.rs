@@ -1,25 +1,35 @@
-//! One machine's part in electing the owner of one address. Pure.
+//! One machine's state machine for electing the owner of one virtual IP. Pure.
 //!
-//! An owner keeps its address while it is fit, so a machine that returns moves nothing.
+//! An *advertisement* tells the other candidates that the sender claims or owns the address. An
+//! *announcement* is a gratuitous ARP or an unsolicited neighbour advertisement for all hosts. An
+//! owner keeps its address while it is fit, so a machine that returns causes no failover.
+//!
+//! ```text
+//!    0 ms  the owner sends its last advertisement, and dies
+//! 1200 ms  plus its skew, a standby machine advertises `Claiming`
+//! 1350 ms  plus its skew, no greater claim has arrived: it owns and announces the address
+//! ```
 
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
-/// Between an owner's advertisements.
+/// The time between an owner's advertisements.
 pub(super) const INTERVAL: Duration = Duration::from_millis(300);
 /// Without an advertisement for this long, the owner is gone.
 const SILENCE: Duration = Duration::from_millis(1200);
 /// Each candidate waits up to this much longer, so that few claim at once.
 const SKEW_MS: u64 = 300;
-/// A claim is open to objection for this long.
+/// A candidate becomes the owner if no greater claim arrives within this time.
 const OBJECTION: Duration = Duration::from_millis(150);
-/// A new owner repeats its announcement until a former one, killed with the address on its link, has lost it.
+/// A new owner repeats its announcement this often, `REPEAT` apart. That outlasts the address's
+/// lifetime on the link of a former owner that was killed.
 const ANNOUNCEMENTS: u8 = 8;
 const REPEAT: Duration = Duration::from_millis(500);
 
+/// How suitable a machine is as an owner.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Fitness {
-    /// Owns an address only if nobody else wants it.
+    /// Owns an address only if there is no other candidate.
     Poor,
     #[default]
     Fair,
@@ -27,7 +37,8 @@ pub enum Fitness {
     Good,
 }
 
-/// What an advertisement says of an address. The greater one wins, and then the greater sender.
+/// The sender's claim to an address. The greater claim wins, and the greater sender ID breaks a
+/// tie.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Claim {
     Released,
@@ -49,14 +60,14 @@ pub(super) struct Election {
     skew: Duration,
     state: State,
     last_tick: Instant,
-    objects: bool,
+    must_object: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Step {
     /// Advertise now, before the interval has passed.
     pub advertise: bool,
-    /// Tell the segment's hosts where the address is.
+    /// Send a gratuitous ARP or an unsolicited neighbour advertisement.
     pub announce: bool,
 }
 
@@ -70,7 +81,7 @@ impl Election {
             skew,
             state: State::Standby { until },
             last_tick: now,
-            objects: false,
+            must_object: false,
         }
     }
 
@@ -78,7 +89,7 @@ impl Election {
         matches!(self.state, State::Owner { .. })
     }
 
-    /// `None` on standby.
+    /// Returns the claim that this machine advertises, or `None` on standby.
     pub fn claim(&self, fitness: Fitness) -> Option<Claim> {
         match self.state {
             State::Standby { .. } => None,
@@ -88,7 +99,8 @@ impl Election {
         }
     }
 
-    /// `generation` compares the sender's cluster with this machine's. The newer one wins, whatever the claims are (ADR 52).
+    /// Handles another machine's advertisement. `generation` compares the generation of the
+    /// sender's cluster with this machine's. The newer one wins, whatever the claims are (ADR 52).
     pub fn hear(
         &mut self,
         (sender, generation): (u64, Ordering),
@@ -96,7 +108,7 @@ impl Election {
         fitness: Fitness,
         now: Instant,
     ) {
-        self.doubt_after_pause(now);
+        self.reclaim_after_pause(now);
         let soon = match fitness {
             Fitness::Poor => now + self.skew + Duration::from_millis(SKEW_MS),
             _ => now + self.skew,
@@ -116,21 +128,21 @@ impl Election {
                 announcements,
                 next,
             } => {
-                self.objects = true;
-                // Hosts may have heard the other's announcement last.
+                self.must_object = true;
+                // The segment's hosts may have cached the other owner's MAC address.
                 if matches!(claim, Claim::Held | Claim::Poor) {
                     (*announcements, *next) = (ANNOUNCEMENTS, now);
                 }
             }
-            _ => self.objects = true,
+            _ => self.must_object = true,
         }
     }
 
-    /// To be called several times within [`INTERVAL`].
+    /// Advances the timers, and returns what to send. Call it several times per [`INTERVAL`].
     pub fn tick(&mut self, now: Instant) -> Step {
-        self.doubt_after_pause(now);
+        self.reclaim_after_pause(now);
         let mut step = Step {
-            advertise: std::mem::take(&mut self.objects),
+            advertise: std::mem::take(&mut self.must_object),
             announce: false,
         };
         match self.state {
@@ -162,12 +174,13 @@ impl Election {
         step
     }
 
-    /// A process that was stopped for a while may have been replaced, and must not take its address back by rank.
-    fn doubt_after_pause(&mut self, now: Instant) {
+    /// Demotes an owner to a candidate if its process was paused. Another machine may have taken
+    /// over meanwhile, and must not lose the address in a tie between two owners.
+    fn reclaim_after_pause(&mut self, now: Instant) {
         let paused = now.duration_since(std::mem::replace(&mut self.last_tick, now)) > SILENCE;
         if paused && self.is_owner() {
             let until = now + OBJECTION;
-            (self.state, self.objects) = (State::Claiming { until }, true);
+            (self.state, self.must_object) = (State::Claiming { until }, true);
         }
     }
 }

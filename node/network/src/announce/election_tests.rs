@@ -6,9 +6,9 @@ use super::*;
 enum Condition {
     Well,
     Poor,
-    /// Runs, and neither sends nor receives.
+    /// The machine runs, but neither sends nor receives.
     Unplugged,
-    /// Does not run.
+    /// The machine's process is paused.
     Frozen,
 }
 
@@ -16,7 +16,7 @@ struct Segment {
     now: Instant,
     steps: u32,
     machines: Vec<(Election, Condition)>,
-    /// By ID.
+    /// The cluster generation of each machine, by its ID.
     generations: [u64; 3],
 }
 
@@ -38,16 +38,17 @@ impl Segment {
         }
     }
 
-    /// The owners that clients can reach after `ms`, and the most that there were at a time.
+    /// Runs for `ms`. Returns the reachable owners at the end, and the highest number of them at
+    /// once.
     fn run(&mut self, ms: u32) -> (Vec<usize>, usize) {
-        let fitness = |it| {
-            if it == Condition::Poor {
+        let fitness = |condition| {
+            if condition == Condition::Poor {
                 Fitness::Poor
             } else {
                 Fitness::Good
             }
         };
-        let is_online = |it| matches!(it, Condition::Well | Condition::Poor);
+        let is_online = |condition| matches!(condition, Condition::Well | Condition::Poor);
         let (mut owners, mut most) = (Vec::new(), 0);
         for _ in 0..ms / 50 {
             (self.now, self.steps) = (self.now + Duration::from_millis(50), self.steps + 1);
@@ -55,19 +56,23 @@ impl Segment {
             for (election, condition) in self
                 .machines
                 .iter_mut()
-                .filter(|it| it.1 != Condition::Frozen)
+                .filter(|machine| machine.1 != Condition::Frozen)
             {
                 let is_due = election.tick(self.now).advertise || self.steps.is_multiple_of(6);
                 let claim = election.claim(fitness(*condition));
                 sent.extend(
                     claim
                         .filter(|_| is_due && is_online(*condition))
-                        .map(|it| (election.id, it)),
+                        .map(|claim| (election.id, claim)),
                 );
             }
-            for (election, condition) in self.machines.iter_mut().filter(|it| is_online(it.1)) {
+            for (election, condition) in self
+                .machines
+                .iter_mut()
+                .filter(|machine| is_online(machine.1))
+            {
                 let id = election.id;
-                for (sender, claim) in sent.iter().filter(|it| it.0 != id) {
+                for (sender, claim) in sent.iter().filter(|frame| frame.0 != id) {
                     let generation = |id: u64| self.generations[id as usize];
                     let sender = (*sender, generation(*sender).cmp(&generation(id)));
                     election.hear(sender, *claim, fitness(*condition), self.now);
@@ -75,8 +80,8 @@ impl Segment {
             }
             let all = self.machines.iter().enumerate();
             owners = all
-                .filter(|(_, it)| it.0.is_owner() && is_online(it.1))
-                .map(|it| it.0)
+                .filter(|(_, machine)| machine.0.is_owner() && is_online(machine.1))
+                .map(|machine| machine.0)
                 .collect();
             most = most.max(owners.len());
         }
@@ -134,7 +139,7 @@ fn an_address_stays_where_it_is_when_all_are_poor() {
         segment
             .machines
             .iter_mut()
-            .for_each(|it| it.1 = Condition::Poor);
+            .for_each(|machine| machine.1 = Condition::Poor);
         assert_eq!(segment.run(5000), before, "seed {seed}");
     }
 }

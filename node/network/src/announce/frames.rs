@@ -13,17 +13,17 @@ pub(super) const ADVERTISEMENT: u16 = 0x88b5;
 pub(super) const SOLICITATION: u8 = 135;
 
 const BROADCAST: Mac = [0xff; 6];
-/// Ethernet and IPv4, and the lengths of their addresses.
+/// The start of an ARP packet: Ethernet, IPv4, and the lengths of their addresses.
 const ARP_HEAD: [u8; 6] = [0, 1, 8, 0, 6, 4];
 const MAGIC: &[u8] = b"caravel1";
-/// A frame of so many fits the smallest MTU of IPv6.
-const CLAIMS: usize = 64;
+/// The number of claims per frame, chosen to fit IPv6's minimum MTU.
+const CLAIMS_PER_FRAME: usize = 64;
 const CLAIM_CODES: [Claim; 4] = [Claim::Released, Claim::Poor, Claim::Claiming, Claim::Held];
 
 /// A decoded frame from the link.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum ReceivedFrame {
-    /// A host asks where `target` is.
+    /// An ARP request or a neighbour solicitation for `target`.
     Request { target: IpAddr, from: (Mac, IpAddr) },
     Claims {
         sender: u64,
@@ -47,7 +47,7 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
                 from,
             })
         }
-        // A hop limit of 255 shows that no router has passed it on.
+        // A hop limit of 255 proves that no router has forwarded the packet.
         IPV6 if field(body, 6)? == [58, 255] && field(body, 40)? == [SOLICITATION, 0] => {
             Some(ReceivedFrame::Request {
                 target: field::<16>(body, 48)?.into(),
@@ -62,10 +62,10 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
                 Some((address.to_canonical(), *code))
             };
             let count = usize::from(*body.get(8)?);
-            // Stored plus one, so that padding means none.
+            // The generation is encoded plus one, so that zero padding decodes as none.
             let generation = field(body, 9 + count * 17).map(u64::from_be_bytes);
             Some(ReceivedFrame::Claims {
-                generation: generation.and_then(|it| it.checked_sub(1)),
+                generation: generation.and_then(|encoded| encoded.checked_sub(1)),
                 sender: u64::from_be_bytes(field(body, 0)?),
                 claims: (0..count).filter_map(claim).collect(),
             })
@@ -76,11 +76,12 @@ pub(super) fn parse(frame: &[u8]) -> Option<ReceivedFrame> {
 
 fn frame(to: Mac, from: Mac, kind: u16, body: &[&[u8]]) -> Vec<u8> {
     let mut frame = [&to[..], &from, &kind.to_be_bytes(), &body.concat()].concat();
-    // Ethernet's shortest frame.
+    // Pad to Ethernet's minimum frame length.
     frame.resize(frame.len().max(60), 0);
     frame
 }
 
+/// Encodes the claims as broadcast advertisements, in as many frames as they need.
 pub(super) fn claims(
     own: Mac,
     sender: u64,
@@ -95,23 +96,24 @@ pub(super) fn claims(
         std::iter::once(*claim as u8).chain(octets)
     };
     let generation = generation
-        .map_or(0, |it| it.saturating_add(1))
+        .map_or(0, |generation| generation.saturating_add(1))
         .to_be_bytes();
-    let one = |some: &[(IpAddr, Claim)]| {
-        let entries: Vec<u8> = some.iter().flat_map(entry).collect();
+    let encode = |chunk: &[(IpAddr, Claim)]| {
+        let entries: Vec<u8> = chunk.iter().flat_map(entry).collect();
         let body = [
             MAGIC,
             &sender.to_be_bytes(),
-            &[some.len() as u8],
+            &[chunk.len() as u8],
             &entries,
             &generation,
         ];
         frame(BROADCAST, own, ADVERTISEMENT, &body)
     };
-    claims.chunks(CLAIMS).map(one).collect()
+    claims.chunks(CLAIMS_PER_FRAME).map(encode).collect()
 }
 
-/// Says that `address` is at `own`: to the host that asked, or to all.
+/// Builds the frame that maps `address` to the MAC address `own`: a reply to `asker`, or without
+/// one an announcement to all hosts.
 pub(super) fn location(own: Mac, address: IpAddr, asker: Option<(Mac, IpAddr)>) -> Vec<u8> {
     match (address, asker) {
         (IpAddr::V4(ip), Some((mac, IpAddr::V4(to)))) => arp(mac, 2, (own, ip), (mac, to)),
@@ -148,7 +150,7 @@ fn neighbour_advertisement(
     is_solicited: bool,
 ) -> Vec<u8> {
     let (source, destination) = (from.1.octets(), to.1.octets());
-    // With the override flag, which makes hosts replace the entry that they have.
+    // Both set the override flag, which makes hosts replace their cached entry.
     let flags = if is_solicited { 0x60 } else { 0x20 };
     let mut icmp = [
         &[136, 0, 0, 0, flags, 0, 0, 0][..],

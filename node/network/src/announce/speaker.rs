@@ -1,4 +1,5 @@
-//! Runs the elections of this machine's addresses on their links, and answers for those that it owns.
+//! Runs the election for each virtual IP on its link, and answers ARP requests and neighbour
+//! solicitations for those that this machine owns.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,15 +17,17 @@ use crate::Monitor;
 use crate::links::{Interface, LinkError, Links};
 
 const TICK: Duration = Duration::from_millis(50);
-/// After a netlink event, and without one.
+/// Links are listed again `SETTLE` after a netlink event, and otherwise every `PERIOD`.
 const SETTLE: Duration = Duration::from_millis(100);
 const PERIOD: Duration = Duration::from_secs(10);
 /// The kernel removes the address of a killed or frozen owner after this many seconds.
 const LEASE_SECONDS: u32 = 2;
 
+/// How the traffic for a virtual IP is handled on its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Delivery {
-    /// Packet rules pass the traffic on. No link has the address, so none of the machine's programs is reachable on it.
+    /// The address is on no link, and nftables rules forward its traffic. None of the machine's
+    /// programs is reachable on it.
     Forwarded,
     /// The owner has the address on its link.
     Local,
@@ -33,10 +36,12 @@ pub enum Delivery {
 /// The addresses to announce, and how fit this node is to hold them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
-    /// What this machine stands for. An address that is on none of its segments goes to the link that has the second address.
+    /// The virtual IPs for which this machine is a candidate, each with an optional fallback. An IP
+    /// that is on none of the machine's segments is announced on the link that has the fallback
+    /// address.
     pub addresses: BTreeMap<IpAddr, Option<IpAddr>>,
     pub fitness: Fitness,
-    /// Of the cluster, if a replaced one must yield the addresses.
+    /// The cluster's generation, if machines of an older generation must give up the addresses.
     pub generation: Option<u64>,
 }
 
@@ -53,12 +58,14 @@ struct Speaker {
     delivery: Delivery,
     links: Links,
     entries: BTreeMap<IpAddr, Entry>,
-    /// By link and EtherType.
+    /// The packet sockets, by link index and EtherType.
     wires: BTreeMap<(u32, u16), Wire>,
     next_advertisement: Instant,
 }
 
-/// Until `stop`; then it releases its addresses. `name` is unique among the candidates, and `owned` follows what this machine owns.
+/// Takes part in the elections for `wanted` until `stop` completes, and then releases its
+/// addresses. `name` must be unique among the candidates. The addresses that this machine owns are
+/// published to `owned`.
 ///
 /// # Errors
 /// When netlink cannot be opened.
@@ -88,11 +95,11 @@ pub async fn announce(
             monitor = monitor
                 .filter(|_| is_needed)
                 .or_else(|| is_needed.then(Monitor::links)?.ok());
-            speaker.place(&addresses).await;
+            speaker.set_addresses(&addresses).await;
             survey_at = Instant::now() + PERIOD;
         }
         let fitness = wanted.borrow().fitness;
-        speaker.listen(fitness);
+        speaker.receive_frames(fitness);
         if tick_at <= Instant::now() {
             speaker.tick(fitness, owned).await;
             tick_at = Instant::now() + TICK;
@@ -101,7 +108,7 @@ pub async fn announce(
         let readable: Vec<_> = speaker
             .wires
             .values()
-            .map(|it| Box::pin(it.readable()))
+            .map(|wire| Box::pin(wire.readable()))
             .collect();
         let readable = OptionFuture::from((!readable.is_empty()).then(|| select_all(readable)));
         tokio::select! {
@@ -114,7 +121,7 @@ pub async fn announce(
             () = tokio::time::sleep_until(if is_idle { survey_at } else { tick_at }.into()) => {}
         }
     }
-    speaker.place(&BTreeMap::new()).await;
+    speaker.set_addresses(&BTreeMap::new()).await;
     Ok(())
 }
 
@@ -124,17 +131,18 @@ fn hash(value: impl Hash) -> u64 {
     hasher.finish()
 }
 
-/// The running link of the narrowest segment that has the address.
+/// Returns the link of the narrowest segment that contains `address`, or else the link that has
+/// `fallback`. Returns `None` if that link is down.
 fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Option<(u32, Mac)> {
     let segments = all
         .iter()
-        .flat_map(|link| link.segments.iter().map(move |it| (link, it)));
+        .flat_map(|link| link.segments.iter().map(move |segment| (link, segment)));
     let nearest = segments
-        .filter(|it| it.1.contains(&address))
-        .max_by_key(|it| it.1.prefix_len());
-    let link = (nearest.map(|it| it.0)).or_else(|| {
+        .filter(|pair| pair.1.contains(&address))
+        .max_by_key(|pair| pair.1.prefix_len());
+    let link = (nearest.map(|pair| pair.0)).or_else(|| {
         all.iter()
-            .find(|it| fallback.is_some_and(|own| it.has(own)))
+            .find(|link| fallback.is_some_and(|own| link.has(own)))
     })?;
     link.mac
         .filter(|_| link.is_running)
@@ -142,8 +150,9 @@ fn link_for(all: &[Interface], address: IpAddr, fallback: Option<IpAddr>) -> Opt
 }
 
 impl Speaker {
-    /// Makes the entries and sockets those of `addresses`.
-    async fn place(&mut self, addresses: &BTreeMap<IpAddr, Option<IpAddr>>) {
+    /// Starts and stops elections so that they match `addresses`, and opens and closes their
+    /// sockets.
+    async fn set_addresses(&mut self, addresses: &BTreeMap<IpAddr, Option<IpAddr>>) {
         let all = match addresses.is_empty() {
             true => Vec::new(),
             false => match self.links.interfaces().await {
@@ -157,7 +166,7 @@ impl Speaker {
         let placed: BTreeMap<IpAddr, (u32, Mac)> = placed.collect();
         let leaving = self
             .entries
-            .extract_if(.., |ip, it| placed.get(ip) != Some(&it.link));
+            .extract_if(.., |ip, entry| placed.get(ip) != Some(&entry.link));
         let mut released = BTreeMap::<_, Vec<_>>::new();
         for (address, mut entry) in Vec::from_iter(leaving) {
             entry.end_lease(&self.links, address).await;
@@ -171,23 +180,23 @@ impl Speaker {
         self.advertise(released);
         let mut needed = BTreeSet::new();
         for (address, link) in placed {
-            let question = if address.is_ipv4() {
+            let request_type = if address.is_ipv4() {
                 frames::ARP
             } else {
                 frames::IPV6
             };
             let answers = self.delivery == Delivery::Forwarded;
-            let kinds = [Some(frames::ADVERTISEMENT), answers.then_some(question)];
+            let kinds = [Some(frames::ADVERTISEMENT), answers.then_some(request_type)];
             let keys = kinds.into_iter().flatten().map(|kind| (link.0, kind));
             needed.extend(keys.clone());
-            if let Err(error) = self.enter(address, link, keys) {
+            if let Err(error) = self.start_election(address, link, keys) {
                 tracing::warn!(%address, %error, "cannot announce the address");
             }
         }
         self.wires.retain(|key, _| needed.contains(key));
     }
 
-    fn enter(
+    fn start_election(
         &mut self,
         address: IpAddr,
         link: (u32, Mac),
@@ -215,14 +224,17 @@ impl Speaker {
         Ok(())
     }
 
-    fn listen(&mut self, fitness: Fitness) {
+    fn receive_frames(&mut self, fitness: Fitness) {
         let now = Instant::now();
         for ((link, _), wire) in &self.wires {
             for heard in wire.receive() {
                 match heard {
                     ReceivedFrame::Request { target, from } => {
-                        let entry = self.entries.get(&target).filter(|it| it.link.0 == *link);
-                        if let Some(entry) = entry.filter(|it| it.election.is_owner()) {
+                        let entry = self
+                            .entries
+                            .get(&target)
+                            .filter(|entry| entry.link.0 == *link);
+                        if let Some(entry) = entry.filter(|entry| entry.election.is_owner()) {
                             wire.send(&frames::location(entry.link.1, target, Some(from)));
                         }
                     }
@@ -231,10 +243,12 @@ impl Speaker {
                         generation,
                         claims,
                     } => {
-                        // An earlier release would not yield to a generation, so it counts as an equal.
+                        // An earlier release sends no generation and would not yield to one, so it
+                        // counts as equal.
                         let both = generation.zip(self.generation);
                         let order = both.map_or(Ordering::Equal, |(other, own)| other.cmp(&own));
-                        // A machine may have two links on one segment, and a replaced one the same name.
+                        // Ignore this machine's own frames, which arrive if it has two links on one
+                        // segment. A machine of another generation may have the same name.
                         if sender == self.id && order.is_eq() {
                             continue;
                         }
@@ -242,7 +256,7 @@ impl Speaker {
                             if let Some(entry) = self
                                 .entries
                                 .get_mut(&address)
-                                .filter(|it| it.link.0 == *link)
+                                .filter(|entry| entry.link.0 == *link)
                             {
                                 entry.election.hear((sender, order), claim, fitness, now);
                             }
@@ -287,8 +301,11 @@ impl Speaker {
             }
         }
         self.advertise(claims);
-        let own = self.entries.iter().filter(|it| it.1.election.is_owner());
-        let own: BTreeSet<IpAddr> = own.map(|it| *it.0).collect();
+        let own = self
+            .entries
+            .iter()
+            .filter(|pair| pair.1.election.is_owner());
+        let own: BTreeSet<IpAddr> = own.map(|pair| *pair.0).collect();
         owned.send_if_modified(|known| std::mem::replace(known, own.clone()) != own);
     }
 
@@ -307,7 +324,8 @@ impl Entry {
     async fn end_lease(&mut self, links: &Links, address: IpAddr) {
         if std::mem::take(&mut self.is_leased) {
             // If this fails, the lease expires.
-            let _ = (links.remove_addresses(self.link.0, |it| it == address.into())).await;
+            let _ =
+                (links.remove_addresses(self.link.0, |assigned| assigned == address.into())).await;
         }
     }
 }

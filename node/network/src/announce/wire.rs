@@ -9,7 +9,7 @@ use tokio::io::unix::AsyncFd;
 
 use super::frames::{self, ReceivedFrame};
 
-/// Frames that are read at a time, so that a flood does not hold up advertisements.
+/// The most frames that one call reads, so that a flood does not delay advertisements.
 const BATCH: usize = 256;
 const FRAME: usize = 1514;
 
@@ -18,7 +18,7 @@ pub(super) struct Wire(AsyncFd<Socket>);
 impl Wire {
     #[allow(unsafe_code)]
     pub fn open(link: u32, kind: u16) -> io::Result<Self> {
-        // Without a protocol it receives nothing until it has its filter and its link.
+        // Without a protocol, the socket receives nothing before it is filtered and bound.
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), None)?;
         socket.attach_filter(&filter(kind))?;
         let address = libc::sockaddr_ll {
@@ -39,7 +39,7 @@ impl Wire {
         Ok(Self(unsafe { AsyncFd::register(socket) }?))
     }
 
-    /// Sends a frame of any EtherType. One that is lost is repeated in time.
+    /// Sends a frame of any EtherType. Errors are ignored, because lost frames are repeated.
     pub fn send(&self, frame: &[u8]) {
         let _ = self.0.get_ref().send(frame);
     }
@@ -51,7 +51,7 @@ impl Wire {
         }
     }
 
-    /// What has arrived, without waiting.
+    /// Returns the frames that have arrived, without waiting.
     pub fn receive(&self) -> Vec<ReceivedFrame> {
         let mut buffer = [0; FRAME];
         let next = || {
@@ -62,7 +62,8 @@ impl Wire {
     }
 }
 
-/// Drops frames for other hosts or other VLANs, and of IPv6 everything but neighbour solicitations.
+/// Builds the BPF program that drops frames for other hosts or other VLANs, and all IPv6 packets
+/// except neighbour solicitations.
 fn filter(kind: u16) -> Vec<SockFilter> {
     const LOAD_BYTE: u16 = 0x30;
     const JUMP_IF: u16 = 0x15;
@@ -88,7 +89,8 @@ fn filter(kind: u16) -> Vec<SockFilter> {
     checks.into_iter().flat_map(check).chain([accept]).collect()
 }
 
-/// While the socket is open, the link and its switch pass the solicitations for `address`.
+/// Joins the solicited-node multicast group of `address`. While the returned socket is open, the
+/// link and its switch deliver the neighbour solicitations for it.
 pub(super) fn join_solicited_group(link: u32, address: Ipv6Addr) -> io::Result<UdpSocket> {
     let prefix = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 0).to_bits();
     let socket = UdpSocket::from(Socket::new(Domain::IPV6, Type::DGRAM, None)?);

@@ -1,19 +1,23 @@
-//! Which node holds an internal IP. A node names its own addresses, so it holds one only after it has answered there: otherwise it
-//! could take the pods' traffic to any machine. Pure.
+//! Decides which node an internal IP belongs to: its *holder*. Pure.
+//!
+//! A node reports its own addresses, so a false report could divert the pods' traffic for any
+//! machine. A node therefore holds an IP only after it has answered a WireGuard probe at that IP.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use crate::routes::PeerNode;
 
-/// By address, the name of its node.
+/// The name of the node that holds each IP.
 pub type Holders = BTreeMap<IpAddr, String>;
-/// By name, the endpoints at which a node is the last to have answered.
+/// For each node name, the UDP endpoints whose latest answer came from that node.
 pub type Answers = BTreeMap<String, BTreeSet<SocketAddr>>;
 
-/// A holder stays one while it names the address, also without a key or a path, so that nothing falls back to clear text.
+/// Computes the new holders. A holder keeps an IP for as long as it reports it, even without a key
+/// or a working path, so that traffic never falls back to clear text.
 ///
-/// A node can answer on another's address through a node port. So if several name one, only `port` counts, which no node translates.
+/// A node can answer at another node's IP through a node port. So if several nodes report one IP,
+/// only answers on WireGuard's `port` count, which no node translates.
 pub fn holders(before: &Holders, nodes: &[PeerNode], answers: &Answers, port: u16) -> Holders {
     let mut claims = BTreeMap::<IpAddr, Vec<&String>>::new();
     for node in nodes {
@@ -40,7 +44,8 @@ mod tests {
     #[test]
     fn an_address_goes_to_the_node_that_answers_and_stays_while_it_is_silent() {
         let ip: IpAddr = "192.0.2.2".parse().unwrap();
-        // The earlier holder, the nodes that name the address, and who answers on which port. This node's is 1.
+        // Columns: the earlier holder, the nodes that report the IP, who answers on which port, and
+        // the new holder. WireGuard's port is 1.
         for (before, claimants, answer, expected) in [
             (None, "a", None, None),
             (None, "a", Some(("a", 1)), Some("a")),

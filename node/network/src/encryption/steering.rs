@@ -1,5 +1,6 @@
-//! The rules that send a node's own connections to other nodes' addresses through WireGuard, if they are made for a workload: those
-//! that a Service has translated, and those of the Ingress proxy (ADR 80). Pure.
+//! The nftables rules that route a connection to another node's IP through WireGuard if it is made
+//! for a workload: if a Service has translated it, or the Ingress proxy has opened it (ADR 80).
+//! Pure.
 //!
 //! No other traffic of the machine may match. A node needs the servers to repair its WireGuard, so it must reach them without it.
 
@@ -18,7 +19,8 @@ pub struct Users {
     pub balancer: Option<u32>,
 }
 
-/// Extends the guard's `table`. `inside` is the set of links on which clear text is allowed.
+/// Returns rules to add to the guard's `table`. `inside` is the set of links on which clear text is
+/// allowed.
 ///
 /// A first packet is marked after the Services' translation, and masqueraded to the bridge address, so that the reply takes WireGuard
 /// too. Later packets are recognized by that address, so a connection keeps the path on which it began.
@@ -38,7 +40,8 @@ add rule {table} steer ct status dnat meta mark & 0x4000 != 0 {mark}
         script += &format!("add rule {table} sent meta skuid {user} return\n");
     }
     if let Some(user) = users.ingress {
-        // Only TCP: a datagram of the kernel's WireGuard can keep the socket of the packet inside it.
+        // Match only TCP: a UDP packet of the kernel's WireGuard can keep the socket, and so the
+        // user ID, of the packet that it encapsulates.
         script += &format!(
             "add rule {table} steer ct state new meta l4proto tcp meta skuid {user} {mark}\n"
         );

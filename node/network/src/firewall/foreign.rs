@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::Needs;
 use crate::syntax::Syntax as _;
 
-/// A message is part of a Node's status.
+/// Limits the length of the message, which is stored in the Node's status.
 const MAX_CHAINS: usize = 4;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,15 +21,16 @@ pub enum Hook {
 
 /// A base chain of another program.
 struct Chain {
-    /// With its family: `inet filter`.
+    /// The table's family and name, such as `inet filter`.
     table: String,
     name: String,
     hook: Hook,
-    /// Of the whole table.
+    /// The listing of the whole table.
     rules: String,
 }
 
-/// The commands for a host that was seen to drop pods' packets at these hooks. Blocks.
+/// Returns the commands to suggest after a probe has shown that pods' packets are dropped at
+/// `hooks`. Blocks while it runs `nft`.
 pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
     let mut chains = chains();
     chains.retain(|chain| hooks.contains(&chain.hook) && chain.can_drop());
@@ -45,7 +46,8 @@ pub fn remedy(needs: &Needs, hooks: &[Hook]) -> String {
     commands(needs, &chains)
 }
 
-/// The commands for firewalls that drop by default, do not mention the pods, and get no rules from the node. Blocks.
+/// Returns the commands to suggest for chains that drop by default, whose table does not mention
+/// the pods, and to which the node adds no rules itself. Blocks while it runs `nft`.
 pub fn suspects(needs: &Needs) -> Option<String> {
     let mut chains = chains();
     chains.retain(|chain| chain.is_suspect(needs));
@@ -87,12 +89,12 @@ fn chains() -> Vec<Chain> {
 }
 
 impl Chain {
-    fn is_of_iptables(&self) -> bool {
+    fn belongs_to_iptables(&self) -> bool {
         matches!(&*self.table, "ip filter" | "ip6 filter")
             && matches!(&*self.name, "INPUT" | "FORWARD")
     }
 
-    fn is_of_firewalld(&self) -> bool {
+    fn belongs_to_firewalld(&self) -> bool {
         self.table == "inet firewalld"
     }
 
@@ -113,7 +115,7 @@ impl Chain {
                 .pods
                 .iter()
                 .any(|pods| self.rules.contains(&pods.trunc().to_string()));
-        drops_rest && !knows_pods && !self.is_of_iptables()
+        drops_rest && !knows_pods && !self.belongs_to_iptables()
     }
 
     fn commands(&self, needs: &Needs) -> Vec<String> {
@@ -123,7 +125,7 @@ impl Chain {
         for pods in needs.pods.iter().map(|pods| pods.trunc()) {
             let family = Family::of(pods.addr());
             let ip = family.ip();
-            if self.is_of_firewalld() {
+            if self.belongs_to_firewalld() {
                 commands.push(format!(
                     "firewall-cmd --permanent --zone=trusted --add-source={pods}"
                 ));
@@ -139,7 +141,7 @@ impl Chain {
                 Hook::Input if has_ufw => {
                     commands.push(format!("ufw prepend allow from {pods}{}", to("to")))
                 }
-                Hook::Input if self.is_of_iptables() => {
+                Hook::Input if self.belongs_to_iptables() => {
                     commands.push(format!(
                         "{ip}tables -I INPUT -s {pods}{} -j ACCEPT",
                         to("-d")
@@ -154,7 +156,7 @@ impl Chain {
                         ["from", "to"].map(|side| format!("ufw route prepend allow {side} {pods}")),
                     );
                 }
-                Hook::Forward if self.is_of_iptables() => {
+                Hook::Forward if self.belongs_to_iptables() => {
                     commands.extend(
                         ["-s", "-d"]
                             .map(|side| format!("{ip}tables -I FORWARD {side} {pods} -j ACCEPT")),
@@ -186,7 +188,7 @@ fn commands(needs: &Needs, chains: &[Chain]) -> String {
     } else {
         ""
     };
-    if chains.iter().any(Chain::is_of_firewalld) {
+    if chains.iter().any(Chain::belongs_to_firewalld) {
         commands.push("firewall-cmd --reload".to_owned());
     }
     format!("run `{}`{keep}", commands.join(" && "))

@@ -1,4 +1,5 @@
-//! Keeps a chain of accept rules at the end of INPUT and of FORWARD, whatever their policy is now: Docker or ufw may start later.
+//! Maintains a chain of accept rules at the end of INPUT and of FORWARD. It does so whatever their
+//! current policy is, because Docker or ufw may start later.
 //!
 //! The jump comes after the administrator's own rules, and before the first one that drops everything.
 
@@ -12,9 +13,9 @@ use ipnet::IpNet;
 use super::Needs;
 
 const HOOKS: [&str; 2] = ["INPUT", "FORWARD"];
-/// Ends the rules of release 0.3.0.
+/// The suffix of the rules that release 0.3.0 added.
 const FORMER: &str = "-m comment --comment caravel-pods -j ACCEPT";
-/// Of jumps that are followed.
+/// The number of nested jumps that `drops` follows.
 const MAX_DEPTH: usize = 4;
 
 #[derive(Debug, thiserror::Error)]
@@ -24,7 +25,8 @@ pub struct IptablesError {
     source: io::Error,
 }
 
-/// Returns the rules as they were found, by which a caller notices changes. A machine without iptables needs none.
+/// Adds the accept rules, and returns the resulting listing, which a caller can compare to notice
+/// changes. Does nothing on a machine without iptables.
 pub fn allow(needs: &Needs) -> Result<String, IptablesError> {
     let mut found = String::new();
     let mut failure = None;
@@ -46,7 +48,8 @@ pub(crate) fn remove() {
     }
 }
 
-/// The legacy tables filter beside nftables, if anything has loaded them.
+/// Returns the iptables programs to run. The legacy tables filter in addition to nftables, once any
+/// program has loaded them.
 fn programs(family: Family) -> Vec<&'static str> {
     let (default, legacy, tables) = match family {
         Family::V4 => ("iptables", "iptables-legacy", "ip_tables_names"),
@@ -60,7 +63,8 @@ fn programs(family: Family) -> Vec<&'static str> {
     }
 }
 
-/// Applies the commands that `plan` makes of the listing as one transaction, and returns the listing after that.
+/// Lists the rules, applies the commands that `plan` returns for them as one transaction, and
+/// returns the new listing.
 fn change(program: &str, plan: impl Fn(&str) -> Vec<String>) -> Result<String, IptablesError> {
     let listing = run(program, "-S", "")?;
     let commands = plan(&listing);
@@ -97,7 +101,8 @@ fn run(program: &str, argument: &str, input: &str) -> Result<String, IptablesErr
     })
 }
 
-/// For each of [`HOOKS`], spelled as iptables lists them. Pods get no port of the host but Caravel's own.
+/// Returns the accept rules for each of [`HOOKS`], spelled as `iptables -S` prints them. Of the
+/// host's ports, only Caravel's own are opened to pods.
 fn accepts(needs: &Needs, pods: IpNet) -> [Vec<String>; 2] {
     let is_probed = pods == needs.pods.primary();
     let pods = pods.trunc();
@@ -198,7 +203,7 @@ fn removal(listing: &str) -> Vec<String> {
     commands
 }
 
-/// Whether this rule of a built-in chain is the firewall's verdict on all that is left.
+/// Whether this rule of a built-in chain decides the fate of all remaining packets.
 fn ends_chain(listing: &str, rule: &str) -> bool {
     // ufw logs as blocked whatever gets this far.
     let ends = |target: &str| target == "RETURN" || target.contains("-after-logging-");
@@ -206,6 +211,7 @@ fn ends_chain(listing: &str, rule: &str) -> bool {
         .is_some_and(|target| ends(target) || drops(listing, target, MAX_DEPTH))
 }
 
+/// Whether `target` drops every packet that it does not accept, following up to `depth` jumps.
 fn drops(listing: &str, target: &str, depth: usize) -> bool {
     if matches!(target, "DROP" | "REJECT") {
         return true;

@@ -1,4 +1,5 @@
-//! Reads back what was configured, and removes what no longer belongs.
+//! Reads the current links and addresses, so that drift can be repaired, and removes stale
+//! addresses.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -8,10 +9,11 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
 
-use super::{ErrorContext, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, ignore_errno};
 
 impl Links {
-    /// The links that are up and attached to a bridge, with that bridge's index and their MTU.
+    /// Returns the links that are up and attached to a bridge, by name, each with the bridge's
+    /// index and its own MTU.
     pub(crate) async fn ports(&self) -> Result<BTreeMap<String, (u32, u32)>, LinkError> {
         let request = self.handle.link().get().execute();
         let links: Vec<_> = request.try_collect().await.doing(|| "list links".into())?;
@@ -53,7 +55,7 @@ impl Links {
         for message in all {
             if let Some(address) = address_of(&message).filter(|address| unwanted(*address)) {
                 let removed = self.handle.address().del(message).execute().await;
-                exists(removed, libc::EADDRNOTAVAIL)
+                ignore_errno(removed, libc::EADDRNOTAVAIL)
                     .doing(|| format!("remove address {address}"))?;
             }
         }
@@ -70,6 +72,6 @@ pub(super) fn address_of(message: &AddressMessage) -> Option<IpNet> {
             _ => {}
         }
     }
-    // Where there are both, the second may be a point-to-point peer's.
+    // If both attributes are present, `Address` may be that of a point-to-point peer.
     IpNet::new(local.or(address)?, message.header.prefix_len).ok()
 }

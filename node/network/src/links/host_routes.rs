@@ -1,4 +1,5 @@
-//! Compares the cluster's ranges with the routes of the host, and routes the Service ranges where nothing else does.
+//! Detects overlaps between the cluster's ranges and the host's routes, and adds routes for the
+//! Service ranges on a host that has no default route.
 
 use std::net::IpAddr;
 
@@ -8,13 +9,13 @@ use ipnet::IpNet;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteType};
 
 use super::routing::{Observed, blank, to};
-use super::{ErrorContext, Interface, LinkError, Links, exists};
+use super::{ErrorContext, Interface, LinkError, Links, ignore_errno};
 use crate::routes::PROTOCOL;
 
-/// Any route of the administrator's for the same range wins.
+/// A high metric, so that an administrator's route for the same range wins.
 const METRIC: u32 = 60_000;
 
-/// A range of the cluster that hides machines which the host could reach without it.
+/// A range of the cluster that overlaps a network of the host, and so hides machines in it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Overlap {
     pub cluster: IpNet,
@@ -41,7 +42,8 @@ impl std::fmt::Display for Overlap {
 }
 
 impl Links {
-    /// Caravel's own routes, and those on the `bridge`, do not count.
+    /// Returns the host's networks that overlap `ranges`. Caravel's own routes and those on
+    /// `bridge` are ignored.
     pub async fn overlaps(
         &self,
         ranges: &[IpNet],
@@ -51,8 +53,9 @@ impl Links {
         Ok(overlaps(ranges, &self.routes().await?, interfaces, bridge))
     }
 
-    /// The kernel refuses a connection that has no route before any rule can translate it. So in a family without a default route, each
-    /// Service range gets one to the bridge. `sources` are the node's addresses, which such connections come from.
+    /// Routes each Service range to the bridge if its IP family has no default route. The kernel
+    /// refuses a connection without a route before any DNAT rule sees it. `sources` are the node's
+    /// addresses, which become the routes' preferred source.
     pub async fn route_services(
         &self,
         ranges: &[IpNet],
@@ -83,7 +86,7 @@ impl Links {
         };
         for range in present.iter().filter(|range| !wanted.contains(range)) {
             let removed = self.handle.route().del(message(*range)).execute().await;
-            exists(removed, libc::ESRCH).doing(|| format!("remove route {range}"))?;
+            ignore_errno(removed, libc::ESRCH).doing(|| format!("remove route {range}"))?;
         }
         for range in wanted.iter().filter(|range| !present.contains(range)) {
             let mut message = message(*range);
@@ -92,7 +95,7 @@ impl Links {
                 .attributes
                 .extend(source.map(|ip| RouteAttribute::PrefSource(ip.into())));
             let added = self.handle.route().add(message).execute().await;
-            exists(added, libc::EEXIST).doing(|| format!("route Service range {range}"))?;
+            ignore_errno(added, libc::EEXIST).doing(|| format!("route Service range {range}"))?;
         }
         Ok(())
     }
@@ -113,7 +116,9 @@ impl Links {
     }
 }
 
-/// A wider route by a router, such as a VPN's 10.0.0.0/8, does not say that anything is in the cluster's part of it.
+/// A route overlaps a range if it is inside the range, or if it is a directly attached network
+/// around it. A wider route through a gateway, such as a VPN's 10.0.0.0/8, does not show that any
+/// machine is in the range.
 fn overlaps(
     ranges: &[IpNet],
     routes: &[Observed],

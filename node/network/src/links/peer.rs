@@ -1,4 +1,5 @@
-//! Reads how a link is connected: its kind, its peer, and whether it is a port of another.
+//! Reads how a link is connected: its kind, its veth peer, and the kind of link, such as a bridge,
+//! that it is a port of.
 
 use futures::TryStreamExt;
 use rtnetlink::packet_route::link::{InfoKind, InfoPortKind, LinkAttribute, LinkInfo};

@@ -13,7 +13,7 @@ use rtnetlink::packet_route::route::{
     RouteType,
 };
 
-use super::{ErrorContext, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, ignore_errno};
 use crate::routes::{PROTOCOL, Route};
 
 /// A unicast route of the main table, other than a default route.
@@ -30,8 +30,9 @@ impl Links {
         for family in Family::BOTH {
             let mut all = self.handle.route().get(blank(family)).execute();
             while let Some(route) = all.try_next().await.doing(|| "list routes".into())? {
-                // A kernel without IPv6 answers for that family with all the others.
-                found.extend(read(&route).filter(|it| family.has(it.to.addr())));
+                // A kernel without IPv6 answers a dump of that family with the routes of all
+                // others.
+                found.extend(read(&route).filter(|observed| family.has(observed.to.addr())));
             }
         }
         Ok(found)
@@ -42,19 +43,28 @@ impl Links {
         let routes = self.routes().await?;
         Ok(routes
             .iter()
-            .any(|it| it.to == range && it.link == Some(link)))
+            .any(|route| route.to == range && route.link == Some(link)))
     }
 
-    /// Our own routes to other nodes' pods.
+    /// Lists the routes to other nodes' pods that Caravel has added.
     pub async fn peer_routes(&self) -> Result<BTreeSet<Route>, LinkError> {
-        let ours = self.routes().await?.into_iter().filter(|it| it.is_ours);
-        let route = |it: Observed| it.via.map(|via| Route { cidr: it.to, via });
+        let ours = self
+            .routes()
+            .await?
+            .into_iter()
+            .filter(|observed| observed.is_ours);
+        let route = |observed: Observed| {
+            observed.via.map(|via| Route {
+                cidr: observed.to,
+                via,
+            })
+        };
         Ok(ours.filter_map(route).collect())
     }
 
     /// Adds or replaces the route to another node's pods. `tunnel` is the index of the VXLAN or WireGuard link, if there is one.
     pub async fn put_route(&self, route: &Route, tunnel: Option<u32>) -> Result<(), LinkError> {
-        let mut message = of_peer(route);
+        let mut message = peer_route_message(route);
         if let Some(link) = tunnel.filter(|_| route.is_tunnelled()) {
             message.attributes.push(RouteAttribute::Oif(link));
             message.header.flags = RouteFlags::Onlink;
@@ -63,13 +73,18 @@ impl Links {
         put.doing(|| format!("route {} by {}", route.cidr, route.via))
     }
 
-    /// Removes one of our routes; one that is not there is no error.
+    /// Removes a route to another node's pods. A missing route is not an error.
     pub async fn remove_route(&self, route: &Route) -> Result<(), LinkError> {
-        let gone = self.handle.route().del(of_peer(route)).execute().await;
-        exists(gone, libc::ESRCH).doing(|| format!("remove route {}", route.cidr))
+        let gone = self
+            .handle
+            .route()
+            .del(peer_route_message(route))
+            .execute()
+            .await;
+        ignore_errno(gone, libc::ESRCH).doing(|| format!("remove route {}", route.cidr))
     }
 
-    /// Inside a pod: the gateway is on the link, and everything else is behind it.
+    /// Adds a pod's two routes: one to the gateway on the link, and the default route through it.
     pub(super) async fn route_by(&self, link: u32, gateway: IpAddr) -> Result<(), LinkError> {
         let mut on_link = to(gateway.into());
         on_link.header.scope = RouteScope::Link;
@@ -77,13 +92,14 @@ impl Links {
         (default.attributes).push(RouteAttribute::Gateway(gateway.into()));
         for mut route in [on_link, default] {
             route.attributes.push(RouteAttribute::Oif(link));
-            exists(self.handle.route().add(route).execute().await, libc::EEXIST)
+            ignore_errno(self.handle.route().add(route).execute().await, libc::EEXIST)
                 .doing(|| format!("route by gateway {gateway}"))?;
         }
         Ok(())
     }
 }
 
+/// Returns an empty route message of the family.
 pub(super) fn blank(family: Family) -> RouteMessage {
     let mut route = RouteMessageBuilder::<IpAddr>::new().build();
     route.header.address_family = match family {
@@ -93,6 +109,7 @@ pub(super) fn blank(family: Family) -> RouteMessage {
     route
 }
 
+/// Returns a route message whose destination is `range`.
 pub(super) fn to(range: IpNet) -> RouteMessage {
     let mut route = blank(Family::of(range.addr()));
     route.header.destination_prefix_length = range.prefix_len();
@@ -100,7 +117,7 @@ pub(super) fn to(range: IpNet) -> RouteMessage {
     route
 }
 
-fn of_peer(route: &Route) -> RouteMessage {
+fn peer_route_message(route: &Route) -> RouteMessage {
     let mut message = to(route.cidr);
     message.header.protocol = RouteProtocol::Other(PROTOCOL);
     (message.attributes).push(RouteAttribute::Gateway(route.via.into()));
@@ -136,7 +153,7 @@ fn read(route: &RouteMessage) -> Option<Observed> {
             RouteAttribute::Destination(address) => to = ip(address),
             RouteAttribute::Gateway(address) => via = ip(address),
             RouteAttribute::Oif(index) => link = Some(*index),
-            // An IPv4 route by an IPv6 router.
+            // An IPv4 route through an IPv6 gateway.
             RouteAttribute::Via(_) => return None,
             _ => {}
         }

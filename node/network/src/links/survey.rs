@@ -1,4 +1,4 @@
-//! The machine's own network interfaces, with their addresses and the ranges that they reach without a router.
+//! Lists the machine's network interfaces, with their addresses and directly attached networks.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,15 +16,15 @@ pub struct Interface {
     pub index: u32,
     pub name: String,
     pub mtu: u32,
-    /// Only of a link that has neighbours: Ethernet, and not WireGuard or PPP.
+    /// The MAC address, if the link uses ARP or NDP. Ethernet does; WireGuard and PPP do not.
     pub mac: Option<[u8; 6]>,
     /// Up, and with a carrier.
     pub is_running: bool,
-    /// Those of global scope that last.
+    /// The permanent addresses of global scope.
     pub addresses: Vec<IpAddr>,
-    /// Temporary, deprecated or leased ones.
+    /// The temporary, deprecated or leased addresses.
     pub transient: Vec<IpAddr>,
-    /// Empty without `mac`.
+    /// The networks that the link reaches without a gateway. Empty if `mac` is `None`.
     pub segments: Vec<IpNet>,
 }
 
@@ -34,7 +34,9 @@ impl Interface {
     }
 
     pub fn is_neighbour_of(&self, address: IpAddr) -> bool {
-        self.segments.iter().any(|it| it.contains(&address))
+        self.segments
+            .iter()
+            .any(|segment| segment.contains(&address))
     }
 }
 
@@ -64,29 +66,35 @@ impl Links {
             all.insert(index, found);
         }
         let mut addresses = self.handle.address().get().execute();
-        while let Some(it) = addresses
+        while let Some(message) = addresses
             .try_next()
             .await
             .doing(|| "list addresses".into())?
         {
-            let (Some(link), Some(address)) = (all.get_mut(&it.header.index), address_of(&it))
+            let (Some(link), Some(address)) =
+                (all.get_mut(&message.header.index), address_of(&message))
             else {
                 continue;
             };
-            let has = |flag| it.header.flags.contains(flag);
+            let has = |flag| message.header.flags.contains(flag);
             // For IPv6, the flag `Secondary` marks privacy addresses.
             let is_temporary = address.addr().is_ipv6() && has(AddressHeaderFlags::Secondary);
             if is_temporary || has(AddressHeaderFlags::Deprecated) {
                 link.transient.push(address.addr());
-            } else if it.header.scope == AddressScope::Universe {
+            } else if message.header.scope == AddressScope::Universe {
                 link.addresses.push(address.addr());
             }
         }
-        for route in self.routes().await?.iter().filter(|it| it.via.is_none()) {
+        for route in self
+            .routes()
+            .await?
+            .iter()
+            .filter(|route| route.via.is_none())
+        {
             let is_link_local =
                 matches!(route.to.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
             let link = route.link.and_then(|index| all.get_mut(&index));
-            if let Some(link) = link.filter(|it| it.mac.is_some() && !is_link_local) {
+            if let Some(link) = link.filter(|link| link.mac.is_some() && !is_link_local) {
                 link.segments.push(route.to);
             }
         }

@@ -1,4 +1,5 @@
-//! Keeps the VXLAN link, and the neighbour and forwarding entries that say where each other node is.
+//! Maintains the VXLAN link, and its neighbour and forwarding database (FDB) entries for the other
+//! nodes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -12,15 +13,16 @@ use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
 
-use super::{ErrorContext, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, ignore_errno};
 use crate::ipam::gateway;
 use crate::tunnel::{LINK, Remote, Tunnel, VNI, mac};
 
-/// Whether it is a forwarding entry, its MAC address and its IP address.
+/// Whether the entry is in the FDB rather than the neighbour table, its MAC address, and its IP.
 type Entry = (bool, Vec<u8>, IpAddr);
 
 impl Links {
-    /// Returns the link's index. A link with other settings is replaced, because the kernel cannot change them.
+    /// Creates the VXLAN link and returns its index. A link with other settings is replaced,
+    /// because the kernel cannot change them.
     pub(crate) async fn ensure_tunnel(
         &self,
         tunnel: &Tunnel,
@@ -41,7 +43,7 @@ impl Links {
             .match_name(LINK.to_owned())
             .execute();
         let found = found.try_next().await.ok().flatten();
-        if found.is_none_or(|found| identity(&found) != identity(&wanted)) {
+        if found.is_none_or(|found| immutable_settings(&found) != immutable_settings(&wanted)) {
             self.remove(LINK).await?;
             let created = self.handle.link().add(wanted).execute().await;
             created.doing(|| format!("create the VXLAN link {LINK}"))?;
@@ -53,7 +55,8 @@ impl Links {
             },
             other => other,
         })?;
-        // The source of what this node sends or masquerades, so that the replies take the tunnel too.
+        // The node uses these source addresses for what it sends or masquerades, so that replies
+        // take the tunnel too.
         for range in ranges.iter() {
             self.add_address(index, gateway(range).into()).await?;
         }
@@ -66,10 +69,10 @@ impl Links {
         link: u32,
         remotes: &BTreeSet<Remote>,
     ) -> Result<Vec<LinkError>, LinkError> {
-        let entries = |it: &Remote| {
+        let entries = |remote: &Remote| {
             [
-                (true, it.mac.to_vec(), it.address),
-                (false, it.mac.to_vec(), it.next_hop),
+                (true, remote.mac.to_vec(), remote.address),
+                (false, remote.mac.to_vec(), remote.next_hop),
             ]
         };
         let mut missing: BTreeSet<Entry> = remotes.iter().flat_map(entries).collect();
@@ -77,15 +80,18 @@ impl Links {
         for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
             let listed = neighbours.get().set_address_family(family).execute();
             let all: Vec<_> = (listed.try_collect().await).doing(|| "list neighbours".into())?;
-            for found in all.into_iter().filter(|it| it.header.ifindex == link) {
-                if entry(&found).is_some_and(|it| !missing.remove(&it)) {
-                    let removed = exists(neighbours.del(found).execute().await, libc::ENOENT);
+            for found in all
+                .into_iter()
+                .filter(|neighbour| neighbour.header.ifindex == link)
+            {
+                if entry(&found).is_some_and(|existing| !missing.remove(&existing)) {
+                    let removed = ignore_errno(neighbours.del(found).execute().await, libc::ENOENT);
                     refused.extend(removed.doing(|| format!("remove an entry of {LINK}")).err());
                 }
             }
         }
-        for (forwards, mac, address) in missing {
-            let add = match forwards {
+        for (is_fdb, mac, address) in missing {
+            let add = match is_fdb {
                 true => (neighbours.add_bridge(link, &mac).destination(address))
                     .flags(NeighbourFlags::Own),
                 false => neighbours.add(link, address).link_layer_address(&mac),
@@ -97,8 +103,8 @@ impl Links {
     }
 }
 
-/// The settings that cannot be changed.
-fn identity(link: &LinkMessage) -> BTreeSet<String> {
+/// Returns the link's settings that the kernel cannot change, for comparison.
+fn immutable_settings(link: &LinkMessage) -> BTreeSet<String> {
     let mut settings = BTreeSet::new();
     for attribute in &link.attributes {
         let infos = match attribute {
@@ -114,7 +120,7 @@ fn identity(link: &LinkMessage) -> BTreeSet<String> {
                 use InfoVxlan::{Id, Local, Local6, Port};
                 let fixed = all
                     .iter()
-                    .filter(|it| matches!(it, Id(_) | Port(_) | Local(_) | Local6(_)));
+                    .filter(|setting| matches!(setting, Id(_) | Port(_) | Local(_) | Local6(_)));
                 settings.extend(fixed.map(|it| format!("{it:?}")));
             }
         }
@@ -122,7 +128,7 @@ fn identity(link: &LinkMessage) -> BTreeSet<String> {
     settings
 }
 
-/// `None` for the kernel's own entries, such as those of multicast groups.
+/// Parses an entry. Returns `None` for the kernel's own, such as those of multicast groups.
 fn entry(message: &NeighbourMessage) -> Option<Entry> {
     let (mut mac, mut address) = (None, None);
     for attribute in &message.attributes {
@@ -143,7 +149,7 @@ fn entry(message: &NeighbourMessage) -> Option<Entry> {
             _ => {}
         }
     }
-    let forwards = message.header.family == AddressFamily::Bridge;
-    let is_ours = forwards || message.header.state == NeighbourState::Permanent;
-    is_ours.then_some((forwards, mac?, address?))
+    let is_fdb = message.header.family == AddressFamily::Bridge;
+    let is_ours = is_fdb || message.header.state == NeighbourState::Permanent;
+    is_ours.then_some((is_fdb, mac?, address?))
 }

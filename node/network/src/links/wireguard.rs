@@ -1,4 +1,5 @@
-//! Keeps the WireGuard link, and the routing table by which workloads reach other nodes' own addresses through it.
+//! Maintains the WireGuard link, and the policy routing table through which workloads reach other
+//! nodes' IPs over it.
 //!
 //! Those routes cannot be in the main table: WireGuard's own packets go to the same addresses.
 
@@ -14,16 +15,17 @@ use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
 use rtnetlink::{IpVersion, LinkWireguard};
 
 use super::routing::{blank, to};
-use super::{ErrorContext, LinkError, Links, exists};
+use super::{ErrorContext, LinkError, Links, ignore_errno};
 use crate::encryption::MARK;
 use crate::ipam::gateway;
 use crate::routes::PROTOCOL;
 
-/// The table's number, and the priority of the rules that lead to it.
+/// The routing table's number, which is also the priority of the rules that select it.
 const TABLE: u8 = 167;
 
 impl Links {
-    /// Returns the link's index and kind. A link that exists stays what it is.
+    /// Creates the link: a kernel WireGuard link if possible, and otherwise a TUN device. Returns
+    /// its index and kind. An existing link keeps its kind.
     pub(crate) async fn ensure_wireguard(
         &self,
         ranges: Cidrs,
@@ -44,9 +46,10 @@ impl Links {
         }
         let index = self.raise(LINK, mtu).await?;
         let wanted = Vec::from_iter(ranges.iter().map(gateway));
-        self.remove_addresses(index, |it| !wanted.contains(&it.addr()))
+        self.remove_addresses(index, |assigned| !wanted.contains(&assigned.addr()))
             .await?;
-        // The source of what this node sends or masquerades, so that the peers accept it.
+        // The node uses these source addresses for what it sends or masquerades, because only they
+        // are among the allowed IPs of every peer.
         for address in wanted {
             self.add_address(index, address.into()).await?;
         }
@@ -63,7 +66,8 @@ impl Links {
         Ok((index, implementation))
     }
 
-    /// Sends what comes from the `cluster`'s ranges or has the mark, and goes to exactly these addresses, to the link.
+    /// Routes packets for exactly these `addresses` through the link, if they come from a pod range
+    /// of `cluster` or have the packet mark.
     pub(crate) async fn route_node_ips(
         &self,
         link: u32,
@@ -80,9 +84,10 @@ impl Links {
             let all = self.handle.route().get(blank(family)).execute();
             let all: Vec<_> = all.try_collect().await.doing(|| "list routes".into())?;
             for route in all.into_iter().filter(is_node_route) {
-                if !super::routing::destination(&route).is_some_and(|it| missing.remove(&it)) {
+                if !super::routing::destination(&route).is_some_and(|ip| missing.remove(&ip)) {
                     let removed = self.handle.route().del(route).execute().await;
-                    exists(removed, libc::ESRCH).doing(|| "remove a route to a node".into())?;
+                    ignore_errno(removed, libc::ESRCH)
+                        .doing(|| "remove a route to a node".into())?;
                 }
             }
         }
@@ -113,7 +118,7 @@ impl Links {
         message
             .attributes
             .push(RuleAttribute::Protocol(RouteProtocol::Kernel));
-        exists(rule.execute().await, libc::EEXIST)
+        ignore_errno(rule.execute().await, libc::EEXIST)
             .doing(|| format!("add an {} routing rule for {LINK}", family.name()))
     }
 
@@ -133,7 +138,7 @@ impl Links {
             for rule in all.unwrap_or_default() {
                 if rule.header.table == TABLE && rule.attributes.contains(&priority) {
                     let removed = self.handle.rule().del(rule).execute().await;
-                    exists(removed, libc::ENOENT).doing(|| "remove a routing rule".into())?;
+                    ignore_errno(removed, libc::ENOENT).doing(|| "remove a routing rule".into())?;
                 }
             }
         }

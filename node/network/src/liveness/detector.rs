@@ -1,31 +1,44 @@
 //! One node's failure detector: which peers to probe, and which are unreachable. Pure.
 //!
-//! It counts unanswered probes and reads no clock, so a prober that was paused suspects nobody. A hint from another node only makes
-//! it probe.
+//! The detector counts unanswered probes and reads no clock, so a paused process suspects no peer.
+//!
+//! - A *round* is one call of `Detector::round`, which returns the messages to send.
+//! - The *neighbours* are the few peers that this node probes all the time.
+//! - A *hint* tells a neighbour that some peer has stopped answering. The receiver forwards the
+//!   hint and probes that peer itself. A hint alone never makes a peer unreachable.
+//!
+//! ```text
+//! 1 probe is unanswered     the peer is suspect, and is probed by TCP too
+//! 4 probes are unanswered   the neighbours get a hint
+//! 6 probes are unanswered   the peer is unreachable, until it answers again
+//! ```
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The least time between two calls of [`Detector::round`].
+/// The minimum time between two calls of [`Detector::round`].
 pub const ROUND: Duration = Duration::from_millis(250);
-/// The peers that are always probed, and that get this node's hints.
+/// The number of peers that are always probed, and that get this node's hints.
 const NEIGHBOURS: usize = 8;
 /// Rounds between two probes of a neighbour that answers, or of an unreachable peer.
 const INTERVAL: u64 = 2;
-/// Unanswered probes in a row.
+/// A peer is unreachable after this many consecutive unanswered probes.
 const UNREACHABLE_AFTER: u32 = 6;
-/// The repetitions, about 5 and 15 s later, are for nodes that missed the hint.
+/// A hint is sent after these numbers of unanswered probes. The two repetitions, about 5 and 15 s
+/// later, are for nodes that missed the first.
 const HINT_AFTER: [u32; 3] = [4, 15, 35];
 /// A hint counts as this many unanswered probes.
 const HINT_WEIGHT: u32 = 2;
-/// Rounds in which further hints at the same peer are ignored, which ends a hint's flooding.
+/// Further hints about the same peer are ignored for this many rounds, which stops the flooding.
 const HINT_PAUSE: u64 = 8;
-/// Hints that are forwarded unconfirmed at once, as when a rack fails. Each round allows one more.
+/// The burst of unconfirmed hints that a node forwards, as when a rack fails. Each round restores
+/// one.
 const HINT_BURST: usize = 64;
-/// Hints that are accepted from one peer in a round, after such a burst. It exceeds what an honest peer forwards unconfirmed.
+/// The hints per round that are accepted from one peer after a burst. An honest peer forwards fewer
+/// unconfirmed hints than this.
 const HINTS_OF_SENDER: u64 = 2;
-/// Probes in one round, by the state of their peers.
+/// The maximum number of probes in one round, by the state of the peers.
 const BUDGETS: [(State, usize); 4] = [
     (State::Reachable, NEIGHBOURS),
     (State::Suspect, NEIGHBOURS + HINT_BURST),
@@ -48,7 +61,8 @@ pub enum Message {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
-    /// It has never answered, which a firewall may cause.
+    /// The peer has never answered. A firewall may be the cause, so it does not count as
+    /// unreachable.
     #[default]
     Unknown,
     Reachable,
@@ -61,7 +75,7 @@ struct Peer {
     state: State,
     unanswered: u32,
     next_hint: u64,
-    /// The hints that were accepted from it, and those that it was allowed but did not send.
+    /// The rate limit's counter: the hints accepted from this peer, plus its unused allowance.
     hints_sent: u64,
 }
 
@@ -69,7 +83,7 @@ pub struct Detector {
     own: IpAddr,
     peers: BTreeMap<IpAddr, Peer>,
     neighbours: Vec<IpAddr>,
-    /// The round of the next probe. It lacks the reachable peers that are not neighbours.
+    /// The round of each peer's next probe. Reachable peers that are not neighbours have no entry.
     due: BTreeMap<IpAddr, u64>,
     round: u64,
     hint_budget: usize,
@@ -87,7 +101,7 @@ impl Detector {
         }
     }
 
-    /// Keeps what it knows of the peers that remain.
+    /// Replaces the set of peers, and keeps the state of those that remain.
     pub fn set_peers(&mut self, addresses: impl Iterator<Item = IpAddr>) {
         let mut old = std::mem::take(&mut self.peers);
         self.peers = addresses
@@ -105,7 +119,7 @@ impl Detector {
         }
     }
 
-    /// Takes over a verdict from before a restart.
+    /// Marks a peer as unreachable because it was so before a restart.
     pub fn restore_unreachable(&mut self, address: IpAddr) {
         if let Some(peer) = self
             .peers
@@ -133,7 +147,9 @@ impl Detector {
         }
     }
 
-    /// Starts to probe `suspect`. Once false hints have used up the budget, a hint is forwarded only when those probes confirm it.
+    /// Handles a hint: starts to probe `suspect`, and returns the hints to forward. Once false
+    /// hints have used up the budget, a hint is forwarded only when this node's own probes confirm
+    /// it.
     pub fn hinted(&mut self, from: IpAddr, suspect: IpAddr) -> Vec<Message> {
         let Some(sender) = self.peers.get_mut(&from) else {
             return Vec::new();
@@ -161,7 +177,8 @@ impl Detector {
         self.spread(suspect)
     }
 
-    /// The caller first passes on all answers that have arrived.
+    /// Runs one round, and returns the messages to send. The caller must first pass every answer
+    /// that has arrived to `answered`.
     pub fn round(&mut self) -> Vec<Message> {
         self.round += 1;
         self.hint_budget = HINT_BURST.min(self.hint_budget + 1);
@@ -201,7 +218,8 @@ impl Detector {
         messages
     }
 
-    /// Tells the neighbours to probe `suspect`, unless they always do or were just told.
+    /// Returns hints about `suspect` for the neighbours. Returns none if it has just done so, or if
+    /// the cluster is so small that all nodes probe each other.
     fn spread(&mut self, suspect: IpAddr) -> Vec<Message> {
         let is_needed = self.peers.len() > NEIGHBOURS;
         let peer = self.peers.get_mut(&suspect);
@@ -214,8 +232,9 @@ impl Detector {
     }
 }
 
-/// The peers at geometrically growing distances, in both directions on the ring of sorted addresses. Every node is then the neighbour
-/// of equally many, which are not all in its rack, and a hint reaches all nodes in a few hops.
+/// Picks the peers at geometrically growing distances, in both directions on the ring of sorted
+/// addresses. Every node is then probed by equally many nodes, not all in its own rack, and a hint
+/// reaches all nodes in a few hops.
 fn neighbours(own: IpAddr, peers: &[IpAddr]) -> Vec<IpAddr> {
     if peers.len() <= NEIGHBOURS {
         return peers.to_vec();

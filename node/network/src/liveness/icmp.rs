@@ -1,6 +1,7 @@
 //! Carries probes and hints as ICMP echo requests, which need no open port and no process on the peer.
 //!
-//! The identifier and the sequence number together are a tag: a random one for probes, and [`HINT`] before a suspect's address.
+//! The ICMP identifier and sequence number together form a four-byte tag. A probe has a random tag.
+//! A hint has the tag [`HINT`], and the suspect's address as its payload.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -12,10 +13,10 @@ use super::detector::Message;
 use crate::raw;
 
 const HINT: [u8; 4] = *b"cvh1";
-/// Packets that are read at a time. It exceeds the probes of a round.
+/// The most packets that one call reads. It exceeds the number of probes in a round.
 const BATCH: usize = 200;
 
-/// Answers have their own socket, so that a flood of hints displaces none.
+/// The ICMP sockets. Answers have their own, so that a flood of hints cannot displace them.
 pub struct Icmp {
     tag: [u8; 4],
     request_type: u8,
@@ -63,14 +64,15 @@ impl Icmp {
                     to
                 }
             };
-            // For IPv6, the kernel replaces it.
+            // For IPv6, the kernel computes the checksum itself.
             let checksum = raw::checksum(&packet);
             packet[2..4].copy_from_slice(&checksum);
             let _ = self.answers.send_to(&packet, (to, 0));
         }
     }
 
-    /// The peers that have answered, and whether those are all. In a flood, some answers may have been dropped.
+    /// Returns the peers that have answered, and whether the list is complete. In a flood, some
+    /// answers may have been dropped.
     pub fn answers(&self) -> (Vec<IpAddr>, bool) {
         let packets = receive(&self.answers);
         let is_complete = packets.len() < BATCH;
@@ -115,11 +117,13 @@ fn receive(socket: &UdpSocket) -> Vec<(IpAddr, Option<IpAddr>)> {
     std::iter::from_fn(next).take(BATCH).collect()
 }
 
-/// Only a raw socket for IPv4 receives the IP header. No node sends IP options.
+/// Returns the length of the IP header in a received packet. Only raw IPv4 sockets include it, and
+/// no node sends IP options.
 fn header_length(address: IpAddr) -> u32 {
     if address.is_ipv4() { 20 } else { 0 }
 }
 
+/// Builds the BPF program that accepts only packets with this ICMP type and tag.
 fn filter(offset: u32, icmp_type: u8, tag: [u8; 4]) -> [SockFilter; 6] {
     const LOAD_WORD: u16 = 0x20;
     const LOAD_BYTE: u16 = 0x30;

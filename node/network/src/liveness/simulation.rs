@@ -1,4 +1,4 @@
-//! Many detectors on simulated time, with delayed and lost packets.
+//! Tests many failure detectors together in simulated time, with delayed and lost packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
@@ -16,13 +16,14 @@ enum Event {
 
 struct Cluster {
     nodes: Vec<Detector>,
-    /// By millisecond, each with the node at which it happens.
+    /// The pending events by millisecond, each with the node at which it happens.
     events: BTreeMap<u64, Vec<(usize, Event)>>,
     now: u64,
     random: StdRng,
     loss: f64,
     dead: BTreeSet<usize>,
-    /// Only their kernels run, as with a frozen daemon or one of an earlier release.
+    /// Nodes whose kernel answers probes but whose detector does not run, as with a frozen daemon
+    /// or an earlier release.
     frozen: BTreeSet<usize>,
     /// Whether all nodes drop ICMP, which carries the hints too.
     blocks_icmp: bool,
@@ -60,7 +61,7 @@ impl Cluster {
         cluster
     }
 
-    /// Every node has had an answer from every other.
+    /// Returns a cluster in which every node has had an answer from every other.
     fn settled(size: usize) -> Self {
         let mut cluster = Self::new(size);
         for node in &mut cluster.nodes {
@@ -77,7 +78,7 @@ impl Cluster {
             .push((node, event));
     }
 
-    /// Returns the number of messages for each node.
+    /// Advances the time, and returns the average number of messages that a node has sent.
     fn run(&mut self, milliseconds: u64) -> usize {
         let end = self.now + milliseconds;
         while let Some(entry) = self.events.first_entry().filter(|entry| *entry.key() < end) {

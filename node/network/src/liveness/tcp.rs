@@ -1,6 +1,7 @@
 //! Probes by TCP the peers that miss an ICMP probe, because a healthy machine may ignore pings.
 //!
-//! The probe is a SYN, and its answer is a reset. The peer's table `caravel` sends that before the host's firewall can drop the SYN.
+//! The probe is a SYN, and its answer is a reset. The peer's nftables table `caravel` sends the
+//! reset before the host's firewall can drop the SYN.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -64,7 +65,8 @@ impl Tcp {
 
 /// Returns true once if the connection was refused by a reset.
 ///
-/// An ICMP error from a firewall on the path also refuses it, but says nothing about the peer. Only that error is in the error queue.
+/// An ICMP error from a firewall on the path also refuses the connection, but says nothing about
+/// the peer. Unlike a reset, it appears in the socket's error queue.
 fn take_reset(socket: &Socket) -> bool {
     let error = socket.take_error().ok().flatten();
     let mut buffer = [MaybeUninit::uninit()];

@@ -1,5 +1,6 @@
-//! Rules on the pods' bridge, without which a pod could bypass the IP filter: by a forged source IP, by frames sent straight to
-//! a neighbour, by IPv6 link-local addresses, or by taking over a neighbour's MAC address. Pure.
+//! The rules on the pods' bridge that keep a pod from bypassing the IP filter: by spoofing its
+//! source IP, sending frames straight to a neighbour, using IPv6 link-local addresses, or taking
+//! over a neighbour's MAC address. Pure.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,7 +24,7 @@ const FROM_POD: &[&str] = &[
     "ip daddr @isolated drop",
 ];
 
-/// Where pods have only link-local IPv6 addresses.
+/// The IPv6 rules for a cluster without IPv6, whose pods have only link-local addresses.
 const FROM_POD_WITHOUT_IPV6: &[&str] = &["iifname @isolated-ports drop"];
 
 const FROM_POD_IPV6: &[&str] = &[
@@ -48,7 +49,8 @@ const TO_POD: &[&str] = &[
     "ip6 daddr @pods6 drop",
 ];
 
-/// `isolated` are the pods that a policy selects, in either direction.
+/// Builds the table of the family `bridge`. `isolated` has the IPs of the pods that a policy
+/// selects, in either direction.
 pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
     if !machine.is_builtin {
         return Table::new("bridge");
@@ -59,16 +61,20 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
         Vec::from_iter(pods.flat_map(|(uid, (ips, _))| ips.iter().map(move |ip| (port(uid), *ip))));
     let selected = all.iter().filter(|(_, ip)| isolated.contains(ip));
     let mut table = Table::new("bridge");
-    table.set("ports", "ifname", all.iter().map(|it| it.0.clone()));
-    table.set("isolated-ports", "ifname", selected.map(|it| it.0.clone()));
+    table.set("ports", "ifname", all.iter().map(|pod| pod.0.clone()));
+    table.set(
+        "isolated-ports",
+        "ifname",
+        selected.map(|pod| pod.0.clone()),
+    );
     for (family, suffix) in [(Family::V4, ""), (Family::V6, "6")] {
-        let (own, addr) = (|| all.iter().filter(|it| family.has(it.1)), family.addr());
+        let (own, addr) = (|| all.iter().filter(|pod| family.has(pod.1)), family.addr());
         let owners = own().map(|(port, ip)| format!("{port} . {ip}"));
-        let selected = isolated.iter().filter(|it| family.has(**it));
+        let selected = isolated.iter().filter(|ip| family.has(**ip));
         table.set(
             &format!("pods{suffix}"),
             addr,
-            own().map(|it| it.1.to_string()),
+            own().map(|pod| pod.1.to_string()),
         );
         table.set(
             &format!("owners{suffix}"),
@@ -81,14 +87,15 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
             selected.map(IpAddr::to_string),
         );
     }
-    // A pod advertises only its own address. nft 1.0.6 has no name for that field of the message.
+    // A pod may send neighbour advertisements only for its own address. nft 1.0.6 has no name for
+    // the target field, so it is matched by offset.
     let advert = |(port, ip): &(String, IpAddr)| {
         format!(
             "iifname {port} ip6 saddr {{ {ip}, fe80::/10 }} @th,64,128 {:#x} accept",
             number(*ip)
         )
     };
-    let adverts = all.iter().filter(|it| it.1.is_ipv6()).map(advert);
+    let adverts = all.iter().filter(|pod| pod.1.is_ipv6()).map(advert);
     table.chain("adverts", adverts.chain(["drop".to_owned()]).collect());
     let ipv6 = machine
         .ranges
@@ -96,9 +103,9 @@ pub(super) fn table(machine: &Machine, isolated: &BTreeSet<IpAddr>) -> Table {
         .map_or(FROM_POD_WITHOUT_IPV6, |_| FROM_POD_IPV6);
     table.chain(
         "from-pod6",
-        ipv6.iter().map(|it| (*it).to_owned()).collect(),
+        ipv6.iter().map(|rule| (*rule).to_owned()).collect(),
     );
-    // Before br_netfilter, which would apply the Services' DNAT first.
+    // The priority puts this chain before br_netfilter, which would apply the Services' DNAT first.
     table.base_chain("from-pod", "prerouting priority -300", FROM_POD);
     table.base_chain("to-pod", "postrouting priority -200", TO_POD);
     table

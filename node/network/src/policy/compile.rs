@@ -1,8 +1,14 @@
-//! From one namespace's NetworkPolicies to the chains for its pods on this machine. Pure.
+//! Compiles one namespace's NetworkPolicies into nftables chains for its pods on this node. Pure.
 //!
-//! A verdict map leads from a pod's IP to its chain, which jumps to a chain for each policy that selects the pod and then drops.
-//! The filter runs after the Services' DNAT and before masquerading. Packets that the node itself sends, such as probes, pass no
-//! hook of it.
+//! A verdict map sends a pod's IP to the pod's chain, which jumps to one chain for each policy that
+//! selects the pod, and then drops. The filter runs after the Services' DNAT and before
+//! masquerading. Packets that the node itself sends, such as probes, are not filtered.
+//!
+//! ```text
+//! @ingress-pods            10.42.0.2 : goto pod/10.42.0.2/ingress
+//! pod/10.42.0.2/ingress    jump ingress/shop/db/HASH; ip saddr 10.42.0.2 accept; drop
+//! ingress/shop/db/HASH     ip saddr @pods/HASH tcp dport 5432 accept
+//! ```
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -21,12 +27,14 @@ use crate::syntax::Syntax as _;
 /// One namespace's part of the table of one IP family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Compiled {
-    /// Only chains.
+    /// The chains. Sets are shared between namespaces, so `sets` has only their names.
     pub table: Table,
     pub sets: BTreeSet<String>,
-    /// Without that of the sets, which changes with the cluster's pods.
+    /// The budget that the chains use. It excludes the sets, whose cost changes with the cluster's
+    /// pods.
     pub cost: usize,
-    /// By UID, the pods that it was compiled for. One that no policy selects has no chain.
+    /// The local pods that the chains were compiled for, by UID. A pod that no policy selects has
+    /// no chain.
     pub pods: BTreeMap<String, IpAddr>,
     /// Policies beyond the budget, by key. They isolate their pods and allow nothing.
     pub over_budget: BTreeSet<String>,
@@ -69,7 +77,7 @@ impl Direction {
         }
     }
 
-    /// `None` if the policy does not isolate in this direction.
+    /// Returns the policy's rules for this direction, or `None` if it does not isolate in it.
     fn rules(self, spec: &NetworkPolicySpec) -> Option<Vec<Rule<'_>>> {
         fn list<T>(list: &Option<Vec<T>>) -> &[T] {
             list.as_deref().unwrap_or_default()
@@ -95,7 +103,7 @@ impl Direction {
     }
 }
 
-/// Also returns the sets that were built because `existing` lacks them.
+/// Compiles the namespace's policies. Also returns the sets that they need and `existing` lacks.
 pub(super) fn compile(
     namespace: &str,
     (objects, machine): (&Objects, &Machine),
@@ -137,11 +145,13 @@ pub(super) fn compile(
             let Some(rules) = direction.rules(spec) else {
                 continue;
             };
-            // A key may be longer than a chain's name.
+            // A key may exceed the length limit of a chain name, so it is truncated and its hash
+            // added.
             let chain = format!("{}/{key:.128}/{}", direction.name(), hash(key));
             let built = (builder.spend(selected.len() * RULE))
                 .and_then(|()| policy_chain(&mut builder, &chain, namespace, direction, &rules));
-            // A failure uses up the budget, so no later policy takes what this one left behind.
+            // A failure exhausts the budget, so no later policy can succeed and pick up the partial
+            // chains that remain in the builder.
             if built.is_ok() {
                 compiled.table.merge(std::mem::take(&mut builder.table));
                 compiled.sets.extend(builder.added.drain(..));

@@ -1,4 +1,5 @@
-//! Keeps the kernel's policy tables at what the cluster says. They stay in force when the daemon exits.
+//! Keeps the kernel's NetworkPolicy tables in sync with the cluster. They stay in force when the
+//! daemon exits.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +11,7 @@ use crate::syntax::Syntax as _;
 
 pub struct Enforcer<F> {
     firewall: F,
-    /// `None` while the kernel has no tables, or its state is unknown.
+    /// `None` while the kernel has no tables, or their content is unknown.
     state: Option<State>,
     is_removed: bool,
 }
@@ -69,7 +70,7 @@ impl<F: Firewall> Enforcer<F> {
             return Ok(false);
         }
         self.apply(removal("ip"))?;
-        // A kernel without one of these families has no such table, and needs none until there is a policy.
+        // Ignore errors: a kernel that lacks one of these families has no such table either.
         for family in ["ip6", "bridge"] {
             let _ = self.apply(removal(family));
         }
@@ -77,7 +78,8 @@ impl<F: Firewall> Enforcer<F> {
         Ok(true)
     }
 
-    /// Finds tables that were deleted without a notification, and gives namespaces over their budget another turn.
+    /// Detects tables that were deleted without a notification, and schedules namespaces over their
+    /// budget for recompilation.
     pub fn check(&mut self) {
         let Some(state) = &mut self.state else { return };
         state.retry_over_budget();
@@ -90,7 +92,7 @@ impl<F: Firewall> Enforcer<F> {
         }
     }
 
-    /// Another process changed a table: the next `sync` replaces them.
+    /// Makes the next `sync` replace the tables, after another process has changed one.
     pub fn invalidate(&mut self) {
         self.state = None;
         self.is_removed = false;

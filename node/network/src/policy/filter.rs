@@ -1,4 +1,7 @@
-//! The table of one IP family: the namespaces' chains, the sets that they share, and the frame that leads to them. Pure.
+//! The NetworkPolicy table of one IP family. Pure.
+//!
+//! It consists of each namespace's chains, the sets that namespaces share, and the *frame*: the
+//! base chains and verdict maps that send packets to the pods' chains.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,7 +19,7 @@ use crate::syntax::Syntax as _;
 pub(super) struct Filter {
     pub family: Family,
     pub sets: Sets,
-    /// Those with pods on this node.
+    /// The compiled namespaces that have pods on this node.
     pub namespaces: BTreeMap<String, Compiled>,
     pub frame: Table,
 }
@@ -40,7 +43,8 @@ impl Filter {
         outgrown.map(|(name, _)| name)
     }
 
-    /// Removes the chains of pods that are gone without waiting for their namespace's turn, since another pod may get the IP.
+    /// Removes the chains of deleted pods at once, without waiting for their namespace to be
+    /// recompiled, because another pod may get the IP.
     pub fn forget_pods(&mut self, machine: &Machine, change: &mut Change) {
         for compiled in self.namespaces.values_mut() {
             let is_gone = |uid: &String, ip: &mut IpAddr| {
@@ -82,7 +86,7 @@ impl Filter {
         }
     }
 
-    /// Ends a change: removes unused sets and makes the frame. Returns the IPs that the table isolates.
+    /// Completes a change: removes unused sets and rebuilds the frame. Returns the isolated IPs.
     pub fn finish(&mut self, machine: &Machine, change: &mut Change) -> BTreeSet<IpAddr> {
         for (name, _) in self.sets.extract_if(.., |_, source| source.users == 0) {
             change.new.sets.remove(&name);
@@ -99,7 +103,8 @@ impl Filter {
                 .and_then(|pod| self.namespaces.get(&pod.namespace));
             let compiled = compiled.filter(|compiled| compiled.pods.contains_key(uid));
             for direction in Direction::BOTH {
-                // A pod is isolated until it is known and its namespace has had its turn.
+                // A pod is isolated until its details are known and its namespace has been compiled
+                // with it.
                 if compiled.is_none() {
                     direction.isolate(&mut frame, ip, Vec::new());
                 }
@@ -129,7 +134,7 @@ fn dispatch(table: &mut Table, isolated: &BTreeSet<(Direction, IpAddr)>, family:
     }
     let (ip, established) = (family.ip(), "ct state established,related accept");
     let egress = format!("{ip} saddr vmap @egress-pods");
-    // An isolated pod still has to find its gateway.
+    // An isolated pod still needs neighbour discovery to find its gateway.
     let discovery = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept";
     let to_node = [discovery, established, &egress];
     table.base_chain(

@@ -1,6 +1,7 @@
-//! The peers and ports of one policy rule as nftables matches. Pure.
+//! Translates the peers and ports of one NetworkPolicy rule into nftables matches. Pure.
 //!
-//! Pods are always matched through named sets, so a pod that comes or goes changes set elements and no rule.
+//! Pods are always matched through named sets, so creating or deleting a pod changes set elements
+//! but no rule.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -30,13 +31,13 @@ pub(super) struct Builder<'a> {
     pub objects: &'a Objects,
     pub machine: &'a Machine,
     pub family: Family,
-    /// The sets that the node has, and those that it lacks so far.
+    /// The sets that the table already has. `built` collects the new ones.
     pub existing: &'a Sets,
     pub built: Sets,
-    /// The sets that the namespace has paid for, and their cost.
+    /// The sets that were charged to the namespace's budget, and their total cost.
     pub paid: BTreeSet<String>,
     pub paid_for_sets: usize,
-    /// The chains and the newly paid sets of the policy that is being compiled.
+    /// The chains and the newly charged sets of the policy that is being compiled.
     pub table: Table,
     pub added: Vec<String>,
     /// What is left of the namespace's budget.
@@ -63,7 +64,7 @@ impl<'a> Builder<'a> {
         left.map(drop).ok_or(OverBudget)
     }
 
-    /// Several ranges are an anonymous set.
+    /// Charges for the anonymous set that more than one range needs.
     fn spend_on_ranges(&mut self, ranges: &Ranges) -> Result<(), OverBudget> {
         self.spend(if ranges.len() > 1 {
             SET + ranges.len() * RANGE
@@ -72,7 +73,8 @@ impl<'a> Builder<'a> {
         })
     }
 
-    /// Alternatives, any of which matches one of the peers at `field` (`ip saddr`). No peers match everything.
+    /// Returns alternative matches for `peers` on `field`, such as `ip saddr`. An empty list of
+    /// peers matches everything.
     pub fn peers(
         &mut self,
         namespace: &str,
@@ -98,7 +100,7 @@ impl<'a> Builder<'a> {
         self.add_set(name, Members::Selected(selection))
     }
 
-    /// Builds the set unless another rule has, and returns its name.
+    /// Builds the set unless it exists, charges it to the namespace once, and returns its name.
     fn add_set(&mut self, name: String, members: Members) -> Result<String, OverBudget> {
         if self.paid.contains(&name) {
             return Ok(name);
@@ -106,7 +108,7 @@ impl<'a> Builder<'a> {
         let cost = if let Some(source) = self.existing.get(&name) {
             source.cost(self.objects)
         } else {
-            // Selecting is work too, which a namespace must not cause beyond its budget.
+            // Evaluating selectors takes CPU time too, so check the budget before doing it.
             let of_namespaces = self.objects.namespaces.len() * members.namespace_cost();
             self.afford(of_namespaces)?;
             let candidates = self.candidates(&members);
@@ -131,7 +133,7 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// The pods of the namespaces that the set covers. No others are visited.
+    /// Returns the pods of the namespaces that the set covers, without visiting any others.
     fn candidates(&self, members: &Members) -> Vec<&'a Peer> {
         let Self {
             objects, machine, ..
@@ -166,7 +168,7 @@ impl<'a> Builder<'a> {
         pods
     }
 
-    /// Alternatives, any of which matches one of the ports. No ports match everything.
+    /// Returns alternative matches for `ports`. An empty list matches everything.
     pub fn ports(&mut self, ports: &[NetworkPolicyPort]) -> Result<Vec<String>, OverBudget> {
         if ports.is_empty() {
             return Ok(vec![String::new()]);
@@ -189,7 +191,7 @@ impl<'a> Builder<'a> {
         Ok(matches)
     }
 
-    /// A name means another number in each destination pod.
+    /// Adds the set of IPs and numbers for a named port, whose number may differ from pod to pod.
     fn port_set(&mut self, protocol: &str, port: &str) -> Result<String, OverBudget> {
         let name = format!("port/{}", hash(&(protocol, port)));
         let members = Members::Port {
@@ -199,14 +201,16 @@ impl<'a> Builder<'a> {
         self.add_set(name, members)
     }
 
-    /// The match for the other nodes' Ingress proxies, if a peer selects the pod that they stand in for.
+    /// Returns the match for the other nodes' Ingress proxies, if a peer selects the pod identity
+    /// that represents them. They are recognized by their TTL.
     pub fn ingress_proxies(&self, namespace: &str, peers: &[NetworkPolicyPeer]) -> Option<String> {
         let (key, value) = ingress_identity::LABEL;
         let labels = BTreeMap::from([(key.to_owned(), value.to_owned())]);
-        let is_selected = selections(namespace, peers).any(|it| {
-            it.covers(self.objects, ingress_identity::NAMESPACE) && it.pods.matches(&labels)
+        let is_selected = selections(namespace, peers).any(|selection| {
+            selection.covers(self.objects, ingress_identity::NAMESPACE)
+                && selection.pods.matches(&labels)
         });
-        // This node has taken one off already.
+        // This node has already decremented the TTL.
         let ttl = ingress_identity::TTL - 1;
         is_selected.then(|| match self.family {
             Family::V4 => format!("ip saddr @nodes ip ttl {ttl} "),
@@ -214,7 +218,8 @@ impl<'a> Builder<'a> {
         })
     }
 
-    /// Matches for the node's DNS server and API load balancer, where an egress rule allows what they stand in for.
+    /// Returns the matches for the node's DNS server and API load balancer, if an egress rule
+    /// allows the kube-dns pods or the API servers that they replace.
     pub fn node_services(
         &self,
         namespace: &str,
@@ -231,11 +236,12 @@ impl<'a> Builder<'a> {
         }
         let labels = BTreeMap::from([("k8s-app".to_owned(), "kube-dns".to_owned())]);
         if peers.is_empty()
-            || selections(namespace, peers)
-                .any(|it| it.covers(self.objects, "kube-system") && it.pods.matches(&labels))
+            || selections(namespace, peers).any(|selection| {
+                selection.covers(self.objects, "kube-system") && selection.pods.matches(&labels)
+            })
         {
             for (protocol, keyword, name) in [("UDP", "udp", "dns"), ("TCP", "tcp", "dns-tcp")] {
-                if allows_port(protocol, 53) || names(ports, protocol).any(|it| it == name) {
+                if allows_port(protocol, 53) || names(ports, protocol).any(|named| named == name) {
                     matches.push(format!("{ip} daddr {dns} {keyword} dport 53 "));
                 }
             }
@@ -266,7 +272,7 @@ fn selections<'a>(
         .filter(|peer| peer.pod_selector.is_some() || peer.namespace_selector.is_some());
     by_label.map(move |peer| Selection {
         namespaces: (peer.namespace_selector.as_ref())
-            .map(|it| selector(Some(it)))
+            .map(|written| selector(Some(written)))
             .ok_or_else(|| namespace.to_owned()),
         pods: selector(peer.pod_selector.as_ref()),
     })

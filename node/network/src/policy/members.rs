@@ -1,4 +1,7 @@
-//! Which pods a named nftables set contains, and what each part of the rules costs of a namespace's budget. Pure.
+//! Defines which pods a named nftables set contains, and what each part of the rules costs. Pure.
+//!
+//! Each namespace has a *budget*, so that its policies cannot make the node slow for all others. A
+//! set's *candidates* are the pods that must be examined to build it.
 
 use caravel_api::selector::Selector;
 use caravel_net::Family;
@@ -6,16 +9,18 @@ use caravel_pod::policy_feed::Peer;
 
 use super::Objects;
 
-/// What one namespace's policies may cost a node in each IP family, in comparisons of a label. `docs/project/pools.md` has the measurements.
+/// The budget of one namespace, per node and IP family. The unit is the time of one label
+/// comparison. `docs/project/pools.md` has the measurements.
 pub(super) const BUDGET: usize = 10_000_000;
 pub(super) const ELEMENT: usize = 50;
 pub(super) const RULE: usize = 1000;
-/// The kernel searches a list of all sets for each one that is added.
+/// The cost of a set. The kernel searches a list of all sets for each one that is added.
 pub(super) const SET: usize = 5000;
-/// An element of a set that is written in a rule. nft reads these back before every later transaction.
+/// The cost of a range in an anonymous set. nft reads these back before every later transaction.
 pub(super) const RANGE: usize = 250;
 
-/// The pods that a peer selects. `namespaces` is `Err` with a name for the policy's own namespace.
+/// The pods that a peer selects. `namespaces` is the namespace selector, or without one `Err` with
+/// the name of the policy's own namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Selection {
     pub namespaces: Result<Selector, String>,
@@ -38,7 +43,7 @@ impl Selection {
 pub(super) enum Members {
     /// The IPs of the selected pods.
     Selected(Selection),
-    /// IP and number of this named port, for every pod that has it.
+    /// The IP and port number of every pod that has this named port.
     Port { protocol: String, name: String },
 }
 
@@ -51,7 +56,7 @@ impl Members {
         }
     }
 
-    /// For each namespace of the cluster.
+    /// Returns the cost of matching the namespace selector against one namespace.
     pub fn namespace_cost(&self) -> usize {
         match self {
             Self::Selected(Selection {
@@ -62,7 +67,7 @@ impl Members {
         }
     }
 
-    /// For each candidate, whether or not it becomes an element.
+    /// Returns the cost of examining one candidate, whether or not it becomes an element.
     pub fn candidate_cost(&self) -> usize {
         match self {
             Self::Selected(selection) => size(&selection.pods),

@@ -1,4 +1,5 @@
-//! The named sets of one IP family. Namespaces share them, and a changed pod changes elements without compiling anything. Pure.
+//! The named sets of one IP family, which namespaces share. A pod change updates their elements
+//! without recompiling any policy. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,13 +13,14 @@ use crate::syntax::Syntax as _;
 
 pub(super) type Sets = BTreeMap<String, Source>;
 
+/// A named set: its definition, and its current elements.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Source {
     members: Members,
     candidates: usize,
-    /// Each with the number of pods that yield it, which is more than one while an IP is reused.
+    /// Each element with the number of pods that yield it, which exceeds one while an IP is reused.
     elements: BTreeMap<String, usize>,
-    /// The namespaces whose rules name it.
+    /// The number of namespaces whose rules refer to the set.
     pub users: usize,
 }
 
@@ -59,10 +61,12 @@ impl Source {
     }
 }
 
-/// A pod that leaves the sets (-1) or enters them (1), with the objects that say which namespaces are selected.
+/// A pod that leaves the sets (-1) or enters them (1), with the version of the objects whose
+/// namespace labels apply to it.
 pub(super) type Move<'a> = (&'a Peer, &'a Objects, isize);
 
-/// The work depends on the changed objects, not on the cluster. All pods of a relabelled namespace count as changed.
+/// Returns the moves between two versions: a changed pod leaves as it was, and enters as it is. All
+/// pods of a relabelled namespace count as changed. The work is proportional to the changes.
 pub(super) fn moves<'a>(
     old: (&'a Objects, &'a Machine),
     new: (&'a Objects, &'a Machine),
@@ -89,6 +93,7 @@ pub(super) fn moves<'a>(
     moves
 }
 
+/// Applies the moves to every set, and records the removed and added elements in `change`.
 pub(super) fn update(sets: &mut Sets, moves: &[Move<'_>], family: Family, change: &mut Change) {
     for (name, source) in sets {
         let mut deltas = BTreeMap::<String, isize>::new();

@@ -1,7 +1,9 @@
-//! The policy tables as the kernel has them, and the next transaction towards the cluster's present. Pure.
+//! Tracks the NetworkPolicy tables that the kernel has, and computes the next transaction. Pure.
 //!
-//! Set elements and deleted pods go into every transaction. A namespace whose policies or pods have changed is stale until its turn,
-//! and a transaction compiles the policies of one namespace at most. Namespaces with new pods get every other turn.
+//! Changed set elements and deleted pods go into every transaction. A namespace whose policies or
+//! local pods have changed is *stale* until its *turn*: the transaction that recompiles it. A
+//! transaction compiles the policies of at most one namespace. Every other turn prefers a namespace
+//! with a new pod, because that pod is isolated until then.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -15,16 +17,17 @@ pub(super) struct State {
     pub machine: Machine,
     pub filters: Vec<Filter>,
     pub bridge: Table,
-    /// In the order in which they became so.
+    /// The stale namespaces, longest waiting first.
     pub stale: VecDeque<String>,
-    /// The last transaction left the turns to a pod that needs no policies.
+    /// The last transaction compiled no policies, to be quick for a new pod in a namespace without
+    /// any.
     has_paused: bool,
-    /// The last turn went to a new pod while other namespaces waited.
+    /// The last turn went to a namespace with a new pod, ahead of others that had waited longer.
     has_preferred: bool,
 }
 
 impl State {
-    /// With the script that replaces whatever the kernel has.
+    /// Compiles everything. Also returns the script that replaces whatever the kernel has.
     pub fn new(objects: &Objects, machine: &Machine) -> (Self, String) {
         let mut state = Self {
             objects: objects.clone(),
@@ -101,7 +104,8 @@ impl State {
             .collect()
     }
 
-    /// A namespace over its budget has only part of its sets, so it is not known which change of the cluster brings it back within.
+    /// Marks the namespaces over their budget as stale. Such a namespace has only some of its sets,
+    /// so it is unknown which change in the cluster would bring it back within the budget.
     pub fn retry_over_budget(&mut self) {
         let keys = self.over_budget();
         self.mark_stale(
@@ -117,7 +121,8 @@ impl State {
         self.stale.extend(namespaces);
     }
 
-    /// Takes the stale namespaces that have no policy, and at most one other.
+    /// Removes and returns the stale namespaces to compile now: all without a policy, and at most
+    /// one other.
     fn next_turn(&mut self) -> Vec<String> {
         let mut starting = BTreeSet::new();
         for (uid, (_, pod)) in &self.machine.pods {

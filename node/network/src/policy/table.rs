@@ -20,19 +20,19 @@ pub(super) struct Set {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Chain {
-    /// Of a base chain: `forward priority 0`.
+    /// The hook and priority of a base chain, such as `forward priority 0`.
     pub hook: Option<&'static str>,
     pub rules: Vec<String>,
 }
 
-/// The parts of a table that one transaction touches, as they are and as they are to be.
+/// The parts of a table that one transaction touches, before and after it.
 pub(super) struct Change {
     pub old: Table,
     pub new: Table,
 }
 
 impl Table {
-    /// Adds a part that has no name in common with this one.
+    /// Adds the sets and chains of `other`, whose names must differ from those of this table.
     pub fn merge(&mut self, other: Self) {
         self.sets.extend(other.sets);
         self.chains.extend(other.chains);
@@ -60,7 +60,8 @@ impl Table {
         self.chains.insert(name.to_owned(), Chain { hook, rules });
     }
 
-    /// The commands that lead from `old` to this table. Without `old`, whatever the kernel has is replaced.
+    /// Returns the nft commands that turn `old` into this table. Without `old`, they replace
+    /// whatever the kernel has.
     pub fn script(&self, old: Option<&Table>) -> String {
         let (table, empty) = (format!("{} {TABLE}", self.family), Table::default());
         let mut lines = Vec::new();
@@ -89,7 +90,9 @@ impl Table {
         for (name, set) in &self.sets {
             let before = old.sets.get(name).map_or(&none, |set| &set.elements);
             let removed = before.difference(&set.elements);
-            let removed: Vec<&str> = removed.filter_map(|it| it.split(" : ").next()).collect();
+            let removed: Vec<&str> = removed
+                .filter_map(|element| element.split(" : ").next())
+                .collect();
             let added = set.elements.difference(before).map(String::as_str);
             for (verb, elements) in [("delete", removed), ("add", added.collect())] {
                 if !elements.is_empty() {
@@ -98,7 +101,7 @@ impl Table {
                 }
             }
         }
-        // All are flushed first, because they refer to each other.
+        // Flush all unused chains before deleting any, because they refer to each other.
         for verb in ["flush", "delete"] {
             let unused = absent(&old.chains, &self.chains);
             lines.extend(unused.map(|(name, _)| format!("{verb} chain {table} {name}")));
@@ -109,7 +112,7 @@ impl Table {
     }
 }
 
-/// Succeeds whether or not the table exists.
+/// Returns commands that delete the table, and that succeed even if it does not exist.
 pub(super) fn removal(family: &str) -> String {
     crate::syntax::removal(&format!("{family} {TABLE}"))
 }

@@ -1,4 +1,4 @@
-//! What policies compile to. `tests/e2e` sends real packets through the rules.
+//! Tests the rules that policies compile to. `tests/e2e` sends real packets through them.
 
 use std::cell::Cell;
 
@@ -151,7 +151,7 @@ fn rules_allow_their_peers_and_ports() {
         let pods = whole(&compiled)
             .chains
             .into_keys()
-            .filter(|it| it.starts_with("pod/"));
+            .filter(|chain| chain.starts_with("pod/"));
         assert_eq!(pods.count(), 1, "only one pod in one direction is isolated");
     }
 }
@@ -295,7 +295,7 @@ fn changes(steps: usize, mut apply: impl FnMut(String)) {
 }
 
 #[test]
-fn changes_lead_to_the_rules_that_a_compilation_gives() {
+fn incremental_changes_give_the_same_rules_as_a_full_compilation() {
     changes(1000, drop);
 }
 

@@ -1,8 +1,17 @@
-//! Session affinity without a chain or a set for any endpoint or port (ADR 43). Pure.
+//! Client IP session affinity, without a chain or a set per endpoint or port (ADR 43). Pure.
 //!
-//! A namespace's map leads from a client and a destination to an endpoint's IP, and `sticky` from the destination and that IP to the
-//! endpoint, while it is one. nft cannot use the result of one lookup in the key of another, so the packet's destination address
-//! carries the IP between them. Conntrack still knows the original, and the translation overwrites the field.
+//! It takes two lookups. A map per namespace remembers the endpoint IP of each client and
+//! destination. The map `sticky` turns the destination and that IP into the endpoint, for as long
+//! as the endpoint exists. If either lookup fails, the chain `draw` picks a random endpoint.
+//!
+//! ```text
+//! @affinity/NAMESPACE   client . tcp . 10.43.0.5 . 80      : 10.42.2.2
+//! @sticky               tcp . 10.43.0.5 . 80 . 10.42.2.2   : 10.42.2.2 . 8080
+//! ```
+//!
+//! nft cannot use the result of one lookup in the key of another, so the packet's destination
+//! address carries the IP between them. Conntrack still knows the original address, and the DNAT
+//! overwrites the field.
 
 use std::collections::BTreeSet;
 
@@ -12,10 +21,11 @@ use super::endpoints::Endpoint;
 use super::ruleset::{Picker, RuleSet, Shared, Sticky};
 use crate::syntax::Syntax as _;
 
-/// Pairs of a client and a destination that a node remembers for one namespace. Further clients are served without affinity.
+/// The most pairs of a client and a destination that a node remembers per namespace. Further
+/// clients are served without affinity.
 const MAX_CLIENTS: usize = 1 << 18;
 
-/// The maps of the table's frame in which the endpoints are listed.
+/// Declares the `sticky` maps, which always exist.
 pub(super) fn frame(family: Family) -> String {
     let (ip, addr) = (family.ip(), family.addr());
     let mut maps = String::new();
@@ -29,7 +39,8 @@ pub(super) fn frame(family: Family) -> String {
     maps
 }
 
-/// The client's destination, as the key of `services` or `nodeports` has it.
+/// Returns the expression for the original destination, in the form of a key of `services` or
+/// `nodeports`.
 fn destination(picker: Picker, family: Family) -> String {
     if picker.by_port {
         "meta l4proto . th dport".to_owned()
@@ -104,7 +115,8 @@ impl Sticky {
             picker.kind()
         );
         let body = vec![
-            // A lookup that fails ends its rule: the client is new, or its endpoint is gone.
+            // A failed lookup skips the rest of this rule: the client is new, or its endpoint was
+            // removed.
             format!("{ip} daddr set {client} map {clients} {remember} {translate}"),
             format!("delete {clients} {{ {client} : {ip} daddr }}"),
             format!("jump {}", picker.named("draw")),

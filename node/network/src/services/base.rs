@@ -1,4 +1,4 @@
-//! The frame of a family's table: its maps, its base chains and the chains that they use. Pure.
+//! The *frame* of a family's table: the maps and chains that exist regardless of any Service. Pure.
 
 use caravel_net::Family;
 use caravel_net::node::PROBE_PORT;
@@ -6,12 +6,17 @@ use caravel_net::node::PROBE_PORT;
 use super::machine::Machine;
 use crate::syntax::Syntax as _;
 
-/// Traffic that leaves the pods' range, that comes to a Service from outside it, or that a pod sends to itself by way of a Service,
-/// is masqueraded, as upstream does. The mark for that is cleared again, or the tunnel's outer packet would inherit it.
-/// The DNS address is a local one, on which no host port or node port may take over the node's DNS server or API balancer.
-/// The chain `input` answers the TCP probes of other nodes before the host's firewall can drop them (ADR 89).
+/// Returns the nft commands that create the frame.
+///
+/// - As upstream, traffic is masqueraded if it leaves the pod range, reaches a Service from outside
+///   that range, or returns to the sending pod through a Service. The masquerade mark is then
+///   cleared, or the tunnel's outer packet would inherit it.
+/// - The DNS address is local, but no host port or node port applies to it, so that none can take
+///   over the node's DNS server or API load balancer.
+/// - The chain `input` answers the TCP probes of other nodes before the host's firewall can drop
+///   them (ADR 89).
 pub(super) fn base(machine: &Machine, family: Family) -> String {
-    let Some(cluster) = machine.cluster_cidr.of(family).map(|it| it.trunc()) else {
+    let Some(cluster) = machine.cluster_cidr.of(family).map(|range| range.trunc()) else {
         return String::new();
     };
     let (ip, addr, dns) = (family.ip(), family.addr(), machine.dns_ip);
@@ -24,7 +29,8 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
         true => format!("add rule {t} dispatch {ip} daddr {dns} return\n"),
         false => String::new(),
     };
-    // Dropped, not rejected: the Service may be new, and the client's next packet gets through.
+    // Packets to unallocated cluster IPs are dropped, not rejected: the Service may be new, and
+    // then the client's retransmission gets through.
     let drop =
         |range| format!("add rule {t} refuse {ip} daddr {range} fib daddr type != local drop\n");
     let ranges = machine
@@ -39,7 +45,8 @@ pub(super) fn base(machine: &Machine, family: Family) -> String {
     } else {
         String::new()
     };
-    // These are not translated, since bridge netfilter would send their reset without translating it back.
+    // Packets of connections to lost pods skip DNAT, because bridge netfilter would send their
+    // reset without reversing it.
     let lost = format!("tcp flags & (syn | rst) == 0 {ip} daddr @lost");
     let dns_rules = super::dns::rules(machine, family);
     let loopback_rules = super::loopback::rules(machine, family);

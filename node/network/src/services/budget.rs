@@ -1,7 +1,8 @@
-//! What a Service's rules cost a node, and which Services of a namespace fit into its budget. Pure.
+//! Estimates what a Service's rules cost a node, and decides which Services of a namespace fit into
+//! the namespace's budget. Pure.
 //!
-//! The unit is one map element, about 12 microseconds of nft's time. `docs/project/pools.md` has the measurements. A cost is estimated from
-//! the objects, since compiling them is a part of it.
+//! The unit is one map element, about 12 microseconds of nft's time. `docs/project/pools.md` has
+//! the measurements. The cost is estimated from the objects, because compiling them is part of it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +13,20 @@ use super::catalog::{Inputs, Key, namespace};
 use super::machine::Machine;
 use super::{frontends, reserved, sources};
 
-/// Of one namespace, in each IP family.
+/// The budget of one namespace, per IP family.
 pub(super) const BUDGET: usize = 250_000;
 const RULE: usize = 3;
 const CHAIN: usize = 3;
-/// The kernel searches a list of all sets for each one that is added.
+/// The cost of a set. The kernel searches a list of all sets for each one that is added.
 const SET: usize = 40;
-/// nft reads the ranges in all sets back before every later transaction.
+/// The cost of an address range. nft reads the ranges of all sets back before every later
+/// transaction.
 const RANGE: usize = 8;
-/// Endpoints that are read or compared in the time of one element.
+/// The number of endpoints that can be read or compared in one unit of time.
 const ENDPOINTS_PER_UNIT: usize = 8;
 
-/// Of one port, and of all addresses and ports of one Service together. Further ones are left out.
+/// The most endpoints of one port. `MAX_ELEMENTS` limits their total over all addresses and ports
+/// of a Service. Further endpoints are left out.
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ELEMENTS: usize = 100_000;
 
@@ -31,7 +34,7 @@ pub(super) fn endpoints_of_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
 }
 
-/// 0 for a Service without rules.
+/// Estimates the cost of a Service. It is 0 if the Service gets no rules.
 pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize {
     let Some(service) = inputs.service.as_deref() else {
         return 0;
@@ -78,6 +81,7 @@ pub(super) fn cost(inputs: &Inputs, machine: &Machine, family: Family) -> usize 
     elements + chains + ranges
 }
 
+/// The costs of all Services, with one account per namespace.
 #[derive(Default)]
 pub(super) struct Ledger(BTreeMap<String, Account>);
 
@@ -95,7 +99,8 @@ impl Ledger {
         account.is_some_and(|account| account.refused.contains(key))
     }
 
-    /// Records the present costs of Services. Returns those, of any, for which [`Self::is_refused`] has changed.
+    /// Records the current costs of the `changed` Services. Returns every Service, changed or not,
+    /// for which [`Self::is_refused`] now has another result.
     pub fn update<'a>(
         &mut self,
         changed: impl Iterator<Item = (&'a Key, &'a Inputs)>,
@@ -135,7 +140,7 @@ impl Ledger {
 }
 
 impl Account {
-    /// The oldest Services are served first.
+    /// Returns the Services that do not fit into the budget. Older Services have priority.
     fn beyond_budget(&self) -> BTreeSet<Key> {
         let mut refused = BTreeSet::new();
         if self.total <= BUDGET {

@@ -25,7 +25,7 @@ pub struct Inputs {
     pub slices: Vec<Arc<EndpointSlice>>,
 }
 
-/// What a Service's `healthCheckNodePort` tells.
+/// What a Service's `healthCheckNodePort` reports.
 #[derive(Debug, Clone)]
 pub struct HealthCheck {
     pub namespace: String,
@@ -37,23 +37,25 @@ pub struct HealthCheck {
 #[derive(Default)]
 pub struct Catalog {
     pub(super) all: BTreeMap<Key, Inputs>,
-    /// For each key that has changed since the last sync, what it was then.
+    /// For each Service that has changed since the last sync, its inputs at that sync.
     pub(super) before: BTreeMap<Key, Inputs>,
     /// The keys of `before`, in the order of their first change.
     pub(super) queue: Vec<Key>,
-    /// Also counts the changes that wait for their turn.
+    /// The ports and IPs in use. It includes changes that are not yet in the rules.
     pub usage: Usage,
     balancers: BTreeSet<Key>,
     services: ObjectCache<Service>,
     slices: ObjectCache<EndpointSlice>,
 }
 
-/// Objects by their own name. A watch's store replaces an object that changes, so comparing addresses finds the changes.
+/// Objects by namespace and name. The watch cache replaces an object when it changes, so comparing
+/// pointers finds the changes.
 #[derive(Default)]
 struct ObjectCache<T>(HashMap<ObjectName, Arc<T>>);
 
 impl<T: Metadata<Ty = ObjectMeta>> ObjectCache<T> {
-    /// Returns the previous object, or `None` if nothing changes.
+    /// Stores or removes an object. Returns `None` if nothing has changed, and otherwise `Some`
+    /// with the previous object, if there was one.
     fn set(&mut self, name: ObjectName, new: Option<&Arc<T>>) -> Option<Option<Arc<T>>> {
         let old = match new {
             Some(new) => self.0.insert(name, new.clone()),
@@ -62,7 +64,7 @@ impl<T: Metadata<Ty = ObjectMeta>> ObjectCache<T> {
         (old.as_ref().map(Arc::as_ptr) != new.map(Arc::as_ptr)).then_some(old)
     }
 
-    /// `all` by name, and `None` for each known object that it lacks.
+    /// Returns the updates that turn the cache into `all`, with `None` for each object to remove.
     fn replacements(&self, all: Vec<Arc<T>>) -> HashMap<ObjectName, Option<Arc<T>>> {
         let named = all.into_iter().map(|object| {
             let ObjectMeta {
@@ -83,50 +85,53 @@ impl<T: Metadata<Ty = ObjectMeta>> ObjectCache<T> {
 }
 
 impl Catalog {
-    /// Takes all Services as they are after a list.
+    /// Replaces all Services with the result of a list.
     pub fn replace_services(&mut self, all: Vec<Arc<Service>>) {
         for (name, service) in self.services.replacements(all) {
             self.set_service(name, service);
         }
     }
 
-    /// Takes all EndpointSlices as they are after a list.
+    /// Replaces all EndpointSlices with the result of a list.
     pub fn replace_slices(&mut self, all: Vec<Arc<EndpointSlice>>) {
         for (name, slice) in self.slices.replacements(all) {
             self.set_slice(name, slice);
         }
     }
 
-    /// `None` deletes it.
+    /// Adds or updates a Service, or deletes it if `new` is `None`.
     pub fn set_service(&mut self, name: ObjectName, new: Option<Arc<Service>>) {
         let Some(old) = self.services.set(name, new.as_ref()) else {
             return;
         };
         for (service, step) in [(&old, -1), (&new, 1)] {
-            if let Some(service) = service.as_deref().filter(|it| of_service(it).is_some()) {
+            if let Some(service) = service
+                .as_deref()
+                .filter(|service| service_key(service).is_some())
+            {
                 self.usage.count(service, step);
             }
         }
-        self.change(old.as_deref().and_then(of_service), |inputs| {
+        self.change(old.as_deref().and_then(service_key), |inputs| {
             inputs.service = None
         });
-        self.change(new.as_deref().and_then(of_service), |inputs| {
+        self.change(new.as_deref().and_then(service_key), |inputs| {
             inputs.service = new
         });
     }
 
-    /// `None` deletes it.
+    /// Adds or updates an EndpointSlice, or deletes it if `new` is `None`.
     pub fn set_slice(&mut self, name: ObjectName, new: Option<Arc<EndpointSlice>>) {
         let Some(old) = self.slices.set(name, new.as_ref()) else {
             return;
         };
         if let Some(old) = old {
-            self.change(of_slice(&old), |inputs| {
+            self.change(slice_key(&old), |inputs| {
                 inputs.slices.retain(|slice| !Arc::ptr_eq(slice, &old))
             });
         }
         if let Some(new) = new {
-            self.change(of_slice(&new), |inputs| inputs.slices.push(new));
+            self.change(slice_key(&new), |inputs| inputs.slices.push(new));
         }
     }
 
@@ -180,16 +185,18 @@ impl Catalog {
         each.filter_map(|inputs| Some((inputs.service.as_deref()?, inputs)))
     }
 
-    /// By port.
+    /// Returns the health check of each load balancer that has one, by port.
     pub fn health_checks(&self, node: &str) -> BTreeMap<u16, HealthCheck> {
         let check = |(service, inputs): (&Service, &Inputs)| {
             let port = u16::try_from(service.spec.as_ref()?.health_check_node_port?).ok()?;
             let all = inputs.endpoints(balancer::families(service)[0]);
-            let here = all.filter(|it| it.node_name.as_deref() == Some(node));
+            let here = all.filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
             let check = HealthCheck {
                 namespace: service.metadata.namespace.clone()?,
                 name: service.metadata.name.clone()?,
-                ready: here.filter(|it| super::endpoints::is_ready(it)).count(),
+                ready: here
+                    .filter(|endpoint| super::endpoints::is_ready(endpoint))
+                    .count(),
             };
             (port > 0).then_some((port, check))
         };
@@ -208,21 +215,23 @@ impl Inputs {
 
     pub(super) fn slices(&self, family: Family) -> impl Iterator<Item = &EndpointSlice> {
         let all = self.slices.iter().map(AsRef::as_ref);
-        all.filter(move |it| it.address_type == family.name())
+        all.filter(move |slice| slice.address_type == family.name())
     }
 
     pub(super) fn endpoints(&self, family: Family) -> impl Iterator<Item = &Endpoint> {
         self.slices(family)
-            .flat_map(|it| it.endpoints.iter().flatten())
+            .flat_map(|slice| slice.endpoints.iter().flatten())
     }
 
     /// The nodes that have a ready endpoint, or if there is none, one that still serves while it terminates.
     pub fn serving_nodes(&self, family: Family) -> BTreeSet<&str> {
         let nodes = |is_usable: fn(&Endpoint) -> bool| {
-            let usable = self.endpoints(family).filter(|it| is_usable(it));
-            BTreeSet::from_iter(usable.filter_map(|it| it.node_name.as_deref()))
+            let usable = self
+                .endpoints(family)
+                .filter(|endpoint| is_usable(endpoint));
+            BTreeSet::from_iter(usable.filter_map(|endpoint| endpoint.node_name.as_deref()))
         };
-        let ready = Some(nodes(super::endpoints::is_ready)).filter(|it| !it.is_empty());
+        let ready = Some(nodes(super::endpoints::is_ready)).filter(|ready| !ready.is_empty());
         ready.unwrap_or_else(|| nodes(super::endpoints::is_draining))
     }
 }
@@ -233,10 +242,10 @@ fn has_label(meta: &ObjectMeta, key: &str) -> bool {
         .is_some_and(|all| all.contains_key(key))
 }
 
-/// `None` for a Service that names another proxy.
-fn of_service(service: &Service) -> Option<Key> {
+/// Returns the Service's key, or `None` if its label assigns it to another proxy.
+fn service_key(service: &Service) -> Option<Key> {
     let meta = Some(&service.metadata)
-        .filter(|it| !has_label(it, "service.kubernetes.io/service-proxy-name"))?;
+        .filter(|meta| !has_label(meta, "service.kubernetes.io/service-proxy-name"))?;
     Some(format!(
         "{}/{}",
         meta.namespace.as_ref()?,
@@ -244,10 +253,11 @@ fn of_service(service: &Service) -> Option<Key> {
     ))
 }
 
-/// `None` for a slice that is marked as headless, which no proxy routes to.
-fn of_slice(slice: &EndpointSlice) -> Option<Key> {
+/// Returns the key of the slice's Service, or `None` for a headless slice, which no proxy routes
+/// to.
+fn slice_key(slice: &EndpointSlice) -> Option<Key> {
     let meta =
-        Some(&slice.metadata).filter(|it| !has_label(it, "service.kubernetes.io/headless"))?;
+        Some(&slice.metadata).filter(|meta| !has_label(meta, "service.kubernetes.io/headless"))?;
     let name = meta.labels.as_ref()?.get(caravel_net::SERVICE_NAME_LABEL)?;
     Some(format!("{}/{name}", meta.namespace.as_ref()?))
 }

@@ -1,4 +1,4 @@
-//! From one Service and its EndpointSlices to the rules that it needs in the table of one IP family. Pure.
+//! Compiles one Service and its EndpointSlices into rules for the table of one IP family. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -19,22 +19,24 @@ use crate::syntax::Syntax as _;
 
 const REFUSE: &str = "goto no-endpoint";
 
-/// One port of a Service, while its rules are made.
+/// Builds the rules for one port of a Service.
 struct Builder<'a> {
     rules: &'a mut RuleSet,
-    /// The chains that the Service has so far, by their rules: ports that need the same share one.
+    /// The names of the Service's chains so far, keyed by their rules, so that ports can share a
+    /// chain.
     chains: &'a mut BTreeMap<Vec<String>, String>,
     spec: &'a ServiceSpec,
     pods: IpNet,
     id: String,
     protocol: String,
     endpoints: Vec<Endpoint>,
-    /// Their addresses, for UDP.
+    /// The endpoints' addresses, if the port is UDP.
     udp: Option<Arc<BTreeSet<SocketAddr>>>,
-    most: usize,
+    max_endpoints: usize,
 }
 
-/// `owns` says whether an address and port are this Service's: they may be reserved, or another's.
+/// Returns the Service's rules. `owns` says whether the Service may use an address and port, which
+/// may be reserved or belong to another Service.
 pub(super) fn compile(
     key: &str,
     inputs: &Inputs,
@@ -65,7 +67,7 @@ pub(super) fn compile(
     }
     let sources = sources::add(&mut rules, key, service, family);
     let ports = spec.ports.as_deref().unwrap_or_default();
-    let most = budget::endpoints_of_port(ports.len(), addresses.len());
+    let max_endpoints = budget::endpoints_of_port(ports.len(), addresses.len());
     let slices = by_port(inputs.slices(family));
     let proxy_ports = frontends::proxy_ports(service);
     let mut chains = BTreeMap::new();
@@ -83,9 +85,11 @@ pub(super) fn compile(
                 serving(listed.map_or(&[], Vec::as_slice), machine, family)
             }
         };
-        let near = endpoints.iter().filter(|it| it.local || it.unplaced);
+        let near = endpoints
+            .iter()
+            .filter(|endpoint| endpoint.local || endpoint.unplaced);
         let near = near
-            .map(|it| it.address.ip())
+            .map(|endpoint| endpoint.address.ip())
             .filter(|ip| pods.contains(ip));
         rules.shared.extend(near.map(Shared::Hairpin));
         let protocol = port.protocol.to_lowercase();
@@ -96,12 +100,12 @@ pub(super) fn compile(
             pods,
             id: format!("{key}/{protocol}/{}", port.number),
             udp: (protocol == "udp")
-                .then(|| Arc::new(endpoints.iter().map(|it| it.address).collect())),
+                .then(|| Arc::new(endpoints.iter().map(|endpoint| endpoint.address).collect())),
             protocol,
             endpoints,
-            most,
+            max_endpoints,
         };
-        for (&ip, &role) in addresses.iter().filter(|it| owns(*it.0, port)) {
+        for (&ip, &role) in addresses.iter().filter(|entry| owns(*entry.0, port)) {
             let to = SocketAddr::new(ip, port.number);
             match role {
                 Role::Cluster => builder.internal(to),
@@ -121,7 +125,8 @@ pub(super) fn compile(
 }
 
 impl Builder<'_> {
-    /// The key of a destination in the maps. The unspecified address stands for a node port.
+    /// Returns a destination's key in the maps, and records a UDP destination's endpoints. The
+    /// unspecified address stands for a node port.
     fn key(&mut self, to: SocketAddr) -> String {
         self.rules.udp.extend(self.udp.clone().map(|all| (to, all)));
         match to.ip().is_unspecified() {
@@ -137,12 +142,12 @@ impl Builder<'_> {
             local,
             self.spec.traffic_distribution.as_deref(),
         );
-        chosen.truncate(self.most);
+        chosen.truncate(self.max_endpoints);
         let is_sticky = self.spec.session_affinity.as_deref() == Some("ClientIP");
         if is_sticky {
             affinity::keep_distinct(&mut chosen);
         }
-        let count = Some(chosen.len()).filter(|it| *it > 0)?;
+        let count = Some(chosen.len()).filter(|count| *count > 0)?;
         let picker = Picker {
             by_port,
             local,
@@ -152,7 +157,7 @@ impl Builder<'_> {
             return Some(picker.add(self.rules, key, &chosen));
         }
         let config = self.spec.session_affinity_config.as_ref();
-        let seconds = config.and_then(|it| it.client_ip.as_ref()?.timeout_seconds);
+        let seconds = config.and_then(|config| config.client_ip.as_ref()?.timeout_seconds);
         let sticky = Sticky {
             namespace: namespace(&self.id).to_owned(),
             seconds: seconds.unwrap_or(10800),
@@ -191,8 +196,9 @@ impl Builder<'_> {
         let mut body = Vec::new();
         let outside = match anywhere {
             Some(anywhere) if self.spec.external_traffic_policy.as_deref() == Some("Local") => {
-                // The policy is for callers from outside: pods and the node itself reach every endpoint.
-                // Another node's pod that comes by WireGuard counts as outside: a third node's reply would bypass this one.
+                // The policy `Local` applies to external clients: pods and the node itself reach
+                // every endpoint. A remote pod that arrives through WireGuard counts as external,
+                // because a third node's reply would bypass this one.
                 let (pods, link) = (pods.trunc(), caravel_wireguard::LINK);
                 body.push(format!("{ip} saddr {pods} iifname != {link} {anywhere}"));
                 body.push("fib saddr type local jump to-masquerade".to_owned());

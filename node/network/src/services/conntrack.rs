@@ -1,7 +1,8 @@
-//! Removes tracked flows by ctnetlink: UDP flows that lead to a former endpoint, those of an IP's former pod, and selected TCP flows.
+//! Deletes conntrack entries through ctnetlink: UDP flows to a former endpoint, the flows of a
+//! deleted pod's IP, and selected TCP flows.
 //!
-//! UDP has no end of a connection: a client that keeps its source port would be led to a dead pod for ever.
-//! Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
+//! UDP flows are never closed, so a client that keeps its source port would be sent to a dead pod
+//! forever. Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -19,7 +20,7 @@ use super::ruleset::UdpRoutes;
 const GET: u16 = 0x101;
 const DELETE: u16 = 0x102;
 const NESTED: u16 = 0x8000;
-/// Netlink's header and netfilter's.
+/// The combined length of the netlink and netfilter headers.
 const HEADERS: usize = 20;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
@@ -28,7 +29,7 @@ const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
 /// The nested attributes that lead to the state of a TCP flow.
 const TCP_STATE: [u16; 3] = [4, 1, 1];
-/// The attributes of an IPv4 address and of its port. That of an IPv6 address is greater by two.
+/// The attribute types of an IPv4 address and its port. An IPv6 address's type is greater by two.
 const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
 
@@ -41,7 +42,7 @@ pub(super) struct Tuple {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum TcpState {
     Connecting,
-    /// In at least one direction.
+    /// Open in at least one direction.
     Open,
 }
 
@@ -51,7 +52,8 @@ pub(super) struct TcpFlow {
     pub state: TcpState,
 }
 
-/// Shows `select` each TCP flow that is not closed, and removes those that it selects.
+/// Calls `select` for each TCP flow that is not closed, and deletes those for which it returns
+/// true.
 pub(super) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result<()> {
     forget(|flow| {
         let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
@@ -63,8 +65,8 @@ pub(super) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result
         let tuple = |direction| {
             let tuple = attribute(flow, direction)?;
             Some(Tuple {
-                source: end(tuple, libc::IPPROTO_TCP, SOURCE)?,
-                destination: end(tuple, libc::IPPROTO_TCP, DESTINATION)?,
+                source: socket_address(tuple, libc::IPPROTO_TCP, SOURCE)?,
+                destination: socket_address(tuple, libc::IPPROTO_TCP, DESTINATION)?,
             })
         };
         let parsed = TcpFlow {
@@ -90,12 +92,14 @@ pub fn forget_address(ip: IpAddr) -> io::Result<()> {
             attribute(flow, TUPLE_ORIGINAL)?,
             attribute(flow, TUPLE_REPLY)?,
         ];
-        let involved = tuples.iter().any(|it| address(it, SOURCE.0) == Some(ip));
+        let involved = tuples
+            .iter()
+            .any(|tuple| address(tuple, SOURCE.0) == Some(ip));
         involved.then_some(tuples[0])
     })
 }
 
-/// `select` returns the original tuple of a flow that is to be removed.
+/// Dumps the conntrack table, and deletes each flow for which `select` returns its original tuple.
 fn forget(mut select: impl FnMut(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
     let socket = socket(
         AddressFamily::Netlink,
@@ -148,21 +152,26 @@ fn forget(mut select: impl FnMut(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
     Ok(())
 }
 
-/// The flow's original tuple, if it is answered by another than the destination's endpoints.
+/// Returns the original tuple of a UDP flow whose backend is no longer an endpoint of its
+/// destination.
 fn stale<'a>(flow: &'a [u8], routes: &UdpRoutes) -> Option<&'a [u8]> {
     let original = attribute(flow, TUPLE_ORIGINAL)?;
-    let to = end(original, libc::IPPROTO_UDP, DESTINATION)?;
+    let to = socket_address(original, libc::IPPROTO_UDP, DESTINATION)?;
     let endpoints = routes.get(&to).or_else(|| {
         routes.get(&SocketAddr::new(
             Family::of(to.ip()).unspecified(),
             to.port(),
         ))
     })?;
-    let endpoint = end(attribute(flow, TUPLE_REPLY)?, libc::IPPROTO_UDP, SOURCE)?;
+    let endpoint = socket_address(attribute(flow, TUPLE_REPLY)?, libc::IPPROTO_UDP, SOURCE)?;
     (!endpoints.contains(&endpoint)).then_some(original)
 }
 
-fn end(tuple: &[u8], protocol_number: i32, (ip, port): (u16, u16)) -> Option<SocketAddr> {
+fn socket_address(
+    tuple: &[u8],
+    protocol_number: i32,
+    (ip, port): (u16, u16),
+) -> Option<SocketAddr> {
     let protocol = attribute(tuple, TUPLE_PROTOCOL)?;
     if attribute(protocol, PROTOCOL_NUMBER)? != [protocol_number as u8] {
         return None;

@@ -1,7 +1,7 @@
-//! What to change so that one set of rules becomes another. Pure.
+//! Computes the nft script that turns one rule set into another. Pure.
 //!
-//! The script is one nft transaction: new chains and sets first, then rules and map elements, then
-//! what nobody refers to any more.
+//! The script is one transaction: it adds new sets and chains, changes rules and map elements, and
+//! then deletes the chains and sets that are no longer used.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +21,7 @@ impl RuleDiff {
     }
 }
 
-/// The commands for `table` (`ip caravel`).
+/// Returns the commands for `table`, such as `ip caravel`.
 pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
     let mut lines = Vec::new();
     let kind = |declaration: &str| {
@@ -31,13 +31,13 @@ pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
             "set"
         }
     };
-    for (name, it) in new.sets.iter().filter(|it| !old.sets.contains_key(it.0)) {
+    for (name, it) in new.sets.iter().filter(|set| !old.sets.contains_key(set.0)) {
         lines.push(format!("add {} {table} {name} {{ {it} }}", kind(it)));
     }
     let changed = || {
         new.chains
             .iter()
-            .filter(|it| old.chains.get(it.0) != Some(it.1))
+            .filter(|chain| old.chains.get(chain.0) != Some(chain.1))
     };
     for (name, _) in changed() {
         let verb = if old.chains.contains_key(name) {
@@ -58,7 +58,9 @@ pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
     for (verb, these, others) in [("delete", old, new), ("add", new, old)] {
         for (set, elements) in &these.elements {
             let others = others.elements.get(set).unwrap_or(&none);
-            let differing = elements.iter().filter(|it| others.get(it.0) != Some(it.1));
+            let differing = elements
+                .iter()
+                .filter(|element| others.get(element.0) != Some(element.1));
             let written =
                 differing.map(|(key, value)| match verb == "delete" || value.is_empty() {
                     true => key.clone(),
@@ -70,12 +72,15 @@ pub(super) fn diff(table: &str, old: &RuleSet, new: &RuleSet) -> String {
             }
         }
     }
-    // All are flushed first, because they refer to each other.
+    // Flush all unused chains before deleting any, because they refer to each other.
     for verb in ["flush", "delete"] {
-        let leaving = old.chains.keys().filter(|it| !new.chains.contains_key(*it));
+        let leaving = old
+            .chains
+            .keys()
+            .filter(|name| !new.chains.contains_key(*name));
         lines.extend(leaving.map(|name| format!("{verb} chain {table} {name}")));
     }
-    for (name, it) in old.sets.iter().filter(|it| !new.sets.contains_key(it.0)) {
+    for (name, it) in old.sets.iter().filter(|set| !new.sets.contains_key(set.0)) {
         lines.push(format!("delete {} {table} {name}", kind(it)));
     }
     lines.into_iter().map(|line| line + "\n").collect()

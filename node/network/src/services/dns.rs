@@ -1,7 +1,9 @@
-//! The rules that lead port 53 of the DNS address to the port on which the node's DNS server listens (ADR 2). Pure.
+//! The rules that redirect port 53 of the DNS address to the port on which the node's DNS server
+//! listens (ADR 2). Pure.
 //!
-//! The port is rewritten without state, after every filter on the way in and before conntrack on the way out. So conntrack,
-//! NetworkPolicies and the host's firewall see port 53, and a flow survives a change of the server's port.
+//! The port is rewritten statelessly: after every filter for queries, and before conntrack for
+//! replies. So conntrack, NetworkPolicies and the host's firewall see port 53, and a flow survives
+//! a change of the server's port.
 
 use caravel_net::Family;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
@@ -9,7 +11,8 @@ use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
 use super::machine::Machine;
 use crate::syntax::Syntax as _;
 
-/// The first rules of `dispatch`, and two base chains. The bridge address is this node's endpoint of the Service `kube-dns`.
+/// Returns the first rules of the chain `dispatch`, and two base chains. The bridge address is this
+/// node's endpoint of the Service `kube-dns`.
 pub(super) fn rules(machine: &Machine, family: Family) -> String {
     let dns = machine.dns_ip;
     if !family.has(dns) {

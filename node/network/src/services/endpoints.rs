@@ -1,4 +1,4 @@
-//! Which endpoints of a service port take traffic. Pure.
+//! Selects the endpoints of a Service port that receive traffic. Pure.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -14,10 +14,10 @@ use super::machine::Machine;
 pub(crate) struct Endpoint {
     pub address: SocketAddr,
     pub local: bool,
-    /// It names no node, so it may be a pod of this one.
+    /// The endpoint names no node, so it may be a pod on this one.
     pub unplaced: bool,
     pub same_zone: bool,
-    /// Otherwise it is ending, and still serves.
+    /// If false, the endpoint is terminating but still serving.
     pub ready: bool,
 }
 
@@ -34,15 +34,21 @@ impl Endpoint {
 }
 
 pub(super) fn is_ready(endpoint: &v1::Endpoint) -> bool {
-    endpoint.conditions.as_ref().and_then(|it| it.ready) != Some(false)
+    endpoint
+        .conditions
+        .as_ref()
+        .and_then(|conditions| conditions.ready)
+        != Some(false)
 }
 
 pub(super) fn is_draining(endpoint: &v1::Endpoint) -> bool {
     let conditions = endpoint.conditions.as_ref();
-    conditions.is_some_and(|it| it.serving == Some(true) && it.terminating == Some(true))
+    conditions.is_some_and(|conditions| {
+        conditions.serving == Some(true) && conditions.terminating == Some(true)
+    })
 }
 
-/// By a port's name and protocol, the slices that have it, each with its number there.
+/// For each port name and protocol, the slices that have that port, each with its port number.
 pub(super) type SlicesByPort<'a> = HashMap<(&'a str, &'a str), Vec<(&'a EndpointSlice, u16)>>;
 
 pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> SlicesByPort<'a> {
@@ -60,7 +66,8 @@ pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Sl
     all
 }
 
-/// The endpoints of one port that are ready, or still serve while they end. Those on unreachable nodes count only if no other does.
+/// Returns the endpoints of one port that are ready, or terminating but still serving. Those on
+/// unreachable nodes are used only if there are no others.
 pub(crate) fn serving(
     slices: &[(&EndpointSlice, u16)],
     machine: &Machine,
@@ -70,18 +77,24 @@ pub(crate) fn serving(
     let mut unreachable = Vec::new();
     for &(slice, number) in slices {
         let all = slice.endpoints.iter().flatten();
-        for endpoint in all.filter(|it| is_ready(it) || is_draining(it)) {
-            // One address of another family would have nft refuse the rules of all Services.
-            let ip = family.find(endpoint.addresses.first().and_then(|it| it.parse().ok()));
+        for endpoint in all.filter(|endpoint| is_ready(endpoint) || is_draining(endpoint)) {
+            // A single address of another family would make nft refuse the rules of all Services.
+            let ip = family.find(
+                endpoint
+                    .addresses
+                    .first()
+                    .and_then(|address| address.parse().ok()),
+            );
             let is_dns_port =
                 family.has(machine.dns_ip) && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
             let ip = match machine.bridge_address(endpoint) {
-                // Cluster DNS would answer in its place.
+                // On the bridge address, cluster DNS would answer instead of the endpoint.
                 Some(_) if is_dns_port => continue,
                 Some(bridge) => ip.and(Some(bridge)),
                 None => ip,
             };
-            // A packet is translated only once, so the rule that leads from the bridge address to DNS would not apply.
+            // A packet gets only one DNAT, so the rule from the bridge address to the DNS address
+            // would not apply.
             let is_own_dns = ip == machine.gateway(family) && is_dns_port;
             let ip = ip.map(|ip| if is_own_dns { machine.dns_ip } else { ip });
             let list = if machine.reaches(endpoint) {
@@ -106,20 +119,23 @@ pub(crate) fn serving(
     chosen
 }
 
-/// Who takes the traffic. The policy `Local` is a rule; readiness, then `trafficDistribution`, only choose among those it leaves.
+/// Picks the endpoints that receive traffic. The traffic policy `Local` is a hard filter. Among the
+/// rest, ready endpoints are preferred, and then those that `trafficDistribution` prefers.
 pub(crate) fn choose<'a>(
     all: &'a [Endpoint],
     only_local: bool,
     distribution: Option<&str>,
 ) -> Vec<&'a Endpoint> {
-    let rank = |one: &Endpoint| {
+    let rank = |endpoint: &Endpoint| {
         (
-            one.ready,
-            one.local && distribution == Some("PreferSameNode"),
-            one.same_zone && distribution.is_some(),
+            endpoint.ready,
+            endpoint.local && distribution == Some("PreferSameNode"),
+            endpoint.same_zone && distribution.is_some(),
         )
     };
-    let allowed = all.iter().filter(|one| one.local || !only_local);
+    let allowed = all.iter().filter(|endpoint| endpoint.local || !only_local);
     let best = allowed.clone().map(rank).max();
-    allowed.filter(|one| Some(rank(one)) == best).collect()
+    allowed
+        .filter(|endpoint| Some(rank(endpoint)) == best)
+        .collect()
 }

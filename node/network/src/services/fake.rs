@@ -1,5 +1,5 @@
-//! A firewall in memory, which refuses what the kernel refuses: a name that is used but not there, a
-//! chain that is deleted while it is referred to, an element that is added or deleted twice.
+//! An in-memory firewall for tests. Like the kernel, it refuses a reference to a missing name, the
+//! deletion of a chain in use, and an element that is added or deleted twice.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ pub struct FakeFirewall {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Table {
     pub chains: BTreeMap<String, Vec<String>>,
-    /// Sets too, with empty values.
+    /// The maps and sets. A set's elements have empty values.
     pub maps: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -84,7 +84,7 @@ fn step(tables: &mut BTreeMap<String, Table>, line: &str) -> Result<(), String> 
     Ok(())
 }
 
-/// Everything referred to must be there.
+/// Checks that every chain and set that a rule refers to exists.
 fn check(table: &Table) -> Result<(), String> {
     let rules = table
         .chains

@@ -1,4 +1,4 @@
-//! The addresses at which this node translates for a Service. Pure.
+//! A Service's *frontends*: the addresses and ports for which this node has DNAT rules. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,40 +11,47 @@ use super::machine::Machine;
 use super::reserved;
 use super::ruleset::Role;
 
-/// Of one Service, counting each port of each address. Its cluster IP and its load balancer come first.
+/// The most pairs of an address and a port per Service. The cluster IP and the load balancer's
+/// addresses have priority.
 const MAX_DESTINATIONS: usize = 20_000;
 
-/// Empty for a Service without a cluster IP of the family, and for DNS, which the machine answers on that very address.
+/// Returns the Service's addresses with their roles. There are none for a Service without a cluster
+/// IP of the family, or for the DNS Service, whose address is local to the node.
 pub(super) fn addresses(
     service: &Service,
     machine: &Machine,
     family: Family,
 ) -> BTreeMap<IpAddr, Role> {
-    let spec = (service.spec.as_ref()).filter(|it| it.type_.as_deref() != Some("ExternalName"));
-    let written = spec
-        .iter()
-        .flat_map(|it| it.cluster_ip.iter().chain(it.cluster_ips.iter().flatten()));
-    let cluster_ip = family.find(written.filter_map(|it| it.parse().ok()));
-    let Some(cluster_ip) = cluster_ip.filter(|it| *it != machine.dns_ip) else {
+    let spec = (service.spec.as_ref()).filter(|spec| spec.type_.as_deref() != Some("ExternalName"));
+    let written = spec.iter().flat_map(|spec| {
+        spec.cluster_ip
+            .iter()
+            .chain(spec.cluster_ips.iter().flatten())
+    });
+    let cluster_ip = family.find(written.filter_map(|ip| ip.parse().ok()));
+    let Some(cluster_ip) = cluster_ip.filter(|ip| *ip != machine.dns_ip) else {
         return BTreeMap::new();
     };
     let mut balanced: Vec<IpAddr> = balancer::addresses(service).collect();
     let mut further = Vec::new();
     if Mode::of(service) == Some(Mode::Nodes) {
-        // Only a node itself knows which of its ports are free, so the others pass its address untranslated.
-        let is_listed = machine.addresses.iter().any(|it| balanced.contains(it));
+        // Only a node itself knows which of its ports are free, so other nodes do not translate its
+        // address.
+        let is_listed = machine.addresses.iter().any(|ip| balanced.contains(ip));
         let granted = &balancer::granted_ports(service) | &proxy_ports(service);
         let is_free = Port::of_service(service)
-            .all(|it| granted.contains(&it) && !machine.ports_in_use.contains(&it));
+            .all(|port| granted.contains(&port) && !machine.ports_in_use.contains(&port));
         balanced.clear();
         if is_listed && is_free {
             balanced.clone_from(&machine.addresses);
             further = further_addresses(service, machine);
         }
     }
-    let external = spec.iter().flat_map(|it| it.external_ips.iter().flatten());
+    let external = spec
+        .iter()
+        .flat_map(|spec| spec.external_ips.iter().flatten());
     let others = (balanced.into_iter().map(|ip| (ip, Role::Balancer)))
-        .chain(external.filter_map(|it| Some((it.parse().ok()?, Role::External))))
+        .chain(external.filter_map(|ip| Some((ip.parse().ok()?, Role::External))))
         .filter(|(ip, _)| !ip.is_unspecified() && !ip.is_loopback());
     let mut others: Vec<_> = others.collect();
     further.retain(|ip| others.iter().all(|(other, _)| other != ip));
@@ -56,7 +63,8 @@ pub(super) fn addresses(
     others.chain([(cluster_ip, Role::Cluster)]).collect()
 }
 
-/// The ports that a Gateway shares with the Ingresses (ADR 81). Its Service keeps them from others, but they reach the proxy untranslated.
+/// Returns the ports that a Gateway shares with the Ingresses (ADR 81). Its Service reserves them,
+/// but has no DNAT for them, so they reach the proxy directly.
 pub(super) fn proxy_ports(service: &Service) -> BTreeSet<Port> {
     let message = balancer::condition(service).map_or("", |condition| &condition.message);
     let facts = message.split(balancer::WARNING).next().unwrap_or_default();
@@ -83,7 +91,8 @@ pub(super) fn destinations(
     all
 }
 
-/// Those of the machine's other private addresses on which all ports of a load balancer are free. One that asks for an address gets no others.
+/// Returns the machine's other private addresses on which all ports of a load balancer are free. A
+/// load balancer that requests a specific address gets none.
 fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     let mut annotations = service.metadata.annotations.iter().flatten();
     let names_address = |key: &str| {
@@ -111,7 +120,8 @@ fn further_addresses(service: &Service, machine: &Machine) -> Vec<IpAddr> {
     usable.map(|(ip, _)| *ip).collect()
 }
 
-/// A load balancer bypasses the host's INPUT rules, so it opens on a public address only if the Node lists that.
+/// Whether the address is public. A load balancer bypasses the host's INPUT rules, so it is opened
+/// on a public address only if the Node lists that address.
 fn is_public(ip: IpAddr) -> bool {
     match ip {
         IpAddr::V4(ip) => {

@@ -1,4 +1,4 @@
-//! The rules for ports of pods that are opened on the machine itself. Pure.
+//! The rules for the pods' host ports. Pure.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -10,9 +10,9 @@ use super::ruleset::{RuleSet, Shared};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
-    /// Only on this address of the machine; on all of the pod's family if none.
+    /// The container port's `hostIP`. `None` means every host address of the pod's IP family.
     pub host_ip: Option<IpAddr>,
-    /// On the machine.
+    /// The port on the host.
     pub port: Port,
     pub pod: SocketAddr,
 }
@@ -40,8 +40,9 @@ pub(super) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
                 format!("goto {chain}"),
             );
         }
-        // `anyhostports` leaves out loopback. Only IPv4 can route from there, and no pod may take over the port on which the node
-        // reaches the API servers.
+        // `anyhostports` does not apply to loopback, so that address gets its own entry. Only IPv4
+        // can be routed from loopback, and no pod may take the port on which the node reaches the
+        // API servers.
         let ip = host_ip.unwrap_or(Ipv4Addr::LOCALHOST.into());
         if !ip.is_loopback() || family == Family::V4 && number != machine.api.port() {
             rules.element(

@@ -8,7 +8,8 @@ use caravel_net::Family;
 
 use super::machine::Machine;
 
-/// For the table `ip caravel`, after `hostports` in `dispatch`. No Service takes the port on which the node reaches the API.
+/// Returns the rules for the table `ip caravel`, which follow the `hostports` lookup in `dispatch`.
+/// The port on which the node reaches the API servers is excluded.
 pub(super) fn rules(machine: &Machine, family: Family) -> String {
     let Some(bridge) = machine.gateway(family).filter(|_| family == Family::V4) else {
         return String::new();

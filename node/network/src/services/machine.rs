@@ -1,4 +1,5 @@
-//! What the Services' rules depend on of this node and of the cluster's configuration.
+//! The properties of this node and of the cluster's configuration that the Services' rules depend
+//! on.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -12,26 +13,29 @@ use crate::encryption::BridgeAddresses;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Machine {
-    /// This node, for endpoints and policies that are local.
+    /// This node's name, which identifies local endpoints.
     pub node: String,
-    /// Its zone, for Services that prefer endpoints nearby.
+    /// The node's zone, for `trafficDistribution`.
     pub zone: Option<String>,
-    /// Its internal and external addresses, on which it serves load balancers without a pool.
+    /// The node's internal and external IPs, on which it serves load balancers without an address
+    /// pool.
     pub addresses: Vec<IpAddr>,
-    /// No load balancer gets these ports on those addresses.
+    /// The ports in use on `addresses`, which no load balancer gets.
     pub ports_in_use: BTreeSet<Port>,
-    /// The machine's further addresses and 127.0.0.1, where it serves them too, each with the ports that are in use there.
+    /// The machine's other addresses and 127.0.0.1, on which it also serves those load balancers,
+    /// each with its ports in use.
     pub other_addresses: BTreeMap<IpAddr, BTreeSet<Port>>,
     /// No Service gets these ports on any machine of the cluster, even while they are closed.
     pub reserved_ports: BTreeSet<Port>,
     /// The ports of the API servers, which may also be reached at addresses that this node does not know.
     pub api_ports: BTreeSet<Port>,
     pub occupied: Occupied,
-    /// Empty without WireGuard.
+    /// The addresses to use in place of node IPs that WireGuard does not carry. Empty without
+    /// WireGuard.
     pub bridge_addresses: Arc<BridgeAddresses>,
-    /// The nodes that no longer answer its probes.
+    /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: Arc<BTreeSet<String>>,
-    /// Its own pod ranges, once the first address of each is this machine's.
+    /// The node's pod ranges, once its bridge has the first address of each.
     pub pod_ranges: Option<Cidrs>,
     /// The ranges that cluster IPs are taken from.
     pub ranges: BTreeSet<IpNet>,
@@ -40,23 +44,24 @@ pub struct Machine {
     /// Address of the DNS Service, which this machine answers itself.
     pub dns_ip: IpAddr,
     pub dns_ports: DnsPorts,
-    /// This machine's own way to the API servers, behind `default/kubernetes` instead of the servers themselves, of which one may
-    /// just have died.
+    /// The node's API load balancer. It is the endpoint of `default/kubernetes` in place of the API
+    /// servers, one of which may just have died.
     pub api: SocketAddr,
     /// Whether pods' connections out of the cluster are masqueraded here. A CNI plugin decides that itself.
     pub masquerades_pods: bool,
-    /// If not, only DNS and host ports get rules.
+    /// If false, only DNS and host ports get rules.
     pub proxies_services: bool,
 }
 
-/// What others have of the addresses and ports that external IPs and load balancers may name. It concerns no other Service.
+/// The addresses and ports that are already taken. They restrict only Services with external IPs or
+/// a load balancer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Occupied {
     /// The addresses of all Nodes and API servers.
     pub machines: Arc<BTreeSet<IpAddr>>,
-    /// On this machine's addresses, by a program or a host port.
+    /// The ports on this machine's addresses that a program or a host port uses.
     pub ports: BTreeSet<(IpAddr, Port)>,
-    /// The same by the Ingress proxy.
+    /// The ports on this machine's addresses that the Ingress proxy uses.
     pub ingress_ports: BTreeSet<(IpAddr, Port)>,
     /// Load balancers' addresses from the pool, each with a namespace that has it.
     pub pool_addresses: BTreeSet<(IpAddr, String)>,

@@ -1,4 +1,4 @@
-//! The kernel's firewall, by the `nft` program (one transaction per call).
+//! Applies rules to the kernel by running `nft`, with one transaction per call.
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Seek as _, Write as _};
@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 const LIMIT_PER_MEBIBYTE: Duration = Duration::from_secs(10);
 const MAX_OUTPUT: usize = 1 << 20;
 
-/// The tables of the namespace that the calling thread is in.
+/// The nftables tables of the calling thread's network namespace.
 #[derive(Debug, Default)]
 pub struct Nft;
 
@@ -37,12 +37,13 @@ impl Firewall for Nft {
     }
 
     fn present(&mut self, family: Family) -> Result<bool, FirewallError> {
-        // To list anything in the table, nft would read every element of its maps.
+        // List only the tables: to list anything in a table, nft would read every element of its
+        // maps.
         let listed = nft(&["list", "tables"], "")?;
         let wanted = format!("table {} caravel", family.ip());
         Ok(String::from_utf8_lossy(&listed)
             .lines()
-            .any(|it| it == wanted))
+            .any(|line| line == wanted))
     }
 }
 
@@ -56,7 +57,8 @@ fn nft(arguments: &[&str], script: &str) -> Result<Vec<u8>, FirewallError> {
     }
 }
 
-/// Returns the status and both output streams. Kills the program at the limit.
+/// Runs the command, and returns its status and its combined stdout and stderr. Kills it after
+/// `limit`.
 fn run(
     mut command: Command,
     input: &str,
@@ -64,11 +66,11 @@ fn run(
 ) -> Result<(ExitStatus, Vec<u8>), FirewallError> {
     let (mut reader, writer) = std::io::pipe()?;
     command
-        .stdin(filled(input)?)
+        .stdin(prefilled_stdin(input)?)
         .stdout(Stdio::from(writer.try_clone()?))
         .stderr(Stdio::from(writer));
     let mut child = command.spawn()?;
-    // It holds the writing end.
+    // The command holds the pipe's write end, which would prevent EOF.
     drop(command);
     let deadline = Instant::now() + limit;
     let (mut output, mut buffer) = (Vec::new(), [0; 4096]);
@@ -99,11 +101,12 @@ fn run(
     Err(error)
 }
 
-/// Standard input that already holds all of `input`, so that writing cannot block and a killed daemon leaves nft no half script.
+/// Returns a stdin that already holds all of `input`, so that writing cannot block, and a killed
+/// daemon cannot leave nft with half a script.
 ///
 /// SELinux lets nft inherit a pipe, but replaces a memfd with `/dev/null`, on which nft succeeds. A memfd is therefore only for a
 /// script above 1 MiB, where this process may not enlarge a pipe that much.
-fn filled(input: &str) -> std::io::Result<Stdio> {
+fn prefilled_stdin(input: &str) -> std::io::Result<Stdio> {
     let (reader, mut writer) = std::io::pipe()?;
     let size = i32::try_from(input.len().max(1));
     if size.is_ok_and(|size| fcntl(writer.as_raw_fd(), FcntlArg::F_SETPIPE_SZ(size)).is_ok()) {
@@ -116,7 +119,7 @@ fn filled(input: &str) -> std::io::Result<Stdio> {
     Ok(memory.into())
 }
 
-/// Enough of nft's complaint to act on; it repeats the whole script otherwise.
+/// Returns the start of nft's error output, which would otherwise repeat the whole script.
 fn first_lines(stderr: &[u8]) -> String {
     String::from_utf8_lossy(stderr)
         .lines()

@@ -5,20 +5,25 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
-/// With the time of detection, connections survive an interruption of about 10 s.
+/// The delay before a reset. Together with the time to detect an outage, it lets connections
+/// survive an interruption of about 10 s.
 const RESET_AFTER: Duration = Duration::from_secs(8);
-/// By then the node's pods have left their Services.
+/// How long redirects continue. By then the node's pods have been removed from their Services.
 const REDIRECT_FOR: Duration = Duration::from_secs(120);
-/// After a return: a machine that has rebooted needs time to give its pods their addresses again.
+/// When to verify connections after a node has returned. A rebooted machine needs time to give its
+/// pods their addresses again.
 const VERIFY_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Action {
-    /// An unanswered SYN picks an endpoint again when the client repeats it.
+    /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new
+    /// endpoint.
     Redirect,
-    /// Happens once in an outage. If only the probes are blocked, later connections therefore work.
+    /// Resets the open connections. It happens only once per outage, so later connections work if
+    /// only the probes are blocked.
     Reset,
-    /// Each client sends a segment, which a pod that no longer has the connection resets.
+    /// Makes each client send a segment, to which a pod that has lost the connection replies with a
+    /// reset.
     Verify,
 }
 
@@ -36,7 +41,7 @@ struct Outage {
     ranges: Vec<IpNet>,
 }
 
-/// By node name: the ranges in which only that node has pods.
+/// The pod ranges of each node, by node name.
 pub(super) type Ranges = BTreeMap<String, Vec<IpNet>>;
 
 #[derive(Default)]
@@ -47,7 +52,8 @@ pub struct Outages {
 }
 
 impl Outages {
-    /// The time between calls while [`Self::is_waiting`], and the least between redirects, each of which lists all flows.
+    /// The interval at which to call `plan` while [`Self::is_waiting`]. It is also the minimum time
+    /// between redirects, each of which dumps the conntrack table.
     pub const PERIOD: Duration = Duration::from_secs(1);
 
     /// Returns the nodes for each action that is due. `ranges_of` returns `None` for a deleted Node.
@@ -150,7 +156,8 @@ mod tests {
 
     #[test]
     fn only_a_long_outage_resets_connections_and_only_once() {
-        // The second, whether the node is unreachable, whether the rules changed, the actions, and whether more are to come.
+        // Columns: the time in seconds, whether the node is unreachable, whether the rules changed,
+        // the expected actions, and whether more are to come.
         #[rustfmt::skip] // a table
         let steps = [
             (0, false, true, &[][..], false),

@@ -1,7 +1,13 @@
-//! How a connection gets its endpoint. Pure.
+//! Load balancing: the chain and map that pick a random endpoint for a new connection. Pure.
 //!
-//! All destinations with the same number of endpoints share one chain. It draws an index, and looks the destination and that index
-//! up in a map of its own.
+//! All destinations with the same number of endpoints share one *picker*. Its chain draws a random
+//! index, and looks up the destination and that index in its map.
+//!
+//! ```text
+//! @services   tcp . 10.43.0.5 . 80       : goto pick/2
+//! @pick/2     tcp . 10.43.0.5 . 80 . 0   : 10.42.1.2 . 8080
+//!             tcp . 10.43.0.5 . 80 . 1   : 10.42.2.2 . 8080
+//! ```
 
 use std::net::SocketAddr;
 
@@ -13,19 +19,20 @@ use super::ruleset::{RuleSet, Shared};
 use crate::syntax::Syntax as _;
 
 impl Picker {
-    /// The part of a name that tells which list of which destinations it is for.
+    /// Returns the suffix that marks names for node ports and for local endpoints.
     pub fn kind(self) -> String {
         let port = if self.by_port { "-port" } else { "" };
         let local = if self.local { "-local" } else { "" };
         format!("{port}{local}")
     }
 
-    /// Of a chain and of its map.
+    /// Returns the name of the picker's chain and map, such as `pick-port/2`.
     pub fn named(self, purpose: &str) -> String {
         format!("{purpose}{}/{}", self.kind(), self.count)
     }
 
-    /// nft 1.0.6 refuses a rule on such a map once it has read the map back, so both are always added together.
+    /// Declares the chain and its map. They are always added together, because nft 1.0.6 refuses a
+    /// rule on such a map once it has read the map back from the kernel.
     pub fn declare(self, rules: &mut RuleSet, family: Family) {
         let (name, ip) = (self.named("pick"), family.ip());
         let address = if self.by_port {

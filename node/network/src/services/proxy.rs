@@ -1,4 +1,4 @@
-//! Keeps the kernel's rules at what the catalog says.
+//! Keeps the kernel's rules in sync with the catalog of Services.
 
 use super::base::base;
 use super::diff::{RuleDiff, diff};
@@ -10,7 +10,7 @@ use crate::syntax::{Syntax as _, removal};
 pub struct ServiceProxy<F> {
     pub catalog: Catalog,
     pub(super) firewall: F,
-    /// What the kernel has; empty while that is unknown.
+    /// The tables as the kernel has them. Empty while that is unknown.
     tables: Vec<Table>,
     turns: Turns,
     problems: Vec<Problem>,
@@ -28,15 +28,17 @@ impl<F: Firewall> ServiceProxy<F> {
         }
     }
 
-    /// Applies what has changed as one transaction, and tells whether anything had. After a refused change the next call starts over
-    /// with the whole tables. Costly changes take several calls: see [`Self::has_backlog`].
+    /// Applies the pending changes as one transaction, and returns whether any rule changed. After
+    /// an error, the next call replaces the tables. Costly changes take several calls: see
+    /// [`Self::has_backlog`].
     pub fn sync(
         &mut self,
         machine: &Machine,
         host_ports: &[HostPort],
     ) -> Result<bool, FirewallError> {
         let mut known = std::mem::take(&mut self.tables);
-        // A table that is replaced must be complete, or Services would lose their traffic meanwhile.
+        // Postpone nothing if a table is replaced, or the postponed Services would lose their
+        // traffic.
         let is_kept = !known.is_empty() && known.iter().all(|table| table.fits(machine));
         let waiting = if is_kept {
             self.turns.postponed(&self.catalog, machine)
@@ -49,7 +51,7 @@ impl<F: Firewall> ServiceProxy<F> {
         for family in machine.cluster_cidr.families() {
             let name = format!("{} caravel", family.ip());
             let fitting = known
-                .extract_if(.., |it| it.family == family && it.fits(machine))
+                .extract_if(.., |table| table.family == family && table.fits(machine))
                 .next();
             let mut table = fitting.unwrap_or_else(|| {
                 script += &format!(
@@ -61,7 +63,8 @@ impl<F: Firewall> ServiceProxy<F> {
             });
             let (old, new) = table.advance(&self.catalog, machine, host_ports);
             script += &diff(&name, &old, &new);
-            // Also where no rule changed: an ending endpoint leaves the rules first, and keeps its flows until it is gone.
+            // Check UDP flows even if no rule changed: a terminating endpoint leaves the rules
+            // first, and keeps its flows until it is removed.
             let closed = old.udp.keys().filter(|to| !new.udp.contains_key(to));
             udp.extend(closed.map(|to| (*to, Default::default())));
             udp.extend(
@@ -90,12 +93,12 @@ impl<F: Firewall> ServiceProxy<F> {
         !self.catalog.queue.is_empty()
     }
 
-    /// What the last `sync` has newly left out.
+    /// Returns the problems that the last `sync` found for the first time.
     pub fn take_problems(&mut self) -> Vec<Problem> {
         std::mem::take(&mut self.problems)
     }
 
-    /// Returns whether our tables are still there; if not, the next `sync` makes them anew.
+    /// Returns whether Caravel's tables still exist. If not, the next `sync` recreates them.
     pub fn check(&mut self, cluster: caravel_net::Cidrs) -> Result<bool, FirewallError> {
         for family in cluster.families() {
             if !self.firewall.present(family)? {
@@ -106,7 +109,7 @@ impl<F: Firewall> ServiceProxy<F> {
         Ok(true)
     }
 
-    /// Another process changed a table: the next `sync` replaces them whole.
+    /// Makes the next `sync` replace the tables, after another process has changed one.
     pub fn invalidate(&mut self) {
         self.tables.clear();
     }

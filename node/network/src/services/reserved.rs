@@ -9,9 +9,10 @@ use k8s_openapi::api::core::v1::Service;
 use super::machine::Machine;
 use super::ruleset::Role;
 
-/// Whether this node translates nothing at an address, which is not a cluster IP.
+/// Whether an address is reserved, so that no Service gets rules for it. Not for cluster IPs.
 pub(super) fn is_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
-    // Only a machine itself knows which of its ports are free, so the others pass its address untranslated.
+    // Only a machine itself knows which of its ports are free, so other nodes do not translate its
+    // address.
     let is_other_machine = machine.occupied.machines.contains(&ip) && !machine.has_address(ip);
     machine.cluster_cidr.contains(ip)
         || machine.pod_ranges.is_some_and(|own| own.contains(ip))
@@ -20,7 +21,8 @@ pub(super) fn is_address(ip: IpAddr, role: Role, machine: &Machine) -> bool {
         || role == Role::External && is_other_machine
 }
 
-/// What has the port instead of `service`. The unspecified address stands for a node port.
+/// Describes what already uses the address and port, if `service` therefore may not. The
+/// unspecified address stands for a node port.
 pub(super) fn user_of(
     (ip, port): (IpAddr, Port),
     role: Role,

@@ -1,7 +1,9 @@
 //! Redirects and resets the TCP connections of pods on unreachable nodes (ADR 89).
 //!
-//! A reset needs a sequence number that only the surviving end knows. That end gets a SYN-ACK, to which it replies with a challenge
-//! ACK (RFC 5961). With the flow removed, the ACK counts as new, and the rule for the set `lost` rejects it.
+//! A reset needs a sequence number that only the surviving end of the connection knows. So that end
+//! is sent a forged SYN-ACK, to which it replies with a challenge ACK (RFC 5961). The conntrack
+//! entry has been deleted, so the ACK counts as a new flow, and the rule for the set `lost` rejects
+//! it with a valid reset.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -16,10 +18,11 @@ use super::{Catalog, Firewall as _, Machine, Nft, RuleDiff};
 use crate::raw;
 use crate::syntax::Syntax as _;
 
-/// The pods of some nodes.
+/// The pods on a set of unreachable nodes.
 pub struct LostPods {
     ranges: Vec<IpNet>,
-    /// A cluster IP with an endpoint of its Service. An endpoint alone proves nothing: a tenant can list any address under any node.
+    /// Pairs of a cluster IP and a lost endpoint of its Service. The endpoint's IP alone proves
+    /// nothing, because a tenant can list any address under any node.
     endpoints: BTreeSet<(IpAddr, IpAddr)>,
 }
 
@@ -57,7 +60,8 @@ impl LostPods {
         }
     }
 
-    /// Returns the number of connections. A reset changes the table `caravel`.
+    /// Applies the action, and returns the number of affected connections. A reset changes the
+    /// table `caravel`.
     pub fn apply(&self, action: Action) -> io::Result<usize> {
         let state = match action {
             Action::Redirect => TcpState::Connecting,
@@ -70,7 +74,7 @@ impl LostPods {
             survivor.is_some() && action == Action::Redirect
         })?;
         if action == Action::Reset && !survivors.is_empty() {
-            // The rule comes first, or a retransmission would create its flow again.
+            // Add the rule first, or a retransmission would recreate the conntrack entry.
             Nft.apply(&rejection(&survivors))
                 .map_err(io::Error::other)?;
             conntrack::forget_tcp(|flow| flow.state == state && self.survivor(flow).is_some())?;
@@ -81,7 +85,7 @@ impl LostPods {
         Ok(survivors.len())
     }
 
-    /// If one end of the flow is lost, the addresses with which the other end sends.
+    /// If one end of the flow is a lost pod, returns the tuple with which the other end sends.
     fn survivor(&self, flow: &TcpFlow) -> Option<Tuple> {
         let is_lost = |ip: IpAddr| self.ranges.iter().any(|range| range.contains(&ip));
         let server = flow.reply.source.ip();
@@ -121,7 +125,7 @@ fn challenge(survivors: &[Tuple]) -> io::Result<()> {
         if tuples.peek().is_some() {
             let socket = raw::socket(family.unspecified(), libc::IPPROTO_RAW.into())?;
             for tuple in tuples {
-                // Without it, the connection is reset when this end next sends.
+                // If this fails, the connection is reset when this end next sends.
                 let _ = socket.send_to(
                     &syn_ack(tuple.destination, tuple.source),
                     &SocketAddr::new(tuple.source.ip(), 0).into(),
@@ -132,7 +136,7 @@ fn challenge(survivors: &[Tuple]) -> io::Result<()> {
     Ok(())
 }
 
-/// Conntrack creates no flow for such a packet, so it is not translated.
+/// Builds a SYN-ACK with its IP header. Conntrack creates no flow for it, so it is not translated.
 fn syn_ack(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
     const TCP: u8 = 6;
     const LENGTH: u8 = 20;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 /// The endpoints of each UDP destination. A node port has the unspecified address.
 pub type UdpRoutes = BTreeMap<SocketAddr, Arc<BTreeSet<SocketAddr>>>;
 
-/// Why a Service has an address and port, in the order in which several Services win them.
+/// Why a Service has an address and port. If several Services claim the same, the earlier variant
+/// wins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Cluster,
@@ -23,7 +24,7 @@ pub(super) enum Role {
 pub(super) struct Picker {
     /// For node ports, whose key has no address.
     pub by_port: bool,
-    /// For the second list of a destination that sends outside clients to local endpoints only.
+    /// For the list of local endpoints, which a traffic policy of `Local` uses.
     pub local: bool,
     pub count: usize,
 }
@@ -36,7 +37,7 @@ pub(super) struct Sticky {
     pub picker: Picker,
 }
 
-/// What many Services may need, and the table has once.
+/// An object that many Services may need. The table has it once, and counts its users.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Shared {
     Picker(Picker),
@@ -47,9 +48,10 @@ pub(super) enum Shared {
     Affinity(String),
     /// A deleted Service and a new one may have the same cluster IP for a moment.
     ClusterIp(IpAddr),
-    /// A pod of this node that is an endpoint: its connection to itself is masqueraded.
+    /// A local pod that is an endpoint. Its connections to itself through a Service are
+    /// masqueraded.
     Hairpin(IpAddr),
-    /// A cluster IP or an address from a pool: what no Service takes of it is refused.
+    /// A cluster IP or an address from a pool. Connections to its unused ports are refused.
     Virtual(IpAddr),
 }
 
@@ -57,12 +59,12 @@ pub(super) enum Shared {
 pub(super) struct RuleSet {
     /// Regular chains: their rules in order.
     pub chains: BTreeMap<String, Vec<String>>,
-    /// The declarations of sets and maps beyond the table's frame.
+    /// The declarations of sets and maps, except the permanent ones of `base`.
     pub sets: BTreeMap<String, String>,
     /// By set or map: each key with its value, which is empty in a set.
     pub elements: BTreeMap<String, BTreeMap<String, String>>,
     pub shared: BTreeSet<Shared>,
-    /// Where UDP flows may lead.
+    /// The valid endpoints of UDP flows.
     pub udp: UdpRoutes,
 }
 
@@ -72,7 +74,8 @@ impl RuleSet {
         elements.insert(key, value.into());
     }
 
-    /// Adds a part that has no name in common with this one, except shared ones, which are left to the caller.
+    /// Adds the contents of `other`, whose names must differ from those here. The caller handles
+    /// `shared`.
     pub fn merge(&mut self, other: Self) {
         self.chains.extend(other.chains);
         self.sets.extend(other.sets);

@@ -10,16 +10,22 @@ use crate::ranges::Ranges;
 use crate::syntax::Syntax as _;
 
 const ANNOTATION: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
-/// More ranges than this are one set. A set costs more than a few rules, but the kernel validates each rule once for each port.
+/// Up to this many ranges get a rule each, and more become one set. A set costs more than a few
+/// rules, but the kernel validates each rule once for each port.
 pub(super) const MAX_RULES: usize = 8;
 
+/// Returns the source ranges from the Service's spec, or else from the legacy annotation.
 pub(super) fn written(service: &Service) -> Vec<&str> {
     let spec = service.spec.iter();
-    let field = spec.flat_map(|it| it.load_balancer_source_ranges.iter().flatten());
+    let field = spec.flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
     let mut ranges: Vec<&str> = field.map(String::as_str).collect();
     if ranges.is_empty() && balancer::is_balanced(service) {
         let annotated = annotation(&service.metadata, ANNOTATION).unwrap_or_default();
-        ranges.extend(annotated.split(',').filter(|it| !it.trim().is_empty()));
+        ranges.extend(
+            annotated
+                .split(',')
+                .filter(|range| !range.trim().is_empty()),
+        );
     }
     ranges
 }

@@ -1,6 +1,7 @@
-//! The table of one IP family, kept by compiling only the Services that have changed. Pure.
+//! Maintains the Services' table of one IP family by recompiling only what has changed. Pure.
 //!
-//! No rules are stored: a Service's former rules are compiled again from its former objects.
+//! No rules are stored. To compute a diff, a Service's old rules are compiled again from its old
+//! objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -18,10 +19,11 @@ use super::machine::Machine;
 use super::ruleset::{Role, RuleSet, Shared};
 use super::{affinity, frontends, reserved};
 
-/// An address and port of one Service, ordered so that the first for each address and port owns it. The number is a Unix time.
+/// A Service's claim to an address and port. Of several claims to the same pair, the first in sort
+/// order wins: by role, then by age (a Unix time), then by key.
 type Claim = (IpAddr, Port, Role, i64, Key);
 
-/// Why a Service lacks rules on this node, as an event says it.
+/// Why a Service lacks rules on this node, as the reason and message of an Event.
 pub struct Problem {
     pub service: Arc<Service>,
     pub reason: &'static str,
@@ -36,12 +38,12 @@ pub(super) struct Table {
     users: BTreeMap<Shared, usize>,
     ledger: Ledger,
     is_empty: bool,
-    /// Those that are new, until the caller takes them.
+    /// The new problems, until the caller takes them.
     pub problems: Vec<Problem>,
 }
 
 impl Table {
-    /// A table that has only its frame.
+    /// Returns a table that has only the permanent rules of `base`.
     pub fn new(family: Family, machine: &Machine) -> Self {
         Self {
             family,
@@ -55,11 +57,13 @@ impl Table {
         }
     }
 
+    /// Whether the permanent rules are the same on `machine`, so that the table can be kept.
     pub fn fits(&self, machine: &Machine) -> bool {
         super::base::base(&self.machine, self.family) == super::base::base(machine, self.family)
     }
 
-    /// Moves to the catalog's present. Returns the rules that may differ: as they were, and as they are to be.
+    /// Advances to the catalog's current state. Returns the old and the new version of the rules
+    /// that may have changed.
     pub fn advance(
         &mut self,
         catalog: &Catalog,
@@ -69,7 +73,7 @@ impl Table {
         let (none, was_empty) = (Inputs::default(), std::mem::take(&mut self.is_empty));
         let mut keys: BTreeSet<Key> = catalog.before.keys().cloned().collect();
         if was_empty || self.machine != *machine {
-            keys.extend(self.concerned(catalog, machine, was_empty));
+            keys.extend(self.affected_services(catalog, machine, was_empty));
         }
         let written = |key: &Key| catalog.all.get(key).unwrap_or(&none);
         let mut ledger = std::mem::take(&mut self.ledger);
@@ -120,11 +124,15 @@ impl Table {
             }
         }
         // Another Service may lose or gain an address and port.
-        let contested: BTreeSet<_> = gone.iter().chain(&come).map(|it| (it.0, it.1)).collect();
+        let contested: BTreeSet<_> = gone
+            .iter()
+            .chain(&come)
+            .map(|claim| (claim.0, claim.1))
+            .collect();
         keys.extend(
             contested
                 .iter()
-                .flat_map(|it| self.rivals(it.0, it.1))
+                .flat_map(|claim| self.claimants(claim.0, claim.1))
                 .cloned(),
         );
 
@@ -153,8 +161,8 @@ impl Table {
         (old, new)
     }
 
-    /// The Services whose rules may differ on the changed `machine`.
-    fn concerned(&self, catalog: &Catalog, machine: &Machine, was_empty: bool) -> Vec<Key> {
+    /// Returns the Services whose rules may differ because `machine` has changed.
+    fn affected_services(&self, catalog: &Catalog, machine: &Machine, was_empty: bool) -> Vec<Key> {
         let old = &self.machine;
         let remainder = Machine {
             occupied: old.occupied.clone(),
@@ -178,7 +186,8 @@ impl Table {
             .collect()
     }
 
-    /// Every frontend passes here. Also describes the first port of this machine that the Service names and may not have.
+    /// Returns the Service's claims, without reserved ports. Also returns a message about the first
+    /// port on this machine that the Service names but may not use.
     fn claims_of(
         &self,
         key: &Key,
@@ -210,15 +219,17 @@ impl Table {
         (claims, conflict)
     }
 
-    fn rivals(&self, ip: IpAddr, port: Port) -> impl Iterator<Item = &Key> {
+    /// Returns the Services that claim the address and port, the winner first.
+    fn claimants(&self, ip: IpAddr, port: Port) -> impl Iterator<Item = &Key> {
         let from = self
             .claims
             .range((ip, port, Role::Cluster, i64::MIN, Key::new())..);
-        from.take_while(move |it| (it.0, it.1) == (ip, port))
-            .map(|it| &it.4)
+        from.take_while(move |claim| (claim.0, claim.1) == (ip, port))
+            .map(|claim| &claim.4)
     }
 
-    /// Of these Services and of the host ports, with each use of something shared.
+    /// Compiles these Services and the host ports. Also returns one entry for each use of a shared
+    /// object.
     fn rules<'a>(
         &self,
         services: impl Iterator<Item = (&'a Key, &'a Inputs)>,
@@ -226,7 +237,7 @@ impl Table {
         let (machine, family) = (&self.machine, self.family);
         let parts = services.map(|(key, inputs)| {
             compile(key, inputs, machine, family, |ip, port| {
-                self.rivals(ip, port).next() == Some(key)
+                self.claimants(ip, port).next() == Some(key)
             })
         });
         let (mut all, mut shared) = (RuleSet::default(), Vec::new());

@@ -1,4 +1,4 @@
-//! Services in, rules out; and one suite for the fake firewall and the kernel's.
+//! Tests the rules that Services compile to, on the fake firewall and on the kernel's.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ fn machine() -> Machine {
             ("198.51.100.1", 80),
             ("198.51.100.2", 22),
             ("127.0.0.1", 22),
-            // Public, so no case has it.
+            // This address is public, so no test case expects it.
             ("198.18.0.1", 22),
         ]
         .map(|(ip, port)| (ip.parse().unwrap(), [Port::tcp(port)].into()))
@@ -48,7 +48,7 @@ fn machine() -> Machine {
             metrics: 6454,
         },
         ranges: ["10.43.0.0/16", "fd43::/112"]
-            .map(|it| it.parse().unwrap())
+            .map(|range| range.parse().unwrap())
             .into(),
         cluster_cidr: "10.42.0.0/16,fd42::/56".parse().unwrap(),
         dns_ip: "10.43.0.10".parse().unwrap(),
@@ -99,9 +99,9 @@ fn sync(
         objects: &[Value],
         field: &str,
     ) -> Vec<Arc<T>> {
-        let chosen = objects.iter().filter(|it| it.get(field).is_some());
+        let chosen = objects.iter().filter(|object| object.get(field).is_some());
         chosen
-            .map(|it| Arc::new(serde_json::from_value(it.clone()).unwrap()))
+            .map(|object| Arc::new(serde_json::from_value(object.clone()).unwrap()))
             .collect()
     }
     proxy.catalog.replace_services(all(objects, "spec"));
@@ -118,7 +118,7 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
     });
     let mut lines = Vec::new();
     for (family, table) in &full {
-        for (map, elements) in table.maps.iter().filter(|it| !it.0.ends_with("ips")) {
+        for (map, elements) in table.maps.iter().filter(|map| !map.0.ends_with("ips")) {
             lines.extend(
                 elements
                     .iter()
@@ -131,7 +131,7 @@ fn text(objects: &[Value], host_ports: &[HostPort]) -> String {
                     .iter()
                     .any(|shared| name.starts_with(shared))
         };
-        for (chain, rules) in table.chains.iter().filter(|it| is_own(it.0)) {
+        for (chain, rules) in table.chains.iter().filter(|chain| is_own(chain.0)) {
             lines.push(format!("{chain}: {}", rules.join("; ")));
         }
     }

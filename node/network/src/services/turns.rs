@@ -1,6 +1,9 @@
-//! Which changed Services go into the next transaction, so that a namespace's costly changes do not hold up the others. Pure.
+//! Schedules changed Services into transactions, so that one namespace's costly changes do not
+//! delay the others. Pure.
 //!
-//! Small changes go into every transaction. Namespaces with more take turns, and a transaction without them follows each turn.
+//! A namespace whose pending changes cost at most `TURN` is *small*, and goes into every
+//! transaction. The other namespaces take *turns* in round-robin order, one per transaction. If
+//! small changes are pending after a turn, they get a transaction to themselves.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +11,7 @@ use super::budget::cost;
 use super::catalog::{Catalog, Key, namespace};
 use super::machine::Machine;
 
-/// The cost of one turn, unless a single Service has more.
+/// The cost limit of one turn. The Service that crosses it is still included.
 const TURN: usize = 10_000;
 
 #[derive(Default)]
@@ -19,7 +22,7 @@ pub(super) struct Turns {
 }
 
 impl Turns {
-    /// The changed Services that wait for a later transaction, in their order.
+    /// Returns the changed Services that must wait for a later transaction, in queue order.
     pub fn postponed(&mut self, catalog: &Catalog, machine: &Machine) -> Vec<Key> {
         let mut spent = BTreeMap::<&str, usize>::new();
         let mut fits = Vec::new();

@@ -1,4 +1,5 @@
-//! The ports and external IPs that Services name on machines, counted as Services change so that reading them scans no Service.
+//! Counts the ports and external IPs that Services use. The counts are updated as Services change,
+//! so that reading them scans no Service.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,16 +10,16 @@ use k8s_openapi::api::core::v1::Service;
 
 use super::reserved;
 
-/// Each key with the number of its uses.
+/// Maps each port or address to the number of its uses.
 #[derive(Default)]
 pub struct Usage {
-    /// Of load balancers on the nodes' addresses.
+    /// The ports of load balancers that are served on the nodes' addresses.
     pub balanced_ports: BTreeMap<Port, usize>,
     pub external_ips: BTreeMap<IpAddr, usize>,
-    /// Of Services with external IPs.
+    /// The ports of Services with external IPs.
     pub external_ports: BTreeMap<Port, usize>,
     pub node_ports: BTreeMap<Port, usize>,
-    /// Of load balancers with an address of their own, with their namespaces.
+    /// The addresses of load balancers from a pool, each with the Service's namespace.
     pub pool_addresses: BTreeMap<(IpAddr, String), usize>,
 }
 

@@ -30,7 +30,7 @@ fn served(proxy: &ServiceProxy<FakeFirewall>) -> String {
     Vec::from_iter(ips.map(|ip| ip.replace("10.43.0.", ""))).join(" ")
 }
 
-/// Costs about eight units for each range, and is cheap to compile.
+/// Returns a Service that costs about eight units per range, and is cheap to compile.
 fn costly(host: u8, ranges: usize) -> Value {
     let mut service = service(
         "a",
@@ -44,7 +44,8 @@ fn costly(host: u8, ranges: usize) -> Value {
 fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
     #[rustfmt::skip] // a table
     let cases = [
-        // The address and port; whether an external IP gets them, and a load balancer's status; whether this node reports it.
+        // Columns: the address, the port, whether an external IP gets them, whether a load balancer
+        // gets them, and whether this node reports a conflict.
         ("203.0.113.1", 10250, true, true, false),
         ("192.0.2.1", 8080, true, true, false),
         ("192.0.2.1", 10250, false, false, true),
@@ -87,7 +88,8 @@ fn an_external_ip_stays_with_whoever_had_it_first() {
     machine.occupied.ingress_ports = [(own, caravel_net::Port::tcp(80))].into();
     machine.occupied.pool_addresses = [([203, 0, 113, 9].into(), "b".into())].into();
     let own = own.to_string();
-    // The address; the record of the older Service in namespace a; whether namespace b names it too; the last byte of who is served.
+    // Columns: the address, the annotation of the older Service in namespace a, whether namespace b
+    // names the address too, and the last byte of the endpoint that gets the traffic.
     for (ip, record, has_rival, expected) in [
         (own.as_str(), "", false, Some(1)),
         (own.as_str(), "ingress=0", false, None),
@@ -157,7 +159,7 @@ fn a_namespace_over_its_budget_loses_only_its_newest_services() {
     let problems = Vec::from_iter(
         problems
             .iter()
-            .map(|it| (it.service.metadata.name.as_deref(), it.reason)),
+            .map(|problem| (problem.service.metadata.name.as_deref(), problem.reason)),
     );
     assert_eq!(problems, [(Some("new"), "ServiceTooLarge")]);
     for (old, expected) in [(None, "1 2 3"), (Some(costly(4, 20_000)), "1 2 4")] {
