@@ -1,4 +1,5 @@
-//! The node's side of CNI plugins (ADR 67): their status, the retries of failed DELs, and the check of their datapath.
+//! Runs CNI plugins for this node (ADR 67): checks their status and their datapath, and retries
+//! failed DELs.
 
 pub(crate) mod datapath;
 pub(crate) mod deletions;
@@ -19,7 +20,7 @@ use crate::shared::facts::Facts;
 
 pub const PORT_MAPPINGS: &str = "portMappings";
 
-/// The handle with which pods use CNI plugins. `datapath.rs` has its checks.
+/// The handle through which pods use CNI plugins. Its datapath checks are in `datapath.rs`.
 #[derive(Clone)]
 pub struct Cni {
     pub(crate) settings: Arc<Settings>,

@@ -82,7 +82,8 @@ pub struct Network {
 
 /// The steps before registration, and the handles for pods.
 impl Network {
-    /// Subscribes to the reflectors, and becomes the consumer of their changed names.
+    /// Subscribes to the reflectors, and becomes the only consumer of their lists of changed
+    /// objects.
     pub fn new(inputs: Inputs) -> Self {
         let rules_changed = Arc::new(Notify::new());
         inputs.services.notify(&rules_changed);
@@ -113,7 +114,8 @@ impl Network {
         }
     }
 
-    /// Installs the built-in plugin and checks the others once. Does nothing with `pod-network: builtin`.
+    /// Installs the built-in CNI plugin, and runs the first status check. Does nothing with
+    /// `pod-network: builtin`.
     pub fn prepare_cni(&self) -> impl Future<Output = ()> + Send + use<> {
         let check = self.status_check();
         Box::pin(async move {
@@ -146,7 +148,8 @@ impl Network {
         self.policies.clone()
     }
 
-    /// `notify_one` requests new Service rules, which include the pods' host ports.
+    /// Returns the signal that requests a sync of the Service rules, including the pods' host
+    /// ports.
     pub fn rules_changed(&self) -> Arc<Notify> {
         self.rules_changed.clone()
     }
@@ -215,7 +218,8 @@ impl Network {
             .auxiliary()
     }
 
-    /// It is auxiliary because tenants write its input. While it fails, the previous rules stay and new pods wait.
+    /// This component is auxiliary, because tenants write its input. While it fails, the previous
+    /// rules stay in force and new pods wait.
     pub fn policy_rules(&self, stop: CancellationToken) -> Component {
         let inputs = PolicyRules {
             settings: self.inputs.settings.clone(),

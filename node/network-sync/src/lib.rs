@@ -1,6 +1,7 @@
 //! The node's network components, which reconcile the kernel with the cluster's objects through `caravel-network`.
 //!
-//! The kernel's state outlives them. A component that restarts leaves it in place until it can replace it completely.
+//! The kernel's state outlives the components. One that restarts leaves that state in place until
+//! it can replace it completely.
 //!
 //! The daemon creates one [`Network`], and starts it in this order:
 //!

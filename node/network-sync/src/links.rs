@@ -1,4 +1,5 @@
-//! Reconciles the pod range, the bridge, pods' links, routes, the tunnel and sysctls: when a Node changes, on netlink events, and on a timer.
+//! Reconciles the pod range, the bridge, the pods' veths, routes, the tunnel and sysctls. It runs
+//! when a Node changes, on netlink events, and periodically.
 //!
 //! A failure on this machine makes the node NotReady. A route that fails because of what another node reports never does.
 
@@ -42,11 +43,12 @@ use guard::Guard;
 use host_routes::HostRoutes;
 use uplink::{Uplink, UplinkObserver, host_interfaces};
 
-/// A burst of events is one reconcile.
+/// The delay after a netlink event, so that a burst of events causes one reconcile.
 const SETTLE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(30);
-/// A restart of the machine's network service does not make the node NotReady.
+/// A failure makes the node NotReady only after this time, so that a restart of the machine's
+/// network service does not.
 const TOLERATED: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -55,13 +57,13 @@ pub(crate) struct LinkSync {
     pub nodes: Store<Node>,
     pub service_cidrs: Store<ServiceCIDR>,
     pub service_cidrs_synced: watch::Receiver<bool>,
-    /// Both stores notify this.
+    /// Notified when `nodes` or `service_cidrs` changes.
     pub links_changed: Arc<Notify>,
     pub pods: Pods,
     pub api: Api,
     pub connectivity: Connectivity,
     pub uplink: UplinkObserver,
-    /// Whether the node's address has ever been on this machine. If not, a router may translate it.
+    /// Whether the node's IP has ever been on a local link. If not, the node may be behind NAT.
     pub had_address: Arc<AtomicBool>,
     /// Receives the pod network once the node has a range, and again when the range changes.
     pub bridge: Bridge,
@@ -70,7 +72,8 @@ pub(crate) struct LinkSync {
     pub annotations: Annotations,
     pub node_events: NodeEvents,
     pub health: watch::Sender<Health>,
-    /// A round is finished first, since half-changed routes would cut off pods until the next start.
+    /// Stops the loop between reconciles, because half-changed routes would cut off pods until the
+    /// next start.
     pub stop: CancellationToken,
 }
 
@@ -118,7 +121,7 @@ impl LinkSync {
         if !*self.service_cidrs_synced.borrow() {
             return None;
         }
-        // A Node that was deleted keeps its range until it gets another.
+        // If the Node was deleted, keep the previous range until a new one is assigned.
         let previous = *self.facts.pod_ranges.borrow();
         let ranges = desired::own_ranges(&self.settings, &self.nodes).or(previous)?;
         Some(blocking(|| {
@@ -136,7 +139,7 @@ impl LinkSync {
     }
 }
 
-/// The state that a restart discards.
+/// The loop's state, which is discarded when the component restarts.
 struct Reconciler<'a> {
     inputs: &'a LinkSync,
     failing_since: Option<Instant>,
@@ -154,7 +157,8 @@ impl Reconciler<'_> {
         let network = self.repair(wanted).await.err().map(|error| {
             format!("container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:{error}")
         });
-        // The Services' rules wait for these, and a failure of WireGuard must not hold them back.
+        // The Service rules wait for the bridge addresses, and a WireGuard failure must not delay
+        // them.
         let bridge_addresses = &self.inputs.facts.bridge_addresses;
         if bridge_addresses.borrow().is_none() {
             bridge_addresses.send_replace(Some(Arc::default()));
@@ -174,7 +178,8 @@ impl Reconciler<'_> {
         if !is_new || !is_up {
             let was_lost = self.inputs.has_problem(Part::Address);
             if address.is_some() && !was_lost {
-                // Connections from the lost address hang, and the NotReady status must get through.
+                // Reconnect, because connections from the lost address hang, and the NotReady
+                // status must reach the API server.
                 let _ = tokio::time::timeout(RETRY, self.inputs.api.reconnect()).await;
             }
             health::report(&self.inputs.health, Part::Network, network);
@@ -321,7 +326,8 @@ impl Reconciler<'_> {
         let is_local =
             address.is_loopback() || links.is_empty() || links.iter().any(|link| link.has(address));
         let had_address = self.inputs.had_address.fetch_or(is_local, Relaxed);
-        // A neighbour reaches this node without a router, so the address cannot be a translated one.
+        // If a peer is on a local segment, there is no NAT between them, so the node's IP must be
+        // local.
         let mut peers = wanted.peers.iter().flat_map(|peer| &peer.site.addresses);
         let is_needed =
             had_address || peers.any(|peer| links.iter().any(|link| link.is_neighbour_of(*peer)));

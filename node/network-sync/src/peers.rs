@@ -1,4 +1,5 @@
-//! Probes the other nodes, and tells the Service rules and the Ingress proxy which are unreachable (ADR 89). It needs no server.
+//! Probes the other nodes, and tells the Service rules and the Ingress proxy which are unreachable
+//! (ADR 89). It works without an API server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, Permissions};
@@ -25,13 +26,14 @@ use tokio::time::{Instant, sleep, timeout_at};
 use crate::settings::Settings;
 use crate::shared::facts::{Facts, publish};
 
-/// A JSON list of node names, in the Ingress proxy's working directory. The next daemon reads it too.
+/// The unreachable nodes' names as a JSON list, in the Ingress proxy's working directory. The
+/// daemon also reads it after a restart.
 const FILE: &str = "unreachable-nodes.json";
-/// Bounds the CPU that a flood of hints takes.
+/// The pause between batches of hints, which limits the CPU time that a flood of them takes.
 const HINT_PAUSE: Duration = Duration::from_millis(10);
 const RETRY: Duration = Duration::from_secs(1);
 
-/// By node name, this node's included.
+/// The address at which each node is probed, by node name. It includes this node.
 type Addresses = BTreeMap<String, IpAddr>;
 
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +77,7 @@ impl PeerProbes {
         }
     }
 
-    /// Returns when this node's address changes, or no peer is left.
+    /// Runs the failure detector until this node's address changes, or no peer is left.
     async fn probe(
         &self,
         icmp: &Icmp,
@@ -119,7 +121,7 @@ impl PeerProbes {
                 _notice = notice(&names);
                 match self.publish(names) {
                     Ok(()) => published = Some(unreachable),
-                    // A restart would forget which peers have answered.
+                    // Do not return the error: a restart would forget which peers have answered.
                     Err(error) => {
                         _notice = Some(Warning::problem(
                             error.to_string(),
@@ -147,7 +149,8 @@ impl PeerProbes {
             .filter(|_| addresses.len() > 1)
     }
 
-    /// Packets between bridge addresses take the path of pod traffic. A CNI plugin's network need not have such addresses.
+    /// Returns the nodes' bridge addresses, so that probes take the path of pod traffic. A CNI
+    /// plugin's network may have none, so internal IPs are used there.
     fn addresses(&self) -> Addresses {
         if self.settings.disable_peer_probes {
             return Addresses::new();

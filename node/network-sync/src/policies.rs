@@ -1,4 +1,7 @@
-//! Enforces NetworkPolicies: `feed` receives them, `rules` loads them into the kernel, and a new pod waits until they cover it.
+//! Enforces NetworkPolicies: `feed` receives them, and `rules` loads them into the kernel.
+//!
+//! A new pod waits until it is *covered*: until the kernel's rules include the pod's IP and every
+//! policy that is older than the pod.
 
 pub(crate) mod feed;
 pub(crate) mod rules;
@@ -45,9 +48,10 @@ pub struct Policies {
 
 #[derive(Clone, Default)]
 pub(crate) struct Received {
-    /// `None` until a stream has synced once.
+    /// `None` until the first stream has delivered a complete snapshot.
     pub objects: Option<Arc<Objects>>,
-    /// Every policy up to this revision is in `objects`. It is the maximum while the server's release has no NetworkPolicy.
+    /// Every policy up to this revision is in `objects`. It is `u64::MAX` while the API server's
+    /// release does not support NetworkPolicy.
     pub revision: u64,
 }
 
@@ -86,10 +90,11 @@ impl Policies {
         self.changed.notify_one();
     }
 
-    /// Waits until every policy that is older than the pod applies to it. The pod has its IP and no container yet.
+    /// Waits until every policy that is older than the pod applies to it, and removes old conntrack
+    /// entries of its IPs. Call it after the pod has its IP and before any container starts.
     pub async fn cover(&self, pod: &Pod, attached: Attached) -> Result<(), CoverError> {
         if self.connectivity.is_standalone() {
-            // Only the pods of namespaces without policies are started then.
+            // A standalone node starts only the pods of namespaces without policies.
             return Ok(());
         }
         let Attached { ip, second_ip } = attached;

@@ -1,7 +1,9 @@
-//! Keeps the host's firewall open for pods, and makes the node NotReady while a pod would have no DNS, no API or no neighbours.
+//! Keeps the host's firewall open for pods, and makes the node NotReady while a pod could not reach
+//! DNS, the API or other pods.
 //!
-//! The probe from the bridge runs at the start, when a firewall changes and while it fails; in between, the host only queries its DNS
-//! server. Nothing here depends on an API server, so a dead one or a partition changes nothing.
+//! The full probe, from namespaces on the bridge, runs at startup, after a firewall change, and
+//! repeatedly while it fails. In between, the host only queries its DNS server. No check needs an
+//! API server, so an outage or a partition does not affect the result.
 
 pub(crate) mod residents;
 mod verdict;
@@ -29,16 +31,18 @@ use crate::shared::bridge::KernelNetwork;
 use crate::shared::netlink::Subscription;
 use verdict::Fault;
 
-/// Finds changes of the legacy iptables, which send no notification.
+/// The polling period. It finds changes of the legacy iptables, which send no notification.
 const PERIOD: Duration = Duration::from_secs(30);
-/// Each probe from the bridge leaves a few lines in the kernel's log.
+/// The period of the full probe. It is long because each run leaves a few lines in the kernel's
+/// log.
 const PROBE_PERIOD: Duration = Duration::from_secs(1800);
-/// A firewall that starts makes many changes.
+/// The delay after a notification, because a firewall makes many changes when it starts.
 const SETTLE: Duration = Duration::from_secs(1);
 /// The first delay is short because, at the start, the DNS server may be about to listen.
 const RETRY: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
 
-/// Keeps a Node that is not Ready yet in that state until its first probe succeeds. A Ready one has only restarted its daemon.
+/// Keeps a Node that is not Ready yet in that state until its first probe succeeds. A Node that is
+/// already Ready has only restarted its daemon, and stays Ready.
 pub fn require_probe(health: &watch::Sender<Health>, registered: &Node) {
     if !caravel_net::node::is_ready(registered) {
         health.send_modify(|health| {
@@ -67,7 +71,8 @@ impl Streak {
 #[derive(Default)]
 struct Failures {
     all: Streak,
-    /// Failures that a busy machine explains do not count against the firewall.
+    /// Only the consecutive `Blocked` faults, so that those of a busy machine do not count against
+    /// the firewall.
     blocked: Streak,
     notice: Option<Warning>,
 }
@@ -89,11 +94,13 @@ impl Readiness {
         let mut failures = Failures::default();
         loop {
             let has_changed = self.open_firewall(&mut listing).await;
-            // The events may not be the node's own: a native nftables table is not in the listing.
+            // Any notification triggers a probe, because the iptables listing does not show changes
+            // to native nftables tables.
             if netlink.drain() || has_changed {
                 probed_at = None;
             }
-            // Probes cannot start before a server has responded, and the firewall must stay open meanwhile.
+            // Probes need the Service rules, and so an API server. Keep the firewall open while
+            // waiting.
             tokio::select! {
                 biased;
                 () = self.until_configured() => {}
@@ -207,7 +214,9 @@ impl Readiness {
         health::report(&self.health, Part::Reachability, problem);
     }
 
-    /// The API is tried at the address of its Service, as pods reach it. An edit of that Service must not fail every node.
+    /// Returns what to probe. The API is probed at the address of its Service, as pods reach it. If
+    /// an edit has made that Service unusable, the node's load balancer is probed directly, so that
+    /// not every node fails.
     fn targets(&self) -> Targets {
         let settings = &self.settings;
         let service = self

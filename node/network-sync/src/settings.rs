@@ -8,11 +8,11 @@ use caravel_network::{NetworkConfig, firewall};
 
 pub(crate) const WIREGUARD_KEY_FILE: &str = "key";
 
-/// Selects what connects pods.
+/// Selects what connects pods to the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NetworkMode {
     Builtin,
-    /// The built-in network, and then plugins.
+    /// The built-in network, followed by chained CNI plugins.
     Chained,
     Cni,
 }
@@ -83,7 +83,7 @@ impl Settings {
         self.wireguard_dir().join(WIREGUARD_KEY_FILE)
     }
 
-    /// `caravel wireguard` is needed while this file exists.
+    /// The configuration of `caravel wireguard`, which runs while this file exists.
     pub fn wireguard_config_file(&self) -> PathBuf {
         self.run_dir.join("wireguard.json")
     }

@@ -1,6 +1,7 @@
-//! Sets up the pod network of a node that starts without a server, from what it saved while it had one (ADR 53).
+//! Sets up the pod network of a *standalone* node: one that starts without an API server, and uses
+//! what it saved while it had one (ADR 53).
 //!
-//! Never replaces the routes or rules of the previous daemon, whose pods may still be running.
+//! It never replaces the routes or rules of the previous daemon, whose pods may still be running.
 
 pub(crate) mod saved;
 
@@ -25,7 +26,7 @@ use crate::shared::bridge::Bridge;
 use saved::{InvalidCidrs, SavedNetwork};
 
 const RETRY: Duration = Duration::from_secs(10);
-/// A pod publishes its address right after it requests new rules.
+/// The delay before a sync, because a pod publishes its address just after it requests new rules.
 const DEBOUNCE: Duration = Duration::from_millis(50);
 
 #[derive(Debug, thiserror::Error)]
@@ -45,8 +46,9 @@ enum SetupError {
 pub struct Standalone {
     connectivity: Connectivity,
     pub(crate) requested: watch::Sender<Option<SavedNetwork>>,
-    /// The component holds this lock while it may change the kernel. The value says whether the kernel had no Service rules at
-    /// its first start; after a restart it would mistake its own rules for the previous daemon's.
+    /// The component holds this lock while it may change the kernel. The value records whether the
+    /// kernel had no Service rules at its first start. After a restart, it could not tell its own
+    /// rules from the previous daemon's.
     owns_rules: Arc<Mutex<Option<bool>>>,
 }
 
@@ -59,7 +61,8 @@ impl Standalone {
         }
     }
 
-    /// Has the network set up. Returns when the node is no longer standalone, and the other components may take over the kernel.
+    /// Requests the network's setup. Returns when the node is no longer standalone, and the other
+    /// components may take over the kernel.
     pub async fn serve(&self, saved: &SavedNetwork) {
         self.requested.send_replace(Some(saved.clone()));
         self.connectivity.until_standalone_ends().await;
@@ -135,7 +138,7 @@ impl StandaloneNetwork {
         Ok(())
     }
 
-    /// An existing bridge keeps its MTU.
+    /// Returns the MTU for pods. An existing bridge keeps its own.
     fn mtu(&self) -> u32 {
         let uplink = self.uplink.last();
         let mut links = uplink.interfaces.iter();

@@ -37,7 +37,8 @@ pub enum DatapathError {
 }
 
 impl Cni {
-    /// Cilium's links look routed, but eBPF redirects their packets.
+    /// Rejects a Cilium network while the built-in NetworkPolicy is enabled. Cilium's links look
+    /// routed, but eBPF redirects their packets past netfilter.
     pub fn admit(&self, network: &Network) -> Result<(), DatapathError> {
         let is_cilium = network.has_plugin("cilium-cni") || network.delegates_to("cilium");
         if self.settings.has_plugin_network() && self.settings.cni.network_policy && is_cilium {
@@ -46,7 +47,8 @@ impl Cni {
         Ok(())
     }
 
-    /// The node has rules only for the IP families of `cluster-cidr`.
+    /// Rejects an address outside the IP families of `cluster-cidr` while the built-in
+    /// NetworkPolicy is enabled, because the node has rules only for those families.
     pub fn check_families(&self, addresses: &[IpAddr]) -> Result<(), DatapathError> {
         let is_foreign = |ip: &&IpAddr| self.settings.cluster_cidr.of(Family::of(**ip)).is_none();
         match addresses.iter().find(is_foreign) {
@@ -55,7 +57,7 @@ impl Cni {
         }
     }
 
-    /// Checks a pod that has just been connected.
+    /// Checks the datapath of a newly connected pod, and enables bridge netfilter if it is bridged.
     pub async fn check_datapath(&self, pod: &Pod, netns: &Path) -> Result<(), DatapathError> {
         if !self.needs_netfilter() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Keeps the node NotReady while its CNI plugins cannot connect a pod, and runs the plugins' garbage collection.
+//! Keeps the node NotReady while its CNI plugins are not ready, and runs their garbage collection.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,7 +18,7 @@ use super::Cni;
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const NOT_READY: &str = "container runtime network not ready: NetworkReady=false reason:NetworkPluginNotReady message:Network plugin returns error:";
-/// The kubelet checks its runtime at the same period.
+/// The same period at which the kubelet checks its runtime's status.
 const PERIOD: Duration = Duration::from_secs(5);
 const RETRY: Duration = Duration::from_millis(500);
 const GC_PERIOD: Duration = Duration::from_secs(3600);
@@ -41,7 +41,7 @@ enum StatusError {
 #[derive(Clone)]
 pub(crate) struct StatusCheck {
     pub cni: Cni,
-    /// The first check and the loop share these, so that an invalid file is reported once.
+    /// Shared by the first check and the loop, so that an invalid file is reported only once.
     pub config_warnings: Arc<Mutex<Warnings>>,
     pub node_events: NodeEvents,
     pub health: watch::Sender<Health>,
@@ -56,7 +56,7 @@ impl StatusCheck {
                 .await
                 .unwrap_or(Err(StatusError::Timeout))
         } else {
-            // A node that runs pods has only restarted its daemon.
+            // The node has pods, so only its daemon has restarted. Skip the plugins' STATUS call.
             self.check_config()
         };
         self.report(result.as_ref().err());
@@ -68,7 +68,7 @@ impl StatusCheck {
         loop {
             let round = busy();
             let result = self.check().await;
-            // One failure may be a file that is being written.
+            // Ignore a single failure, which may be caused by a file that is being written.
             if result.is_ok() || has_failed {
                 self.report(result.as_ref().err());
             }
@@ -92,7 +92,7 @@ impl StatusCheck {
         let plugins = &settings.cni.plugins;
         let records = settings.data_dir.join(caravel_cni::DIRECTORY);
         if settings.has_plugin_network() {
-            // Installers would chain onto it.
+            // Remove the built-in configuration, or a plugin's installer would chain onto it.
             builtin::uninstall(plugins);
         } else if let Err(error) = builtin::install_plugin(plugins, &settings.program, &records) {
             tracing::warn!(%error, "other plugins cannot delegate to the built-in network");

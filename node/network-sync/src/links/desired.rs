@@ -19,7 +19,7 @@ use crate::settings::Settings;
 pub(super) struct DesiredLinks {
     pub ranges: Cidrs,
     pub peers: Vec<PeerNode>,
-    /// It is `None` if the cluster has no such setting.
+    /// The cluster's pod encryption mode, or `None` if it is not set.
     pub encryption: Option<String>,
     /// The source addresses of the other nodes' own packets, on a CNI plugin's network.
     pub source_addresses: BTreeSet<IpAddr>,
@@ -71,7 +71,8 @@ fn peers(nodes: &[Arc<Node>], own: &str) -> Vec<PeerNode> {
         .iter()
         .filter(|node| node.metadata.name.as_deref() != Some(own))
         .collect();
-    // The node that had a range first comes first. Nodes without a recorded rank are ordered by age.
+    // Order the nodes by when they got their range, so that the first keeps it in a conflict. Nodes
+    // without a recorded rank are ordered by age.
     others.sort_by_key(|node| {
         (
             pod_range_rank(node),

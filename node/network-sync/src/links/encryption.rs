@@ -1,6 +1,8 @@
-//! Switches WireGuard on and off, and reconciles its key, link, guard and peers (ADR 66).
+//! Switches WireGuard on and off, and reconciles its key, link and peers, and its *guard*: the
+//! nftables table that drops unencrypted pod traffic (ADR 66).
 //!
-//! It is on while the node has a key. Only the cluster's explicit `none` removes that, so no outage leads back to clear text.
+//! WireGuard is on while the node has a key. Only an explicit `none` in the cluster's setting
+//! removes the key, so no outage causes a fallback to clear text.
 
 mod files;
 pub(crate) mod paths;
@@ -49,7 +51,8 @@ impl Encryption {
         blocking(|| settings.wireguard_dir().exists())
     }
 
-    /// Follows the cluster's setting. If WireGuard is on, returns this node's key and the plan for its peers.
+    /// Switches WireGuard on or off according to `mode`. If it is on, returns this node's key and
+    /// the plan for its peers.
     pub async fn plan(
         &mut self,
         inputs: &LinkSync,
@@ -61,7 +64,7 @@ impl Encryption {
         let was_on = self.key.is_some() || Self::was_on(settings);
         let is_on = self.parse_mode(&inputs.node_events, mode).unwrap_or(was_on);
         if is_on && self.key.is_none() {
-            // This precedes everything that can fail.
+            // Block clear text before any other step, because those can fail.
             self.block_clear_text(settings).await?;
         }
         if is_on {
@@ -120,7 +123,7 @@ impl Encryption {
     }
 
     fn update_holders(&mut self, inputs: &LinkSync, peers: &[PeerNode]) {
-        // The offline cache has no other nodes.
+        // The offline cache has no other nodes, so an update would forget all holders.
         if inputs.connectivity.is_offline() {
             return;
         }
@@ -136,7 +139,7 @@ impl Encryption {
         self.holders = holders;
     }
 
-    /// The directory is removed last, so that a failure is retried.
+    /// Removes all WireGuard state. Its directory is removed last, so that a failure is retried.
     async fn switch_off(&mut self, settings: &Settings) -> Result<(), NetworkError> {
         let ignore_missing = |result: io::Result<()>| match result {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
@@ -189,6 +192,7 @@ impl Encryption {
         applied.map_err(failed("block clear text between nodes".into()))
     }
 
+    /// Applies the guard and the routes, and writes the configuration for `caravel wireguard`.
     /// Returns the errors of the routes that the kernel refused.
     pub async fn apply(
         &mut self,
@@ -212,19 +216,19 @@ impl Encryption {
             peers: plan.peers.clone(),
         };
         let written = blocking(|| {
-            update(
+            write_if_changed(
                 &settings.wireguard_config_file(),
                 &serde_json::to_vec(&wanted)?,
             )?;
             let bridges = serde_json::to_vec(&plan.bridge_addresses)?;
-            update(&settings.bridge_addresses_file(), &bridges)
+            write_if_changed(&settings.bridge_addresses_file(), &bridges)
         });
         written.map_err(failed("write WireGuard's peers".into()))?;
         Ok(refused)
     }
 }
 
-fn update(file: &Path, bytes: &[u8]) -> io::Result<()> {
+fn write_if_changed(file: &Path, bytes: &[u8]) -> io::Result<()> {
     if std::fs::read(file).is_ok_and(|old| old == bytes) {
         return Ok(());
     }

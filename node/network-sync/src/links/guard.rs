@@ -6,6 +6,7 @@ use caravel_network::{Firewall as _, FirewallError, Monitor, RuleDiff};
 
 use crate::shared::netlink::Subscription;
 
+/// Keeps one table applied, and reapplies it only if its rules or the kernel's table change.
 pub(crate) struct Guard {
     monitor: fn() -> std::io::Result<Monitor>,
     applied: Option<RuleDiff>,
@@ -22,12 +23,14 @@ impl Guard {
         }
     }
 
-    /// `has_table` is false for rules that only remove it.
+    /// Applies `rules` unless they are already applied. `has_table` is false if they only remove
+    /// the table.
     pub async fn apply(&mut self, rules: RuleDiff, has_table: bool) -> Result<(), FirewallError> {
         if self.applied.take().as_ref() != Some(&rules) {
             self.events = has_table.then(|| Subscription::new((self.monitor)()));
             let change = rules.clone();
-            // Without a tunnel, the kernel need not have this family of tables.
+            // Ignore a failed removal: without a tunnel, the kernel need not support this table
+            // family.
             (spawn_blocking(move || Nft.apply(&change)).await)
                 .or_else(|error| if has_table { Err(error) } else { Ok(()) })?;
             self.events.as_ref().map(Subscription::drain);

@@ -15,7 +15,7 @@ pub(super) struct HostRoutes {
 }
 
 impl HostRoutes {
-    /// A failure is only logged: pods do not depend on any of this.
+    /// Failures are only logged, because pods do not depend on these routes.
     pub async fn reconcile(
         &mut self,
         settings: &Settings,
@@ -43,7 +43,7 @@ async fn reconcile(
 ) -> Result<Vec<Overlap>, LinkError> {
     let links = Links::open()?;
     let mut ranges: Vec<IpNet> = facts.service_ranges.borrow().iter().copied().collect();
-    // Until the ranges are known, the previous daemon's routes stay.
+    // Until the Service ranges are known, keep the previous daemon's routes.
     if !ranges.is_empty() {
         let is_local = |ip: &_| interfaces.iter().any(|link| link.has(*ip));
         let sources: Vec<_> = settings.node_ips().filter(is_local).collect();
@@ -58,7 +58,7 @@ async fn reconcile(
             links.route_services(&ranges, &sources, link).await?;
         }
     }
-    // A plugin's own routes cannot be told from the host's.
+    // Do not check the pod range with a CNI plugin, whose routes look like the host's.
     ranges.extend(
         settings
             .cluster_cidr

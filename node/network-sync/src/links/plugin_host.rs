@@ -1,4 +1,5 @@
-//! Reconciles the machine under a CNI plugin's network, in place of the bridge, the routes and the tunnel.
+//! Reconciles the host's settings when a CNI plugin provides the pod network, in place of the
+//! bridge, the routes and the tunnel.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,10 +22,12 @@ const CALICO_TUNNELS: [&str; 4] = [
 ];
 const FLANNEL: &str = "flannel.alpha.coreos.com/backend-type";
 
-/// Removes what the built-in network has left, which would take the plugin's ranges and routes. Its pods then start over.
+/// Removes the remains of the built-in network, which would conflict with the plugin's ranges and
+/// routes. Pods that were attached to it are then started again.
 pub(super) async fn remove_builtin(settings: &Settings) -> Result<(), NetworkError> {
     let ipam_dir = settings.address_dir();
-    // The plugin may have a bridge of the same name.
+    // Do nothing unless the built-in network was in use: the plugin's bridge may have the same
+    // name.
     if !caravel_host::blocking(|| ipam_dir.exists()) {
         return Ok(());
     }
@@ -49,8 +52,9 @@ pub(super) async fn reconcile(settings: &Settings, is_encrypted: bool) -> Result
     Ok(())
 }
 
-/// The built-in network serves DNS and loopback node ports through the first address of the node's range. A plugin may give that to its
-/// bridge, to a pod, or to nobody.
+/// Whether the host has the first address of each of its pod ranges. DNS and node ports on loopback
+/// are served through that address, but a plugin may assign it to its bridge, to a pod, or not at
+/// all.
 pub(super) fn has_gateways(ranges: Cidrs, uplink: &Uplink) -> bool {
     let is_local = |range| {
         uplink

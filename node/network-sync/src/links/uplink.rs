@@ -1,4 +1,4 @@
-//! Observes the segments and the MTU of the links that carry the node's addresses.
+//! Observes the *uplink*: the links that have the node's IPs, with their segments and MTU.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use crate::settings::Settings;
 use crate::shared::facts::{Facts, publish};
 
-/// Each address multiplies the rules of every load balancer.
+/// The limit exists because each address multiplies the rules of every load balancer.
 const MAX_OTHER_ADDRESSES: usize = 32;
 
 #[derive(Clone, Debug)]
@@ -44,8 +44,9 @@ pub(crate) struct UplinkObserver {
 }
 
 impl UplinkObserver {
-    /// While a link is down or has lost its address, its previous segments remain: a flap must not make every other node change
-    /// its routes and MTU.
+    /// Lists the interfaces, and publishes the result. While a link is down or has lost its
+    /// address, its previous segments are kept, so that a flap does not make every other node
+    /// change its routes and MTU.
     pub async fn observe(&self, list: ListInterfaces) -> Arc<Uplink> {
         let interfaces = list().await.unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot list the machine's links");
@@ -73,7 +74,7 @@ impl UplinkObserver {
         self.last.lock().insert(Arc::new(uplink)).clone()
     }
 
-    /// Returns an uplink without interfaces before the first observation.
+    /// Returns the last observation, or an uplink without interfaces before the first.
     pub fn last(&self) -> Arc<Uplink> {
         let last = self.last.lock().clone();
         last.unwrap_or_else(|| Arc::new(Uplink::of(&self.settings, Vec::new())))
@@ -98,8 +99,9 @@ impl UplinkObserver {
 }
 
 impl Uplink {
-    /// With the Node's own, these are "this node's addresses", on which it serves node ports, host ports, load balancers and Ingresses:
-    /// 127.0.0.1 and every permanent address of the machine, except those that belong to the cluster.
+    /// Returns 127.0.0.1 and the machine's permanent addresses, except the node's IPs and those of
+    /// the cluster's own network. The node serves node ports, host ports, load balancers and
+    /// Ingresses on these as well as on its own IPs.
     fn other_addresses(&self, settings: &Settings) -> Vec<IpAddr> {
         let all = self
             .interfaces
@@ -150,7 +152,7 @@ impl Uplink {
             is_local: interfaces.iter().any(|link| link.has(address)),
             port: settings.vxlan_port,
         });
-        // An address on loopback, or behind NAT, says nothing of the link.
+        // If the node's IP is on loopback or behind NAT, the real link is unknown, so assume 1500.
         let mtu = own()
             .map(|link| link.mtu)
             .filter(|mtu| *mtu < 65_536)

@@ -42,7 +42,7 @@ impl StreamError {
 
 #[derive(Clone)]
 pub(crate) struct Feed {
-    /// It is false on a node that leaves policies to a CNI plugin.
+    /// False on a node that leaves policies to a CNI plugin.
     pub is_enabled: bool,
     pub api: Api,
     pub policies: Policies,
@@ -60,7 +60,8 @@ impl Feed {
                 tokio::time::sleep(RESUME).await;
                 continue;
             };
-            // The request also moves to another server if this one is down.
+            // The request in `lacks_policies` also fails over to another server if this one is
+            // down.
             if lacks_policies(&self.api).await && error.is_refused() {
                 if self.policies.received.lock().objects.is_none() {
                     self.policies.received.lock().revision = u64::MAX;
@@ -92,7 +93,7 @@ impl Feed {
             let _round = caravel_supervisor::busy();
             let line = line?;
             bytes += line.len();
-            // Lines that are buffered already would otherwise be parsed in one poll.
+            // Yield now and then, or all buffered lines would be parsed in one poll.
             tokio::task::coop::consume_budget().await;
             match blocking_if_large(line.len(), || serde_json::from_str(&line))? {
                 Update::Synced(revision) => {
@@ -111,9 +112,9 @@ impl Feed {
         Ok(())
     }
 
-    /// The updates of a snapshot replace all previous objects.
+    /// Applies a batch of updates. A snapshot replaces all previous objects.
     fn apply(&self, updates: Vec<Update>, is_snapshot: bool, revision: u64) {
-        // Only this task writes, so the lock need not be held meanwhile.
+        // Only this task writes, so the lock need not be held during the update.
         let before = self
             .policies
             .received
@@ -140,7 +141,8 @@ impl Feed {
     }
 }
 
-/// A policy that cannot be decoded isolates its own namespace, and does not hold up the others.
+/// Decodes a policy. An invalid one becomes a deny-all policy for its namespace, so that it does
+/// not block the other namespaces.
 fn decode(key: &str, json: &str) -> NetworkPolicy {
     caravel_codec::from_slice(json.as_bytes()).unwrap_or_else(|error| {
         tracing::warn!(policy = key, %error, "invalid NetworkPolicy: denying all traffic of its namespace");

@@ -46,7 +46,8 @@ pub(crate) struct PolicyRules {
     pub services: Store<Service>,
     pub slices: Store<EndpointSlice>,
     pub events: Events,
-    /// A round is finished first, so that its transaction cannot overwrite a successor's.
+    /// Stops the loop between reconciles, so that a late transaction cannot overwrite the next
+    /// daemon's.
     pub stop: CancellationToken,
 }
 
@@ -79,7 +80,7 @@ impl PolicyRules {
                     let result;
                     (enforcer, result) = sync(enforcer, objects.clone(), machine.clone()).await;
                     if matches!(result, Ok(true)) {
-                        // These are the node's own changes.
+                        // Discard the notifications of the node's own changes.
                         netlink.drain();
                     }
                     error = result.err().map(Arc::new);
@@ -131,10 +132,10 @@ impl PolicyRules {
     async fn machine(&self, needs_rules: bool) -> Option<Machine> {
         let network = self.network.borrow().clone();
         let cluster = self.settings.cluster_cidr;
-        let of_plugin = self.settings.has_plugin_network().then_some(cluster);
+        let plugin_ranges = self.settings.has_plugin_network().then_some(cluster);
         let mut machine = Machine {
-            ranges: of_plugin.or_else(|| Some(network.as_ref()?.ranges()))?,
-            is_builtin: of_plugin.is_none(),
+            ranges: plugin_ranges.or_else(|| Some(network.as_ref()?.ranges()))?,
+            is_builtin: plugin_ranges.is_none(),
             pods: BTreeMap::new(),
             dns: self.settings.cluster_dns,
             api: self.settings.api_for_pods,
@@ -226,7 +227,8 @@ async fn check(mut enforcer: Enforcer<Nft>) -> Enforcer<Nft> {
     .await
 }
 
-/// The pods of a stale namespace are covered as far as they were before.
+/// Returns each pod's IP and the revision up to which policies apply to it. The pods of a stale
+/// namespace keep their previous entry, if they have one.
 fn covered(
     machine: &Machine,
     stale: &BTreeSet<&str>,

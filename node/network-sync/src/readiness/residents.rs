@@ -1,4 +1,5 @@
-//! Makes the node NotReady while a resident process keeps exiting. Pods work without the Ingress proxy, so its failure is a warning.
+//! Makes the node NotReady while a *resident*, one of the processes that outlive the daemon, keeps
+//! exiting. Pods work without the Ingress proxy, so its failure is only a warning.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! Decides from the probes' results whether the node is NotReady. Pure.
 //!
-//! Only a fault that repeats counts, and one that a busy machine could cause must last much longer than one that it could not.
+//! A fault counts only if it repeats. One that an overloaded machine could cause must also last
+//! much longer than one that it could not.
 
 use std::time::Duration;
 
@@ -15,12 +16,12 @@ pub(super) enum Fault {
     Silent(ProbeResults),
     /// The host gets responses, but a pod would not.
     Blocked(ProbeResults),
-    /// No network namespace could be put on the bridge.
+    /// The probe's network namespaces could not be attached to the bridge.
     NoProbe(NetworkError),
 }
 
 impl Fault {
-    /// Whether it counts after `rounds` failures in a row over `time`.
+    /// Whether the fault makes the node NotReady after `rounds` consecutive failures over `time`.
     pub fn is_established(&self, rounds: u32, time: Duration) -> bool {
         match self {
             Self::Blocked(_) => rounds >= 3 && time >= Duration::from_secs(10),
@@ -28,7 +29,7 @@ impl Fault {
         }
     }
 
-    /// The hooks at which a firewall would have to accept more.
+    /// Returns the netfilter hooks at which a firewall blocks the pods.
     pub fn hooks(&self) -> Vec<Hook> {
         let Self::Blocked(reached) = self else {
             return Vec::new();
@@ -40,7 +41,7 @@ impl Fault {
             .collect()
     }
 
-    /// `commands` are the firewall's remedy for [`Self::hooks`].
+    /// Describes the fault. `commands` are those that would open the firewall at [`Self::hooks`].
     pub fn message(&self, commands: &str) -> String {
         match self {
             Self::Silent(reached) => format!(

@@ -1,4 +1,5 @@
-//! Takes part in the elections for the pool addresses that this node can serve, and evaluates its fitness to own one.
+//! Takes part in the elections for the load balancers' pool addresses that this node can serve, and
+//! evaluates the node's fitness to own one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -27,12 +28,13 @@ use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 
 const PERIOD: Duration = Duration::from_millis(500);
-/// Longer than the kernel waits before it repeats a lost SYN.
+/// Exceeds the kernel's delay before it retransmits a lost SYN.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(1200);
-/// At most this many servers are probed, and as many nodes.
+/// The most API servers to probe, and also the most nodes.
 const MAX_PROBED: usize = 3;
 
-/// The addresses whose rules are in force. One that is on no node's segment is announced on the node's own link.
+/// Returns the pool addresses that this node can serve. An address that is on no node's segment
+/// gets the node's IP as its fallback, and is announced on that link.
 pub(super) fn candidates(
     catalog: &Catalog,
     nodes: &Store<Node>,
@@ -92,7 +94,7 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
-    /// Releases the node's addresses when it is stopped.
+    /// Runs the elections, and releases the node's addresses when it is stopped.
     pub async fn run(self) -> Result<(), AnnounceError> {
         let owned = watch::Sender::default();
         let wanted = self.announcements.subscribe();
@@ -140,7 +142,7 @@ impl Announcer {
     }
 }
 
-/// Selects some of the cluster's other machines.
+/// Selects a few other nodes and API servers, which show whether this node is cut off.
 fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) -> Vec<SocketAddr> {
     let kubelet = |node: &Arc<Node>| {
         let port = node
@@ -175,7 +177,8 @@ fn probe_targets(own: &str, nodes: &Store<Node>, slices: &Store<EndpointSlice>) 
         .collect()
 }
 
-/// A refused connection also proves that a machine is reachable. The later machines are tried only if the first is slow.
+/// Whether any of the machines responds to a TCP connection, even by refusing it. The others are
+/// tried only if the first has not responded within 100 ms.
 async fn reaches_any(machines: Vec<SocketAddr>) -> bool {
     if machines.is_empty() {
         return true;

@@ -12,17 +12,20 @@ use caravel_network::listeners::{self, Listeners};
 use caravel_network::services::{HostPort, Machine, Usage};
 use caravel_privileges::SharedFile;
 
-/// An Ingress proxy records two listeners, and leaves the records behind when it is killed.
+/// The most socket records to read. An Ingress proxy records two listeners, and leaves the records
+/// behind when it is killed.
 const MAX_LISTENERS: usize = 4096;
-/// A program that starts later gets its port within this time.
+/// The polling period. A program that starts to listen later gets its port back within this time.
 pub(super) const PERIOD: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct BusyPorts {
     is_watching: bool,
-    /// Excludes the Ingress proxy's sockets, because the leader decides between the proxy and a load balancer.
+    /// The listening sockets without the Ingress proxy's, because the leader decides conflicts
+    /// between the proxy and a load balancer.
     listening: Listeners,
-    /// Includes those sockets. It is read only while an external IP is an address of this machine.
+    /// All listening sockets. They are read only while an external IP is an address of this
+    /// machine.
     all_listening: Option<Listeners>,
     read_at: Option<Instant>,
 }
@@ -32,7 +35,7 @@ impl BusyPorts {
         self.is_watching
     }
 
-    /// Fills in the machine's ports in use. Blocks.
+    /// Fills in the ports in use in `machine`. Blocks while it reads `/proc`.
     pub fn find(
         &mut self,
         usage: &Usage,
@@ -72,7 +75,8 @@ impl BusyPorts {
             );
             ports
         };
-        // Only wanted ports are listed, since each change of the machine compiles Services again.
+        // List only ports that something requests, because each change of `machine` recompiles
+        // Services.
         let is_balanced = |port: &Port| usage.balanced_ports.contains_key(port);
         let is_external = |port: &Port| has_external && usage.external_ports.contains_key(port);
         let in_use = |addresses: &[IpAddr]| {

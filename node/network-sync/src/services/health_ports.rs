@@ -74,7 +74,7 @@ async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool
             Some(_) = connections.join_next() => continue,
         };
         let Ok((stream, source)) = accepted else {
-            // Out of descriptors: do not spin.
+            // Probably out of file descriptors. Wait instead of spinning.
             tokio::time::sleep(TIMEOUT).await;
             continue;
         };

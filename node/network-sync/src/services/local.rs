@@ -1,4 +1,5 @@
-//! The part of the Service rules that needs no server: the machine's addresses and reserved ports, masquerading, and host ports.
+//! The part of the Service rules that needs no API server: the machine's addresses and reserved
+//! ports, masquerading, and host ports.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -109,14 +110,14 @@ impl LocalRules {
                 view.ip
                     .iter()
                     .chain(&view.second_ip)
-                    .flat_map(|ip| of_pod(&view.pod, *ip)),
+                    .flat_map(|ip| pod_host_ports(&view.pod, *ip)),
             );
         }
         (Vec::from_iter(own), Vec::from_iter(mapped))
     }
 }
 
-fn of_pod(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
+fn pod_host_ports(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
     let containers = pod.spec.iter().flat_map(caravel_pod::spec::long_running);
     let ports = containers.flat_map(|container| container.ports.iter().flatten());
     ports
@@ -134,7 +135,8 @@ fn of_pod(pod: &Pod, pod_ip: IpAddr) -> Vec<HostPort> {
         .collect()
 }
 
-/// Lets packets from and to the loopback range cross the bridge, only while a host port needs it and the rules guard it.
+/// Sets `route_localnet` on the bridge, which lets packets from and to the loopback range cross it.
+/// It must be enabled only while a host port needs it and the rules guard it.
 pub(super) fn route_loopback(bridge: &str, enabled: bool) {
     let name = format!("net.ipv4.conf.{bridge}.route_localnet");
     if let Err(error) = caravel_network::sysctl::set(&name, if enabled { "1" } else { "0" })

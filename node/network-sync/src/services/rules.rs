@@ -1,4 +1,5 @@
-//! Reconciles the packet rules for Services and host ports: when the cluster changes, when another process changes them, and on a timer.
+//! Reconciles the nftables rules for Services and host ports. It runs when the cluster changes,
+//! when another process changes the rules, and periodically.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -40,7 +41,8 @@ const DEBOUNCE: Duration = Duration::from_millis(5);
 const SETTLE: Duration = Duration::from_millis(250);
 const RETRY: Duration = Duration::from_secs(2);
 const PERIOD: Duration = Duration::from_secs(60);
-/// The timeout of `nft` grows with the size of the rules, and a large cluster must not make its nodes NotReady.
+/// The time limit of one reconcile. It is long because the timeout of `nft` grows with the rules,
+/// and a large cluster must not make its nodes NotReady.
 const ROUND_LIMIT: Duration = Duration::from_secs(900);
 
 #[derive(Clone)]
@@ -65,7 +67,8 @@ pub(crate) struct ServiceRules {
     pub health: watch::Sender<Health>,
 }
 
-/// The state that a restart discards. The first round then replaces the kernel's table in one transaction.
+/// The loop's state, which is discarded when the component restarts. The first reconcile then
+/// replaces the kernel's table in one transaction.
 struct State {
     proxy: ServiceProxy<Nft>,
     health_ports: HealthPorts,
@@ -103,7 +106,8 @@ impl ServiceRules {
     }
 
     fn initial_state(&self) -> State {
-        // An earlier run has consumed the changes, and an incomplete catalog would delete the other Services' rules.
+        // Start from full lists. An earlier run has consumed the changes, and an incomplete catalog
+        // would delete the other Services' rules.
         for changes in [
             &self.service_changes,
             &self.slice_changes,
@@ -176,7 +180,7 @@ impl ServiceRules {
             .as_ref()
             .is_ok_and(|has_new_rules| self.release_connections(state, &machine, *has_new_rules));
         if has_reset || matches!(result, Ok(true)) {
-            // These are the node's own changes.
+            // Discard the notifications of the node's own changes.
             netlink.drain();
         }
         blocking(|| route_loopback(&self.settings.bridge, has_host_ports && has_table));
@@ -199,7 +203,8 @@ impl ServiceRules {
         );
     }
 
-    /// Frees the clients of unreachable nodes' pods, once the rules avoid those. Returns whether that may have changed the table.
+    /// Redirects or resets connections to the pods of unreachable nodes, once the rules avoid those
+    /// pods. Returns whether that may have changed the table.
     fn release_connections(
         &self,
         state: &mut State,
@@ -285,7 +290,8 @@ struct Machines {
 impl Machines {
     fn update(&mut self, rules: &ServiceRules, nodes_changed: bool, machine: &mut Machine) {
         let servers = api_endpoints(&rules.slices);
-        // A restarting server leaves the list for a moment, and its port stays reserved meanwhile.
+        // Ignore an empty list: a restarting server leaves it for a moment, and its port must stay
+        // reserved.
         let servers_changed = !servers.is_empty() && servers != self.servers;
         if servers_changed {
             self.servers = servers;

@@ -14,7 +14,8 @@ use tokio::sync::watch;
 pub(crate) struct Facts {
     /// The machine's addresses besides those of the Node: see `Uplink::other_addresses`.
     pub other_addresses: watch::Sender<Vec<IpAddr>>,
-    /// The next hops to the other nodes' pods. Those nodes' own packets to pods come from there.
+    /// The next hops to the other nodes' pods. They are also the source addresses of those nodes'
+    /// own packets to local pods.
     pub next_hops: watch::Sender<Arc<BTreeSet<IpAddr>>>,
     /// The node's `podCIDRs`.
     pub pod_ranges: watch::Sender<Option<Cidrs>>,
@@ -26,7 +27,8 @@ pub(crate) struct Facts {
     pub service_ranges: watch::Sender<BTreeSet<IpNet>>,
     /// Whether pod traffic between nodes uses WireGuard.
     pub encrypts: watch::Sender<bool>,
-    /// `None` until the links have been reconciled once.
+    /// The addresses to use in place of node IPs that WireGuard does not carry. `None` until the
+    /// links have been reconciled once.
     pub bridge_addresses: watch::Sender<Option<Arc<BridgeAddresses>>>,
     /// The addresses at which the other nodes have responded to WireGuard's pings.
     pub answers: watch::Sender<Arc<Answers>>,

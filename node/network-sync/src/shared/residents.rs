@@ -1,4 +1,5 @@
-//! The state that the agent shares with the supervisors of its resident processes: DNS, the API load balancer and the Ingress proxy.
+//! The state that the agent shares with the supervisors of its *residents*, the processes that
+//! outlive the daemon: DNS, the API load balancer and the Ingress proxy.
 
 use std::collections::BTreeMap;
 

@@ -25,7 +25,8 @@ pub(crate) struct InvalidCidrs(String);
 #[serde(rename_all = "camelCase")]
 pub struct SavedNetwork {
     pod_cidrs: String,
-    /// Their pods wait for a server, since the policies themselves are not saved.
+    /// Pods in these namespaces wait for an API server, because the policies themselves are not
+    /// saved.
     namespaces_with_policies: BTreeSet<String>,
 }
 
@@ -45,7 +46,8 @@ impl SavedNetwork {
 
     fn save(&self, data_dir: &Path) -> std::io::Result<()> {
         let path = data_dir.join(FILE);
-        // An outdated file could let a pod start without its policies.
+        // If the write fails, remove the file: an outdated one could let a pod start without its
+        // policies.
         record::replace(&path, &serde_json::to_vec(self)?)
             .inspect_err(|_| drop(std::fs::remove_file(&path)))
     }

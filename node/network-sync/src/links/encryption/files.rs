@@ -10,10 +10,12 @@ use caravel_wireguard::{PrivateKey, PublicKey};
 
 use crate::settings::WIREGUARD_KEY_FILE as KEY;
 
-/// Without this file, a port that is blocked after a reboot would send pods' packets to a node's address in clear text.
+/// Records which node IPs must be encrypted. Without it, if WireGuard's port were blocked after a
+/// reboot, pods' packets to those IPs would be sent in clear text.
 const HOLDERS: &str = "addresses.json";
 
-/// Replaces a key that is missing, damaged, or taken, as on a copy of another node's disk. The others learn the new one from the Node.
+/// Returns the node's public key. A new key is generated if the stored one is missing, damaged, or
+/// used by another node, as on a cloned disk. The other nodes learn it from the Node object.
 pub(super) fn load_or_create_key(
     directory: &Path,
     is_taken: impl Fn(PublicKey) -> bool,
@@ -33,7 +35,7 @@ pub(super) fn load_or_create_key(
         .mode(0o700)
         .create(directory)?;
     caravel_host::files::replace(file, format!("{}\n", key.to_base64()), 0o600)?;
-    // The directory may be new, and its existence switches encryption on.
+    // Flush the parent too: the directory may be new, and its existence keeps encryption on.
     if let Some(parent) = directory.parent() {
         std::fs::File::open(parent)?.sync_all()?;
     }
@@ -61,7 +63,7 @@ mod tests {
         let (directory, free) = (directory.path(), |_| false);
         std::fs::copy(fixture.join(KEY), directory.join(KEY)).unwrap();
         let released = load_or_create_key(directory, free).unwrap();
-        // From `wg pubkey`.
+        // The expected value comes from `wg pubkey`.
         assert_eq!(
             String::from(released),
             "9ut+DbvbRu7mPCFlEtZtswJx0Snw+QkKnUYhA7sLhQ0="

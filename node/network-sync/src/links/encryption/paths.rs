@@ -17,7 +17,8 @@ use crate::shared::facts::{Facts, publish};
 use crate::shared::warnings::{NodeEvents, Warnings};
 
 const PERIOD: Duration = Duration::from_secs(1);
-/// Longer than a dead node stays Ready.
+/// The delay before a missing path is reported. It exceeds the time for which a dead node stays
+/// Ready.
 const TOLERATED: Duration = Duration::from_secs(90);
 /// A warning names at most this many nodes.
 const NAMED: usize = 5;
