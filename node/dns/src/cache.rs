@@ -1,7 +1,9 @@
-//! Keeps the answers of upstream nameservers for their TTL, at most 30 s, as CoreDNS's `cache 30` does. Pure.
+//! Caches the answers of upstream nameservers for their TTL, at most 30 s, as CoreDNS's `cache 30`
+//! does. Pure.
 //!
-//! An entry counts for the client whose query fetched it, and serves all. When the cache is full, the client with the most loses its
-//! oldest entries, so one pod's flood of names evicts only its own.
+//! An entry serves all clients, but its size is charged to the client whose query fetched it. When
+//! the cache is full, the client with the most bytes loses its oldest entries, so one pod's flood
+//! of names evicts only its own.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -14,7 +16,8 @@ use hickory_proto::rr::{RData, Record};
 use crate::message::{Question, Reply};
 
 const MAX_TTL: u32 = 30;
-/// For SERVFAIL, so that clients that retry do not multiply the load on a failing nameserver.
+/// The TTL of a SERVFAIL, so that retrying clients do not multiply the load on a failing
+/// nameserver.
 const FAILURE_TTL: u32 = 5;
 const MAX_BYTES: usize = 8 << 20;
 
@@ -22,7 +25,7 @@ const MAX_BYTES: usize = 8 << 20;
 pub(crate) struct Entry {
     reply: Reply,
     received: Instant,
-    /// Seconds; 0 if it must not be cached.
+    /// The lifetime in seconds, or 0 if the reply must not be cached.
     ttl: u32,
     bytes: usize,
 }
@@ -30,18 +33,18 @@ pub(crate) struct Entry {
 #[derive(Default)]
 pub(crate) struct Cache {
     entries: HashMap<Question, (u64, Arc<Entry>)>,
-    /// The entries in the order of their insertion, each with its client.
+    /// The entries by their insertion number, each with its client.
     by_age: BTreeMap<u64, (IpAddr, Question)>,
     by_client: BTreeSet<(IpAddr, u64)>,
-    /// The bytes of each client, and the same ordered by size.
-    held: HashMap<IpAddr, usize>,
+    /// The bytes charged to each client. `by_size` has the same pairs, ordered by size.
+    bytes_by_client: HashMap<IpAddr, usize>,
     by_size: BTreeSet<(usize, IpAddr)>,
     bytes: usize,
     inserted: u64,
 }
 
 impl Entry {
-    /// `size` is that of the message on the wire.
+    /// Computes the reply's TTL and memory use. `size` is the message's length on the wire.
     pub fn new(mut reply: Reply, size: usize, now: Instant) -> Self {
         let negative = reply
             .authorities
@@ -53,7 +56,7 @@ impl Entry {
         let limit = match reply.code {
             _ if reply.truncated => 0,
             ResponseCode::NoError if !reply.answers.is_empty() => negative.unwrap_or(MAX_TTL),
-            // Without an SOA record a denial has no lifetime (RFC 2308).
+            // A negative answer without an SOA record must not be cached (RFC 2308).
             ResponseCode::NoError | ResponseCode::NXDomain => negative.unwrap_or(0),
             ResponseCode::ServFail => FAILURE_TTL,
             _ => 0,
@@ -75,7 +78,7 @@ impl Entry {
         self.ttl.saturating_sub(age.try_into().unwrap_or(u32::MAX))
     }
 
-    /// With the TTL that is left.
+    /// Returns the reply, with each record's TTL set to the entry's remaining lifetime.
     pub fn reply(&self, now: Instant) -> Reply {
         let mut reply = self.reply.clone();
         let remaining = self.remaining(now);
@@ -83,7 +86,7 @@ impl Entry {
         reply
     }
 
-    /// As CoreDNS labels it.
+    /// Returns the entry's `type` label in CoreDNS's cache metrics.
     pub fn kind(&self) -> &'static str {
         if self.reply.code == ResponseCode::NoError && !self.reply.answers.is_empty() {
             "success"
@@ -118,7 +121,8 @@ impl Cache {
         }
     }
 
-    /// The oldest entry if it has expired, or else, while the cache is too full, the oldest of the largest client.
+    /// Picks the oldest entry if it has expired. Otherwise, if the cache is over its limit, picks
+    /// the oldest entry of the client with the most bytes.
     fn next_to_evict(&self, now: Instant) -> Option<u64> {
         let (oldest, (_, question)) = self.by_age.first_key_value()?;
         if self.get(question, now).is_none() {
@@ -142,16 +146,16 @@ impl Cache {
 
     fn charge(&mut self, client: IpAddr, bytes: isize) {
         self.bytes = self.bytes.saturating_add_signed(bytes);
-        let before = self.held.remove(&client).unwrap_or(0);
+        let before = self.bytes_by_client.remove(&client).unwrap_or(0);
         self.by_size.remove(&(before, client));
         let after = before.saturating_add_signed(bytes);
         if after > 0 {
-            self.held.insert(client, after);
+            self.bytes_by_client.insert(client, after);
             self.by_size.insert((after, client));
         }
     }
 
-    /// Live entries of one [`Entry::kind`].
+    /// Counts the unexpired entries of one [`Entry::kind`].
     pub fn count(&self, kind: &str, now: Instant) -> usize {
         let all = self.entries.values().map(|(_, entry)| entry);
         all.filter(|entry| entry.kind() == kind && entry.remaining(now) > 0)
@@ -236,7 +240,7 @@ mod tests {
         );
         cache.insert([10, 42, 0, 4].into(), question(0), Arc::new(later));
         assert_eq!(
-            (cache.entries.len(), cache.held.len()),
+            (cache.entries.len(), cache.bytes_by_client.len()),
             (1, 1),
             "expired entries are removed"
         );

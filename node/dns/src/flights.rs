@@ -1,4 +1,7 @@
-//! Equal questions share one upstream query. That also ends a loop through a nameserver that forwards to this one.
+//! Deduplicates concurrent upstream queries, like Go's `singleflight`.
+//!
+//! A *flight* is one upstream query, whose result all clients with an equal question share. This
+//! also breaks a forwarding loop through a nameserver that forwards back to this one.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,11 +15,11 @@ use crate::message::Question;
 type Outcome = Option<Arc<Entry>>;
 type Flight = Arc<OnceCell<Outcome>>;
 
-/// Each with the number of queries that wait for it.
+/// The running flights by question, each with the number of queries that wait for it.
 #[derive(Default)]
 pub(crate) struct Flights(Mutex<HashMap<Question, (Flight, usize)>>);
 
-/// Removes the flight when it has ended, or when its last query is cancelled.
+/// A guard that removes the flight when it has completed, or when its last query is cancelled.
 struct Waiter<'a> {
     flights: &'a Flights,
     question: &'a Question,
@@ -24,7 +27,8 @@ struct Waiter<'a> {
 }
 
 impl Flights {
-    /// If the query that runs `fetch` is cancelled, the next one takes over.
+    /// Waits for the question's flight, and runs `fetch` if there is none. If the query that runs
+    /// `fetch` is cancelled, the next waiter takes over.
     pub async fn join(&self, question: &Question, fetch: impl Future<Output = Outcome>) -> Outcome {
         let flight = {
             let mut flights = self.0.lock();

@@ -1,6 +1,8 @@
-//! Asks upstream nameservers in their order, those that are down last.
+//! Forwards queries to the upstream nameservers in their configured order, with unhealthy ones
+//! last.
 //!
-//! As in CoreDNS's `forward`, a failed query only starts health checks: one name that times out says nothing of the nameserver.
+//! As in CoreDNS's `forward`, a failed query only makes a nameserver a *suspect*, which gets health
+//! checks. It is down only if those fail, because one name that times out says nothing about it.
 
 mod exchange;
 mod nameservers;
@@ -22,14 +24,14 @@ use exchange::exchange;
 pub(crate) use exchange::{read_frame, write_frame};
 pub use nameservers::Nameservers;
 
-/// For one nameserver, and for all together.
+/// `TIMEOUT` applies to one nameserver, and `DEADLINE` to all attempts together.
 const TIMEOUT: Duration = Duration::from_secs(2);
 const DEADLINE: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const CHECK_PAUSE: Duration = Duration::from_millis(500);
-/// Failed checks after which a nameserver is down.
+/// A nameserver is down after this many failed health checks.
 const MAX_FAILS: u32 = 2;
-/// A nameserver that no query has wanted for this long is no longer checked.
+/// Health checks stop for a nameserver that no query has needed for this long.
 const FORGET: Duration = Duration::from_secs(600);
 
 pub(crate) struct Forwarder {
@@ -52,7 +54,8 @@ impl Forwarder {
         }
     }
 
-    /// The first useful reply, with its size on the wire. Like libc, it passes over a nameserver that refuses or fails.
+    /// Returns the first NOERROR or NXDOMAIN reply, or else the last reply, with its size on the
+    /// wire. Like libc, it moves on to the next nameserver if one refuses or fails.
     pub async fn ask(
         &self,
         question: &Question,
@@ -88,7 +91,7 @@ impl Forwarder {
         last
     }
 
-    /// Each with whether it is down.
+    /// Returns the nameservers in the order to try them, each with whether it is down.
     pub fn order(&self, nameservers: &[SocketAddr]) -> Vec<(bool, SocketAddr)> {
         let mut suspects = self.suspects.lock();
         let mut ordered = Vec::with_capacity(nameservers.len());
@@ -140,7 +143,7 @@ impl Forwarder {
         }
     }
 
-    /// Any response counts, whatever its code.
+    /// Runs one health check. Any response counts as success, whatever its code.
     async fn check(&self, address: SocketAddr) {
         let root = Question::new(Name::root(), RecordType::NS);
         if let Ok(Ok(_)) = timeout(CHECK_TIMEOUT, exchange(&root, address, Transport::Udp)).await {

@@ -12,7 +12,7 @@ pub(crate) struct Hosts {
 }
 
 impl Hosts {
-    /// `name` is in lower case, without a trailing dot.
+    /// Adds an address. `name` must be in lower case, without a trailing dot.
     pub fn add(&mut self, name: &str, ip: IpAddr) {
         let addresses = self.addresses.entry(name.to_owned()).or_default();
         if !addresses.contains(&ip) {
@@ -21,7 +21,8 @@ impl Hosts {
         }
     }
 
-    /// `None` leaves the question to others, as CoreDNS's `hosts` with `fallthrough` does.
+    /// Returns `None` for an unknown name, so that the next source is tried, as with CoreDNS's
+    /// `hosts` and `fallthrough`.
     pub fn answer(&self, name: &str, asked: QueryType) -> Option<Answer> {
         match asked {
             QueryType::A | QueryType::Aaaa => {

@@ -1,8 +1,9 @@
-//! The cluster's DNS server: one process on every machine, answering for that machine's pods.
+//! The cluster's DNS server: one process on every node, which serves that node's pods.
 //!
-//! It follows the Kubernetes DNS specification (schema version 1.1.0) for names under the cluster domain, and CoreDNS's default
-//! configuration for the rest. It outlives the node daemon, goes on with the last known state when no server can be reached, and
-//! binds with SO_REUSEPORT so that a successor can take over without a gap.
+//! It follows the Kubernetes DNS specification (schema version 1.1.0) for names under the cluster
+//! domain, and CoreDNS's default configuration for the rest. It outlives the node daemon, and
+//! serves the last known state while no API server is reachable. It binds with SO_REUSEPORT, so
+//! that a new process can take over without a gap.
 //!
 //! A query passes `server` (sockets), `message` (parsing), `lookup` (local names), then `cache` and `forward`; `resolver` joins them.
 

@@ -1,4 +1,5 @@
-//! Answers a question from what this server knows itself, or says what to ask the upstream nameservers. Pure.
+//! Answers a question from local data, or decides what to forward to the upstream nameservers.
+//! Pure.
 
 use std::sync::Arc;
 
@@ -11,14 +12,14 @@ use crate::message::{Question, Reply};
 use crate::settings::Settings;
 use crate::zone::{Answer, Data, QueryType, Zone};
 
-/// Seconds for which a client may keep an answer, as in CoreDNS's `kubernetes` plugin.
+/// The TTL of local answers in seconds, as in CoreDNS's `kubernetes` plugin.
 const TTL: u32 = 5;
-/// ExternalName Services that one query follows. A loop ends here too.
+/// The most ExternalName Services that one query follows. This also stops CNAME loops.
 const MAX_CHAIN: usize = 8;
-/// Beyond this many SRV records, their targets' addresses would not fit a datagram anyway.
+/// An answer with more SRV records than this gets no glue, which would not fit a datagram anyway.
 const MAX_GLUE: usize = 32;
 
-/// The names that this server knows, at one moment.
+/// A snapshot of the names that this server answers itself.
 #[derive(Clone, Debug, Default)]
 pub struct View {
     domain: String,
@@ -32,7 +33,8 @@ pub struct View {
 #[derive(Debug)]
 pub enum Lookup {
     Local(Reply),
-    /// The answer follows `aliases`, the CNAME records that led to this question.
+    /// `question` must be forwarded. `aliases` are the CNAME records that led to it, and precede
+    /// the upstream answer in the response.
     Forward {
         aliases: Vec<Record>,
         question: Question,
@@ -62,7 +64,9 @@ impl View {
                     return Lookup::Forward { aliases, question };
                 }
                 Answer::Found(data) => {
-                    let records = data.iter().filter_map(|one| record(&question.name, one));
+                    let records = data
+                        .iter()
+                        .filter_map(|value| record(&question.name, value));
                     reply.answers.extend(records);
                     if let [Data::Cname(target)] = &data[..]
                         && question.kind != RecordType::CNAME
@@ -84,7 +88,8 @@ impl View {
         Lookup::Local(Reply::empty(ResponseCode::ServFail))
     }
 
-    /// `None` for a name of the cluster while nothing is known of it: such a name must not be denied.
+    /// Returns `None` for a name in the cluster domain before the first list has arrived. Such a
+    /// name gets SERVFAIL, because NXDOMAIN could be wrong.
     fn answer(&self, question: &Question) -> Option<Answer> {
         let name = question.text();
         let asked = asked(question);
@@ -104,11 +109,11 @@ impl View {
         })
     }
 
-    /// The addresses of the targets of SRV records.
+    /// Returns the glue records: the addresses of the targets of SRV records.
     fn glue(&self, data: &[Data]) -> Vec<Record> {
         let mut targets = Vec::new();
-        for one in data.iter().filter(|_| data.len() <= MAX_GLUE) {
-            if let Data::Srv { target, .. } = one {
+        for value in data.iter().filter(|_| data.len() <= MAX_GLUE) {
+            if let Data::Srv { target, .. } = value {
                 targets.push(target);
             }
         }
@@ -119,7 +124,7 @@ impl View {
                 if let (Some(zone), Some(name)) = (&self.zone, absolute(target))
                     && let Answer::Found(addresses) = zone.answer(target, asked)
                 {
-                    records.extend(addresses.iter().filter_map(|one| record(&name, one)));
+                    records.extend(addresses.iter().filter_map(|value| record(&name, value)));
                 }
             }
         }
@@ -156,7 +161,7 @@ fn record(name: &Name, data: &Data) -> Option<Record> {
     Some(Record::from_rdata(name.clone(), TTL, data))
 }
 
-/// The record that tells how long a denial may be kept.
+/// Builds the SOA record, which tells clients how long to cache a negative answer.
 fn soa(domain: &str) -> Option<Record> {
     let server = absolute(&format!("ns.dns.{domain}"))?;
     let mail = absolute(&format!("hostmaster.{domain}"))?;

@@ -5,11 +5,12 @@ use hickory_proto::rr::{DNSClass, Name, Record, RecordType};
 use rand::seq::SliceRandom as _;
 
 const HEADER: usize = 12;
-/// The largest response over UDP, for clients that say they take it.
+/// The largest UDP response, for clients that advertise this much with EDNS.
 pub(crate) const MAX_DATAGRAM: u16 = 4096;
-/// Below the 65,535 bytes at which the library cuts a message in the middle of a record.
+/// The largest TCP response. It stays below the 65,535 bytes at which the DNS library cuts a
+/// message in the middle of a record.
 const MAX_STREAMED: usize = 64_000;
-/// An A record with a compressed name.
+/// The size of an A record with a compressed name.
 const SMALLEST_RECORD: usize = 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +19,8 @@ pub enum Transport {
     Tcp,
 }
 
-/// All that an answer depends on. A client's EDNS options are never passed on, so they cannot shape what others get from the cache.
+/// Everything that an answer depends on, and so the cache key. A client's EDNS options are never
+/// forwarded, so they cannot influence what other clients get from the cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Question {
     pub(crate) name: Name,
@@ -86,14 +88,16 @@ impl Reply {
 }
 
 impl Request {
-    /// `None` for what deserves no response. A malformed query becomes one without a question.
+    /// Returns `None` for a packet that gets no response: one that is too short, or itself a
+    /// response. A malformed query becomes a request without a question.
     pub fn parse(bytes: &[u8], transport: Transport) -> Option<Self> {
         let header: &[u8; HEADER] = bytes.first_chunk()?;
         if header[2] & 0x80 != 0 {
             return None;
         }
         let word = |at: usize| u16::from_be_bytes([header[at], header[at + 1]]);
-        // The library reserves memory for as many records as the header claims.
+        // Check the counts first, because the DNS library reserves memory for as many records as
+        // the header claims.
         let is_plausible = word(4) == 1 && [6, 8, 10].into_iter().all(|at| word(at) <= 2);
         let parsed = is_plausible.then(|| Message::from_vec(bytes).ok());
         let message = parsed.flatten().unwrap_or_else(|| {
@@ -139,7 +143,7 @@ impl Request {
         (self.message.edns.as_ref()).is_some_and(|edns| edns.flags().dnssec_ok)
     }
 
-    /// The response, with each set of records in a random order, as CoreDNS's `loadbalance` has it.
+    /// Encodes the response, with each record set shuffled as by CoreDNS's `loadbalance`.
     pub fn respond(&self, mut reply: Reply) -> Vec<u8> {
         let same_set =
             |a: &Record, b: &Record| a.record_type() == b.record_type() && a.name == b.name;
@@ -150,21 +154,21 @@ impl Request {
         {
             set.shuffle(&mut caravel_host::random::rng());
         }
-        let asked = &self.message;
-        let datagram = asked.max_payload().min(MAX_DATAGRAM);
-        let mut response = Message::response(asked.metadata.id, asked.metadata.op_code);
-        response.metadata = Metadata::response_from_request(&asked.metadata);
+        let request = &self.message;
+        let datagram = request.max_payload().min(MAX_DATAGRAM);
+        let mut response = Message::response(request.metadata.id, request.metadata.op_code);
+        response.metadata = Metadata::response_from_request(&request.metadata);
         response.metadata.response_code = reply.code;
         response.metadata.authoritative = reply.authoritative;
         response.metadata.truncation = reply.truncated;
         response.metadata.recursion_available = true;
         response.metadata.authentic_data =
-            reply.authentic && (asked.metadata.authentic_data || self.is_dnssec_ok());
-        response.queries.clone_from(&asked.queries);
+            reply.authentic && (request.metadata.authentic_data || self.is_dnssec_ok());
+        response.queries.clone_from(&request.queries);
         response.answers = reply.answers;
         response.authorities = reply.authorities;
         response.additionals = reply.additionals;
-        if asked.edns.is_some() {
+        if request.edns.is_some() {
             let mut edns = Edns::new();
             edns.set_max_payload(datagram)
                 .set_dnssec_ok(self.is_dnssec_ok());
@@ -177,7 +181,8 @@ impl Request {
     }
 }
 
-/// Drops whole records until the message fits: first the additional ones, which a client does not miss.
+/// Encodes the message, and drops whole records until it fits into `room` bytes. The additional
+/// records are dropped first, because a client can do without them.
 fn encode(mut response: Message, room: usize) -> Vec<u8> {
     let mut size = response.answers.len() * SMALLEST_RECORD;
     loop {

@@ -104,7 +104,7 @@ impl Metrics {
         }
     }
 
-    /// `plugin` is the one of CoreDNS that would have made the response.
+    /// Records a response. `plugin` names the CoreDNS plugin that would have produced it.
     pub fn responded(
         &self,
         request: &Request,
@@ -122,7 +122,7 @@ impl Metrics {
             .observe(took.as_secs_f64());
     }
 
-    /// With the kind of the entry that was found.
+    /// Records a cache lookup. `hit` is the kind of the entry that was found.
     pub fn cache_lookup(&self, hit: Option<&str>) {
         self.cache_requests.inc();
         match hit {
@@ -145,7 +145,7 @@ impl Metrics {
             .inc();
     }
 
-    /// `cached` counts the cache's entries of one kind.
+    /// Renders the metrics. `cached` counts the cache's entries of one kind.
     pub fn text(&self, cached: impl Fn(&str) -> usize) -> Result<Vec<u8>, MetricsError> {
         for kind in ["success", "denial"] {
             self.cache_entries
@@ -164,7 +164,7 @@ fn proto(request: &Request) -> &'static str {
     }
 }
 
-/// A client chooses the type, so only the common ones get a series.
+/// Returns the `type` label. Clients choose the type, so only the common ones get their own series.
 fn kind(kind: Option<RecordType>) -> &'static str {
     use RecordType::{A, AAAA, ANY, CNAME, DNSKEY, DS, HTTPS, MX, NS, PTR, SOA, SRV, TXT};
     match kind {

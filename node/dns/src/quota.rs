@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use caravel_host::shares::{self, Pool};
 
-/// Its owner ends its work when it is revoked.
+/// A permit for one unit of work. Its holder must stop that work when the permit is revoked.
 pub(crate) type Permit = shares::Permit<IpAddr>;
 
 pub(crate) struct Quota {
@@ -20,7 +20,8 @@ impl Quota {
         }
     }
 
-    /// When the total is used, the client with the most loses its newest permit.
+    /// Returns a permit unless the client is at its limit. If the total is used up, the newest
+    /// permit of the client that holds the most is revoked.
     pub fn acquire(&self, client: IpAddr) -> Option<Permit> {
         if self.pool.held_by(&client) >= self.per_client {
             return None;

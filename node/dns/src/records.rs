@@ -11,7 +11,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Records {
     pub addresses: Vec<IpAddr>,
-    /// (port name, protocol in lower case, number)
+    /// Each port's name, its protocol in lower case, and its number.
     pub ports: BTreeSet<(String, String, u16)>,
     pub external: Option<String>,
     pub headless: bool,
@@ -20,7 +20,8 @@ pub(crate) struct Records {
 }
 
 impl Records {
-    /// The records of the Services that have changed since the last call. A deleted one has none.
+    /// Returns the records of the Services that have changed since the last call, with `None` for a
+    /// deleted Service.
     pub fn changed(index: &mut ServiceIndex) -> Vec<(ObjectName, Option<Self>)> {
         let names = index.take_changed().into_iter();
         let with_records = names.map(|name| {
@@ -62,7 +63,7 @@ impl Records {
         Some(records)
     }
 
-    /// The PTR records, where `name` is the Service's full name.
+    /// Returns the PTR records. `name` is the Service's fully qualified name.
     pub fn pointers(&self, name: &str) -> Vec<(IpAddr, String)> {
         if !self.headless {
             return self

@@ -1,4 +1,4 @@
-//! Takes a query to its response: from local names, from the cache, or from upstream nameservers.
+//! Resolves a query: from local names, from the cache, or from the upstream nameservers.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::message::{Question, Reply, Request, Transport};
 use crate::metrics::Metrics;
 use crate::quota::{Permit, Quota};
 
-/// Queries that wait for a nameserver: CoreDNS's `max_concurrent` in Kubernetes, and one client's share of it.
+/// The limits on queries that wait for a nameserver: CoreDNS's `max_concurrent` in Kubernetes, and
+/// one client's share of it.
 const MAX_WAITING: usize = 1000;
 const MAX_WAITING_PER_CLIENT: usize = 400;
 
@@ -24,7 +25,7 @@ pub(crate) struct Resolver {
     pub view: RwLock<View>,
     pub forwarder: Forwarder,
     pub metrics: Arc<Metrics>,
-    /// The node's own.
+    /// The node's nameservers, used unless the ConfigMap configures others.
     nameservers: RwLock<Vec<SocketAddr>>,
     cache: Mutex<Cache>,
     flights: Flights,
@@ -34,7 +35,7 @@ pub(crate) struct Resolver {
 pub(crate) enum Progress {
     Ignored,
     Answered(Vec<u8>),
-    /// For [`Resolver::finish`].
+    /// The query must be forwarded, by passing it to [`Resolver::finish`].
     Waiting(Box<Waiting>),
 }
 
@@ -78,7 +79,7 @@ impl Resolver {
         self.cache.lock().count(kind, Instant::now())
     }
 
-    /// Does all that needs no waiting.
+    /// Answers from local data or from the cache if it can. It never waits.
     pub fn begin(&self, bytes: &[u8], client: IpAddr, transport: Transport) -> Progress {
         let start = Instant::now();
         let Some(request) = Request::parse(bytes, transport) else {
@@ -103,7 +104,7 @@ impl Resolver {
         self.metrics
             .cache_lookup(cached.as_deref().map(Entry::kind));
         if let Some(entry) = cached {
-            let reply = after(aliases, entry.reply(start));
+            let reply = prepend_aliases(aliases, entry.reply(start));
             return Progress::Answered(self.respond(&exchange, reply, "cache"));
         }
         let Some(permit) = self.waiting.acquire(client) else {
@@ -119,7 +120,7 @@ impl Resolver {
         }))
     }
 
-    /// Ends within the forwarder's deadline.
+    /// Forwards the query, and returns the response within the forwarder's deadline.
     pub async fn finish(&self, waiting: Box<Waiting>) -> Vec<u8> {
         let question = &waiting.question;
         let Exchange {
@@ -128,7 +129,7 @@ impl Resolver {
         let fetched = self
             .flights
             .join(question, self.fetch(question, *client, request.transport));
-        // Another query that waits for the same flight takes it over.
+        // If the permit is revoked, another query that waits for the same flight takes it over.
         let entry = tokio::select! {
             entry = fetched => Some(entry),
             () = waiting.permit.revoked() => None,
@@ -142,8 +143,8 @@ impl Resolver {
             );
         };
         let reply = match entry {
-            Some(entry) => after(waiting.aliases.clone(), entry.reply(Instant::now())),
-            // The aliases alone would read as "this name has no address".
+            Some(entry) => prepend_aliases(waiting.aliases.clone(), entry.reply(Instant::now())),
+            // A response with only the CNAMEs would mean that the name has no address.
             None => Reply::empty(ResponseCode::ServFail),
         };
         self.respond(&waiting.exchange, reply, "forward")
@@ -181,7 +182,7 @@ impl Resolver {
     }
 }
 
-fn after(aliases: Vec<Record>, mut reply: Reply) -> Reply {
+fn prepend_aliases(aliases: Vec<Record>, mut reply: Reply) -> Reply {
     reply.authentic &= aliases.is_empty();
     reply.answers.splice(0..0, aliases);
     reply

@@ -1,4 +1,5 @@
-//! The server's start and end, and its sockets: DNS over UDP and TCP, and the metrics endpoint.
+//! Starts and stops the server, and serves its sockets: DNS over UDP and TCP, and the metrics
+//! endpoint.
 
 use std::convert::Infallible;
 use std::io;
@@ -28,26 +29,27 @@ use crate::resolver::{Progress, Resolver};
 use crate::source::Status;
 use crate::{socket, source, spawn};
 
-/// A TCP client has this long for each query, and to take each response.
+/// The time that a TCP client has to send each query, and to read each response.
 const TCP_TIMEOUT: Duration = Duration::from_secs(10);
-/// At the end, queries that wait for a nameserver get this long.
+/// The grace period at shutdown for queries that wait for a nameserver.
 const DRAIN: Duration = Duration::from_secs(2);
-/// After an error such as a lack of file descriptors.
+/// The pause after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// What the server needs to know.
+/// The DNS server's configuration.
 #[derive(Clone)]
 pub struct DnsConfig {
-    /// Where to listen, UDP and TCP. An address need not be there yet.
+    /// The addresses to listen on, by UDP and TCP. They need not be assigned to a link yet.
     pub listen: Vec<SocketAddr>,
     /// Where to serve `/metrics`.
     pub metrics: Option<SocketAddr>,
-    /// The cluster's domain, as `cluster.local`.
+    /// The cluster domain, such as `cluster.local`.
     pub domain: String,
-    /// For all other names.
+    /// The upstream nameservers for all other names.
     pub nameservers: Nameservers,
     pub source: caravel_endpoints::Source,
-    /// Another process still serves, so this one listens only once it knows the cluster.
+    /// Another DNS process is still serving, so this one listens only once it has listed the
+    /// cluster.
     pub has_predecessor: bool,
 }
 
@@ -145,8 +147,11 @@ fn listen(
     Ok(servers)
 }
 
-/// Answers in this task whatever needs no waiting. After `end` it goes on while queries wait: an open socket keeps getting its share
-/// of the datagrams.
+/// Serves UDP. Local and cached answers are sent from this task, and forwarded queries get their
+/// own.
+///
+/// After `end` is cancelled, it keeps receiving while any query is pending, because the kernel
+/// gives an open socket its share of the datagrams.
 async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, end: CancellationToken) {
     let socket = Arc::new(socket);
     let mut buffer = vec![0; MAX_DATAGRAM.into()];
@@ -168,7 +173,7 @@ async fn serve_udp(socket: UdpSocket, resolver: Arc<Resolver>, end: Cancellation
         };
         match resolver.begin(&buffer[..length], client.ip(), Transport::Udp) {
             Progress::Ignored => {}
-            // Never waits: a client that has gone must not hold up the others.
+            // The send never waits, so that a vanished client cannot delay the others.
             Progress::Answered(response) => drop(send(&socket, &response, client)),
             Progress::Waiting(query) => {
                 let (socket, resolver) = (socket.clone(), resolver.clone());

@@ -1,4 +1,5 @@
-//! The ConfigMap `kube-system/kube-dns`: stub zones and upstream nameservers in the format of kube-dns, and fixed hosts. Pure.
+//! Parses the ConfigMap `kube-system/kube-dns`: stub zones and upstream nameservers in the format
+//! of kube-dns, and fixed hosts. Pure.
 //!
 //! An invalid entry is left out and named in `problems`; the others still apply.
 
@@ -10,15 +11,15 @@ use serde_json::Value;
 
 use crate::hosts::Hosts;
 
-/// Its namespace and name.
+/// The ConfigMap's namespace and name.
 pub const CONFIG_MAP: (&str, &str) = ("kube-system", "kube-dns");
-/// Of one zone, as in CoreDNS.
+/// The most nameservers of one zone, as in CoreDNS.
 pub(crate) const MAX_NAMESERVERS: usize = 15;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settings {
     stub_zones: HashMap<String, Vec<SocketAddr>>,
-    /// Instead of the node's own, unless empty.
+    /// The nameservers that replace the node's, unless the list is empty.
     upstreams: Vec<SocketAddr>,
     pub(crate) hosts: Hosts,
     pub problems: Vec<String>,
@@ -49,7 +50,8 @@ impl Settings {
         settings
     }
 
-    /// Those of the longest stub zone that contains `name`. `None` means the node's own.
+    /// Returns the nameservers of the longest stub zone that contains `name`, or else the
+    /// configured upstreams. `None` means the node's nameservers.
     pub(crate) fn nameservers(&self, name: &str) -> Option<&[SocketAddr]> {
         let parents = name.match_indices('.').map(|(at, _)| &name[at + 1..]);
         let mut zones = std::iter::once(name).chain(parents);
@@ -63,7 +65,8 @@ impl Settings {
         let Some(zone) = domain_name(zone) else {
             return self.problems.push(format!("{place} is not a domain name"));
         };
-        // Also without a valid nameserver: a private zone's names must not leak to the public ones.
+        // Keep the zone even without a valid nameserver, so that its private names do not leak to
+        // public nameservers.
         let nameservers = self.read_nameservers(&place, list);
         self.stub_zones.insert(zone, nameservers);
     }
@@ -112,7 +115,7 @@ impl Settings {
     }
 }
 
-/// In lower case, without a trailing dot.
+/// Validates a domain name, and returns it in lower case without a trailing dot.
 fn domain_name(text: &str) -> Option<String> {
     let name = text.strip_suffix('.').unwrap_or(text);
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');

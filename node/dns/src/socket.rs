@@ -1,5 +1,5 @@
-//! Sockets of what every machine answers itself: a successor may bind beside them, so that there is no gap, and their address
-//! need not be there yet.
+//! Opens sockets for the services that every node runs itself. They use SO_REUSEPORT, so that a new
+//! process can take over without a gap, and IP_FREEBIND, so that the address need not exist yet.
 
 use std::io;
 use std::net::SocketAddr;
@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 use socket2::{Socket, Type};
 use tokio::net::{TcpListener, UdpSocket};
 
-/// Connections that wait to be taken.
+/// The listen backlog.
 const BACKLOG: i32 = 128;
-/// Bytes, for a burst of datagrams.
+/// The size of the UDP buffers in bytes, large enough for a burst of datagrams.
 const BUFFER: usize = 1 << 20;
 
 pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
@@ -23,7 +23,7 @@ pub(crate) fn udp(address: SocketAddr) -> io::Result<UdpSocket> {
 /// Listens on `address`.
 ///
 /// # Errors
-/// What the system says: another program is there that does not share.
+/// When binding fails, as when another program has the port without SO_REUSEPORT.
 pub fn listener(address: SocketAddr) -> io::Result<TcpListener> {
     let socket = bound(address, Type::STREAM)?;
     socket.listen(BACKLOG)?;

@@ -27,19 +27,20 @@ use crate::resolver::Resolver;
 use crate::settings::{CONFIG_MAP, Settings};
 use crate::zone::Zone;
 
-/// Changes that come within this time are taken in one go.
+/// Changes that arrive within this time are applied together.
 const GATHER: Duration = Duration::from_millis(20);
 const RESOLV_CONF_PERIOD: Duration = Duration::from_secs(2);
-/// Servers of release 0.3.0 do not let a node read the ConfigMap.
+/// How long startup waits for the ConfigMap. API servers of release 0.3.0 do not let a node read
+/// it.
 const SETTINGS_WITHIN: Duration = Duration::from_secs(3);
 
-/// What the server's keeper needs to know of it.
+/// The state that the server reports to its supervisor.
 #[derive(Clone, Debug, Default)]
 pub struct Status {
     pub is_listening: bool,
-    /// The parts of the ConfigMap that were left out.
+    /// The invalid entries of the ConfigMap, which were ignored.
     pub invalid_settings: Vec<String>,
-    /// The lines of `resolv.conf` that were.
+    /// The lines of `resolv.conf` that were ignored.
     pub ignored_nameservers: Vec<String>,
 }
 
@@ -57,7 +58,7 @@ pub(crate) async fn until_listed(listed: &watch::Sender<Listed>) {
     drop(timeout(SETTINGS_WITHIN, listed.wait_for(|listed| listed.settings)).await);
 }
 
-/// Never returns.
+/// Watches the cluster's objects, and updates the resolver's view. Never returns.
 pub(crate) async fn follow_cluster(
     source: &Source,
     domain: &str,
@@ -83,7 +84,7 @@ pub(crate) async fn follow_cluster(
     tokio::join!(zone, settings);
 }
 
-/// Keeps only what `reduce` takes of each object, by name.
+/// A watch cache that stores only what `reduce` extracts from each object, by name.
 struct Reduced<K, T> {
     reduce: fn(&K) -> T,
     current: BTreeMap<String, T>,
@@ -99,7 +100,7 @@ impl<K: kube::Resource, T: PartialEq> Reduced<K, T> {
         }
     }
 
-    /// Returns whether `current` has changed, or was listed.
+    /// Applies a watch event. Returns true if `current` has changed, or a list has completed.
     fn apply(&mut self, event: Event<K>) -> bool {
         let name = |object: &K| object.meta().name().to_owned();
         match event {
@@ -187,7 +188,7 @@ async fn follow_zone(
         blocking(|| {
             let changed = Records::changed(&mut index);
             let mut view = resolver.view.write();
-            // Queries borrow the zone under the lock, so this copies nothing.
+            // Queries only borrow the zone under the lock, so `make_mut` copies nothing.
             let zone = Arc::make_mut(view.zone.get_or_insert_with(|| Zone::new(domain).into()));
             for (service, records) in changed {
                 zone.set(service, records);
@@ -197,7 +198,7 @@ async fn follow_zone(
     }
 }
 
-/// Never returns. `own` are the addresses of this server.
+/// Rereads the node's nameservers periodically. `own` are this server's addresses. Never returns.
 pub(crate) async fn follow_nameservers(
     source: &Nameservers,
     own: &[IpAddr],

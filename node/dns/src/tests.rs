@@ -1,4 +1,4 @@
-//! Queries in, responses out, with nameservers on loopback.
+//! Tests the resolver from query to response, with upstream nameservers on loopback.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -98,7 +98,8 @@ impl Nameserver {
         self.socket.local_addr().unwrap()
     }
 
-    /// Gives every name the address 192.0.2.`host`, or refuses. Each response follows one to another question.
+    /// Answers every name with 192.0.2.`host`, or refuses if `host` is `None`. Before each response
+    /// it sends a stray one for another question.
     async fn serve(&self, host: Option<u8>) {
         let mut buffer = [0; 512];
         loop {

@@ -20,65 +20,54 @@ pub enum Data {
     A(Ipv4Addr),
     /// An IPv6 address.
     Aaaa(Ipv6Addr),
-    /// Another name for it.
+    /// The canonical name of an alias.
     Cname(String),
-    /// The name of an address.
+    /// The name for a reverse lookup.
     Ptr(String),
     /// A port and the name of its host.
-    Srv {
-        /// The port.
-        port: u16,
-        /// The host's name.
-        target: String,
-    },
+    Srv { port: u16, target: String },
     /// Text.
     Txt(String),
 }
 
-/// What is known of a name.
+/// The result of a lookup in the zone.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// Records of the type asked for, or a CNAME.
+    /// Records of the requested type, or a CNAME.
     Found(Vec<Data>),
     /// The name exists, but not with this type.
     NoData,
     /// The name does not exist.
     NoName,
-    /// Not a name of the cluster's.
+    /// The name is outside the zone.
     NotOurs,
 }
 
-/// The record type of a question, as far as it matters here.
+/// The record types that the zone distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum QueryType {
-    /// A.
     A,
-    /// AAAA.
     Aaaa,
-    /// SRV.
     Srv,
-    /// PTR.
     Ptr,
-    /// TXT.
     Txt,
-    /// CNAME.
     Cname,
     /// Any other type.
     Other,
 }
 
-/// Everything the server answers for, at one moment.
+/// The records of all Services in the cluster domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Zone {
     domain: String,
     services: HashMap<ObjectName, Records>,
-    /// How many Services each has.
+    /// The number of Services in each namespace.
     namespaces: HashMap<String, usize>,
     pointers: HashMap<IpAddr, BTreeSet<String>>,
 }
 
 impl Zone {
-    /// An empty zone. `domain` has no dot at its end.
+    /// Returns an empty zone. `domain` must have no trailing dot.
     pub fn new(domain: &str) -> Self {
         Self {
             domain: domain.to_lowercase(),
@@ -86,7 +75,7 @@ impl Zone {
         }
     }
 
-    /// The zone of these objects, built from nothing. For tests: a server changes its zone Service by Service.
+    /// Builds a whole zone at once, for tests. The server updates its zone one Service at a time.
     pub fn build<'a>(
         domain: &str,
         services: impl IntoIterator<Item = &'a Service>,
@@ -135,7 +124,7 @@ impl Zone {
         }
     }
 
-    /// The answer to a question. `name` is in lower case, without a dot at its end.
+    /// Answers a question. `name` must be in lower case, without a trailing dot.
     pub fn answer(&self, name: &str, asked: QueryType) -> Answer {
         if let Some(ip) = reverse(name) {
             return match self.pointers.get(&ip) {
@@ -164,20 +153,22 @@ impl Zone {
                 true => Answer::NoData,
                 false => Answer::NoName,
             },
-            [dashes, _namespace, "pod"] => match undashed(dashes) {
+            [dashes, _namespace, "pod"] => match parse_dashed_ip(dashes) {
                 Some(ip) => addresses(&[ip], asked),
                 None => Answer::NoName,
             },
             [name, namespace, "svc"] => match self.service(namespace, name) {
-                Some(named) => self.service_answer(named, name, namespace, asked),
+                Some(service_records) => {
+                    self.service_answer(service_records, name, namespace, asked)
+                }
                 None => Answer::NoName,
             },
             [port, protocol, name, namespace, "svc"]
                 if port.starts_with('_') && protocol.starts_with('_') =>
             {
                 match self.service(namespace, name) {
-                    Some(named) => self.srv(
-                        named,
+                    Some(service_records) => self.srv(
+                        service_records,
                         name,
                         namespace,
                         Some((&port[1..], &protocol[1..])),
@@ -189,7 +180,7 @@ impl Zone {
             [host, name, namespace, "svc"] => {
                 match self
                     .service(namespace, name)
-                    .and_then(|named| named.hosts.get(host))
+                    .and_then(|service_records| service_records.hosts.get(host))
                 {
                     Some(ips) => addresses(ips, asked),
                     None => Answer::NoName,
@@ -205,32 +196,34 @@ impl Zone {
 
     fn service_answer(
         &self,
-        named: &Records,
+        service_records: &Records,
         name: &str,
         namespace: &str,
         asked: QueryType,
     ) -> Answer {
-        match (&named.external, asked) {
+        match (&service_records.external, asked) {
             (Some(external), QueryType::A | QueryType::Aaaa | QueryType::Cname) => {
                 Answer::Found(vec![Data::Cname(external.trim_end_matches('.').to_owned())])
             }
             (Some(_), _) => Answer::NoData,
-            // A headless Service without endpoints does not exist, as CoreDNS has it.
-            (None, _) if named.headless && named.addresses.is_empty() => Answer::NoName,
-            (None, QueryType::Srv) => self.srv(named, name, namespace, None, asked),
-            (None, _) => addresses(&named.addresses, asked),
+            // As in CoreDNS, a headless Service without endpoints does not exist.
+            (None, _) if service_records.headless && service_records.addresses.is_empty() => {
+                Answer::NoName
+            }
+            (None, QueryType::Srv) => self.srv(service_records, name, namespace, None, asked),
+            (None, _) => addresses(&service_records.addresses, asked),
         }
     }
 
     fn srv(
         &self,
-        named: &Records,
+        service_records: &Records,
         name: &str,
         namespace: &str,
         wanted: Option<(&str, &str)>,
         asked: QueryType,
     ) -> Answer {
-        let ports: Vec<u16> = named
+        let ports: Vec<u16> = service_records
             .ports
             .iter()
             .filter(|(port, protocol, _)| wanted.is_none_or(|(p, t)| port == p && protocol == t))
@@ -243,8 +236,8 @@ impl Zone {
             return Answer::NoData;
         }
         let base = format!("{name}.{namespace}.svc.{}", self.domain);
-        let mut targets: Vec<String> = match named.headless {
-            true => named
+        let mut targets: Vec<String> = match service_records.headless {
+            true => service_records
                 .hosts
                 .keys()
                 .map(|host| format!("{host}.{base}"))
@@ -287,7 +280,7 @@ pub(crate) fn addresses(ips: &[IpAddr], asked: QueryType) -> Answer {
     }
 }
 
-fn undashed(label: &str) -> Option<IpAddr> {
+fn parse_dashed_ip(label: &str) -> Option<IpAddr> {
     let v4 = label
         .replace('-', ".")
         .parse::<Ipv4Addr>()
@@ -302,7 +295,7 @@ fn undashed(label: &str) -> Option<IpAddr> {
     })
 }
 
-/// The address that a name under `in-addr.arpa` or `ip6.arpa` asks about.
+/// Parses the address in a name under `in-addr.arpa` or `ip6.arpa`.
 pub(crate) fn reverse(name: &str) -> Option<IpAddr> {
     if let Some(rest) = name.strip_suffix(".in-addr.arpa") {
         let parts: Vec<&str> = rest.rsplit('.').collect();

@@ -1,5 +1,7 @@
-//! One query to one nameserver. Its ID and source port are random and never the client's, and the response must repeat the question:
-//! what it says goes into a cache that all pods share.
+//! Sends one query to one upstream nameserver.
+//!
+//! The response goes into a cache that all pods share. Against cache poisoning, the query's ID and
+//! source port are random and never the client's, and the response must repeat the question.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,12 +15,13 @@ use tokio::time::timeout;
 
 use crate::message::{MAX_DATAGRAM, Question, Reply, Transport};
 
-/// Fits every link without fragments.
+/// The advertised EDNS payload size, which fits every link without fragmentation.
 const ADVERTISED_DATAGRAM: u16 = 1232;
-/// Where TCP is filtered, the truncated response is better than none.
+/// The timeout of the TCP retry after a truncated response. If TCP is filtered, the truncated
+/// response is better than none.
 const TCP_RETRY: Duration = Duration::from_secs(1);
 
-/// The reply, and its size on the wire.
+/// Returns the nameserver's reply, and its size on the wire.
 pub(super) async fn exchange(
     question: &Question,
     nameserver: SocketAddr,
@@ -27,7 +30,7 @@ pub(super) async fn exchange(
     let mut query = query(question);
     let mut received = send(&query, nameserver, transport).await?;
     if received.0.metadata.response_code == ResponseCode::FormErr {
-        // A nameserver without EDNS.
+        // The nameserver may not support EDNS, so retry without it.
         query.edns = None;
         received = send(&query, nameserver, transport).await?;
     }
@@ -64,14 +67,14 @@ fn query(question: &Question) -> Message {
     query
 }
 
-/// `None` for what is not the response to `query`.
+/// Parses `bytes`, and returns `None` unless they are the response to `query`.
 fn response_to(query: &Message, bytes: &[u8]) -> Option<(Message, usize)> {
     if *bytes.first_chunk()? != query.metadata.id.to_be_bytes() {
         return None;
     }
     let response = Message::from_vec(bytes)
         .ok()
-        .or_else(|| cut_short(bytes, query))?;
+        .or_else(|| empty_if_truncated(bytes, query))?;
     let is_rejection = response.queries.is_empty()
         && matches!(
             response.metadata.response_code,
@@ -82,8 +85,9 @@ fn response_to(query: &Message, bytes: &[u8]) -> Option<(Message, usize)> {
         .then_some((response, bytes.len()))
 }
 
-/// Some nameservers truncate in the middle of a record.
-fn cut_short(bytes: &[u8], query: &Message) -> Option<Message> {
+/// Turns an unparsable response with the TC bit into an empty truncated one. Some nameservers
+/// truncate in the middle of a record.
+fn empty_if_truncated(bytes: &[u8], query: &Message) -> Option<Message> {
     let mut empty = query.clone().into_response();
     empty.metadata.truncation = true;
     (bytes.get(2)? & 0x02 != 0).then_some(empty)

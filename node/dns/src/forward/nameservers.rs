@@ -1,4 +1,4 @@
-//! Where the node's own nameservers come from.
+//! Finds the node's upstream nameservers, from a fixed list or from `resolv.conf`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use std::path::PathBuf;
@@ -11,12 +11,13 @@ use crate::settings::MAX_NAMESERVERS;
 #[derive(Clone, Debug)]
 pub enum Nameservers {
     Fixed(Vec<SocketAddr>),
-    /// Read again while the server runs.
+    /// A `resolv.conf` file, which is reread while the server runs.
     ResolvConf(PathBuf),
 }
 
 impl Nameservers {
-    /// The addresses, and the lines that were left out. `own` are this server's addresses, which it must not ask.
+    /// Returns the addresses, and the lines that were ignored. `own` are this server's addresses,
+    /// which are skipped to avoid a loop.
     pub(crate) fn read(&self, own: &[IpAddr]) -> (Vec<SocketAddr>, Vec<String>) {
         match self {
             Self::Fixed(addresses) => (addresses.clone(), Vec::new()),
@@ -30,7 +31,7 @@ impl Nameservers {
 
 fn select(mut conf: ResolvConf, own: &[IpAddr]) -> (Vec<SocketAddr>, Vec<String>) {
     if conf.nameservers.is_empty() {
-        // libc's default.
+        // This is libc's default.
         conf.nameservers
             .push(IpAddr::from(Ipv4Addr::LOCALHOST).into());
     }
@@ -49,7 +50,7 @@ fn select(mut conf: ResolvConf, own: &[IpAddr]) -> (Vec<SocketAddr>, Vec<String>
     (addresses, conf.ignored)
 }
 
-/// `None` while the interface of a link-local address does not exist.
+/// Returns `None` if the address is link-local and its interface does not exist.
 fn socket_address(server: &Nameserver) -> Option<SocketAddr> {
     let (IpAddr::V6(ip), Some(scope)) = (server.ip, &server.scope) else {
         return Some((server.ip, DNS_PORT).into());
