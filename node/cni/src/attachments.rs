@@ -1,6 +1,8 @@
-//! The pods that plugins have connected, or may have. Each ADD is recorded before it runs, and forgotten only after its DEL.
+//! Tracks *attachments*: the pods that CNI plugins have connected, or may have. Each ADD is
+//! recorded on disk before it runs, and the record is removed only after its DEL.
 //!
-//! Pods never wait for each other's plugins. A DEL that fails does not hold up its pod's deletion: `retry_deletions` repeats it.
+//! Pods never wait for each other's plugins. A failed DEL does not delay the pod's deletion:
+//! `retry_deletions` repeats it.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -16,11 +18,12 @@ use serde_json::{Map, Value};
 use crate::record::Record;
 use crate::{CniError, Network, Settings, builtin, chain, failed, invoke, netns};
 
-/// Of `retry_deletions`, before an attachment is forgotten: its plugin may have been uninstalled.
+/// An attachment is forgotten after this many failed retries of its DEL, because its plugin may
+/// have been uninstalled.
 pub(crate) const MAX_RETRIES: u32 = 100;
 const PARALLEL_RETRIES: usize = 4;
 const STATUS_TIMEOUT: Duration = Duration::from_secs(30);
-/// The specification forbids an ADD or a DEL meanwhile.
+/// The time limit of GC. It is short because the specification forbids an ADD or a DEL meanwhile.
 const GC_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A pod to connect.
@@ -28,41 +31,43 @@ pub struct Request<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
     pub uid: &'a str,
-    /// The sandbox's own path of its network namespace.
+    /// The path of the sandbox's network namespace.
     pub netns: &'a Path,
     /// The arguments for `runtimeConfig`, by capability.
     pub capabilities: Map<String, Value>,
-    /// If the built-in network has connected the pod already.
+    /// The pod's link, if the built-in network has already connected it.
     pub builtin: Option<builtin::Link>,
-    /// No pod may get one of these.
+    /// The node's own addresses, which no pod may get.
     pub node_addresses: &'a [IpAddr],
 }
 
 struct Entry {
     record: Record,
-    /// Held while its plugins run.
+    /// Held while a DEL runs for this attachment.
     busy: Arc<tokio::sync::Mutex<()>>,
     retries: u32,
-    /// An earlier daemon has recorded it.
+    /// The record was written by an earlier daemon.
     is_inherited: bool,
 }
 
 pub struct Attachments {
     settings: Settings,
     directory: PathBuf,
-    /// By container ID.
+    /// The attachments by container ID.
     entries: Mutex<BTreeMap<String, Entry>>,
-    /// Exclusive for GC, which never queues for it.
+    /// ADD and DEL share this lock. GC takes it exclusively, and only if it is free.
     operations: tokio::sync::RwLock<()>,
 }
 
 impl Attachments {
-    /// Reads the records in `directory`, which need not exist. Those of an interrupted ADD or an earlier boot are due for a DEL.
+    /// Loads the records in `directory`, which need not exist. Records of an interrupted ADD or of
+    /// an earlier boot are marked for a DEL.
     pub fn open(settings: Settings, directory: PathBuf) -> Self {
         let mut entries = BTreeMap::new();
         let records = Record::read_all(&directory);
         if !records.is_empty() {
-            // What a finished ADD has started in the background belongs to its pod.
+            // Kill the plugins of interrupted calls, but not the background processes of a finished
+            // ADD, which belong to its pod.
             invoke::kill_abandoned(|id, command| {
                 let record = records.iter().find(|record| record.container_id == id);
                 record.is_some_and(|record| command == "DEL" || record.result.is_none())
@@ -100,7 +105,8 @@ impl Attachments {
             .collect()
     }
 
-    /// By UID, the pods whose addresses come from a plugin, and not from the built-in network.
+    /// Returns the UID and addresses of each pod whose addresses come from a plugin, rather than
+    /// from the built-in network.
     pub fn all_addresses(&self) -> Vec<(String, Vec<IpAddr>)> {
         self.find(|record| {
             (record.is_live() && record.builtin.is_none())
@@ -108,7 +114,7 @@ impl Attachments {
         })
     }
 
-    /// As [`Self::all_addresses`], of one pod.
+    /// Like [`Self::all_addresses`], for one pod.
     pub fn addresses(&self, uid: &str) -> Option<Vec<IpAddr>> {
         let is_own =
             |record: &Record| record.uid == uid && record.is_live() && record.builtin.is_none();
@@ -116,7 +122,7 @@ impl Attachments {
             .pop()
     }
 
-    /// Whether a plugin got this argument for the pod.
+    /// Whether a plugin was given this capability argument for the pod.
     pub fn was_given(&self, uid: &str, capability: &str) -> bool {
         let is_given = |record: &Record| {
             record.uid == uid && record.is_live() && record.capabilities.contains_key(capability)
@@ -127,7 +133,7 @@ impl Attachments {
             .any(|entry| is_given(&entry.record))
     }
 
-    /// The addresses from an earlier `add` for the same namespace and link.
+    /// Returns the addresses from an earlier `add` for the same pod, network namespace and link.
     pub fn existing(&self, request: &Request<'_>) -> Option<Vec<IpAddr>> {
         let is_own = |record: &Record| {
             record.uid == request.uid && record.is_live() && record.builtin == request.builtin
@@ -138,14 +144,16 @@ impl Attachments {
         netns::is_same(&path, request.netns).then_some(addresses)
     }
 
-    /// Replaces the pod's attachment, and returns at most one address of each family. A failure is followed by a DEL.
+    /// Runs ADD in place of any earlier attachment of the pod, and returns at most one address per
+    /// IP family. A failed ADD is undone with a DEL.
     pub async fn add(
         &self,
         network: Network,
         mut request: Request<'_>,
     ) -> Result<Vec<IpAddr>, CniError> {
         if let Err(error) = self.delete(request.uid).await {
-            // Each try would leak again. A corrected configuration gets its chance.
+            // Do not repeat an ADD whose DEL fails, because each attempt would leak again. A
+            // changed configuration may be tried.
             let is_repeated = |record: &Record| {
                 record
                     .network
@@ -153,7 +161,8 @@ impl Attachments {
                     .iter()
                     .all(|plugin| network.plugins.contains(plugin))
             };
-            // A DEL that fails after a reboot must not keep the node's pods down.
+            // Inherited records do not block: a DEL that fails after a reboot must not keep pods
+            // down.
             let blocks = |entry: &Entry| {
                 entry.record.uid == request.uid && !entry.is_inherited && is_repeated(&entry.record)
             };
@@ -210,7 +219,7 @@ impl Attachments {
         {
             let mut entries = self.entries.lock();
             let verdict = check_addresses(&record, request.node_addresses, &entries);
-            // A DEL gets the result even if it is refused.
+            // Store the result even if it is rejected, because the DEL needs it.
             record.released = verdict.is_err();
             if let Some(entry) = entries.get_mut(&record.container_id) {
                 entry.record = record.clone();
@@ -230,7 +239,7 @@ impl Attachments {
         outcome
     }
 
-    /// For a node that is being uninstalled.
+    /// Runs DEL for every attachment, when the node is uninstalled.
     pub async fn delete_all(&self) -> Vec<CniError> {
         let ids = self.find(|record| Some(record.container_id.clone()));
         let outcomes = futures::future::join_all(ids.iter().map(|id| self.release(id))).await;
@@ -262,7 +271,7 @@ impl Attachments {
         };
         if record.network.plugins != plugins {
             record.network.plugins = plugins;
-            // With the older record, the next daemon only repeats more of the DEL.
+            // If saving fails, the next daemon merely repeats more of the DEL.
             let _ = record.save(&self.directory);
             if let Some(entry) = self.entries.lock().get_mut(id) {
                 entry.record = record;
@@ -304,12 +313,14 @@ impl Attachments {
         Some((pod, error))
     }
 
-    /// Whether the plugins can connect pods. Before version 1.1.0 they cannot tell.
+    /// Runs STATUS, which fails if the plugins cannot connect pods. It always succeeds before
+    /// version 1.1.0 of the specification.
     pub async fn status(&self, network: &Network) -> Result<(), CniError> {
         chain::status(network, &self.settings.bin_dirs, STATUS_TIMEOUT).await
     }
 
-    /// Has the plugins drop what belongs to no recorded attachment. Returns `None` while an ADD or a DEL runs.
+    /// Runs GC, so that the plugins release what belongs to no recorded attachment. Returns `None`
+    /// if an ADD or a DEL is running.
     pub async fn collect_garbage(&self, network: &Network) -> Option<Result<(), CniError>> {
         if network.disable_gc || !network.is_at_least("1.1.0") {
             return Some(Ok(()));
@@ -322,7 +333,7 @@ impl Attachments {
 
 fn check_addresses(
     record: &Record,
-    of_node: &[IpAddr],
+    node_addresses: &[IpAddr],
     others: &BTreeMap<String, Entry>,
 ) -> Result<(), CniError> {
     if let Some(link) = &record.builtin {
@@ -341,11 +352,13 @@ fn check_addresses(
     for &address in &record.addresses {
         let mut others = others.values().map(|entry| &entry.record);
         let pod = others.find(|other| other.is_live() && other.addresses.contains(&address));
-        // Not its name: the message reaches another tenant.
+        // Identify the pod by UID, not by name, because another tenant may read the message.
         let pod = pod.map(|other| format!("the pod with the UID {}", other.uid));
-        if let Some(holder) =
-            pod.or_else(|| of_node.contains(&address).then(|| "the node".to_owned()))
-        {
+        if let Some(holder) = pod.or_else(|| {
+            node_addresses
+                .contains(&address)
+                .then(|| "the node".to_owned())
+        }) {
             return Err(CniError::Duplicate { address, holder });
         }
     }

@@ -1,4 +1,5 @@
-//! The built-in network as the CNI plugin `caravel`, for others to chain onto or delegate to.
+//! Presents the built-in network as the CNI plugin `caravel`, so that other plugins can chain onto
+//! it or delegate to it.
 //!
 //! The node has connected the pod before any plugin runs, so this one only describes the interface.
 
@@ -16,11 +17,11 @@ pub use crate::record::Link;
 use crate::record::Record;
 use crate::{CniError, INTERFACE, Settings, failed};
 
-/// The hidden command of the program that the plugin runs.
+/// The hidden subcommand that the plugin's script runs.
 pub const COMMAND: &str = "cni-plugin";
-/// Earlier versions cannot be chained.
+/// The index in `VERSIONS` of the oldest supported version. Earlier ones cannot be chained.
 const OLDEST: usize = 2;
-/// Version 1.0.0 would exclude plugins that are still common.
+/// The default configuration. Version 1.0.0 would exclude plugins that are still common.
 const LIST: &str = r#"{
   "cniVersion": "0.4.0",
   "name": "caravel",
@@ -30,7 +31,7 @@ const LIST: &str = r#"{
 }
 "#;
 
-/// Writes the configuration unless it exists: others append their plugins to it.
+/// Writes the configuration unless it exists, because other installers append their plugins to it.
 pub fn install_config(settings: &Settings) -> Result<(), CniError> {
     let path = settings.conf_dir.join(FILE);
     if path.exists() {
@@ -39,7 +40,8 @@ pub fn install_config(settings: &Settings) -> Result<(), CniError> {
     replace(&path, LIST, 0o644).map_err(failed("write", &path))
 }
 
-/// Only a plugin that delegates, such as Multus, needs this. A symlink would not resolve inside its container.
+/// Installs the plugin's executable, which only delegating plugins such as Multus need. It is a
+/// script, because a symlink would not resolve inside their container.
 pub fn install_plugin(settings: &Settings, program: &Path, records: &Path) -> Result<(), CniError> {
     let Some(path) = settings
         .bin_dirs
@@ -77,7 +79,8 @@ pub fn uninstall(settings: &Settings) {
     }
 }
 
-/// The directory may also hold the program itself, or a script that wraps it.
+/// Whether the file is the script that `install_plugin` writes. A file of that name could also be
+/// the `caravel` program itself, or a wrapper for it.
 fn is_plugin(path: &Path) -> bool {
     path.metadata().is_ok_and(|file| file.len() < 4096)
         && fs::read_to_string(path).is_ok_and(|script| script.contains(&format!("' {COMMAND} '")))
@@ -113,7 +116,8 @@ pub(crate) fn result(record: &Record, version: &str) -> Option<Value> {
     Some(json!({"cniVersion": version, "interfaces": interfaces, "ips": ips, "routes": routes}))
 }
 
-/// What the plugin prints when it is run with these environment variables and this input: a result, if any, or an error.
+/// Implements the plugin. Returns what to print for these environment variables and this input: a
+/// result, if there is one, or an error.
 pub fn respond(
     records: &Path,
     variable: impl Fn(&str) -> String,

@@ -1,4 +1,5 @@
-//! The operations of the specification on a list of plugins: what each plugin gets, and in which order.
+//! Runs the CNI operations (ADD, DEL, STATUS and GC) on a list of plugins: it builds each plugin's
+//! input, and calls them in the specified order.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -10,9 +11,9 @@ use crate::record::Record;
 use crate::result::{self, AddResult};
 use crate::{CniError, INTERFACE, Network, PluginError, builtin, invoke, netns};
 
-/// The calls of one operation.
+/// The parameters that all plugin calls of one operation share.
 struct Operation<'a> {
-    /// In lower case.
+    /// The `CNI_COMMAND` in lower case.
     name: &'static str,
     network: &'a Network,
     bin_dirs: &'a [PathBuf],
@@ -101,7 +102,8 @@ fn failure(plugin: &Plugin, operation: &'static str) -> impl FnOnce(PluginError)
     }
 }
 
-/// Before an ADD: a plugin that is missing could not be deleted either.
+/// Checks that all plugins are installed. Call it before an ADD, because a missing plugin would
+/// make the following DEL fail too.
 pub fn find_plugins(network: &Network, bin_dirs: &[PathBuf]) -> Result<(), CniError> {
     for plugin in network
         .plugins
@@ -125,8 +127,9 @@ pub(crate) async fn add(record: &Record, timeout: Duration) -> Result<AddResult,
     last.ok_or(CniError::NoAddress)
 }
 
-/// Returns the plugins that failed, in the list's order. Unlike libcni, it goes on after a failure: a broken plugin at the end of the
-/// list must not keep the first from releasing the address.
+/// Runs DEL in reverse order, and returns the failed plugins in the list's order. Unlike libcni, it
+/// continues after a failure, so that a broken plugin at the end of the list cannot keep the first
+/// from releasing the address.
 pub(crate) async fn delete(record: &Record, timeout: Duration) -> Vec<(Plugin, CniError)> {
     let operation = Operation::on(record, "del", timeout);
     let cached = record
@@ -145,7 +148,8 @@ pub(crate) async fn delete(record: &Record, timeout: Duration) -> Vec<(Plugin, C
     failures
 }
 
-/// Some plugins fail a DEL that has nothing left to delete. containerd accepts these messages, so they do not get fixed.
+/// Whether a DEL error only means that nothing was left to delete. containerd accepts these
+/// messages, so plugins keep returning them.
 fn is_gone(message: &str, record: &Record) -> bool {
     message.contains("not found")
         || message.contains("no such file or directory") && !netns::exists(&record.netns)
@@ -176,7 +180,7 @@ pub(crate) async fn status(
     Ok(())
 }
 
-/// `valid` are container IDs. `timeout` is that of all plugins together.
+/// Runs GC. `valid` are the container IDs to keep, and `timeout` is divided among the plugins.
 pub(crate) async fn collect_garbage(
     network: &Network,
     bin_dirs: &[PathBuf],
@@ -196,7 +200,7 @@ pub(crate) async fn collect_garbage(
             .iter()
             .map(|id| json!({"containerID": id, "ifname": INTERFACE})),
     );
-    // The specification had the second name at first.
+    // An early version of the specification used the second key.
     let fields = [
         ("cni.dev/valid-attachments", &valid),
         ("cni.dev/attachments", &valid),

@@ -1,4 +1,4 @@
-//! Network configuration files: which one a node uses, and what it says.
+//! Selects and parses the node's CNI network configuration file.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -10,11 +10,12 @@ use serde_json::{Map, Value};
 /// containerd's text, which `caravel doctor` recognizes in the Ready condition.
 pub const NOT_INITIALIZED: &str = "cni plugin not initialized";
 
-/// Of the built-in network and of its plugin.
+/// The name of the built-in network and of its plugin.
 pub const BUILTIN: &str = "caravel";
-/// Sorts before the files of other networks, so that installers choose it even where those are left over.
+/// The built-in network's file. It sorts first, so that installers choose it even if files of other
+/// networks are left over.
 pub const BUILTIN_FILE: &str = "00-caravel.conflist";
-/// In ascending order.
+/// The supported versions of the specification, in ascending order.
 pub(crate) const VERSIONS: [&str; 7] = [
     "0.1.0", "0.2.0", "0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0",
 ];
@@ -47,7 +48,7 @@ impl Network {
         self.plugins.iter().any(|plugin| takes(plugin, name))
     }
 
-    /// Also finds a plugin that another one delegates to, if its configuration is inlined.
+    /// Whether the network uses this plugin, directly or as an inlined delegate of another.
     pub fn has_plugin(&self, name: &str) -> bool {
         self.has_field(&|key, text| key == "type" && text == name)
     }
@@ -57,7 +58,8 @@ impl Network {
         self.has_field(&|key, text| key == "clusterNetwork" && text.contains(word))
     }
 
-    /// Multus names its default network by a path, or by the network's name.
+    /// Whether the network uses the built-in plugin, also as Multus's default network, which may be
+    /// given by path or by name.
     fn uses_builtin(&self) -> bool {
         self.has_plugin(BUILTIN)
             || self.has_field(&|key, text| {
@@ -102,8 +104,9 @@ pub(crate) fn takes(plugin: &Plugin, capability: &str) -> bool {
         .is_some_and(|all| all[capability] == true)
 }
 
-/// The first file by name, as in containerd: a broken one is not skipped, since the next may be another network.
-/// Files that chaining has left behind do not count.
+/// Loads the first file by name, as containerd does. A broken file is not skipped, because the next
+/// may describe another network. Files that use the built-in network, left over from chaining, are
+/// ignored.
 pub fn first(directory: &Path) -> Result<Network, ConfigError> {
     let mut networks = files(directory, &["conf", "conflist", "json"])?
         .into_iter()
@@ -112,7 +115,8 @@ pub fn first(directory: &Path) -> Result<Network, ConfigError> {
     found.unwrap_or_else(|| Err(ConfigError::Absent(directory.to_owned())))
 }
 
-/// The first other file that builds on the built-in network, or else the node's own. Files of other networks are ignored.
+/// Loads the configuration for chaining: the first other file that builds on the built-in network,
+/// or else the node's own file. Files of other networks are ignored.
 pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
     let own = directory.join(BUILTIN_FILE);
     for path in files(directory, &["conf", "conflist", "json"])? {
@@ -132,7 +136,7 @@ pub fn chained(directory: &Path) -> Result<Network, ConfigError> {
     Ok(network)
 }
 
-/// Sorted by name.
+/// Lists the files with these extensions, sorted by name.
 fn files(directory: &Path, extensions: &[&str]) -> Result<Vec<PathBuf>, ConfigError> {
     let entries = match std::fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -15,9 +15,10 @@ use tokio::process::{Child, Command};
 
 const MAX_STDOUT: u64 = 1 << 20;
 const MAX_STDERR: u64 = 4096;
-/// Characters of a plugin's output in a message.
+/// The most characters of a plugin's output that a message quotes.
 const EXCERPT: usize = 400;
-/// An installer may still be writing the plugin's file.
+/// The delay before a retry after ETXTBSY, which means that an installer is still writing the
+/// plugin.
 const BUSY_RETRY: Duration = Duration::from_millis(200);
 
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +69,7 @@ pub(crate) async fn run(
     input: &[u8],
     timeout: Duration,
 ) -> Result<Vec<u8>, PluginError> {
-    // The daemon's own variables may hold a join token.
+    // Do not pass on the daemon's own variables, which may hold a join token.
     let inherited =
         std::env::vars_os().filter(|(name, _)| !name.as_encoded_bytes().starts_with(b"CARAVEL_"));
     let mut command = Command::new(program);
@@ -96,7 +97,8 @@ pub(crate) async fn run(
         .unwrap_or(Err(PluginError::TimedOut(timeout)))
 }
 
-/// A plugin with the plugins that it delegates to.
+/// The process group of a plugin and its delegates. Dropping it kills them if the plugin has not
+/// been reaped.
 struct Group(Child);
 
 impl Group {
@@ -110,7 +112,7 @@ impl Group {
             return Err(io::Error::from(io::ErrorKind::BrokenPipe).into());
         };
         let write = async move {
-            // A plugin need not read its configuration.
+            // Ignore write errors: a plugin need not read its configuration.
             let _ = stdin.write_all(input).await;
             Ok(())
         };
@@ -131,7 +133,8 @@ impl Group {
             Ok(bytes)
         };
         let ((), output, log) = tokio::try_join!(write, output, log)?;
-        // Last: until the plugin is reaped, no other process can get its group's ID.
+        // Reap the plugin last. Until then its process group ID cannot be reused, so killing it is
+        // safe.
         let status = self.0.wait().await?;
         if status.success() {
             return Ok(output);
@@ -169,8 +172,9 @@ fn failure(status: ExitStatus, output: &[u8], log: &[u8]) -> PluginError {
     }
 }
 
-/// Kills the plugins that a daemon left running when it died, by their `CNI_CONTAINERID` and `CNI_COMMAND`. An ADD could otherwise
-/// allocate an address after its DEL, and a DEL could hold its lock or its namespace for ever.
+/// Kills the plugins that a dead daemon left running, selected by their `CNI_CONTAINERID` and
+/// `CNI_COMMAND`. An ADD could otherwise allocate an address after its DEL, and a DEL could hold
+/// its lock or its namespace forever.
 pub(crate) fn kill_abandoned(is_abandoned: impl Fn(&str, &str) -> bool) {
     for process in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Ok(pid) = process.file_name().to_string_lossy().parse() else {
@@ -186,7 +190,8 @@ pub(crate) fn kill_abandoned(is_abandoned: impl Fn(&str, &str) -> bool) {
         if let (Some(id), Some(command)) = (value("CNI_CONTAINERID="), value("CNI_COMMAND="))
             && is_abandoned(id, command)
         {
-            // A plugin leads its group, which includes a delegate that is just being started.
+            // Kill the plugin's whole process group, which includes a delegate that is just
+            // starting.
             let _ = killpg(Pid::from_raw(pid), Signal::SIGKILL);
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }

@@ -26,16 +26,16 @@ pub use invoke::PluginError;
 
 /// The pod's primary interface.
 pub const INTERFACE: &str = "eth0";
-/// Of the records, below the node's data directory.
+/// The directory of the attachment records, relative to the node's data directory.
 pub const DIRECTORY: &str = "cni";
 
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub conf_dir: PathBuf,
-    /// Searched in order.
+    /// The directories of the plugin executables, searched in order.
     pub bin_dirs: Vec<PathBuf>,
     pub netns_dir: PathBuf,
-    /// Of one call of one plugin.
+    /// The time limit of one call to one plugin.
     pub timeout: Duration,
 }
 

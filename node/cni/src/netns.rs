@@ -1,4 +1,5 @@
-//! Pods' network namespaces under `/run/netns`, where the agents of plugins and service meshes look for them.
+//! Mounts pods' network namespaces under `/run/netns`, where the agents of plugins and service
+//! meshes expect them.
 
 use std::fs::{self, File};
 use std::io;
@@ -36,7 +37,7 @@ pub fn prepare(directory: &Path) -> io::Result<()> {
     Ok(share()?)
 }
 
-/// containerd's form, `cni-` and a UUID, from 32 or more hexadecimal digits.
+/// Returns a name in containerd's format, `cni-` and a UUID. `id` must have at least 32 hex digits.
 pub(crate) fn name(id: &str) -> String {
     format!(
         "cni-{}-{}-{}-{}-{}",

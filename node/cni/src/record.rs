@@ -1,4 +1,5 @@
-//! What a node stores about one attachment: all that its DEL needs, whatever has happened to the pod and the configuration since.
+//! The on-disk record of one attachment. It has everything that the DEL needs, even if the pod or
+//! the configuration has changed since the ADD.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -16,20 +17,20 @@ use crate::{CniError, Network, failed};
 #[serde(rename_all = "camelCase")]
 pub struct Link {
     pub host_interface: String,
-    /// Each with its gateway.
+    /// The pod's addresses, each with its gateway.
     pub addresses: Vec<(IpAddr, IpAddr)>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Record {
-    /// Random, and new for each ADD.
+    /// A random ID, which is new for each ADD.
     pub container_id: String,
     pub namespace: String,
     pub name: String,
     pub uid: String,
     pub netns: PathBuf,
-    /// After a DEL that failed, only the plugins that failed.
+    /// The configuration of the ADD. After a failed DEL, it keeps only the plugins that failed.
     pub network: Network,
     pub bin_dirs: Vec<PathBuf>,
     pub capabilities: Map<String, Value>,
@@ -37,7 +38,7 @@ pub(crate) struct Record {
     /// `None` until the ADD has succeeded.
     pub result: Option<Value>,
     pub addresses: Vec<IpAddr>,
-    /// Only its DEL is left to do.
+    /// The attachment is no longer in use, and only its DEL remains.
     pub released: bool,
 }
 
@@ -54,7 +55,7 @@ impl Record {
         Ok(serde_json::from_slice(&fs::read(path)?)?)
     }
 
-    /// Removes what is not a record, such as half of one.
+    /// Reads all records, and removes damaged files, such as half-written ones.
     pub fn read_all(directory: &Path) -> Vec<Self> {
         let mut records = Vec::new();
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -75,11 +76,12 @@ impl Record {
         records
     }
 
-    /// A power failure may undo this, but does not leave half a file.
+    /// Writes the record atomically. A power failure may lose the write, but leaves no partial
+    /// file.
     pub fn save(&self, directory: &Path) -> Result<(), CniError> {
         let path = Self::path(directory, &self.container_id);
         let write = || {
-            // A configuration may hold credentials.
+            // The directory is private, because a configuration may hold credentials.
             fs::DirBuilder::new()
                 .recursive(true)
                 .mode(0o700)

@@ -1,4 +1,4 @@
-//! The result of an ADD, in any version of the specification. Pure.
+//! Parses the result of an ADD, in any version of the specification. Pure.
 
 use std::net::IpAddr;
 
@@ -13,7 +13,7 @@ use crate::{INTERFACE, PluginError};
 struct Fields {
     interfaces: Option<Vec<Interface>>,
     ips: Option<Vec<Address>>,
-    /// Before version 0.3.0.
+    /// `ip4` and `ip6` are the format before version 0.3.0.
     ip4: Option<Address>,
     ip6: Option<Address>,
 }
@@ -33,13 +33,14 @@ struct Address {
 }
 
 pub(crate) struct AddResult {
-    /// For the next plugin, with the fields that the runtime does not know.
+    /// The complete result, including unknown fields, for the next plugin's `prevResult`.
     pub whole: Value,
-    /// The first usable one of each family on the primary interface.
+    /// The first usable address of each IP family on the primary interface.
     pub addresses: Vec<IpAddr>,
 }
 
-/// A result without a version has that of its configuration.
+/// Parses a plugin's output. A result without a `cniVersion` gets `version`, that of its
+/// configuration.
 pub(crate) fn parse(output: &[u8], version: &str) -> Result<AddResult, PluginError> {
     let invalid = |reason: String| PluginError::InvalidResult {
         output: excerpt(output),

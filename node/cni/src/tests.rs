@@ -1,4 +1,4 @@
-//! Configurations and results as tables, and attachments with plugins that are shell scripts.
+//! Tests configurations and results with tables, and attachments with shell scripts as plugins.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -64,7 +64,7 @@ impl Node {
         serde_json::from_str(&self.read(&format!("{call}.input"))).unwrap()
     }
 
-    /// Since the last time.
+    /// Returns the plugin calls since the last call of this method.
     fn calls(&self) -> String {
         let calls = self.read("calls");
         fs::write(self.path("calls"), "").unwrap();
@@ -86,7 +86,8 @@ impl Node {
             .for_each(|path| netns::remove(path).unwrap());
     }
 
-    /// The process ID of a plugin that `HANGS`, once it does.
+    /// Waits until a plugin that runs `HANGS` has started, and returns the ID of its sleeping
+    /// process.
     async fn hanging(&self) -> String {
         until(|| self.read("pid").ends_with('\n')).await;
         self.read("pid").trim().to_owned()
