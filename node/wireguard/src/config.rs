@@ -1,4 +1,5 @@
-//! What the node's daemon tells the process, and what the process reports back. Both are JSON files in the run directory.
+//! The configuration that the node's daemon writes for this process, and the status that the
+//! process reports back. Both are JSON files in the run directory.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -23,15 +24,16 @@ pub struct Config {
     pub link: u32,
     pub key: PublicKey,
     pub port: u16,
-    /// No peer is reached at an address in these ranges: that would be a tunnel inside itself.
+    /// Datagrams from these ranges are ignored, so that the tunnel never runs inside itself.
     pub pod_ranges: Vec<IpNet>,
     pub peers: Vec<Peer>,
 }
 
 impl Config {
-    /// Whether a process that was started with `other` can serve this one.
+    /// Whether both configurations differ only in their peers, so that the process need not
+    /// restart.
     pub(crate) fn has_device_of(&self, other: &Self) -> bool {
-        let device = |it: &Self| (it.implementation, it.link, it.key, it.port);
+        let device = |config: &Self| (config.implementation, config.link, config.key, config.port);
         device(self) == device(other) && self.pod_ranges == other.pod_ranges
     }
 }
@@ -41,11 +43,12 @@ impl Config {
 pub struct Peer {
     pub name: String,
     pub key: PublicKey,
-    /// Where it may answer, the preferred one first.
+    /// The addresses at which the peer may be reachable, the preferred one first.
     pub endpoints: Vec<SocketAddr>,
-    /// What is sent to it, and what it may send from.
+    /// WireGuard's allowed IPs: the destinations routed to the peer, and the sources accepted from
+    /// it.
     pub allowed_ips: Vec<IpNet>,
-    /// It is tried as a relay before the others.
+    /// Servers are preferred as relays.
     pub is_server: bool,
 }
 
@@ -59,7 +62,7 @@ pub struct Status {
 pub struct PeerStatus {
     pub name: String,
     pub path: Option<Path>,
-    /// Those of its endpoints at which it is the last to have answered.
+    /// The peer's endpoints whose latest answer came from this peer.
     pub verified: BTreeSet<SocketAddr>,
 }
 
@@ -67,6 +70,6 @@ pub struct PeerStatus {
 #[serde(rename_all = "camelCase")]
 pub enum Path {
     Direct(SocketAddr),
-    /// By the node of this name.
+    /// Through the node of this name.
     Relayed(String),
 }

@@ -1,4 +1,4 @@
-//! What the two implementations of WireGuard have in common.
+//! The interface that the kernel and user-space implementations of WireGuard share.
 
 use std::io;
 
@@ -9,7 +9,7 @@ use crate::keys::NodeId;
 use crate::mesh::{Hop, Mesh};
 use crate::socket::Port;
 
-/// What a device needs to send to a peer.
+/// The network beneath the tunnel: the UDP port, and the paths to the peers.
 pub(crate) struct Underlay {
     pub port: Port,
     pub mesh: RwLock<Mesh>,
@@ -17,17 +17,19 @@ pub(crate) struct Underlay {
 
 /// An implementation of WireGuard.
 pub(crate) trait Device: Send + Sync {
-    /// Makes the peers exactly these. One that stays keeps its sessions.
+    /// Replaces the set of peers. Those that remain keep their sessions.
     fn configure(&self, peers: &[Peer]) -> io::Result<()>;
     /// Forgets a peer's sessions and the time of its last handshake.
     fn reset(&self, peer: NodeId) -> io::Result<()>;
+    /// Tells the device that the path to a peer has changed.
     fn reroute(&self, _peer: NodeId, _hop: Hop) -> io::Result<()> {
         Ok(())
     }
     fn tick(&self, underlay: &Underlay, number: u64) -> io::Result<()>;
-    /// Sends what the link has for the peers, until that fails.
+    /// Sends the link's outgoing packets to the peers. Returns only on a fatal error.
     fn transmit(&self, underlay: &Underlay) -> io::Error;
-    /// A function for one thread, which takes WireGuard messages with the way back to their sender.
+    /// Returns a handler for one receiving thread. It takes WireGuard messages, each with the hop
+    /// for replies.
     fn receiver<'a>(&'a self, underlay: &'a Underlay) -> Receiver<'a>;
 }
 

@@ -1,6 +1,11 @@
-//! The kernel's WireGuard. It sends to a peer with a direct path by itself.
+//! Drives the kernel's WireGuard, which sends to peers with a direct path without this process.
 //!
-//! It knows no relays, so a relayed peer's endpoint is an address of its own on loopback, where this process takes over.
+//! The kernel cannot relay. So each relayed peer gets its own loopback address as its endpoint,
+//! where this process receives the messages and passes them to the relay.
+//!
+//! ```text
+//! kernel WireGuard -> 127.67.0.1 -> this process -> relay node -> peer
+//! ```
 
 mod netlink;
 
@@ -44,7 +49,8 @@ pub(crate) struct Kernel {
 }
 
 impl Kernel {
-    /// Removes the peers of an earlier process: they will reset their sessions too.
+    /// Configures the link, and removes the peers of an earlier process. The other nodes reset
+    /// their sessions too.
     pub fn open(config: &Config, key: &PrivateKey) -> io::Result<Self> {
         let mut netlink = Netlink::open(config.link)?;
         netlink.set(vec![
@@ -77,17 +83,18 @@ impl Device for Kernel {
             by_address.remove(&entry.address);
             netlink.remove_peer(entry.config.key)?;
         }
-        let mut addresses = (u32::from(FIRST_ADDRESS)..).map(|it| IpAddr::from(Ipv4Addr::from(it)));
+        let mut addresses =
+            (u32::from(FIRST_ADDRESS)..).map(|bits| IpAddr::from(Ipv4Addr::from(bits)));
         for (id, peer) in wanted {
             if by_id
                 .get(&id)
-                .is_none_or(|it| it.config.allowed_ips != peer.allowed_ips)
+                .is_none_or(|known| known.config.allowed_ips != peer.allowed_ips)
             {
                 netlink.set_allowed_ips(peer)?;
             }
             let entry = by_id.entry(id).or_insert_with(|| Entry {
                 config: peer.clone(),
-                address: (addresses.find(|it| !by_address.contains_key(it)))
+                address: (addresses.find(|address| !by_address.contains_key(address)))
                     .unwrap_or(FIRST_ADDRESS.into()),
                 endpoint: None,
             });
@@ -123,7 +130,8 @@ impl Device for Kernel {
         self.netlink.lock().set_endpoint(entry.config.key, endpoint)
     }
 
-    /// The kernel sends to wherever it last heard a peer from. No ping tests that path, so it is set back.
+    /// Undoes WireGuard's roaming. The kernel sends to the address from which it last received, but
+    /// no ping tests that path, so the endpoint is set back to the chosen one.
     fn tick(&self, _: &Underlay, number: u64) -> io::Result<()> {
         if !number.is_multiple_of(TICKS_BETWEEN_CHECKS) {
             return Ok(());
@@ -131,8 +139,8 @@ impl Device for Kernel {
         let (peers, mut netlink) = (self.peers.read(), self.netlink.lock());
         for (key, found) in netlink.endpoints()? {
             let wanted = peers.by_id.get(&key.id()).and_then(|entry| entry.endpoint);
-            if let Some(wanted) =
-                wanted.filter(|it| (it.ip(), it.port()) != (found.ip(), found.port()))
+            if let Some(wanted) = wanted
+                .filter(|endpoint| (endpoint.ip(), endpoint.port()) != (found.ip(), found.port()))
             {
                 netlink.set_endpoint(key, wanted)?;
             }
@@ -140,7 +148,8 @@ impl Device for Kernel {
         Ok(())
     }
 
-    /// The kernel also sends here after it last heard from a peer by a relay. The path that it then takes may be a direct one.
+    /// Forwards what the kernel sends to the peers' loopback addresses. That also happens after a
+    /// message has arrived through a relay, so the peer's path may be a direct one.
     fn transmit(&self, underlay: &Underlay) -> io::Error {
         let mut buffer = vec![0; BUFFER];
         loop {
@@ -150,7 +159,7 @@ impl Device for Kernel {
                 _ => continue,
             };
             let address = received.from.local;
-            let peer = address.and_then(|it| self.peers.read().by_address.get(&it).copied());
+            let peer = address.and_then(|ip| self.peers.read().by_address.get(&ip).copied());
             if let Some(hop) = peer.and_then(|peer| underlay.mesh.read().hop(peer)) {
                 for message in received.bytes.chunks(received.size) {
                     underlay.port.send_one(hop, message);

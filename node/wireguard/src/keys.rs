@@ -8,7 +8,7 @@ use boringtun::x25519;
 use ring::{digest, hmac};
 use serde::{Deserialize, Serialize};
 
-/// Names a node in a datagram: the first bytes of its public key's SHA-256.
+/// Identifies a node in a datagram: the first eight bytes of its public key's SHA-256.
 pub(crate) type NodeId = u64;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -39,7 +39,8 @@ impl PrivateKey {
         BASE64_STANDARD.encode(self.0.as_bytes())
     }
 
-    /// The keys that authenticate probes to and from `peer`. `None` for a key with which anybody could compute them.
+    /// Derives the keys that authenticate probes to and from `peer`. Returns `None` for a low-order
+    /// public key, with which anybody could compute them.
     pub(crate) fn probe_keys(&self, own: PublicKey, peer: PublicKey) -> Option<[hmac::Key; 2]> {
         let shared = self.0.diffie_hellman(&peer.0.into());
         let root = hmac::Key::new(hmac::HMAC_SHA256, shared.as_bytes());

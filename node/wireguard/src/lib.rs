@@ -1,5 +1,6 @@
-//! The process that carries encrypted pod traffic (ADR 66): it finds a path to each other node, relays for nodes that have none, and
-//! either configures the kernel's WireGuard or is WireGuard itself.
+//! The process that carries encrypted pod traffic (ADR 66). It finds a path to each other node, and
+//! relays for nodes that cannot reach each other. It configures the kernel's WireGuard, or
+//! implements WireGuard in user space if the kernel lacks it.
 //!
 //! The node's daemon owns the link, its routes and the [`Config`]. This crate knows nothing of the cluster's API.
 
@@ -22,5 +23,6 @@ pub use userspace::create_tun;
 /// The name of the link, and of the nftables table that guards it.
 pub const LINK: &str = "caravel-wg";
 
-/// Bytes that a packet grows by at most: IPv6 (40), UDP (8), WireGuard (32) and a relay's header.
+/// The most bytes that encryption adds to a packet: IPv6 (40), UDP (8), WireGuard (32) and the
+/// relay header.
 pub const OVERHEAD: u32 = 80 + message::RELAY_HEADER as u32;

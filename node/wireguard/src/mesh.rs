@@ -1,6 +1,16 @@
 //! Finds and keeps a path to every peer, by authenticated pings on WireGuard's own port. Pure.
 //!
-//! The pings also keep a NAT's mapping open, and show a peer that mapping, so one reachable end is enough for a direct path.
+//! - A *route* is a way to reach a peer: directly at an endpoint, or through one *relay* node.
+//! - A peer's *path* is the route in use.
+//! - An *epoch* is a random number that changes when a node loses its sessions with a peer.
+//!
+//! The pings also keep a NAT's mapping open, and reveal that mapping to the peer. So a direct path
+//! needs only one reachable end.
+//!
+//! ```text
+//! a is public, and b and c are behind different NATs:
+//! a - b  direct     a - c  direct     b - c  relayed through a
+//! ```
 
 mod path;
 mod probes;
@@ -19,11 +29,13 @@ use crate::message::Envelope;
 use crate::socket::Endpoint;
 use path::{PathState, Relay, Route};
 
-/// Between pings on a working path. It grows with the cluster, but stays below the 30 s after which a NAT may forget a mapping.
+/// The interval between pings on a working path. It grows with the cluster, but stays below the 30
+/// s after which a NAT may drop a mapping.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(20);
 const INTERVAL_PER_PEER: Duration = Duration::from_millis(20);
-/// A peer without a path is pinged through this many of the best relays, and through one of the others in turn.
+/// A peer without a path is pinged through this many of the best relays, and through one of the
+/// others in rotation.
 const RELAYS_TRIED: usize = 3;
 
 /// Where a datagram for a peer goes.
@@ -47,17 +59,19 @@ struct Peer {
     send_key: hmac::Key,
     receive_key: hmac::Key,
     path: PathState,
-    /// Random, and new whenever this node has forgotten the peer: at a restart, or because its Node was deleted.
+    /// This node's epoch towards the peer. It is new after a restart, and after the peer's Node was
+    /// deleted and recreated.
     own_epoch: u64,
-    /// 0 until it has answered.
+    /// The peer's epoch, or 0 until it has answered.
     epoch: u64,
-    /// The time in its latest ping.
+    /// The timestamp in the peer's latest ping.
     latest_ping: u64,
-    /// A pong with another epoch counts only for a ping from this time on.
+    /// A pong may change the epoch only if its ping was sent at this time or later.
     new_epoch_from: u64,
-    /// A second, and how many of its pings asked for one of ours in it.
+    /// The rate limit's state: the current second, and how many pings the peer has triggered in it.
     pings_back: (u64, u8),
-    /// Where its latest probes came from. Only datagrams from there are relayed in its name.
+    /// The source addresses of the peer's latest probes. Only datagrams from these are relayed on
+    /// its behalf.
     sources: VecDeque<SocketAddr>,
 }
 
@@ -84,20 +98,23 @@ impl Mesh {
         }
     }
 
-    /// Returns the peers that it accepts. One with an unusable key, or with the ID of an earlier one, is left out.
+    /// Replaces the set of peers, and returns the accepted ones. A peer with an unusable key, or
+    /// with the ID of an earlier one, is left out.
     pub fn configure(&mut self, wanted: &[config::Peer]) -> Vec<config::Peer> {
         let (mut before, mut taken) =
             (std::mem::take(&mut self.peers), HashSet::from([self.id, 0]));
         let mut accepted = Vec::new();
-        for config in wanted.iter().filter(|it| taken.insert(it.key.id())) {
+        for config in wanted.iter().filter(|peer| taken.insert(peer.key.id())) {
             let id = config.key.id();
-            let known = before.remove(&id).filter(|it| it.config.key == config.key);
+            let known = before
+                .remove(&id)
+                .filter(|peer| peer.config.key == config.key);
             let Some(mut peer) = known.or_else(|| self.new_peer(config)) else {
                 continue;
             };
             if peer.path.endpoints != config.endpoints {
                 peer.path.endpoints = config.endpoints.clone();
-                (peer.path.verified).retain(|it| config.endpoints.contains(it));
+                (peer.path.verified).retain(|endpoint| config.endpoints.contains(endpoint));
                 (peer.path.due, peer.path.rounds) = (Duration::ZERO, 0);
             }
             peer.config = config.clone();
@@ -127,7 +144,7 @@ impl Mesh {
         (INTERVAL_PER_PEER * self.peers.len() as u32).clamp(MIN_INTERVAL, MAX_INTERVAL)
     }
 
-    /// Sends the pings that are due. `now` counts from the start of the process.
+    /// Returns the pings that are due. `now` is the time since the process started.
     pub fn tick(&mut self, now: Duration) -> Vec<Effect> {
         let (interval, mut relays, mut pings) = (self.interval(), None, Vec::new());
         let due = self.peers.iter().filter(|(_, peer)| peer.path.due <= now);
@@ -146,12 +163,17 @@ impl Mesh {
                     tried.filter(|relay| relay.id != id && (is_doubtful || relay.is_server));
                 routes.extend(tried.copied().map(Route::Relayed));
             }
-            pings.extend(routes.into_iter().filter_map(|it| self.ping(now, id, it)));
+            pings.extend(
+                routes
+                    .into_iter()
+                    .filter_map(|route| self.ping(now, id, route)),
+            );
         }
         pings
     }
 
-    /// The peers with a direct path. Servers come first, and others behind NAT last.
+    /// Returns the possible relays: the peers with a working direct path. Servers come first, and
+    /// peers behind NAT last within each group.
     fn relays(&self) -> Vec<Relay> {
         let relay = |(id, peer): (&NodeId, &Peer)| match peer.path.active? {
             Route::Direct(endpoint) if !peer.path.is_doubtful() => {
@@ -192,7 +214,8 @@ impl Mesh {
         }
     }
 
-    /// Where to pass on a datagram between two peers. It takes one relay at most, so it cannot circle.
+    /// Returns where to relay a datagram between two peers. It is relayed only over a direct path,
+    /// so it cannot loop.
     pub fn forward(&self, envelope: Envelope, source: SocketAddr) -> Option<Endpoint> {
         let is_authentic = self.peers.get(&envelope.from)?.sources.contains(&source);
         self.direct(envelope.to).filter(|_| is_authentic)

@@ -1,4 +1,5 @@
-//! The datagrams that share WireGuard's port. Their first byte is at least [`FIRST_TYPE`], so WireGuard ignores them. Pure.
+//! The probe and relay datagrams that share WireGuard's port. Their first byte is at least
+//! [`FIRST_TYPE`], so WireGuard ignores them. Pure.
 //!
 //! | Type | After the type byte |
 //! |---|---|
@@ -30,7 +31,7 @@ pub(crate) struct Probe {
     pub known_epoch: u64,
     /// Milliseconds since the pinging process started. A pong repeats this field and the next two.
     pub time: u64,
-    /// The relay, or 0.
+    /// The ID of the relay, or 0 on a direct route.
     pub via: NodeId,
     /// Proves that the ping arrived where it was sent.
     pub token: u64,
@@ -55,7 +56,8 @@ impl Probe {
         bytes
     }
 
-    /// `key_of` gives the key of the node that the datagram names as its sender.
+    /// Parses and authenticates a probe. `key_of` returns the key of the node that it names as its
+    /// sender.
     pub fn verify<'a>(
         datagram: &[u8],
         key_of: impl FnOnce(NodeId) -> Option<&'a hmac::Key>,
@@ -80,7 +82,7 @@ impl Probe {
     }
 }
 
-/// The two ends of a relayed datagram.
+/// The sender and the recipient of a relayed datagram.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Envelope {
     pub from: NodeId,
@@ -108,9 +110,12 @@ impl Envelope {
         [&self.header(payload.len()), payload].concat()
     }
 
-    /// The first relayed datagram in `bytes`, whole. More may follow: offloads join datagrams, also on a raw socket.
+    /// Returns the first relayed datagram in `bytes`, with its header. More may follow, because
+    /// receive offload coalesces datagrams, even on a raw socket.
     pub fn first(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let header = bytes.get(..RELAY_HEADER).filter(|it| it[0] == RELAY)?;
+        let header = bytes
+            .get(..RELAY_HEADER)
+            .filter(|header| header[0] == RELAY)?;
         let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
         let (from, to) = (number(header, 4), number(header, 12));
         Some((Self { from, to }, bytes.get(..RELAY_HEADER + length)?))
@@ -148,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn joined_datagrams_are_told_apart_and_a_cut_one_is_refused() {
+    fn coalesced_datagrams_are_split_and_a_truncated_one_is_refused() {
         let envelope = Envelope { from: 1, to: 2 };
         let first = envelope.wrap(b"first");
         let joined = [first.clone(), envelope.wrap(b"second")].concat();

@@ -1,4 +1,5 @@
-//! Joins the port, the mesh and a WireGuard device: one thread for each socket, one for outgoing packets, and one for the timers.
+//! The main loop, which connects the UDP port, the mesh and a WireGuard device. It has one thread
+//! for each socket, one for outgoing packets, and one for the timers.
 
 use std::io;
 use std::path::Path;
@@ -26,7 +27,8 @@ pub struct Service {
 }
 
 impl Service {
-    /// Needs `CAP_NET_ADMIN` and `CAP_NET_RAW`. Afterwards only the kernel's implementation needs the former.
+    /// Opens the sockets and the device, which needs `CAP_NET_ADMIN` and `CAP_NET_RAW`. Afterwards,
+    /// only the kernel implementation needs `CAP_NET_ADMIN`.
     pub fn open(config: Config, key: PrivateKey) -> io::Result<Self> {
         let port = Port::open(config.implementation, config.port)?;
         let device: Box<dyn Device> = match config.implementation {
@@ -42,7 +44,8 @@ impl Service {
         })
     }
 
-    /// Follows the configuration file and writes the status file. Returns when the former is removed, or describes another device.
+    /// Applies changes of the configuration file, and writes the status file. Returns when the
+    /// configuration is removed, or describes another device.
     pub fn run(self, config_file: &Path, status_file: &Path) -> io::Result<()> {
         let (service, (failed, failures)) = (Arc::new(self), mpsc::sync_channel(1));
         service.configure(&service.config)?;
@@ -50,7 +53,7 @@ impl Service {
             let own = service.clone();
             spawn::thread("receive", &failed, move || {
                 let socket = own.underlay.port.sockets().nth(index);
-                socket.map_or(io::ErrorKind::NotFound.into(), |it| own.receive(it))
+                socket.map_or(io::ErrorKind::NotFound.into(), |socket| own.receive(socket))
             })?;
         }
         let own = service.clone();
@@ -90,7 +93,7 @@ impl Service {
     }
 
     fn configure(&self, config: &Config) -> io::Result<()> {
-        // Held throughout, so that no peer is rerouted before the device has it.
+        // The lock is held throughout, so that no peer is rerouted before the device knows it.
         let mut mesh = self.underlay.mesh.write();
         self.device.configure(&mesh.configure(&config.peers))
     }
@@ -131,16 +134,18 @@ impl Service {
         let (mut buffer, mut deliver) = (vec![0; BUFFER], self.device.receiver(&self.underlay));
         loop {
             match socket.receive(&mut buffer) {
-                Ok(received) => deliver(&self.sort(&received)),
+                Ok(received) => deliver(&self.demultiplex(&received)),
                 Err(error) if error.raw_os_error() == Some(libc::EBADF) => return error,
-                // Another machine can cause the others, with an ICMP error or a short datagram.
+                // Ignore other errors: a remote machine can cause them, with an ICMP error or a
+                // short datagram.
                 Err(_) => {}
             }
         }
     }
 
-    /// Answers probes and relays what is for others. Returns the WireGuard messages for this node.
-    fn sort<'a>(&self, received: &Received<'a>) -> Vec<(&'a [u8], Hop)> {
+    /// Answers probes, and relays datagrams for other nodes. Returns the WireGuard messages for
+    /// this node.
+    fn demultiplex<'a>(&self, received: &Received<'a>) -> Vec<(&'a [u8], Hop)> {
         let (endpoint, mut rest, mut messages) = (received.from, received.bytes, Vec::new());
         let is_pod = |range: &IpNet| range.contains(&endpoint.remote.ip());
         if self.config.pod_ranges.iter().any(is_pod) {
@@ -151,7 +156,7 @@ impl Service {
             let (length, payload, envelope) = match Envelope::first(rest) {
                 Some((envelope, whole)) if envelope.to != own => {
                     let alike = rest.chunks(whole.len()).take_while(|next| {
-                        Envelope::first(next).is_some_and(|it| it == (envelope, *next))
+                        Envelope::first(next).is_some_and(|parsed| parsed == (envelope, *next))
                     });
                     let (run, after) = rest.split_at(alike.map(<[u8]>::len).sum());
                     let next = self.underlay.mesh.read().forward(envelope, endpoint.remote);
@@ -185,7 +190,8 @@ impl Service {
     }
 }
 
-/// The daemon replaces the file, so a new one has another inode or time.
+/// Reads the configuration if its inode or modification time differs from `version`. The daemon
+/// always replaces the file.
 fn read_if_changed(file: &Path, version: &mut Option<[i64; 3]>) -> io::Result<Option<Config>> {
     use std::os::unix::fs::MetadataExt as _;
     let metadata = std::fs::metadata(file)?;

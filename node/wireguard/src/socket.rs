@@ -1,4 +1,5 @@
-//! Sends and receives on WireGuard's port: by a UDP socket, or by a raw one where the kernel's WireGuard has the port.
+//! Sends and receives on WireGuard's port: through a UDP socket, or through a raw socket if the
+//! kernel's WireGuard has bound the port.
 
 mod open;
 
@@ -17,13 +18,13 @@ const UDP_HEADER: usize = 8;
 /// The kernel's limits for one send with segmentation offload.
 const MAX_SEGMENTS: usize = 64;
 const MAX_SEND: usize = 65_000;
-/// Holds any datagram with its headers.
+/// A buffer size that fits any datagram with its headers.
 pub(crate) const BUFFER: usize = 1 << 16;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub remote: SocketAddr,
-    /// The address of this machine that the peer sends to. A NAT lets in only what comes from there.
+    /// The local address that the peer sends to. Replies must come from it, or a NAT drops them.
     pub local: Option<IpAddr>,
 }
 
@@ -45,7 +46,7 @@ pub(crate) struct Received<'a> {
 
 pub(crate) struct Socket {
     inner: socket2::Socket,
-    /// Of a raw socket, which writes the UDP header itself.
+    /// The source port, if this is a raw socket, for which the UDP header must be written by hand.
     raw_port: Option<u16>,
 }
 
@@ -72,10 +73,10 @@ impl Socket {
         let source = message.address.and_then(|address| {
             let four = address
                 .as_sockaddr_in()
-                .map(|it| (it.ip(), it.port()).into());
+                .map(|v4| (v4.ip(), v4.port()).into());
             four.or(address
                 .as_sockaddr_in6()
-                .map(|it| (it.ip(), it.port()).into()))
+                .map(|v6| (v6.ip(), v6.port()).into()))
         });
         let (mut remote, length): (SocketAddr, _) = (source.ok_or(Errno::EINVAL)?, message.bytes);
         let mut bytes = &buffer[..length];
@@ -106,7 +107,7 @@ impl Socket {
             }
             for datagram in batch.chunks(size) {
                 if self.send_once(to, datagram, None).is_err() && to.local.is_some() {
-                    // The machine may have lost that address.
+                    // The local address may have been removed, so let the kernel choose one.
                     _ = self.send_once(to.remote.into(), datagram, None);
                 }
             }

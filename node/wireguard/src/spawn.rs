@@ -1,10 +1,11 @@
-//! Starts the process's threads. They end with the process.
+//! Starts the process's threads, which run until it exits.
 
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::SyncSender;
 
-/// When `work` fails or panics, `failures` is told: without one of its threads, the process would drop packets in silence.
+/// Runs `work` on a new thread, and sends its error or panic to `failures`. A process that lost a
+/// thread unnoticed would silently drop packets.
 pub(crate) fn thread(
     name: &'static str,
     failures: &SyncSender<io::Error>,

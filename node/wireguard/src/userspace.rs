@@ -1,6 +1,7 @@
-//! WireGuard in this process, by `boringtun`, on a TUN link.
+//! User-space WireGuard, using `boringtun` on a TUN device.
 //!
-//! The link hands over whole TCP bursts and takes them back, and the socket does the same, so a burst costs few system calls.
+//! The device and the socket both use segmentation offload. So a *burst*, up to 64 KiB of one TCP
+//! stream, takes only a few system calls.
 
 mod peers;
 mod receiver;
@@ -22,17 +23,19 @@ use crate::message::RELAY_HEADER;
 use crate::socket::BUFFER;
 use peers::Peers;
 
-/// Above this many checks of handshakes a second, senders must first prove their address by a cookie. A peer's is checked twice.
+/// Above this many handshake checks per second, senders must first prove their address with a
+/// cookie. A peer's handshake is checked twice.
 const HANDSHAKES_PER_SECOND: u64 = 200;
-/// Of one address, between two ticks. Each costs the thread that receives a key exchange.
+/// The most handshakes from one address between two ticks. Each costs the receiving thread a key
+/// exchange.
 const HANDSHAKES_PER_SOURCE: u32 = 64;
 const MAX_SOURCES: usize = 1024;
-/// A burst of 64 KiB in segments of TCP's smallest usual size.
+/// The most segments in a burst: 64 KiB at TCP's smallest usual segment size.
 const MAX_BURST: usize = 128;
-/// The longest WireGuard message without a packet in it. One with a packet adds less.
+/// The size of the longest WireGuard control message. The overhead of a data message is smaller.
 const HANDSHAKE: usize = 148;
 
-/// Creates the link, which then exists also while no process serves it, and drops what is routed to it.
+/// Creates a persistent TUN device. While no process serves it, it drops what is routed to it.
 pub fn create_tun() -> io::Result<()> {
     attach()?.persist()
 }
@@ -63,7 +66,7 @@ impl UserSpace {
         })
     }
 
-    fn may_shake_hands(&self, source: IpAddr) -> bool {
+    fn admit_handshake(&self, source: IpAddr) -> bool {
         let mut counts = self.handshakes.lock();
         if counts.len() == MAX_SOURCES {
             return false;
@@ -73,7 +76,8 @@ impl UserSpace {
         *count <= HANDSHAKES_PER_SOURCE
     }
 
-    /// The packets are the segments of one burst: they have one destination, and all but the last have one length.
+    /// Encrypts and sends the segments of one burst. They have the same destination, and all but
+    /// the last have the same length.
     fn encrypt(&self, underlay: &Underlay, packets: &[&[u8]], out: &mut [u8]) -> Option<()> {
         let peer = self
             .peers
@@ -127,7 +131,7 @@ impl Device for UserSpace {
     }
 
     fn transmit(&self, underlay: &Underlay) -> io::Error {
-        // Only the pages that packets have touched take memory.
+        // These buffers take memory only for the pages that packets have touched.
         let mut segments = Vec::from_iter((0..MAX_BURST).map(|_| vec![0; BUFFER]));
         let (mut burst, mut sizes) = (vec![0; VIRTIO_NET_HDR_LEN + BUFFER], [0; MAX_BURST]);
         let mut out = Vec::new();
@@ -139,14 +143,16 @@ impl Device for UserSpace {
                 Ok(count) => {
                     let filled = segments.iter().zip(sizes).take(count);
                     let packets = Vec::from_iter(filled.map(|(segment, size)| &segment[..size]));
-                    let needed = packets.iter().map(|it| it.len() + RELAY_HEADER + HANDSHAKE);
+                    let needed = packets
+                        .iter()
+                        .map(|packet| packet.len() + RELAY_HEADER + HANDSHAKE);
                     out.resize(out.len().max(needed.sum()), 0);
                     self.encrypt(underlay, &packets, &mut out);
                 }
                 Err(error) if error.raw_os_error().is_some_and(|code| code != libc::EINTR) => {
                     return error;
                 }
-                // A pod can send a burst that cannot be split.
+                // Ignore other errors: a pod can send a burst that cannot be split.
                 Err(_) => {}
             }
         }

@@ -34,7 +34,7 @@ impl Netlink {
     pub fn open(link: u32) -> io::Result<Self> {
         let mut socket = Socket::new(netlink_sys::protocols::NETLINK_GENERIC)?;
         socket.bind_auto()?;
-        // Otherwise an error repeats the request, with the private key.
+        // Without this option, an error reply would echo the request, including the private key.
         socket.set_cap_ack(true)?;
         let query = GenlMessage::from_payload(GenlCtrl {
             cmd: GenlCtrlCmd::GetFamily,
@@ -122,7 +122,7 @@ impl Netlink {
         self.set_peer(key, WireguardPeerAttribute::Endpoint(endpoint))
     }
 
-    /// Adds the peer if it is new.
+    /// Replaces the peer's allowed IPs, and adds the peer if it is new.
     pub fn set_allowed_ips(&mut self, peer: &Peer) -> io::Result<()> {
         let ranges = |chunk: &[IpNet]| {
             WireguardPeerAttribute::AllowedIps(chunk.iter().map(allowed).collect())

@@ -1,4 +1,5 @@
-//! The path to one peer: which route is in use, when it counts as lost, and what to probe next. Pure.
+//! Tracks the path to one peer: which route is active, when it counts as lost, and which routes to
+//! ping in the next *round* of pings. Pure.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -7,12 +8,12 @@ use std::time::Duration;
 use crate::keys::NodeId;
 use crate::socket::Endpoint;
 
-/// Between pings while none is answered, for the first `LOST` of them.
+/// The interval between unanswered pings, for the first `LOST` of them.
 const RETRY: Duration = Duration::from_millis(500);
-/// After this many pings without an answer, any route that answers is taken.
+/// After this many unanswered pings, any route that answers replaces the active one.
 const DOUBTFUL: u32 = 5;
 const LOST: u32 = 10;
-/// One round in this many also tries the endpoints that would be better, or have never answered.
+/// One round in this many also pings the endpoints that would be better, or have never answered.
 const UPGRADE_EVERY: u32 = 5;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +25,8 @@ pub(super) enum Route {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Relay {
     pub id: NodeId,
-    /// Any relay could pass the pings and drop the rest, so a server's is preferred.
+    /// Servers are preferred, because an untrusted relay could pass the pings and drop everything
+    /// else.
     pub is_server: bool,
 }
 
@@ -39,11 +41,11 @@ impl Route {
 
 #[derive(Debug, Default)]
 pub(super) struct PathState {
-    /// What the peer publishes, the preferred one first.
+    /// The endpoints that the peer publishes, the preferred one first.
     pub endpoints: Vec<SocketAddr>,
-    /// Those of them that have answered.
+    /// The published endpoints at which the peer has answered.
     pub verified: BTreeSet<SocketAddr>,
-    /// It stays in use when it stops answering, until another one answers.
+    /// The route in use. It stays in use when it stops answering, until another route answers.
     pub active: Option<Route>,
     pub due: Duration,
     pub rounds: u32,
@@ -61,16 +63,21 @@ impl PathState {
         self.active.is_none() || self.misses >= DOUBTFUL
     }
 
-    /// Lower is better: published endpoints in their order, then one that a NAT chose, then a relay.
+    /// Ranks a route. Lower is better: published endpoints in their order, then a NAT mapping, then
+    /// a server as relay, then any other relay.
     pub fn rank(&self, route: Route) -> usize {
         match route {
-            Route::Direct(to) => (self.endpoints.iter().position(|it| *it == to.remote))
-                .unwrap_or(self.endpoints.len()),
+            Route::Direct(to) => (self
+                .endpoints
+                .iter()
+                .position(|endpoint| *endpoint == to.remote))
+            .unwrap_or(self.endpoints.len()),
             Route::Relayed(relay) => usize::MAX - usize::from(relay.is_server),
         }
     }
 
-    /// Whether `route` would replace the active one if it answered. Of two endpoints that a NAT chose, the newer one wins.
+    /// Whether `route` would replace the active one if it answered. Of two NAT mappings, the newer
+    /// wins.
     pub fn prefers(&self, route: Route) -> bool {
         let is_better = |active| match route {
             Route::Direct(_) => self.rank(route) <= self.rank(active),
@@ -89,7 +96,7 @@ impl PathState {
         self.is_doubtful() || has_worst && self.rounds.is_multiple_of(UPGRADE_EVERY)
     }
 
-    /// Begins a round, and returns the routes to ping, without other relays.
+    /// Starts a round, and returns the routes to ping. The caller adds further relays.
     pub fn round(&mut self, now: Duration, interval: Duration) -> Vec<Route> {
         let upgrades = self.rounds.is_multiple_of(UPGRADE_EVERY);
         let published = self.endpoints.iter().filter_map(|remote| {
@@ -105,7 +112,7 @@ impl PathState {
         routes
     }
 
-    /// Records a pong. Returns whether the active route is now another one.
+    /// Records a pong, and returns whether the active route has changed.
     pub fn answered(&mut self, route: Route, next_round: Duration) -> bool {
         let is_new = self.prefers(route);
         if is_new || self.active.is_some_and(|active| active.is_same(route)) {

@@ -1,4 +1,4 @@
-//! Makes pings, and acts on the pings and pongs that arrive. Pure.
+//! Builds pings, and handles incoming pings and pongs. Pure.
 
 use std::time::Duration;
 
@@ -10,13 +10,14 @@ use crate::keys::NodeId;
 use crate::message::Probe;
 use crate::socket::Endpoint;
 
-/// An older pong may be a replay.
+/// Older pongs are ignored, because they may be replays.
 const PONG_WITHIN: Duration = Duration::from_secs(10);
-/// The kernel takes milliseconds to reset a peer.
+/// The minimum time between two resets of a peer, each of which takes the kernel milliseconds.
 const BETWEEN_RESETS: Duration = Duration::from_secs(1);
-/// Without a limit, two nodes that lose all pongs would keep each other busy.
+/// The most pings per second that a peer's pings may trigger. Without a limit, two nodes that lose
+/// all pongs would keep pinging each other.
 const PINGS_BACK_PER_SECOND: u8 = 8;
-/// Two families, each with an internal and an external address.
+/// The source addresses kept per peer: an internal and an external one in each IP family.
 const MAX_SOURCES: usize = 4;
 
 impl Mesh {
@@ -40,7 +41,8 @@ impl Mesh {
         ))
     }
 
-    /// The peer cannot compute it, so it cannot answer for an address at which it does not receive.
+    /// Computes the token that binds a ping to its route. The peer cannot compute it, so it cannot
+    /// answer for an address at which it does not receive.
     fn token(&self, peer: NodeId, time: u64, route: Route) -> u64 {
         let text = match route {
             Route::Direct(endpoint) => format!("{peer} {time} {}", endpoint.remote),
@@ -50,7 +52,7 @@ impl Mesh {
         u64::from_be_bytes(tag.as_ref().first_chunk().copied().unwrap_or_default())
     }
 
-    /// `back` leads to where the datagram came from.
+    /// Handles a probe. `back` is the hop for a reply to its sender.
     pub fn receive(&mut self, now: Duration, datagram: &[u8], back: Hop) -> Vec<Effect> {
         let key_of = |id| Some(&self.peers.get(&id)?.receive_key);
         let effects = Probe::verify(datagram, key_of).and_then(|probe| {
@@ -67,7 +69,8 @@ impl Mesh {
         effects.unwrap_or_default()
     }
 
-    /// A ping may be a replay, so it only leads to a ping of our own, whose pong decides.
+    /// Answers a ping. A ping may be a replay, so it never changes the path. At most it triggers a
+    /// ping from this node, whose pong can.
     fn on_ping(
         &mut self,
         now: Duration,
@@ -79,7 +82,7 @@ impl Mesh {
         let is_known = ping.epoch == peer.epoch;
         if is_known && ping.time >= peer.latest_ping {
             peer.latest_ping = ping.time;
-            peer.heard_by(route);
+            peer.record_source(route);
         }
         let pong = Probe {
             is_pong: true,
@@ -100,12 +103,12 @@ impl Mesh {
             return None;
         }
         self.verify(pong.from, route);
-        // The peers' rounds drift apart.
+        // Vary the interval by peer, so that the rounds do not all coincide.
         let next_round = now + self.interval() - self.interval() * (pong.from % 64) as u32 / 512;
         let mut effects = Vec::new();
         let peer = self.peers.get_mut(&pong.from)?;
         if pong.epoch != peer.epoch {
-            // A late pong of the peer's former process, or one of too many resets.
+            // Ignore a late pong from the peer's former process, and resets that come too fast.
             if pong.time < peer.new_epoch_from {
                 return None;
             }
@@ -114,15 +117,17 @@ impl Mesh {
             peer.new_epoch_from = (now + BETWEEN_RESETS).as_millis() as u64;
         }
         peer.new_epoch_from = peer.new_epoch_from.max(pong.time);
-        peer.heard_by(route);
-        // A session that began before the peer knows of this process would be lost when it resets.
+        peer.record_source(route);
+        // Use the route only once the peer knows this node's epoch. An earlier session would be
+        // lost when the peer resets.
         if pong.known_epoch == peer.own_epoch && peer.path.answered(route, next_round) {
             effects.push(Effect::Rerouted(pong.from));
         }
         Some(effects)
     }
 
-    /// An address can move to another machine, so the latest answer counts.
+    /// Marks the route's endpoint as verified for this peer, and for no other: an address can move
+    /// to another machine, so the latest answer counts.
     fn verify(&mut self, id: NodeId, route: Route) -> Option<()> {
         let Route::Direct(Endpoint { remote, .. }) = route else {
             return None;
@@ -148,11 +153,11 @@ impl Peer {
         *count <= PINGS_BACK_PER_SECOND
     }
 
-    fn heard_by(&mut self, route: Route) {
+    fn record_source(&mut self, route: Route) {
         let Route::Direct(endpoint) = route else {
             return;
         };
-        self.sources.retain(|it| *it != endpoint.remote);
+        self.sources.retain(|source| *source != endpoint.remote);
         self.sources.push_front(endpoint.remote);
         self.sources.truncate(MAX_SOURCES);
     }

@@ -1,4 +1,4 @@
-//! Meshes on a simulated network with NATs, delay and loss.
+//! Tests several meshes on a simulated network with NATs, delay and loss.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ struct Host {
 struct Network {
     hosts: Vec<Host>,
     now: Duration,
-    /// Arrival, source, destination and datagram.
+    /// Each datagram with its arrival time, source and destination.
     in_flight: VecDeque<(Duration, SocketAddr, SocketAddr, Vec<u8>)>,
     delay: Duration,
     loss: f64,
@@ -76,7 +76,11 @@ impl Network {
             allowed_ips: Vec::new(),
             is_server: host.is_server,
         };
-        let members = self.hosts.iter().enumerate().filter(|it| is_member(it.0));
+        let members = self
+            .hosts
+            .iter()
+            .enumerate()
+            .filter(|member| is_member(member.0));
         let peers = Vec::from_iter(members.map(peer));
         for (index, host) in self.hosts.iter_mut().enumerate() {
             if is_member(index) {
@@ -102,7 +106,9 @@ impl Network {
         for effect in effects {
             match effect {
                 Effect::Send(hop, probe) => {
-                    let datagram = hop.envelope.map_or(probe.clone(), |it| it.wrap(&probe));
+                    let datagram = hop
+                        .envelope
+                        .map_or(probe.clone(), |envelope| envelope.wrap(&probe));
                     self.send(host, hop.endpoint.remote, datagram);
                 }
                 Effect::Reset(_) => self.hosts[host].resets += 1,
@@ -152,7 +158,8 @@ impl Network {
                 self.apply(index, effects);
             }
         }
-        while let Some((_, from, to, datagram)) = self.in_flight.pop_front_if(|it| it.0 <= self.now)
+        while let Some((_, from, to, datagram)) =
+            self.in_flight.pop_front_if(|packet| packet.0 <= self.now)
         {
             self.deliver(from, to, datagram);
         }
@@ -242,7 +249,7 @@ fn a_restarted_peer_is_reset_once() {
     network.run(3);
     assert_eq!(network.all_paths(), "dd d0 d0");
     assert_eq!(
-        Vec::from_iter(network.hosts.iter().map(|it| it.resets)),
+        Vec::from_iter(network.hosts.iter().map(|host| host.resets)),
         [1, 0, 1]
     );
 }
@@ -272,7 +279,7 @@ fn a_servers_relay_replaces_another_nodes() {
 }
 
 #[test]
-fn nobody_is_relayed_for_in_a_peers_name() {
+fn a_datagram_with_a_forged_sender_is_not_relayed() {
     let mut network = Network::new("ppp");
     network.run(3);
     let [from, to] = [1, 2].map(|host| network.hosts[host].mesh.id);

@@ -12,14 +12,15 @@ use crate::config::Implementation;
 use crate::mesh::Hop;
 use crate::message::FIRST_TYPE;
 
-/// About 30 ms of a gigabit link. The kernel's default loses packets whenever the process waits for a core.
+/// The socket buffer size, about 30 ms of a gigabit link. With the kernel's default, packets are
+/// lost whenever the process waits for a CPU.
 const QUEUE_BYTES: usize = 4 << 20;
 
 /// WireGuard's port, in both IP families.
 pub(crate) struct Port {
-    four: Socket,
+    ipv4: Socket,
     /// `None` on a kernel without IPv6.
-    six: Option<Socket>,
+    ipv6: Option<Socket>,
 }
 
 impl Port {
@@ -28,23 +29,23 @@ impl Port {
             Implementation::Kernel => raw((any, port).into()),
             Implementation::UserSpace => udp((any, port).into(), None),
         };
-        let six = match open(Ipv6Addr::UNSPECIFIED.into()) {
+        let ipv6 = match open(Ipv6Addr::UNSPECIFIED.into()) {
             Err(error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => None,
             result => Some(result?),
         };
-        let four = open(Ipv4Addr::UNSPECIFIED.into())?;
-        Ok(Self { four, six })
+        let ipv4 = open(Ipv4Addr::UNSPECIFIED.into())?;
+        Ok(Self { ipv4, ipv6 })
     }
 
     pub fn sockets(&self) -> impl Iterator<Item = &Socket> {
-        std::iter::once(&self.four).chain(&self.six)
+        std::iter::once(&self.ipv4).chain(&self.ipv6)
     }
 
-    /// As [`Socket::send`].
+    /// Like [`Socket::send`], on the socket of the destination's IP family.
     pub fn send(&self, to: Endpoint, bytes: &[u8], size: usize) {
-        match &self.six {
-            Some(six) if to.remote.is_ipv6() => six.send(to, bytes, size),
-            _ => self.four.send(to, bytes, size),
+        match &self.ipv6 {
+            Some(ipv6) if to.remote.is_ipv6() => ipv6.send(to, bytes, size),
+            _ => self.ipv4.send(to, bytes, size),
         }
     }
 
@@ -55,7 +56,7 @@ impl Port {
     }
 }
 
-/// A socket that answers on every address of 127.0.0.0/8, and its port.
+/// Opens a socket that receives on every address of 127.0.0.0/8, and returns it with its port.
 pub(crate) fn loopback() -> io::Result<(Socket, u16)> {
     let socket = udp((Ipv4Addr::UNSPECIFIED, 0).into(), Some("lo"))?;
     let address = socket.inner.local_addr()?.as_socket();
@@ -76,14 +77,14 @@ fn udp(address: SocketAddr, device: Option<&str>) -> io::Result<Socket> {
     Ok(Socket { inner, raw_port })
 }
 
-/// Gets a copy of the datagrams to the port that are not WireGuard's.
+/// Opens a raw socket that receives a copy of the port's probe and relay datagrams.
 fn raw(address: SocketAddr) -> io::Result<Socket> {
     use libc::{
         BPF_B, BPF_H, BPF_IMM, BPF_IND, BPF_JEQ, BPF_JGE, BPF_JMP, BPF_LD, BPF_LDX, BPF_MSH,
         BPF_RET,
     };
     let inner = new(address, Type::RAW)?;
-    // The UDP header follows IPv4's, and comes first for IPv6.
+    // On an IPv4 raw socket the UDP header follows the IP header. On an IPv6 one it comes first.
     let header = if address.is_ipv4() {
         BPF_B | BPF_MSH
     } else {
@@ -111,7 +112,8 @@ fn new(address: SocketAddr, kind: Type) -> io::Result<socket2::Socket> {
     let socket = socket2::Socket::new(Domain::for_address(address), kind, Some(Protocol::UDP))?;
     if address.is_ipv4() {
         setsockopt(&socket, sockopt::Ipv4PacketInfo, &true)?;
-        // Routers may fragment, as with the kernel's WireGuard: many paths filter the ICMP errors that discovery needs.
+        // Let routers fragment, as the kernel's WireGuard does: many paths filter the ICMP errors
+        // that path MTU discovery needs.
         set_option(
             &socket,
             libc::IPPROTO_IP,
@@ -121,7 +123,7 @@ fn new(address: SocketAddr, kind: Type) -> io::Result<socket2::Socket> {
     } else {
         setsockopt(&socket, sockopt::Ipv6RecvPacketInfo, &true)?;
     }
-    // Both are refused in a user namespace.
+    // Both calls fail in a user namespace, where the default sizes remain.
     _ = setsockopt(&socket, sockopt::RcvBufForce, &QUEUE_BYTES);
     _ = setsockopt(&socket, sockopt::SndBufForce, &QUEUE_BYTES);
     Ok(socket)

@@ -1,4 +1,4 @@
-//! The peers' sessions, found by a packet's address, a message's index or a node's ID.
+//! The peers' WireGuard sessions, looked up by IP address, session index or node ID.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -69,7 +69,7 @@ impl Peers {
     fn add(&mut self, key: PublicKey) {
         let mut indexes = std::iter::repeat_with(|| caravel_host::random::value::<u32>() >> 8);
         let index = indexes
-            .find(|it| !self.by_index.contains_key(it))
+            .find(|index| !self.by_index.contains_key(index))
             .unwrap_or_default();
         let (own, limiter) = (self.private_key.0.clone(), Some(self.limiter.clone()));
         let peer = Arc::new(Peer {
@@ -86,7 +86,7 @@ impl Peers {
         self.by_id.values().cloned().collect()
     }
 
-    /// The peer with the longest allowed range that has the address.
+    /// Returns the peer whose allowed IPs have the longest prefix that matches the address.
     pub fn owner(&self, address: IpAddr) -> Option<NodeId> {
         let lengths = self.prefix_lengths.iter().rev();
         let mut ranges = lengths.filter_map(|length| IpNet::new(address, *length).ok());

@@ -1,4 +1,5 @@
-//! Decrypts the messages of one socket, and writes their packets to the link, joined into bursts again.
+//! Decrypts the messages of one socket, and writes their packets to the TUN device, coalesced into
+//! bursts.
 
 use std::net::IpAddr;
 
@@ -11,13 +12,13 @@ use crate::device::Underlay;
 use crate::mesh::Hop;
 use crate::socket::BUFFER;
 
-/// Packets that are written to the link together.
+/// The most packets that are written to the device together.
 const BATCH: usize = 64;
 
 pub(super) struct Decrypter<'a> {
     device: &'a UserSpace,
     underlay: &'a Underlay,
-    /// The first `count` hold a packet each, after room for the link's header.
+    /// Reusable buffers. The first `count` hold a packet each, after room for the virtio header.
     packets: Vec<Vec<u8>>,
     count: usize,
     scratch: Vec<u8>,
@@ -42,7 +43,7 @@ impl<'a> Decrypter<'a> {
                 self.decrypt(message, *back);
             }
             let packets = &mut self.packets[..std::mem::take(&mut self.count)];
-            // It fails while the link is down, and for a packet that the kernel refuses.
+            // The write fails while the link is down, or if the kernel rejects a packet.
             _ = (self.device.tun).send_multiple(&mut self.bursts, packets, VIRTIO_NET_HDR_LEN);
         }
     }
@@ -62,7 +63,7 @@ impl<'a> Decrypter<'a> {
             Err(_) => return None,
         };
         if matches!(parsed, Packet::HandshakeInit(_))
-            && !self.device.may_shake_hands(back.endpoint.remote.ip())
+            && !self.device.admit_handshake(back.endpoint.remote.ip())
         {
             return None;
         }
@@ -87,7 +88,7 @@ impl<'a> Decrypter<'a> {
             return None;
         }
         if self.count == self.packets.len() {
-            // Any of them may become the head of a burst.
+            // Any buffer may become the first of a burst, so each needs room for a whole one.
             self.packets
                 .push(Vec::with_capacity(2 * VIRTIO_NET_HDR_LEN + BUFFER - 1));
         }
