@@ -16,7 +16,8 @@ pub struct Change<K> {
 }
 
 pub struct Cache<K> {
-    /// Each with the number of the list that it was last seen in or after.
+    /// The objects, each with the value that `list` had when it was last seen. A new list removes
+    /// those with an older value.
     objects: HashMap<ObjectName, (Arc<K>, u64)>,
     list: u64,
     is_listed: bool,
@@ -33,7 +34,7 @@ impl<K> Default for Cache<K> {
 }
 
 impl<K: kube::Resource + PartialEq> Cache<K> {
-    /// Whether a list has been complete once.
+    /// Whether at least one list has completed.
     pub fn is_listed(&self) -> bool {
         self.is_listed
     }
@@ -46,7 +47,8 @@ impl<K: kube::Resource + PartialEq> Cache<K> {
         self.objects.values().map(|(object, _)| &**object)
     }
 
-    /// A new list yields only its differences: changed objects as they arrive, and deleted ones at its end.
+    /// Applies a watch event, and returns the changes. A relist yields only differences: changed
+    /// objects as they arrive, and deleted ones at its end.
     pub fn apply(&mut self, event: Event<K>) -> Vec<Change<K>> {
         let deleted = |(name, (old, _))| Change {
             name,

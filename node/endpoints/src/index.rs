@@ -1,4 +1,4 @@
-//! Each Service with its EndpointSlices, and the names of those that have changed.
+//! Indexes EndpointSlices by their Service, and tracks which Services have changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
@@ -22,7 +22,7 @@ pub struct ServiceIndex {
     slices: Cache<EndpointSlice>,
     service_ports: PortBudget,
     slice_ports: PortBudget,
-    /// By Service, which need not exist.
+    /// The names of each Service's slices. The Service itself need not exist.
     slice_names: HashMap<ObjectName, BTreeSet<ObjectName>>,
     changed: BTreeSet<ObjectName>,
     bridge_addresses: BridgeAddresses,
@@ -39,20 +39,22 @@ impl ServiceIndex {
         self.services.get(name)
     }
 
-    /// In the order of their names.
+    /// Returns the Service's slices, sorted by name.
     pub fn slices(&self, service: &ObjectName) -> impl Iterator<Item = &EndpointSlice> + use<'_> {
         let names = self.slice_names.get(service).into_iter().flatten();
         names.filter_map(|name| self.slices.get(name))
     }
 
-    /// The address at which this node reaches a port of the endpoint. `None` if cluster DNS would answer in its place.
+    /// Returns the address at which this node reaches a port of the endpoint. Returns `None` for a
+    /// DNS port on a bridge address, where cluster DNS would answer instead of the endpoint.
     pub fn address(&self, endpoint: &Endpoint, port: u16) -> Option<IpAddr> {
         let listed: IpAddr = endpoint.addresses.first()?.parse().ok()?;
         let is_dns_port = [DNS_PORT, DNS_METRICS_PORT].contains(&port);
         address(&self.bridge_addresses, endpoint).filter(|ip| *ip == listed || !is_dns_port)
     }
 
-    /// A Service counts as changed if one of its endpoints gets another [address](Self::address).
+    /// Replaces the bridge addresses. A Service counts as changed if one of its endpoints gets
+    /// another [address](Self::address).
     pub fn set_bridge_addresses(&mut self, new: BridgeAddresses) {
         let old = &self.bridge_addresses;
         let moved = self.slices.iter().filter(|slice| {

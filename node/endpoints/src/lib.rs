@@ -1,6 +1,9 @@
-//! Brings Services, EndpointSlices and Nodes from the agent to DNS and the Ingress proxy (ADR 87), and tells which Services have changed.
+//! Delivers Services, EndpointSlices and Nodes from the agent to the DNS server and the Ingress
+//! proxy (ADR 87), and tracks which Services have changed.
 //!
-//! The agent runs a [`Relay`] for each process. The process reads a [`Source`] into a [`ServiceIndex`].
+//! The agent receives these objects from an API server as the node *feed*, and holds them in a
+//! *table*: a snapshot at one revision. It runs a [`Relay`] for each of the two processes. The
+//! process reads a [`Source`] into a [`ServiceIndex`].
 
 mod cache;
 mod index;

@@ -8,15 +8,16 @@ use caravel_feed::Kind;
 use kube::runtime::watcher::Event;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// In the working directory of the DNS server, and in that of the Ingress proxy.
+/// The socket's file name, in the working directories of the DNS server and of the Ingress proxy.
 pub const SOCKET: &str = "feed.sock";
 const MAX_JSON: usize = 8 << 20;
 
 pub(crate) enum Message<'a> {
     Heartbeat,
-    /// The agent has no feed, so the client has to watch.
+    /// The agent has no feed, so the client must watch the API server itself.
     Unavailable,
-    /// The client stops its watches, and replies with the highest revision that they showed, in 64 bits. Lists follow.
+    /// The agent has a feed. The client stops its watches, and replies with the highest revision
+    /// that they showed, as a 64-bit number. The agent then sends a list of each kind.
     Ready,
     Event(Kind, Event<&'a [u8]>),
 }

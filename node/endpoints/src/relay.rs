@@ -1,6 +1,7 @@
-//! Passes the agent's feed on to one of the node's unprivileged processes, through a Unix socket.
+//! Relays the agent's feed to one of the node's unprivileged processes, through a Unix socket.
 //!
-//! A client gets the whole table, and then the differences from the last table that it got. Nothing is queued for a slow one.
+//! A client first gets the whole table, and then the differences from the last table that it got.
+//! Nothing is queued for a slow client: it skips to the latest table.
 
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
@@ -22,20 +23,21 @@ use crate::message::{Message, SOCKET};
 use crate::update::events_between;
 
 const HEARTBEAT: Duration = Duration::from_secs(2);
-/// A process and its successor need two each.
+/// The connection limit. A process and its replacement need two connections each.
 const MAX_CLIENTS: usize = 8;
-/// A client that takes longer for one table is disconnected.
+/// A client that takes longer than this to read one update is disconnected.
 const SEND_TIMEOUT: Duration = Duration::from_secs(120);
-/// The wait for a revision that a client's watch showed. It expires if that write changed nothing in the feed.
+/// How long to wait for the feed to reach the revision that a client's watches have seen. The wait
+/// times out if that write changed nothing in the feed.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Default)]
 pub enum FeedState {
     #[default]
     Stopped,
-    /// The agent waits for its first batch.
+    /// The agent is waiting for the feed's first batch.
     Connecting,
-    /// The agent uses watches.
+    /// The API server offers no feed, so the agent uses watches.
     Unavailable,
     Synced(Table),
 }
@@ -49,15 +51,15 @@ pub struct RelayError {
 
 #[derive(Clone)]
 pub struct Relay {
-    /// The process's working directory, which keeps other users out.
+    /// The process's working directory, whose permissions keep other users from the socket.
     pub directory: PathBuf,
-    /// The kinds that the process may watch on a server.
+    /// The kinds to relay: those that the process may also watch on the API server.
     pub kinds: &'static [Kind],
     pub state: watch::Receiver<FeedState>,
 }
 
 impl Relay {
-    /// Returns only an error.
+    /// Serves clients. Returns only on an error.
     pub async fn run(self) -> Result<(), RelayError> {
         let failed = |source| RelayError {
             directory: self.directory.clone(),
@@ -80,10 +82,11 @@ impl Relay {
             .recursive(true)
             .mode(0o750)
             .create(&self.directory)?;
-        // The directory's own path may be too long for a socket address.
+        // Bind through the descriptor, because the directory's path may be too long for a socket
+        // address.
         let directory = File::open(&self.directory)?;
         let path = format!("/proc/self/fd/{}/{SOCKET}", directory.as_raw_fd());
-        // An earlier agent may have left one.
+        // An earlier agent may have left its socket behind.
         drop(fs::remove_file(&path));
         let listener = UnixListener::bind(&path)?;
         fs::set_permissions(&path, Permissions::from_mode(0o666))?;
@@ -101,7 +104,8 @@ impl Relay {
         }
     }
 
-    /// Sends the current state to a client that has the table `sent`, and returns the table that it has then.
+    /// Sends the current state to a client that has the table `sent`, and returns the client's new
+    /// table.
     async fn send(
         &mut self,
         socket: &mut BufWriter<UnixStream>,

@@ -1,6 +1,7 @@
-//! Reads updates from the agent's feed socket, and from watches while the agent is down or has no feed.
+//! Reads updates from the agent's feed socket, and falls back to watching the API server while the
+//! agent is down or has no feed.
 //!
-//! Only one of the two is read at a time, and each begins with lists.
+//! Only one of the two sources is read at a time, and each begins with full lists.
 
 use std::io;
 use std::path::PathBuf;
@@ -22,9 +23,10 @@ use crate::cache::events;
 use crate::message::Message;
 use crate::update::Update;
 
-/// A page is held in memory, and each object on it may have a megabyte.
+/// Lists are paged, because a page is held in memory and each object may be a megabyte.
 const PAGE_SIZE: u32 = 100;
-/// The watches start when the agent has been silent for one to two times this long. A restart takes less.
+/// The watches start after the agent has been silent for a random time between this and twice this.
+/// A restart of the agent takes less.
 const GRACE: Duration = Duration::from_secs(5);
 const RECONNECT: Duration = Duration::from_millis(200);
 
@@ -36,7 +38,7 @@ pub struct Source {
 }
 
 impl Source {
-    /// Never ends.
+    /// Returns an endless stream of updates for `kinds`.
     pub fn updates(&self, kinds: &'static [Kind]) -> BoxStream<'static, Update> {
         let reader = Reader {
             source: self.clone(),
@@ -89,7 +91,8 @@ impl Switch {
                     tracing::info!(
                         "the node daemon is down or has no feed: watching Services on the API server"
                     );
-                    // An agent that was only paused must not continue where it stopped.
+                    // Reconnect, so that an agent that was only paused starts again with full
+                    // lists.
                     self.agent = self.reader.clone().agent();
                     self.watches = Some(self.reader.watches());
                 }
@@ -109,7 +112,8 @@ struct Reader {
 
 struct Connection {
     socket: BufReader<UnixStream>,
-    /// The reply to `Ready` waits for the next read, by when the watches have stopped.
+    /// The reply to `Ready` is still due. It is sent before the next read, when the watches have
+    /// stopped.
     owes_revision: bool,
 }
 
@@ -140,7 +144,8 @@ impl Reader {
                 .write_u64(self.seen.swap(0, Relaxed))
                 .await?;
         }
-        // A list arrives faster than it is decoded, and the same task may serve queries.
+        // Yield, because a list arrives faster than it is decoded, and the same task may serve
+        // queries.
         tokio::task::yield_now().await;
         let mut buffer = Vec::new();
         let signal = match Message::read(&mut connection.socket, &mut buffer).await? {

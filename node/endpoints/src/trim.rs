@@ -1,4 +1,5 @@
-//! Reduces Services and EndpointSlices to what DNS and the Ingress proxy read. Both have a memory limit, and tenants write these objects.
+//! Reduces Services and EndpointSlices to the fields that DNS and the Ingress proxy read. Both
+//! processes have a memory limit, and tenants control the size of these objects.
 
 use std::collections::HashMap;
 
@@ -8,13 +9,13 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::cache::Change;
 
-/// The ports of a namespace's objects of one kind: about 20 MiB in the DNS server.
+/// The most ports kept per namespace and kind. That is about 20 MiB in the DNS server.
 const MAX_PORTS: usize = 50_000;
-/// What an object keeps although its namespace is over that.
+/// The ports that an object keeps even if its namespace is over the limit.
 const MIN_PORTS: usize = 8;
 
 pub(crate) trait Trim: kube::Resource {
-    /// Keeps at most `ports` of its ports.
+    /// Drops the unused fields, and keeps at most `ports` ports.
     fn trim(&mut self, ports: usize);
     fn ports(&self) -> usize;
 }
@@ -62,7 +63,7 @@ impl Trim for EndpointSlice {
         let sleep = sleep.filter(|(_, state)| state.len() <= caravel_net::ASLEEP.len());
         self.metadata = ObjectMeta {
             labels,
-            annotations: sleep.map(|it| [it].into()),
+            annotations: sleep.map(|entry| [entry].into()),
             ..only_name(&mut self.metadata)
         };
         self.ports = first(self.ports.take(), ports);
@@ -97,19 +98,20 @@ fn first<T>(mut all: Option<Vec<T>>, count: usize) -> Option<Vec<T>> {
     all
 }
 
-/// The ports that each namespace's cached objects have.
+/// The number of ports in each namespace's cached objects.
 #[derive(Default)]
 pub(crate) struct PortBudget(HashMap<String, usize>);
 
 impl PortBudget {
-    /// For an object that replaces one with `held` ports.
+    /// Returns how many ports an object may keep, if it replaces one with `held` ports.
     pub fn room(&self, namespace: &str, held: usize) -> usize {
         let others = self.0.get(namespace).map_or(0, |used| used - held);
         MAX_PORTS.saturating_sub(others).max(MIN_PORTS)
     }
 
     pub fn count<K: Trim>(&mut self, change: &Change<K>) {
-        let [old, new] = [&change.old, &change.new].map(|it| it.as_deref().map_or(0, K::ports));
+        let [old, new] =
+            [&change.old, &change.new].map(|object| object.as_deref().map_or(0, K::ports));
         let used = self.0.entry(change.name.namespace.clone()).or_default();
         *used = *used + new - old;
         if *used == 0 {

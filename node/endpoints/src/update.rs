@@ -1,4 +1,5 @@
-//! A watch event for any of the kinds that a node routes by, and the events between two tables of the feed.
+//! Watch events for Services, EndpointSlices and Nodes, and their derivation from two tables of the
+//! feed.
 
 use caravel_codec::Codec;
 use caravel_feed::{Kind, Table};
@@ -13,7 +14,8 @@ pub enum Update {
 }
 
 impl Update {
-    /// An object that cannot be decoded is logged and skipped, so that it does not hold up the others.
+    /// Decodes an event. An invalid object is logged and skipped, so that it does not block the
+    /// others.
     pub fn decode(kind: Kind, event: Event<&[u8]>) -> Option<Self> {
         Some(match kind {
             Kind::Service => Self::Service(decode(event)?),
@@ -40,7 +42,8 @@ fn decode<K: Codec + k8s_openapi::Resource>(event: Event<&[u8]>) -> Option<Box<E
     }))
 }
 
-/// Without an earlier table, the events are a list.
+/// Returns the events that turn `earlier` into `table`. Without an earlier table, they are a full
+/// list.
 pub fn events_between<'a>(
     earlier: Option<&'a Table>,
     table: &'a Table,
@@ -61,9 +64,9 @@ pub fn events_between<'a>(
     let (deleted, applied): (Vec<_>, Vec<_>) =
         events.partition(|event| matches!(event, Event::Delete(_)));
     match kind {
-        // An endpoint that moves to another slice is never missing.
+        // Delete last, so that an endpoint that moves to another slice is never missing.
         Kind::EndpointSlice => [applied, deleted].concat(),
-        // An address or a range that is reused never has two owners.
+        // Delete first, so that a reused address or range never has two owners.
         Kind::Service | Kind::Node => [deleted, applied].concat(),
     }
 }

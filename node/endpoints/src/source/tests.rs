@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use super::*;
 use crate::{FeedState, Relay, SOCKET};
 
-/// It lists the Service `listed` at revision 50, and its watches stay silent.
+/// Returns a client of a mock server that lists the Service `listed` at revision 50, and whose
+/// watches stay silent.
 fn api_server() -> kube::Client {
     let service = tower::service_fn(|request: http::Request<Body>| async move {
         if request.uri().to_string().contains("watch=") {
@@ -35,7 +36,8 @@ fn synced(revision: u64, name: &str) -> FeedState {
     FeedState::Synced(table)
 }
 
-/// Short steps keep the paused clock from jumping ahead of the socket.
+/// Reads updates for `seconds`, in short steps that keep the paused clock from outrunning the
+/// socket.
 async fn read_for(seconds: u64, updates: &mut BoxStream<'static, Update>) -> String {
     let mut text = String::new();
     for _ in 0..seconds * 50 {
