@@ -1,4 +1,5 @@
-//! The lines of `access-log`. They go into the node's own log, so each has a bounded length and each namespace a rate.
+//! Writes the access log of Ingresses with the `access-log` annotation. The lines go into the
+//! node's own log, so their length is bounded, and their rate is limited per namespace.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -9,7 +10,7 @@ use http::{Method, StatusCode, Uri};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// For one namespace.
+/// The rate limit of each namespace.
 const LINES_PER_SECOND: u64 = 100;
 const MAX_METHOD: usize = 32;
 const MAX_HOST: usize = 253;
@@ -31,7 +32,7 @@ pub(crate) struct AccessLog(Mutex<Second>);
 #[derive(Default)]
 struct Second {
     end: Option<Instant>,
-    /// By namespace.
+    /// The number of requests in this second, by namespace.
     requests: HashMap<String, u64>,
 }
 
@@ -42,15 +43,16 @@ impl AccessLog {
         }
         let (ingress, client) = (line.ingress, line.client);
         let (method, host) = (
-            cut(line.method.as_str(), MAX_METHOD),
-            cut(line.host, MAX_HOST),
+            truncate(line.method.as_str(), MAX_METHOD),
+            truncate(line.host, MAX_HOST),
         );
-        let (path, status) = (cut(line.uri.path(), MAX_PATH), line.status.as_u16());
+        let (path, status) = (truncate(line.uri.path(), MAX_PATH), line.status.as_u16());
         let millis = line.took.as_millis();
         tracing::info!(%ingress, %client, %method, host, path, status, millis, "request");
     }
 
-    /// The first line of a second reports what the last one dropped.
+    /// Whether the namespace is within its rate. The first call in a new second also logs how many
+    /// lines the previous one dropped.
     fn admits(&self, namespace: &str, now: Instant) -> bool {
         let mut second = self.0.lock();
         let mut ended = HashMap::new();
@@ -76,7 +78,7 @@ impl AccessLog {
     }
 }
 
-fn cut(text: &str, bytes: usize) -> &str {
+fn truncate(text: &str, bytes: usize) -> &str {
     &text[..text.floor_char_boundary(bytes)]
 }
 
@@ -92,7 +94,7 @@ mod tests {
         assert!(log.admits("other", start));
         assert!(log.admits("busy", start + Duration::from_secs(1)));
         assert_eq!(
-            cut(&format!("/{}", "é".repeat(30_000)), MAX_PATH).len(),
+            truncate(&format!("/{}", "é".repeat(30_000)), MAX_PATH).len(),
             MAX_PATH - 1
         );
     }

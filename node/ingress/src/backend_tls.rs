@@ -1,4 +1,4 @@
-//! TLS from the proxy to a pod, as a BackendTLSPolicy or an Ingress's annotation asks for it.
+//! TLS from the proxy to a pod, as configured by a BackendTLSPolicy or by an Ingress's annotation.
 
 use std::hash::{BuildHasher as _, Hash, RandomState};
 use std::sync::{Arc, LazyLock};
@@ -26,7 +26,7 @@ static SYSTEM_ROOTS: LazyLock<Arc<RootCertStore>> = LazyLock::new(|| {
 
 #[derive(Clone)]
 pub(crate) struct BackendTls {
-    /// Connections are reused only between requests with the same one. It is a hash with a secret key.
+    /// A keyed hash of the settings. Connections are reused only between requests with the same ID.
     pub id: u64,
     verifier: Arc<Verifier>,
     certificate: Option<Arc<CertifiedKey>>,
@@ -36,7 +36,7 @@ pub(crate) struct BackendTls {
 struct Verifier {
     /// `None` accepts any certificate.
     roots: Option<Arc<RootCertStore>>,
-    /// Without its CA.
+    /// The policy without its CA bundle, which is parsed into `roots`.
     policy: config::BackendTls,
     algorithms: WebPkiSupportedAlgorithms,
 }
@@ -64,7 +64,8 @@ impl BackendTls {
         }
     }
 
-    /// Encrypts, but believes any pod, as ingress-nginx does by default. It sends no server name.
+    /// Returns settings that encrypt but accept any certificate, as ingress-nginx does by default.
+    /// No SNI is sent.
     pub fn unverified() -> Self {
         static UNVERIFIED: LazyLock<BackendTls> = LazyLock::new(|| BackendTls {
             id: hash(()),
@@ -139,7 +140,7 @@ impl ServerCertVerifier for Verifier {
         if dns_names.is_empty() && uris.is_empty() {
             verify_server_name(&parsed, hostname)?;
         } else if !dns_names.iter().any(has_name)
-            && !certificate::uris(leaf).iter().any(|it| uris.contains(it))
+            && !certificate::uris(leaf).iter().any(|uri| uris.contains(uri))
         {
             return Err(CertificateError::NotValidForName.into());
         }

@@ -1,6 +1,7 @@
-//! Charges a client for the part of a body that waits in the proxy.
+//! Charges a client's account for a body's *backlog*: the data that is buffered in the proxy.
 //!
-//! Data piles up behind a frame only while that frame is not written, so the frames hold the charge. An idle stream costs nothing.
+//! Data piles up behind a frame only while that frame has not been written. So the frames own the
+//! charge, which is released with the last of them, and an idle stream costs nothing.
 
 use std::sync::{Arc, Weak};
 
@@ -11,16 +12,16 @@ use crate::shares::{Account, Charge, FREE_BUFFER, Full, MAX_BUFFER, STREAM_WINDO
 
 pub(crate) struct Backlog {
     client: Arc<Account>,
-    /// The connection on which the body arrives.
+    /// The account of the connection on which the body arrives.
     source: Arc<Account>,
-    /// The most that can wait.
+    /// The most bytes that can be buffered for one body.
     capacity: usize,
     charge: Weak<Charge>,
-    /// Held until the body is first read.
+    /// A charge that is held until the body is first read.
     unread: Option<Arc<Charge>>,
 }
 
-/// Data that keeps its charge until it is written.
+/// Bytes that own a charge, which is released when they have been written and dropped.
 pub(crate) struct Charged<T>(pub Bytes, pub T);
 
 impl<T> AsRef<[u8]> for Charged<T> {
@@ -30,7 +31,7 @@ impl<T> AsRef<[u8]> for Charged<T> {
 }
 
 impl Backlog {
-    /// `version` is that of `source`.
+    /// `version` is the HTTP version of the `source` connection.
     pub fn new(client: &Arc<Account>, source: &Arc<Account>, version: Version) -> Self {
         let capacity = if version == Version::HTTP_2 {
             STREAM_WINDOW + MAX_BUFFER
@@ -46,7 +47,7 @@ impl Backlog {
         }
     }
 
-    /// For a body that arrives while nothing reads it yet.
+    /// Charges for a body that may arrive before anything reads it.
     pub fn hold(&mut self, length: Option<u64>) -> Result<(), Full> {
         if length != Some(0) {
             self.unread = Some(self.charge(length)?);
@@ -58,7 +59,8 @@ impl Backlog {
         self.unread = None;
     }
 
-    /// `rest` is the length of the body after `data`, if it is known.
+    /// Returns `data` with the charge attached. `rest` is the remaining length of the body, if
+    /// known.
     pub fn attach(&mut self, data: Bytes, rest: Option<u64>) -> Result<Bytes, Full> {
         self.source.parsed();
         let charge = self.charge(rest.map(|rest| rest.saturating_add(data.len() as u64)))?;
@@ -69,7 +71,7 @@ impl Backlog {
         if let Some(charge) = self.charge.upgrade() {
             return Ok(charge);
         }
-        // Even a short frame keeps the buffer that it was read into.
+        // Even a short frame keeps its whole read buffer alive.
         let bytes = length
             .unwrap_or(u64::MAX)
             .clamp(FREE_BUFFER as u64, self.capacity as u64);

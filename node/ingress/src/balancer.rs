@@ -1,4 +1,5 @@
-//! Chooses the pod for each attempt of a request. A retry goes to another node, and a pod that could not be reached is avoided.
+//! Load balancing: chooses the pod for each attempt of a request. A retry prefers another node, and
+//! a pod that could not be reached is avoided for a while.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,7 +9,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// While one request tries a failed pod again, the others avoid it for this long.
+/// While one request tests a failed pod again, the others keep avoiding it for this long.
 const TRIAL: Duration = Duration::from_secs(3);
 /// A request that waits for its response checks this often whether its pod's node has become unreachable.
 const RECHECK: Duration = Duration::from_millis(250);
@@ -16,7 +17,7 @@ const RECHECK: Duration = Duration::from_millis(250);
 #[derive(Clone, Copy)]
 pub(crate) struct Pods<'a> {
     pub addresses: &'a [SocketAddr],
-    /// A hash of each one's node, if they are known.
+    /// A hash of each pod's node name, or empty if the nodes are unknown.
     pub nodes: &'a [u32],
     pub failures: Option<&'a Failures>,
     pub preference: Option<Preference>,
@@ -29,13 +30,13 @@ pub(crate) struct Preference {
     pub is_strict: bool,
 }
 
-/// The pods of one port of a Service that could not be reached. All workers share it.
+/// The pods of one Service port that could not be reached, shared by all workers.
 #[derive(Debug, Default)]
 pub(crate) struct Failures {
-    /// Spares healthy Services the lock.
-    exist: AtomicBool,
+    /// Whether `avoided_until` has entries, so that requests to a healthy Service take no lock.
+    has_entries: AtomicBool,
     avoided_until: Mutex<BTreeMap<SocketAddr, Instant>>,
-    /// Sorted.
+    /// The pods on unreachable nodes, sorted.
     unreachable: Mutex<Box<[SocketAddr]>>,
 }
 
@@ -45,12 +46,12 @@ impl Failures {
     }
 
     pub fn remove(&self, pod: SocketAddr) {
-        if self.exist.load(Relaxed) {
+        if self.has_entries.load(Relaxed) {
             self.change(|pods| _ = pods.remove(&pod));
         }
     }
 
-    /// `endpoints` are sorted.
+    /// Forgets the pods that are not in `endpoints`, which must be sorted.
     pub fn retain(&self, endpoints: &[SocketAddr]) {
         self.change(|pods| pods.retain(|pod, _| endpoints.binary_search(pod).is_ok()));
     }
@@ -60,7 +61,8 @@ impl Failures {
         *self.unreachable.lock() = pods.into();
     }
 
-    /// It polls, so that fast requests share no lock between workers.
+    /// Completes once the pod's node is unreachable. It polls, so that fast requests take no lock
+    /// that workers share.
     pub async fn until_unreachable(&self, pod: SocketAddr) {
         loop {
             tokio::time::sleep(RECHECK).await;
@@ -73,12 +75,13 @@ impl Failures {
     fn change(&self, change: impl FnOnce(&mut BTreeMap<SocketAddr, Instant>)) {
         let mut pods = self.avoided_until.lock();
         change(&mut pods);
-        self.exist.store(!pods.is_empty(), Relaxed);
+        self.has_entries.store(!pods.is_empty(), Relaxed);
     }
 
-    /// Whether a request may go to `pod`. The first one after the pause is its trial.
+    /// Whether a request may go to `pod`. After the pod's back-off, one request is let through to
+    /// test it.
     fn admit(&self, pod: SocketAddr) -> bool {
-        if !self.exist.load(Relaxed) {
+        if !self.has_entries.load(Relaxed) {
             return true;
         }
         let (mut pods, now) = (self.avoided_until.lock(), Instant::now());
@@ -101,9 +104,10 @@ impl<'a> Pods<'a> {
         }
     }
 
-    /// The position of the next pod to try after those in `tried`. `turn` differs for each request.
+    /// Returns the index of the next pod to try after those in `tried`. `turn` is a counter that
+    /// differs for each request.
     pub fn choose(&self, turn: u64, tried: &[usize]) -> Option<usize> {
-        /// Pods that are compared for one attempt.
+        /// The most pods that are considered for one attempt.
         const CANDIDATES: u64 = 32;
         let is_healthy = |index: &usize| {
             self.failures
@@ -115,8 +119,9 @@ impl<'a> Pods<'a> {
         {
             return Some(index);
         }
-        // Scrambled, or Services that are requested in turn would each get only some of their pods. The steps have no common
-        // divisor with any count, and spread a failed node's requests over all other pods.
+        // Scramble the counter, or Services that are requested alternately would each use only some
+        // of their pods. The steps are primes, so they visit every pod, and they spread a failed
+        // node's requests over all other pods.
         let count = u64::try_from(self.addresses.len())
             .ok()
             .filter(|count| *count > 0)?;

@@ -1,4 +1,4 @@
-//! Bodies that are passed on as they arrive, within a limit of size and of silence.
+//! Wrappers for streamed bodies, which enforce a size limit and an idle timeout.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -18,6 +18,7 @@ use crate::backlog::Backlog;
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
 
+/// Why a body was aborted.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
 pub(crate) enum Cut {
     #[error("the body is too large")]
@@ -30,11 +31,11 @@ pub(crate) enum Cut {
     Broken,
 }
 
-/// How the bodies of a request and its response are doing.
+/// The progress of a request's body and of its response's, used for timeouts.
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
     pub last_frame: Instant,
-    /// Whether the next frame has been asked for.
+    /// Whether the proxy is waiting for the body's sender, rather than for its receiver.
     pub awaits_sender: bool,
     pub cut: Option<Cut>,
 }
@@ -51,14 +52,14 @@ pub(crate) struct Limits {
 struct Limited<B, T> {
     inner: B,
     limits: Limits,
-    /// Runs while the next frame is awaited.
+    /// The idle timer, which runs while the next frame is awaited.
     timer: Option<Pin<Box<Sleep>>>,
-    /// Returned by the next poll.
+    /// An error to return from the next poll.
     error: Option<BoxError>,
     _held: T,
 }
 
-/// It allocates nothing.
+/// Returns an empty body, without allocating.
 pub(crate) fn empty() -> Body {
     Body::default()
 }
@@ -69,7 +70,7 @@ pub(crate) fn full(data: impl Into<Bytes>) -> Body {
         .boxed_unsync()
 }
 
-/// A copy without the body.
+/// Copies the request without its body.
 pub(crate) fn head_of(request: &Request<Body>) -> Request<Body> {
     let mut copy = Request::new(empty());
     *copy.method_mut() = request.method().clone();
@@ -89,7 +90,7 @@ pub(crate) fn holding(body: Body, held: impl Send + 'static) -> Body {
     body.boxed_unsync()
 }
 
-/// Fails at `deadline`, unless it has ended.
+/// Wraps a body so that it fails if it is still being read at `deadline`.
 pub(crate) fn until(inner: Body, deadline: Instant) -> Body {
     Until(inner, Box::pin(tokio::time::sleep_until(deadline))).boxed_unsync()
 }
@@ -119,7 +120,7 @@ impl http_body::Body for Until {
     }
 }
 
-/// Also keeps `held` until the body is dropped.
+/// Wraps a body so that it enforces `limits`, and keeps `held` until it is dropped.
 pub(crate) fn limited(
     inner: impl http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin + Send + 'static,
     limits: Limits,
@@ -193,7 +194,8 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T: Unpin> 
             cut,
         };
         if matches!(cut, Some(Cut::Broken)) {
-            // An error discards what the connection has not written yet, so it gets one turn for that.
+            // Delay the error by one poll, so that the connection can first write the data that it
+            // has. An error would discard it.
             self.error = next.err();
             context.waker().wake_by_ref();
             return Poll::Pending;

@@ -1,4 +1,5 @@
-//! `proxy-request-buffering`: gives a chunked upload a `Content-Length`, which PHP-FPM and WSGI servers need.
+//! Implements `proxy-request-buffering`: buffers a chunked upload to give it a `Content-Length`,
+//! which PHP-FPM and WSGI servers need.
 
 use std::sync::Arc;
 
@@ -14,7 +15,8 @@ use crate::shares::Account;
 
 const MAX_BUFFERED: usize = 16 << 20;
 
-/// A body stays chunked if it is larger than the limit, or than its client's share of the memory.
+/// Reads the whole body and sets its length. A body that exceeds `MAX_BUFFERED` or its client's
+/// share of the memory is streamed instead, and stays chunked.
 pub(crate) async fn collect(
     mut body: Body,
     account: &Arc<Account>,

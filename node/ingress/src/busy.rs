@@ -10,10 +10,11 @@ use caravel_scrape::changes::MAX_ITEMS;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// A shorter request ends within a pod's grace period, and would only cause reports.
+/// A pod counts as busy after this time. A shorter request finishes within the pod's grace period,
+/// and would only cause needless reports.
 const BUSY_AFTER: Duration = Duration::from_secs(1);
 
-/// For each pod with open requests of one worker: since when it has had any, and their number.
+/// One worker's open requests by pod: since when the pod has had any, and how many it has.
 #[derive(Clone, Default)]
 pub(crate) struct OpenRequests(Arc<Mutex<BTreeMap<IpAddr, (Instant, usize)>>>);
 
@@ -37,7 +38,8 @@ impl OpenRequests {
     }
 }
 
-/// Of all workers. If there are too many to report, those that have been busy the longest.
+/// Returns the busy pods of all workers. If there are too many to report, those that have been busy
+/// the longest are kept.
 pub(crate) fn busy_pods(workers: &[OpenRequests]) -> Vec<IpAddr> {
     let (now, mut pods) = (Instant::now(), Vec::new());
     for worker in workers {

@@ -1,4 +1,5 @@
-//! Follows the server's stream of certificates and password hashes. While it is interrupted, the last ones stay.
+//! Receives the API server's stream of certificates and password hashes. The last ones stay in use
+//! while it is interrupted.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use crate::guards::basic::{Passwords, Users};
 const RETRY: Duration = Duration::from_secs(1);
 
 pub(crate) type Certificates = Arc<HashMap<ObjectName, Arc<CertifiedKey>>>;
-/// `None` until all have been read once.
+/// The current certificates, or `None` until the first complete set has arrived.
 pub(crate) type Loaded = watch::Sender<Option<Certificates>>;
 
 /// Never returns.
@@ -60,9 +61,12 @@ async fn stream(
                 let new = caravel_host::blocking(|| {
                     certificate::from_pem(chain.as_bytes(), key.as_bytes())
                 });
-                // The last good certificate stays; the leader reports the broken one on the Ingress.
+                // Keep the last good certificate. The leader reports the broken one on the Ingress.
                 let last_good = || loaded.borrow().as_ref()?.get(&name).cloned();
-                let key = new.ok().map(|it| Arc::new(it.key)).or_else(last_good);
+                let key = new
+                    .ok()
+                    .map(|parsed| Arc::new(parsed.key))
+                    .or_else(last_good);
                 all.extend(key.map(|key| (name, key)));
             }
         }

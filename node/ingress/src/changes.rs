@@ -1,6 +1,8 @@
-//! Compiles Ingresses as the watch delivers them, and keeps only the latest version of each until the table takes it.
+//! Compiles Ingresses as the watch delivers them, and keeps only the latest version of each until
+//! it is applied to the routing table.
 //!
-//! So a namespace that keeps changing its Ingresses costs each update of the table its budget at most, and builds up no backlog.
+//! So a namespace that keeps changing its Ingresses builds up no backlog, and costs each update of
+//! the table at most its budget.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -15,7 +17,7 @@ use kube::runtime::watcher::{Config, Event};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-/// A page is held in memory, and each Ingress on it may have megabytes.
+/// Lists are paged, because a page is held in memory and each Ingress may be megabytes.
 pub(crate) const PAGE_SIZE: u32 = 25;
 
 #[derive(Default)]
@@ -26,11 +28,11 @@ pub(crate) struct Changes {
 
 #[derive(Default)]
 struct Pending {
-    /// `None` removes the Ingress.
+    /// The changed Ingresses, with `None` for one to remove.
     rules: HashMap<ObjectName, Option<Rules>>,
     /// The Ingresses of the built-in class.
     known: HashSet<ObjectName>,
-    /// Those that the running list has not named yet.
+    /// During a relist, the known Ingresses that have not appeared in it yet.
     unlisted: HashSet<ObjectName>,
     is_listed: bool,
 }
@@ -46,7 +48,9 @@ impl Changes {
     }
 
     pub fn add(&self, event: Event<Ingress>) {
-        let name = |it: &Ingress| ObjectName::new(it.metadata.namespace(), it.metadata.name());
+        let name = |ingress: &Ingress| {
+            ObjectName::new(ingress.metadata.namespace(), ingress.metadata.name())
+        };
         match event {
             Event::Apply(ingress) | Event::InitApply(ingress) => {
                 let rules = Rules::of(&ingress);

@@ -1,4 +1,5 @@
-//! A client's connection, and how its requests are doing. It counts as open while a request or a WebSocket holds it.
+//! A client's connection and the progress of its requests. It counts as open while a request or a
+//! WebSocket holds it.
 
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -23,13 +24,13 @@ use crate::worker::Worker;
 /// How long a client may leave a response unread, beyond the request's own timeout.
 pub(crate) const STALL: Duration = Duration::from_secs(60);
 
-/// What all connections use.
+/// The state that all connections share.
 #[derive(Default)]
 pub(crate) struct Shared {
     pub current: Current,
-    /// Cancelled once the ports are closed for good.
+    /// Cancelled at shutdown, once the listeners are closed.
     pub draining: CancellationToken,
-    /// The same, without a lock.
+    /// Mirrors `draining`, and can be read without a lock.
     is_draining: AtomicBool,
     pub access_log: AccessLog,
     pub challenges: crate::http01::Challenges,
@@ -60,10 +61,10 @@ impl Shared {
     }
 }
 
-/// Whose TLS settings a connection was accepted with.
+/// The owner of the TLS settings with which a connection was accepted.
 pub(crate) enum Handshake {
     Ingress,
-    /// With the listener that the server name selected.
+    /// A Gateway's port, with the name of the listener that the SNI selected.
     Gateway(Arc<Frontend>, String),
 }
 
@@ -71,7 +72,7 @@ pub(crate) struct Connection {
     pub client: Client,
     /// The client's address, for `X-Forwarded-For`.
     address: HeaderValue,
-    /// The node's port that accepted it.
+    /// The node's port on which the connection was accepted.
     pub port: u16,
     pub handshake: Option<Handshake>,
     is_closing: AtomicBool,
@@ -84,7 +85,7 @@ pub(crate) struct Connection {
 
 #[derive(Default)]
 struct Requests {
-    /// Each with its time-out.
+    /// The open requests, each with its timeout.
     open: Vec<(Weak<Mutex<Progress>>, Duration)>,
     last_busy: Option<Instant>,
 }
@@ -94,7 +95,8 @@ pub(crate) enum Activity {
     /// No request has arrived yet.
     Silent,
     Busy,
-    /// The client does not read a response.
+    /// A request has made no progress for its timeout plus `STALL`, as when the client stops
+    /// reading.
     Stalled,
     Idle(Duration),
 }
@@ -122,7 +124,7 @@ impl Connection {
         }
     }
 
-    /// `None` if its port is no longer served.
+    /// Returns the current state, or `None` if the connection's port is no longer served.
     pub fn state(&self) -> Option<Arc<State>> {
         self.shared
             .current
@@ -148,13 +150,14 @@ impl Connection {
         self.is_closing.load(Relaxed)
     }
 
-    /// Returns the time.
+    /// Records that a request has arrived, and returns the current time.
     pub fn note_request(&self) -> Instant {
         self.account.parsed();
         *self.requests.lock().last_busy.insert(Instant::now())
     }
 
-    /// The request is open until the last reference to the result is dropped.
+    /// Starts tracking a request's progress. It counts as open until the last reference to the
+    /// result is dropped.
     pub fn track(&self, timeout: Duration) -> Arc<Mutex<Progress>> {
         let progress = Arc::new(Mutex::new(Progress {
             last_frame: Instant::now(),
@@ -170,8 +173,9 @@ impl Connection {
     pub fn activity(&self, now: Instant) -> Activity {
         let mut requests = self.requests.lock();
         let open = requests.open.iter();
-        let deadlines =
-            open.filter_map(|(it, timeout)| Some(it.upgrade()?.lock().last_frame + *timeout));
+        let deadlines = open.filter_map(|(progress, timeout)| {
+            Some(progress.upgrade()?.lock().last_frame + *timeout)
+        });
         match (deadlines.min(), requests.last_busy) {
             (Some(first), _) if first + STALL < now => {
                 requests.last_busy = Some(now);

@@ -1,4 +1,5 @@
-//! Follows the files in which the node's daemon describes its paths to the other nodes. They are beside the proxy's run directory.
+//! Polls the files in which the node's daemon describes its paths to the other nodes. They are in
+//! the parent of the proxy's run directory.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -38,7 +39,8 @@ impl DaemonFile {
         }
     }
 
-    /// Waits for a new content. A file that cannot be read changes nothing. Cancel-safe.
+    /// Waits until the file changes, and returns its new content. An unreadable or invalid file is
+    /// ignored. Cancel-safe.
     pub async fn changed<T: DeserializeOwned + Default>(&mut self) -> T {
         loop {
             sleep_until(self.due).await;

@@ -1,4 +1,5 @@
-//! Whether a node has to run the proxy: the built-in class exists and selects the node, and an Ingress or a Gateway uses it. The node's daemon decides.
+//! Tells the node's daemon whether to run the proxy. It is needed if the built-in IngressClass
+//! exists and selects the node, and an Ingress or a Gateway uses it.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -15,7 +16,8 @@ use kube::runtime::watcher::{self, Event};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Demand {
     Needed,
-    /// Or not known yet. A running proxy is left alone: it exits by itself after the last Ingress.
+    /// The proxy is not needed, or that is not known yet. A running proxy is left alone, because it
+    /// exits by itself after the last Ingress is deleted.
     Unneeded,
     /// The class does not select this node, so a running proxy has to stop.
     Excluded,
@@ -23,11 +25,12 @@ pub enum Demand {
 
 #[derive(Default)]
 struct Observed {
-    /// That of the built-in class, if it exists.
+    /// The node selector of the built-in class, if the class exists.
     selector: Option<Selector>,
     /// `None` until the Node has been read.
     labels: Option<BTreeMap<String, String>>,
-    /// Only UIDs, since the daemon keeps them also where nothing is served.
+    /// The UIDs of the class's Ingresses. Nothing more is stored, because every node's daemon keeps
+    /// this set, even where nothing is served.
     ingresses: HashSet<Option<String>>,
     has_gateways: bool,
 }
@@ -38,13 +41,16 @@ pub fn demand(client: &kube::Client, node: &str) -> impl Stream<Item = Demand> +
     let own = watcher::Config::default().fields(&format!("metadata.name={node}"));
     let classes = events(Api::all(client.clone()).watcher(watcher::Config::default()));
     let ingresses = events(Api::all(client.clone()).watcher(paged));
-    // It starts when it is first polled, which is never without a selector.
+    // The Node watch starts when it is first polled, which happens only if there is a selector.
     let nodes = events::<Node>(Api::all(client.clone()).watcher(own));
     let start = (classes, ingresses, nodes, Observed::default());
     stream::unfold(
         start,
         |(mut classes, mut ingresses, mut nodes, mut observed)| async move {
-            let has_selector = observed.selector.as_ref().is_some_and(|it| !it.is_empty());
+            let has_selector = observed
+                .selector
+                .as_ref()
+                .is_some_and(|selector| !selector.is_empty());
             tokio::select! {
                 event = classes.next() => observed.class(event?),
                 event = ingresses.next() => observed.ingress(event?),
@@ -87,10 +93,12 @@ impl Observed {
     fn ingress(&mut self, event: Event<Ingress>) {
         match event {
             Event::Init => self.ingresses.clear(),
-            Event::Apply(it) | Event::InitApply(it) if is_ours(&it) => {
-                self.ingresses.insert(it.metadata.uid);
+            Event::Apply(ingress) | Event::InitApply(ingress) if is_ours(&ingress) => {
+                self.ingresses.insert(ingress.metadata.uid);
             }
-            Event::Apply(it) | Event::Delete(it) => _ = self.ingresses.remove(&it.metadata.uid),
+            Event::Apply(ingress) | Event::Delete(ingress) => {
+                _ = self.ingresses.remove(&ingress.metadata.uid)
+            }
             Event::InitApply(_) | Event::InitDone => {}
         }
     }

@@ -10,8 +10,8 @@ pub(crate) struct Destination<'a> {
     pub upstream: &'a Slot,
     pub counter: &'a Arc<Counter>,
     pub tls: Option<BackendTls>,
-    /// Whether the pods get HTTP/2, whatever their Service says.
+    /// Whether to use HTTP/2 to the pods, regardless of the Service's `appProtocol`.
     pub is_grpc: bool,
-    /// Stands for the Service in an affinity cookie.
+    /// Identifies the Service in an affinity cookie.
     pub affinity_key: u64,
 }

@@ -1,4 +1,5 @@
-//! Backends of type ExternalName. They lead out of a namespace, so the class has to allow them.
+//! Backends that are ExternalName Services. They point outside their namespace, so the IngressClass
+//! must allow them.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -26,7 +27,7 @@ pub(crate) enum Target {
 #[derive(Default)]
 pub(crate) struct ExternalNames {
     pub are_allowed: bool,
-    /// For each namespace, so that a name server that hangs takes one thread.
+    /// The DNS cache of each namespace. Its lock makes a hanging nameserver block only one thread.
     resolved: HashMap<String, Weak<Mutex<Resolved>>>,
 }
 
@@ -54,14 +55,14 @@ impl External {
     }
 }
 
-/// The name that a Service of type ExternalName stands for.
+/// Returns the Service's `externalName`, if it is of that type.
 pub(crate) fn of<'a>(index: &'a ServiceIndex, service: &ObjectName) -> Option<&'a str> {
     let spec = index.service(service)?.spec.as_ref()?;
     let is_external = spec.type_.as_deref() == Some("ExternalName");
     spec.external_name.as_deref().filter(|_| is_external)
 }
 
-/// The Service that a name of the form `NAME.NAMESPACE.svc...` may mean.
+/// Returns the Service that a name of the form `NAME.NAMESPACE.svc...` may refer to.
 pub(crate) fn in_cluster(name: &str) -> Option<ObjectName> {
     let mut labels = name.split('.');
     let (service, namespace) = (labels.next()?, labels.next()?);
@@ -69,7 +70,9 @@ pub(crate) fn in_cluster(name: &str) -> Option<ObjectName> {
 }
 
 impl ExternalNames {
-    /// `None` for a Service of another type, or without that port. It need not list a port that is given by number.
+    /// Resolves a backend that is an ExternalName Service. Returns `None` for another type of
+    /// Service, or for an unknown port. A port that is given by number need not be listed in the
+    /// Service.
     pub fn target(
         &mut self,
         index: &ServiceIndex,
@@ -94,10 +97,12 @@ impl ExternalNames {
                     .ports
                     .iter()
                     .flatten();
-                ports.find(|it| it.name.as_ref() == Some(name))?.port
+                ports
+                    .find(|listed| listed.name.as_ref() == Some(name))?
+                    .port
             }
         };
-        if let Some(other) = in_cluster(name).filter(|it| index.service(it).is_some()) {
+        if let Some(other) = in_cluster(name).filter(|other| index.service(other).is_some()) {
             return Some(Target::Service(other, Port::Number(number)));
         }
         let (port, resolved) = (number.try_into().ok()?, self.resolved(&service.namespace));
@@ -112,7 +117,7 @@ impl ExternalNames {
         if let Some(known) = self.resolved.get(namespace).and_then(Weak::upgrade) {
             return known;
         }
-        self.resolved.retain(|_, it| it.strong_count() > 0);
+        self.resolved.retain(|_, cache| cache.strong_count() > 0);
         let new = Arc::default();
         self.resolved
             .insert(namespace.to_owned(), Arc::downgrade(&new));

@@ -1,4 +1,4 @@
-//! Logs why requests fail, at a rate that no client can raise.
+//! Logs why requests fail, at most once a second, so that clients cannot flood the log.
 
 use std::fmt::Arguments;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 const PERIOD: Duration = Duration::from_secs(1);
 
-/// When it last logged, and how many lines it has left out since.
+/// The time of the last line, and the number of lines suppressed since.
 #[derive(Default)]
 pub(crate) struct FailureLog(Mutex<(Option<Instant>, u64)>);
 

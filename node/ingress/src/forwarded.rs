@@ -1,4 +1,4 @@
-//! Who the client is behind a trusted proxy, by that proxy's `X-Forwarded-*` headers. Pure.
+//! Determines the real client behind a trusted proxy from the `X-Forwarded-*` headers. Pure.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -7,10 +7,11 @@ use http::HeaderMap;
 
 use crate::headers::Client;
 
-/// Of `X-Forwarded-For`, from its end.
+/// The most entries of `X-Forwarded-For` that are read, starting from its end.
 const MAX_PROXIES: usize = 16;
 
-/// `None` unless `peer` is trusted. The client is the last address that is not itself trusted: earlier ones are the client's own claims.
+/// Returns the real client, or `None` unless `peer` is trusted. The client is the last address that
+/// is not itself trusted. Earlier entries could be forged by the client.
 pub(crate) fn read(headers: &HeaderMap, peer: Client, trusted: &Ranges) -> Option<Client> {
     if !trusted.contains(peer.ip) {
         return None;
@@ -29,22 +30,25 @@ pub(crate) fn read(headers: &HeaderMap, peer: Client, trusted: &Ranges) -> Optio
     if let Some(scheme) = from_last(headers, "x-forwarded-proto").next() {
         client.is_tls = ["https", "wss"]
             .iter()
-            .any(|it| it.eq_ignore_ascii_case(scheme));
+            .any(|secure| secure.eq_ignore_ascii_case(scheme));
         client.port = if client.is_tls { 443 } else { 80 };
     }
     let port = from_last(headers, "x-forwarded-port").next();
-    client.port = port.and_then(|it| it.parse().ok()).unwrap_or(client.port);
+    client.port = port
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(client.port);
     Some(client)
 }
 
-/// An item that is not text is empty. It must not hide those that a proxy has appended to it.
+/// Returns a header's comma-separated items, last first. An item that is not UTF-8 becomes empty,
+/// so that it cannot hide those that a proxy has appended after it.
 fn from_last<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str> + use<'a> {
     let values = headers.get_all(name).into_iter().rev();
     let items = values.flat_map(|value| value.as_bytes().rsplit(|byte| *byte == b','));
     items.map(|item| str::from_utf8(item.trim_ascii()).unwrap_or_default())
 }
 
-/// Some proxies add the port.
+/// Parses an IP address, to which some proxies add a port.
 fn address(item: &str) -> Option<IpAddr> {
     let with_port = || Some(item.parse::<SocketAddr>().ok()?.ip());
     let ip = item.parse().ok().or_else(with_port);
@@ -87,7 +91,7 @@ mod tests {
                 port: 80,
                 is_forwarded: false,
             };
-            let text = |it: Client| format!("{} {} {}", it.ip, it.is_tls, it.port);
+            let text = |client: Client| format!("{} {} {}", client.ip, client.is_tls, client.port);
             let found = read(&headers, peer, &trusted).map(text);
             assert_eq!(found.as_deref().unwrap_or("untrusted"), *expected);
         }

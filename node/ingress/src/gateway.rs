@@ -1,4 +1,5 @@
-//! Gateways and their routes, as the leader has published them (ADR 59). Each port of a Gateway is served at its node port.
+//! The Gateways and their routes, from the ConfigMaps in which the leader publishes them (ADR 59).
+//! Each port of a Gateway is served on its node port.
 
 mod configs;
 mod mirror;
@@ -20,15 +21,15 @@ use crate::upstreams::{Slot, Upstreams};
 pub(crate) use configs::Configs;
 pub(crate) use mirror::Mirrors;
 
-/// A clone shares its memory.
+/// A snapshot of all Gateways and routes. Clones share their structure, and are cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Gateways {
-    /// By node port.
+    /// The Gateways' ports, by node port.
     pub ports: Arc<BTreeMap<u16, Arc<Frontend>>>,
     pub table: Table<Vec<Target>>,
-    /// By the name of their ConfigMap.
+    /// The compiled routes, by the name of their ConfigMap.
     routes: imbl::HashMap<String, Arc<Compiled<Vec<Target>>>>,
-    /// Whether there is any, even one that has no node port yet.
+    /// Whether any Gateway exists, even one that has no node port yet.
     pub exist: bool,
 }
 
@@ -55,14 +56,14 @@ pub(crate) struct Frontend {
     pub uid: String,
     pub port: config::Port,
     client_certificate: Option<ObjectName>,
-    /// For HTTPS and for TLS listeners. Built for the first connection.
+    /// The TLS configurations for TLS listeners (0) and HTTPS listeners (1), built on first use.
     tls: [OnceLock<Option<Arc<rustls::ServerConfig>>>; 2],
 }
 
 /// One of a route's Services.
 pub(crate) struct Target {
     pub upstream: Slot,
-    /// Shared by the ports of one Service.
+    /// The request counter, which all ports of one Service share.
     pub counter: Arc<Counter>,
     pub tls: Option<BackendTls>,
 }
@@ -71,7 +72,7 @@ pub(crate) struct Target {
 #[derive(Default)]
 pub(crate) struct Builder {
     pub current: Gateways,
-    /// By the name of their ConfigMap.
+    /// Each Gateway's ports, by the name of its ConfigMap.
     frontends: HashMap<String, Vec<Arc<Frontend>>>,
 }
 
@@ -93,7 +94,7 @@ impl Builder {
             }
             Some(Config::Route(route)) => {
                 let kept = old_route.as_deref().map(counters).unwrap_or_default();
-                match Compiled::new(route, |it| targets(it, kept, upstreams, services)) {
+                match Compiled::new(route, |route| targets(route, kept, upstreams, services)) {
                     Ok(compiled) => {
                         let compiled = Arc::new(compiled);
                         self.current.table.insert(&compiled);
@@ -112,7 +113,10 @@ impl Builder {
         }
         if has_other_ports {
             let all = self.frontends.values().flatten();
-            self.current.ports = Arc::new(all.map(|it| (it.port.node_port, it.clone())).collect());
+            self.current.ports = Arc::new(
+                all.map(|frontend| (frontend.port.node_port, frontend.clone()))
+                    .collect(),
+            );
             self.current.exist = !self.frontends.is_empty();
         }
     }
@@ -136,7 +140,7 @@ fn counters(route: &Compiled<Vec<Target>>) -> BTreeMap<ObjectName, Arc<Counter>>
         .collect()
 }
 
-/// The Services that a changed route keeps keep their counts.
+/// Acquires the route's backends. A Service that is in `counters` keeps its request counts.
 fn targets(
     route: &Route,
     mut counters: BTreeMap<ObjectName, Arc<Counter>>,
@@ -155,9 +159,12 @@ fn targets(
     route.services.iter().map(target).collect()
 }
 
-/// By weight. `draw` returns a number below its argument.
+/// Picks a backend at random by weight. `draw` returns a random number below its argument.
 pub(crate) fn choose(backends: &[Backend], draw: impl FnOnce(u64) -> u64) -> Option<&Backend> {
-    let total = backends.iter().map(|it| u64::from(it.weight)).sum();
+    let total = backends
+        .iter()
+        .map(|backend| u64::from(backend.weight))
+        .sum();
     let mut rest = (total > 0).then(|| draw(total))?;
     backends.iter().find(|backend| {
         let next = rest.checked_sub(backend.weight.into());

@@ -1,4 +1,5 @@
-//! The mechanisms of an Ingress's authentication: passwords, and the request to an external service.
+//! The authentication mechanisms of Ingresses: basic authentication, and external authentication
+//! with its restrictions on `auth-url`.
 
 pub(crate) mod basic;
 pub(crate) mod egress;

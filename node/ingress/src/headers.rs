@@ -1,4 +1,4 @@
-//! What a request must be to be routed, and how its head changes on the way to a backend. Pure.
+//! Validates requests, and rewrites the headers of requests and responses that are forwarded. Pure.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -23,7 +23,8 @@ const HOP_BY_HOP: [&str; 8] = [
     "upgrade",
 ];
 
-/// One for each pass through a proxy like this one. Not `Via`, which turns off compression in nginx.
+/// Added once per pass through a Caravel proxy, to detect loops. `Via` is not used, because it
+/// turns off compression in nginx.
 const HOP: HeaderName = HeaderName::from_static("x-caravel-hop");
 const MAX_HOPS: usize = 4;
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
@@ -36,7 +37,7 @@ const REAL_IP: HeaderName = HeaderName::from_static("x-real-ip");
 pub(crate) struct Client {
     pub ip: IpAddr,
     pub is_tls: bool,
-    /// That it has connected to.
+    /// The port that the client connected to.
     pub port: u16,
     /// Whether a trusted proxy has sent the request.
     pub is_forwarded: bool,
@@ -62,7 +63,7 @@ impl Client {
 /// Resolves the dot segments of the path, and returns the host that the request is for.
 ///
 /// # Errors
-/// The text of a 400, for what a backend could understand differently than the routing did.
+/// The text of a 400, for a request that a backend could interpret differently from the router.
 pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
     let headers = &head.headers;
     if head.method == Method::CONNECT || !head.uri.path().starts_with('/') {
@@ -82,7 +83,8 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
         return Err("the length of the body is ambiguous\n");
     }
     let mut hosts = headers.get_all(header::HOST).iter();
-    // As health checks send it. No rule has this host, so those without one apply.
+    // Health checks send HTTP/1.0 without a host. No rule has the host `_`, so rules without one
+    // apply.
     let is_hostless = named.is_none() && !headers.contains_key(header::HOST);
     if is_hostless && head.version == Version::HTTP_10 {
         return Ok(Authority::from_static("_"));
@@ -95,13 +97,14 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
         .ok_or("the request must have one valid Host header\n")
 }
 
-/// Whether a load balancer in front says that it has ended TLS. A client that lies only spares itself a redirect.
+/// Whether a load balancer in front claims to have terminated TLS. A client that forges this only
+/// avoids its own redirect.
 pub(crate) fn claims_https(head: &Parts) -> bool {
     let claimed = head.headers.get("x-forwarded-proto");
-    claimed.is_some_and(|it| it.as_bytes().eq_ignore_ascii_case(b"https"))
+    claimed.is_some_and(|value| value.as_bytes().eq_ignore_ascii_case(b"https"))
 }
 
-/// As the routing table has it.
+/// Returns the host as the routing table has it: in lower case, without a port or a trailing dot.
 pub(crate) fn host_name(host: &Authority) -> Cow<'_, str> {
     let name = host.host().trim_end_matches('.');
     if name.bytes().any(|byte| byte.is_ascii_uppercase()) {
@@ -117,7 +120,7 @@ pub(crate) fn address(ip: IpAddr) -> HeaderValue {
         .unwrap_or(HeaderValue::from_static("unknown"))
 }
 
-/// An endpoint can be the proxy's own address.
+/// Whether the request has passed too many proxies, as when an endpoint is the proxy's own address.
 pub(crate) fn is_looping(head: &Parts) -> bool {
     head.headers.get_all(HOP).iter().nth(MAX_HOPS - 1).is_some()
 }
@@ -134,11 +137,14 @@ pub(crate) fn is_grpc(head: &Parts) -> bool {
         .get(header::CONTENT_TYPE)
         .map(HeaderValue::as_bytes);
     head.version == Version::HTTP_2
-        && kind.is_some_and(|it| it == b"application/grpc" || it.starts_with(b"application/grpc+"))
+        && kind.is_some_and(|value| {
+            value == b"application/grpc" || value.starts_with(b"application/grpc+")
+        })
 }
 
 pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
-    // Most messages have none, or only this one. A scan is cheaper than a lookup of each.
+    // Most messages have no such header, or only `Connection: keep-alive`. One scan is cheaper than
+    // a lookup of each name.
     let is_listed = |name: &HeaderName| HOP_BY_HOP.contains(&name.as_str());
     let is_plain = |(name, value): (&HeaderName, &HeaderValue)| {
         !is_listed(name) || name == header::CONNECTION && value == "keep-alive"
@@ -158,7 +164,8 @@ pub(crate) fn remove_hop_by_hop(headers: &mut HeaderMap) {
         .for_each(|name| _ = headers.remove(name));
 }
 
-/// Makes `head` the request to an HTTP/1.1 backend. What the client claims about its origin is replaced, unless it is a trusted proxy.
+/// Turns `head` into the request to an HTTP/1.1 backend. The `X-Forwarded-*` headers are replaced,
+/// except that a trusted proxy's additional ones are kept.
 pub(crate) fn forward(
     head: &mut Parts,
     host: &Authority,
@@ -173,9 +180,9 @@ pub(crate) fn forward(
         match name.as_str() {
             // CGI-style servers read `Proxy` as the variable HTTP_PROXY. The proxy itself answers `Expect`.
             "forwarded" | "proxy" | "expect" => dropped.push(name.clone()),
-            // Some applications believe it, since ingress-nginx always sets it.
+            // Some applications trust this header, because ingress-nginx always sets it.
             "x-scheme" => *value = scheme.clone(),
-            text if names_origin(text) && (!client.is_forwarded || text.contains('_')) => {
+            text if is_forwarding_header(text) && (!client.is_forwarded || text.contains('_')) => {
                 dropped.push(name.clone())
             }
             _ => {}
@@ -184,7 +191,7 @@ pub(crate) fn forward(
     for name in dropped {
         headers.remove(name);
     }
-    // HTTP/2 clients split it.
+    // HTTP/2 clients split `Cookie` into several fields, which HTTP/1.1 needs joined.
     if head.version == Version::HTTP_2 && headers.get_all(header::COOKIE).iter().nth(1).is_some() {
         let cookies = Vec::from_iter(
             headers
@@ -222,8 +229,9 @@ pub(crate) fn forward(
     Ok(())
 }
 
-/// CGI-style servers read `_` as `-`.
-fn names_origin(name: &str) -> bool {
+/// Whether the header is `X-Forwarded-*` or `X-Real-IP`, also with `_`, which CGI-style servers
+/// read as `-`.
+fn is_forwarding_header(name: &str) -> bool {
     let mut words = name.split(['-', '_']);
     name.starts_with('x')
         && matches!(
@@ -233,13 +241,13 @@ fn names_origin(name: &str) -> bool {
         )
 }
 
-/// Makes `headers` those of the response to the client.
+/// Turns a backend's response headers into those for the client.
 ///
 /// # Errors
 /// The text of a 502.
 pub(crate) fn forward_response(headers: &mut HeaderMap) -> Result<(), &'static str> {
     if let Some(encoding) = headers.get(header::TRANSFER_ENCODING) {
-        // Without the header, the client would take an encoded body for the content.
+        // The header is removed below, so the client would mistake an encoded body for the content.
         if !["chunked", "identity"]
             .iter()
             .any(|known| encoding.as_bytes().eq_ignore_ascii_case(known.as_bytes()))
@@ -264,7 +272,8 @@ pub(crate) fn forward_response(headers: &mut HeaderMap) -> Result<(), &'static s
     Ok(())
 }
 
-/// The head of a request for a mirror. No proxy like this one takes it, or mirrors that lead back to their Gateway would multiply it.
+/// Returns the head of a mirrored request. Its hop count is at the limit, so no Caravel proxy
+/// accepts it: a mirror that routes back to its own Gateway would otherwise multiply requests.
 pub(crate) fn mirrored(request: &Request<Body>) -> Request<Body> {
     let mut copy = body::head_of(request);
     while copy.headers().get_all(HOP).iter().count() < MAX_HOPS {

@@ -11,19 +11,21 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::load::{Load, Loads};
 
-/// Held requests: of all namespaces, and of one port of a Service. Most of the proxy's connections stay free for others.
+/// The most held requests in total, and per Service port. Most of the proxy's connections stay free
+/// for other requests.
 const MAX_HELD: usize = 2048;
 const MAX_HELD_OF_SERVICE: u64 = 1024;
-/// Whatever the route's time-out.
+/// The longest hold, regardless of the route's timeout.
 const LONGEST: Duration = Duration::from_secs(300);
-/// Between two connections to a pod that is ready and does not listen yet: an eighth of the time so far, within these bounds.
+/// The bounds of the delay between connection attempts to a pod that is ready but does not listen
+/// yet. The delay is an eighth of the time waited so far.
 const RETRY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refusal {
     Full,
     TimedOut,
-    /// The Service no longer wakes on request.
+    /// The Service has no pods, and is no longer scaled up on request.
     NoEndpoints,
 }
 
@@ -45,7 +47,7 @@ impl Refusal {
 
 pub(crate) struct Queue {
     pub loads: Arc<Loads>,
-    /// By namespace.
+    /// The slots for held requests, shared between namespaces.
     held: Pool<String>,
 }
 
@@ -59,8 +61,8 @@ impl Default for Queue {
 }
 
 impl Queue {
-    /// The pods to send a request to. `accepts` tries to connect to one of them: a pod without a readiness probe is ready before it
-    /// listens.
+    /// Waits until a pod accepts connections, and returns the pods. `accepts` tries to connect to
+    /// one, because a pod without a readiness probe is ready before it listens.
     pub async fn hold<F: Future<Output = bool>>(
         &self,
         load: &Load,
@@ -81,7 +83,7 @@ async fn listening<F: Future<Output = bool>>(
     load: &Load,
     accepts: impl Fn(Arc<[SocketAddr]>) -> F,
 ) -> Result<Arc<[SocketAddr]>, Refusal> {
-    // The others queue here, in their order of arrival.
+    // Only one request probes. The others wait for this lock, in their order of arrival.
     let _probe = load.probe.lock().await;
     let (mut changes, mut ready_since) = (load.pods.subscribe(), None);
     loop {
@@ -176,7 +178,12 @@ mod tests {
         };
         let (results, neighbour) = tokio::join!(flood, neighbour);
         assert!(neighbour.is_ok());
-        let count = |refusal| results.iter().filter(|it| **it == Err(refusal)).count();
+        let count = |refusal| {
+            results
+                .iter()
+                .filter(|result| **result == Err(refusal))
+                .count()
+        };
         assert_eq!([Refusal::TimedOut, Refusal::Full].map(count), [2047, 7953]);
         assert_eq!(queue.held.used(), 0);
     }

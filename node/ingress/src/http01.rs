@@ -1,7 +1,8 @@
-//! Answers the HTTP-01 challenges of the cluster's ACME account, before any route, redirect or access rule. Other tokens pass.
+//! Answers the HTTP-01 challenges of the cluster's ACME account, before any route, redirect or
+//! access rule applies. Requests for other tokens are routed normally.
 //!
-//! The challenges are read when a request for one arrives, not watched: the CA cannot be faster than this node, and an idle proxy
-//! does nothing.
+//! The challenges are listed when a request for one arrives, rather than watched. So the CA can
+//! never ask before this node knows the challenge, and an idle proxy does no work.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -20,11 +21,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::body::Body;
 use crate::shares::{Account, size_of_headers};
 
-/// Between two reads, however many requests arrive.
+/// The minimum time between two lists, however many requests arrive.
 const PAUSE: Duration = Duration::from_millis(200);
-/// A request may wait for two reads, and CAs wait for about 10 s.
+/// The timeout of one list. A request may wait for two, and CAs wait for about 10 s.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// Of a waiting request, beside its head.
+/// The memory charged for a waiting request, in addition to its headers.
 const COST: usize = 8 << 10;
 
 #[derive(Default)]
@@ -33,16 +34,17 @@ pub(crate) struct Challenges {
     last: Mutex<Option<Read>>,
 }
 
-/// When it started, and its result unless it was cancelled.
+/// The start time of a list, and its result unless it was cancelled.
 type Read = (Instant, Option<Arc<[Challenge]>>);
 
 impl Challenges {
-    /// Until then, every token passes.
+    /// Sets the API client. Until then, no challenge is answered.
     pub fn connect(&self, client: &kube::Client) {
         self.client.get_or_init(|| client.clone());
     }
 
-    /// `gateway` is the UID of the one that got the request; `None` on the ports of Ingresses.
+    /// Returns the response to a known challenge. `gateway` is the UID of the Gateway that got the
+    /// request, or `None` on the ports of Ingresses.
     pub async fn respond(
         &self,
         account: &Arc<Account>,
@@ -64,7 +66,7 @@ impl Challenges {
         Some(response)
     }
 
-    /// The result of a read that started after this call. Waiting requests share one.
+    /// Returns the result of a list that started after this call. Waiting requests share one list.
     async fn current<F>(&self, read: impl FnOnce() -> F) -> Arc<[Challenge]>
     where
         F: Future<Output = Vec<Challenge>>,
@@ -77,7 +79,8 @@ impl Challenges {
                 _ => sleep_until(*started + PAUSE).await,
             }
         }
-        // A client that hangs up cancels the read, but not the pause after it.
+        // Record the start first: a client that disconnects cancels the list, but not the pause
+        // after it.
         let (_, result) = last.insert((Instant::now(), None));
         let challenges = timeout(READ_TIMEOUT, read()).await.unwrap_or_default();
         result.insert(challenges.into()).clone()
@@ -92,8 +95,10 @@ fn token(head: &Parts) -> Option<&str> {
 }
 
 fn find<'a>(all: &'a [Challenge], frontend: &Frontend, host: &str, token: &str) -> Option<&'a str> {
-    let mut matching = all.iter().filter(|it| it.token == token && it.host == host);
-    let challenge = matching.find(|it| it.frontends.contains(frontend))?;
+    let mut matching = all
+        .iter()
+        .filter(|challenge| challenge.token == token && challenge.host == host);
+    let challenge = matching.find(|challenge| challenge.frontends.contains(frontend))?;
     Some(&challenge.key_authorization)
 }
 
@@ -147,7 +152,7 @@ mod tests {
         assert_eq!(reads.get(), 1);
         let flood = (0..1000).map(|_| challenges.current(read));
         let results = futures::future::join_all(flood).await;
-        assert!(results.iter().all(|it| it.len() == 2));
+        assert!(results.iter().all(|result| result.len() == 2));
         assert_eq!(reads.get(), 2);
         tokio::time::advance(Duration::from_millis(1)).await;
         let hangs = challenges.current(std::future::pending).await;

@@ -1,4 +1,5 @@
-//! Informational responses (1xx) on their way to the client. Both ends run in the request's task, so nothing needs waking.
+//! Queues informational (1xx) responses on their way to the client. The producer and the consumer
+//! both run in the request's task, so no waker is needed.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use parking_lot::Mutex;
 use crate::headers;
 use crate::shares::size_of_headers;
 
-/// For one request. Further responses are dropped.
+/// The size limit of one request's informational responses. Further ones are dropped.
 const MAX_BYTES: usize = 16 << 10;
 const RESPONSE_COST: usize = 128;
 
@@ -23,7 +24,7 @@ struct Queue {
 }
 
 impl Informational {
-    /// For a request that has passed its guards.
+    /// Enables informational responses for a request that has passed its guards.
     pub fn begin(&self, head: &Parts) {
         let mut queue = self.0.lock();
         queue.bytes_left = if head.version == Version::HTTP_10 {
@@ -31,13 +32,13 @@ impl Informational {
         } else {
             MAX_BYTES
         };
-        // Over HTTP/1.1, hyper sends it when the body is first read.
+        // Over HTTP/1.1, hyper itself sends `100 Continue` when the body is first read.
         if head.version == Version::HTTP_2 && headers::expects_continue(&head.headers) {
             queue.responses.push(response(StatusCode::CONTINUE));
         }
     }
 
-    /// Queues those that a backend sends for `request`.
+    /// Queues the informational responses that a backend sends for `request`.
     pub fn collect<B>(&self, request: &mut Request<B>) {
         let queue = self.0.clone();
         hyper::ext::on_informational(request, move |sent| {

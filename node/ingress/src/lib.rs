@@ -1,9 +1,12 @@
-//! The built-in Ingress controller's proxy: a process of each node that serves ports 80 and 443 while an Ingress of its class exists,
-//! and the ports of Gateways.
+//! The built-in Ingress controller's proxy: a process on each node that serves ports 80 and 443
+//! while an Ingress of its class exists, and the ports of Gateways.
 //!
-//! `source` follows the cluster into a `State`; `server` accepts connections, `route` matches each request,
-//! `proxy` has its steps, and `pool` reaches the pods.
-//! Without the API it goes on with its last state. No text of an Ingress is written to a file.
+//! `source` watches the cluster and publishes a `State`. `server` accepts connections, `route`
+//! matches each request, `proxy` runs the steps that handle it, and `pool` connects to the pods.
+//! `shares` limits the memory that one client or namespace can take.
+//!
+//! Without an API server, the proxy keeps serving its last state. No text from an Ingress is ever
+//! written to a file.
 
 mod access_log;
 mod backend_tls;
@@ -56,7 +59,8 @@ use caravel_host::DedicatedThread;
 use caravel_ingress_rules::traffic::{LISTENERS, LOAD_SOCKET, SOCKET};
 use std::sync::Arc;
 
-/// What the proxy creates in [`Config::run_dir`] for the node's daemon and for its own successor.
+/// The files that the proxy creates in [`Config::run_dir`] for the node's daemon and for the proxy
+/// process that replaces it.
 pub const SHARED_FILES: &[&str] = &[
     SOCKET,
     LOAD_SOCKET,
@@ -65,11 +69,12 @@ pub const SHARED_FILES: &[&str] = &[
     "ingress.443.lock",
 ];
 
-/// Serves until `shutdown`, or until no Ingress needs it, and then lets open requests finish. If `shutdown` yields true, another
-/// process is to replace this one, and the ports stay open until that listens.
+/// Serves until `shutdown` completes, or until no Ingress or Gateway needs the proxy, and then lets
+/// open requests finish. If `shutdown` yields true, another process is replacing this one, and the
+/// ports stay open until it listens.
 ///
 /// # Errors
-/// When a thread or the fallback certificate cannot be made.
+/// When a worker thread or the fallback certificate cannot be created.
 pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow::Result<()> {
     let current = state::Current::default();
     let certificates = certificates::Loaded::default();
@@ -86,7 +91,8 @@ pub async fn run(config: Config, shutdown: impl Future<Output = bool>) -> anyhow
     let states = current.subscribe();
     let read = || {
         let state = states.borrow().clone();
-        let traffic = state.map(|it| [it.routes.traffic(), it.gateways.traffic()].concat());
+        let traffic =
+            state.map(|state| [state.routes.traffic(), state.gateways.traffic()].concat());
         traffic.unwrap_or_default()
     };
     let feed = certificates::follow(

@@ -1,4 +1,5 @@
-//! The requests to one port of a Service, and the list of the ports that have had any of late (ADR 62).
+//! Tracks the load on each Service port for autoscaling, and which ports have had recent requests
+//! (ADR 62).
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -9,7 +10,7 @@ use caravel_api::ObjectName;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// It lasts while a route uses the port, whatever becomes of the pods.
+/// The load on one Service port. It exists while a route uses the port, even if the pods change.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     pub service: ObjectName,
@@ -17,7 +18,7 @@ pub(crate) struct Load {
     pub pods: watch::Sender<Pods>,
     /// Whether a pod has accepted a connection since the Service last had none.
     pub is_listening: AtomicBool,
-    /// Held by the one request that tries.
+    /// Held by the one waiting request that tries to connect to a pod.
     pub probe: tokio::sync::Mutex<()>,
     pub requests: AtomicU64,
     pub open: AtomicU64,
@@ -62,20 +63,20 @@ impl Load {
     }
 }
 
-/// From requests to the reporter.
+/// The channel through which requests notify the reporter.
 #[derive(Default)]
 pub(crate) struct Loads {
-    /// Those that were idle until now.
+    /// The ports that were idle and now have a request.
     pub started: Mutex<Vec<Arc<Load>>>,
     /// Whether a Service has got its first waiting request.
     pub is_urgent: AtomicBool,
     pub changed: Notify,
 }
 
-/// A request that is open, until it is dropped.
+/// A guard that counts a request as open.
 pub(crate) struct Open(Arc<Load>);
 
-/// A request that waits for a pod, until it is dropped.
+/// A guard that counts a request as waiting for a pod.
 pub(crate) struct Waiting<'a>(&'a Load);
 
 impl Loads {
@@ -89,14 +90,14 @@ impl Loads {
         Open(load.clone())
     }
 
-    /// `None` if `most` requests wait already.
-    pub fn wait<'a>(&self, load: &'a Load, most: u64) -> Option<Waiting<'a>> {
+    /// Counts a request as waiting, or returns `None` if `limit` requests are already waiting.
+    pub fn wait<'a>(&self, load: &'a Load, limit: u64) -> Option<Waiting<'a>> {
         let (earlier, waiting) = (load.waiting.fetch_add(1, SeqCst), Waiting(load));
         if earlier == 0 {
             self.is_urgent.store(true, SeqCst);
             self.changed.notify_one();
         }
-        (earlier < most).then_some(waiting)
+        (earlier < limit).then_some(waiting)
     }
 }
 

@@ -1,10 +1,10 @@
-//! The proxy's own responses.
+//! The error and redirect responses that the proxy generates itself.
 
 use http::{HeaderValue, Response, StatusCode, header};
 
 use crate::body::{self, Body, Cut};
 
-/// A response that ends a request before a backend has answered it.
+/// A response that the proxy gives in place of a backend's.
 pub(crate) type Early = Box<Response<Body>>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +47,7 @@ impl Page {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, text)
     }
 
-    /// Closes an HTTP/1 connection.
+    /// Makes the response close an HTTP/1 connection.
     const fn closing(self) -> Self {
         Self {
             closes: true,

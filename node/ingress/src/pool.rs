@@ -1,6 +1,8 @@
-//! One worker's connections to pods. A request goes to another pod if it was not sent, or if it is safe to repeat and got no response.
+//! One worker's connection pool to pods. A failed request is retried on another pod if it was not
+//! sent, or if it is safe to repeat and got no response.
 //!
-//! They count for the namespace of the route, so a backend that hangs takes no connections from the others.
+//! Connections are charged to the route's namespace, so a backend that hangs takes no connections
+//! from other namespaces.
 
 mod dial;
 mod failure;
@@ -29,12 +31,12 @@ pub(crate) use failure::Failure;
 const TRIES: usize = 4;
 
 pub(crate) struct Target<'a> {
-    /// It pays for the connection.
+    /// The namespace that the connection is charged to.
     pub namespace: &'a str,
     pub pods: Pods<'a>,
     pub tls: Option<&'a BackendTls>,
     pub is_http2: bool,
-    /// The connection does not count as the proxy's for NetworkPolicies. Only for HTTP/1.1.
+    /// If true, NetworkPolicies do not recognize the connection as the proxy's. Only for HTTP/1.1.
     pub is_anonymous: bool,
 }
 
@@ -73,7 +75,7 @@ impl<'a> Target<'a> {
         Failure::Unreachable(pod.address)
     }
 
-    fn remember(&self, pod: Peer<'_>, failure: Option<&Failure>) {
+    fn record_outcome(&self, pod: Peer<'_>, failure: Option<&Failure>) {
         match (self.pods.failures, failure.map(Failure::avoid_for)) {
             (Some(failures), None) => failures.remove(pod.address),
             (Some(failures), Some(Some(time))) => failures.add(pod.address, time),
@@ -93,7 +95,8 @@ impl Pool {
         }
     }
 
-    /// `request` is in the form of HTTP/1.1.
+    /// Sends the request to one of the target's pods, with retries. `request` must be in HTTP/1.1
+    /// form.
     pub async fn send(
         &self,
         target: &Target<'_>,
@@ -105,7 +108,7 @@ impl Pool {
             http1::set_framing(&mut request);
         }
         let (turn, mut tried) = (self.turn.fetch_add(1, Relaxed), Vec::new());
-        // An attempt takes it, and leaves it there if it may be sent again.
+        // Each attempt takes the request, and puts it back if it may be sent again.
         let mut request = Some(request);
         loop {
             let index = target
@@ -140,7 +143,7 @@ impl Pool {
                     failure = target.until_unreachable(pod), if can_repeat => Err(failure),
                 }
             };
-            target.remember(pod, sent.as_ref().err());
+            target.record_outcome(pod, sent.as_ref().err());
             match sent {
                 Ok((response, account, link)) => {
                     account.parsed();
@@ -162,7 +165,7 @@ impl Pool {
         }
     }
 
-    /// A connection that is not HTTP, and is not shared.
+    /// Opens a plain connection to one of the pods, outside the pool.
     pub async fn open(
         &self,
         target: &Target<'_>,
@@ -176,7 +179,7 @@ impl Pool {
                 .ok_or(Failure::NoEndpoints)?;
             let pod = target.peer(index);
             let opened = pod.connect(None, &account).await;
-            target.remember(pod, opened.as_ref().err());
+            target.record_outcome(pod, opened.as_ref().err());
             match opened {
                 Ok(stream) => return Ok((stream, account, self.requests.begin(pod.address.ip()))),
                 Err(failure) if tried.len() + 1 == TRIES => return Err(failure),

@@ -1,4 +1,6 @@
-//! The steps of every request, to an Ingress or to a Gateway (ADR 77): the client, the path, matching, guards, counting, the backend.
+//! Handles a request to an Ingress or a Gateway (ADR 77). The steps are numbered in the code:
+//! identify the client, validate the host and path, match a route, apply its guards, count the
+//! request, call the backend, and edit the response.
 
 mod access;
 mod affinity;
@@ -84,7 +86,7 @@ pub(crate) async fn handle(
         .await
         .unwrap_or_else(|early| *early);
 
-    // 7. The response, whoever gave it.
+    // 7. The response, from the backend or from the proxy itself.
     let status = response.status();
     if let Some(cors) = cors {
         cors::apply(cors, response.headers_mut());
@@ -110,7 +112,8 @@ async fn serve(
     head: Parts,
     body: Body,
 ) -> Result<Response<Body>, Early> {
-    // 4. Guards. A rule's own response needs no password, but only an admitted address gets it.
+    // 4. Guards. A response that the rule itself gives needs no authentication, but the client's
+    //    address must be allowed.
     guards::admit(exchange, &head)?;
     let destination = destination?;
     let admission = guards::reserve(exchange, &head, &body)?;

@@ -1,4 +1,5 @@
-//! The rate and connection limits of one namespace's Ingresses, for each client. It is nginx's leaky bucket with `nodelay`.
+//! The per-client rate and connection limits of one namespace's Ingresses. The algorithm is nginx's
+//! leaky bucket with `nodelay`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -10,7 +11,8 @@ use caravel_ingress_rules::Limits;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Of each of two generations. A client that is in neither starts with an empty bucket.
+/// The size of each of the two generations of buckets, `recent` and `older`. A client that is in
+/// neither starts with an empty bucket.
 const MAX_CLIENTS: usize = 7000;
 
 #[derive(Default)]
@@ -21,10 +23,10 @@ pub(crate) struct Limiter {
 
 #[derive(Default)]
 struct State {
-    /// When a client's buckets, for the second and the minute, will be empty.
+    /// The times at which each client's per-second and per-minute buckets will be empty.
     recent: HashMap<u64, [Instant; 2]>,
     older: HashMap<u64, [Instant; 2]>,
-    /// The proxy's limit on open requests bounds it.
+    /// The open requests of each client. The proxy's own limit on open requests bounds this map.
     open: HashMap<u64, u32>,
 }
 
@@ -115,7 +117,8 @@ mod tests {
 
     #[test]
     fn a_client_gets_its_burst_and_then_its_rate() {
-        // The limits; the client; how many of 100 requests pass at first, and after one second and 30.
+        // Columns: the limits, the client, and how many of 100 requests pass at 0, 1 and 30
+        // seconds.
         for (limits, client, expected) in [
             (limits(5, 0, 0), "192.0.2.1", [11, 5, 11]),
             (limits(0, 10, 0), "192.0.2.1", [21, 0, 5]),

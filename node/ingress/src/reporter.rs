@@ -1,4 +1,6 @@
-//! Tells the node's daemon at once when requests wait for a sleeping Service, traffic rises sharply, or a pod becomes busy (ADR 62).
+//! Reports load to the node's daemon for autoscaling (ADR 62). A report is sent at once when
+//! requests wait for a Service that is scaled to zero, traffic rises sharply, or a pod becomes
+//! busy.
 //!
 //! Only Services with recent requests are sampled, so an idle proxy samples nothing.
 
@@ -19,7 +21,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until, tim
 use crate::busy::{OpenRequests, busy_pods};
 use crate::load::{Load, Loads};
 
-/// The least rises that are reported: of the requests in one tick, and of those in flight.
+/// The smallest rises that are reported: in the requests per tick, and in the requests in flight.
 const REQUESTS_MARGIN: f64 = 2.5;
 const OPEN_MARGIN: f64 = 1.5;
 
@@ -32,12 +34,13 @@ struct Sampled {
 }
 
 impl Sampled {
-    /// It lasts until a scrape has seen the last request, which would otherwise wake the Service once more.
+    /// Whether to report the Service as in use. That lasts as long as it is sampled, and so until a
+    /// scrape has seen its last request, which would otherwise scale it up again.
     fn is_in_use(&self) -> bool {
         self.load.pods.borrow().can_sleep
     }
 
-    /// Whether to go on sampling. A request that arrives meanwhile either is seen here or adds the load again.
+    /// Whether to keep sampling. A concurrent request is either seen here, or adds the load again.
     fn stays(&self) -> bool {
         if self.idle_ticks < REMEMBERED_TICKS {
             return true;
@@ -52,7 +55,7 @@ struct Reporter {
     sampled: Vec<Sampled>,
     risen: BTreeSet<ObjectName>,
     requests: Vec<OpenRequests>,
-    /// The busy pods of the last report. One that becomes idle can wait for the next.
+    /// The busy pods of the last report. A pod that becomes idle does not trigger a new one.
     reported_busy: BTreeSet<IpAddr>,
     has_news: bool,
 }
@@ -71,21 +74,24 @@ impl Reporter {
     }
 
     fn tick(&mut self) {
-        for it in &mut self.sampled {
-            let (requests, open) = (it.load.requests.swap(0, SeqCst), it.load.open.load(SeqCst));
-            it.idle_ticks = if requests + open == 0 {
-                it.idle_ticks + 1
+        for sampled in &mut self.sampled {
+            let (requests, open) = (
+                sampled.load.requests.swap(0, SeqCst),
+                sampled.load.open.load(SeqCst),
+            );
+            sampled.idle_ticks = if requests + open == 0 {
+                sampled.idle_ticks + 1
             } else {
                 0
             };
-            let rate = it.requests.observe(requests as f64, REQUESTS_MARGIN);
-            let concurrency = it.open.observe(open as f64, OPEN_MARGIN);
+            let rate = sampled.requests.observe(requests as f64, REQUESTS_MARGIN);
+            let concurrency = sampled.open.observe(open as f64, OPEN_MARGIN);
             if rate.or(concurrency).is_some() && self.risen.len() < MAX_ITEMS {
-                self.has_news |= self.risen.insert(it.load.service.clone());
+                self.has_news |= self.risen.insert(sampled.load.service.clone());
             }
-            let is_in_use = it.is_in_use();
-            self.has_news |= is_in_use && !it.was_in_use;
-            it.was_in_use = is_in_use;
+            let is_in_use = sampled.is_in_use();
+            self.has_news |= is_in_use && !sampled.was_in_use;
+            sampled.was_in_use = is_in_use;
         }
         self.sampled.retain(Sampled::stays);
         let busy = busy_pods(&self.requests);
@@ -94,10 +100,11 @@ impl Reporter {
 
     fn report(&self) -> traffic::Load {
         let mut services = BTreeMap::<&ObjectName, bool>::new();
-        for it in self.sampled.iter().filter(|it| it.is_in_use()) {
-            *services.entry(&it.load.service).or_default() |= it.load.waiting.load(SeqCst) > 0;
+        for sampled in self.sampled.iter().filter(|sampled| sampled.is_in_use()) {
+            *services.entry(&sampled.load.service).or_default() |=
+                sampled.load.waiting.load(SeqCst) > 0;
         }
-        // If they do not all fit, namespaces take turns.
+        // Interleave the namespaces, so that each is represented if the list is truncated.
         let mut counts = BTreeMap::<&str, usize>::new();
         let mut ranked = Vec::from_iter(services.into_iter().map(|(name, is_waiting)| {
             let rank = counts.entry(&name.namespace).or_default();
@@ -106,7 +113,12 @@ impl Reporter {
         }));
         ranked.sort_by_key(|(rank, _)| *rank);
         traffic::Load {
-            in_use: Vec::from_iter(ranked.into_iter().take(MAX_ITEMS).map(|(_, it)| it)),
+            in_use: Vec::from_iter(
+                ranked
+                    .into_iter()
+                    .take(MAX_ITEMS)
+                    .map(|(_, service)| service),
+            ),
             risen: Vec::from_iter(self.risen.iter().cloned()),
             busy: busy_pods(&self.requests),
         }
@@ -122,7 +134,7 @@ impl Reporter {
     }
 }
 
-/// Never returns. A successor takes the socket's path over.
+/// Serves the load socket. A replacement process takes over its path. Never returns.
 pub(crate) async fn serve(run_dir: PathBuf, loads: Arc<Loads>, requests: Vec<OpenRequests>) {
     let listener = crate::traffic::bind(&run_dir.join(LOAD_SOCKET)).await;
     let mut ticks = interval(TICK);
@@ -178,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_is_news_once_when_its_requests_last() {
+    async fn a_pod_with_long_requests_triggers_one_report() {
         let mut reporter = Reporter::default();
         let pod = IpAddr::from([192, 0, 2, 1]);
         reporter.requests = vec![OpenRequests::default(), OpenRequests::default()];

@@ -1,6 +1,7 @@
-//! The route model: what the rule that a request has matched asks for (ADR 77).
+//! The route model: how to handle a request that has matched a rule (ADR 77).
 //!
-//! Only the two modules below know Ingresses from Gateways. They decide and do no I/O; `proxy` serves the result.
+//! Only the two submodules distinguish Ingresses from Gateways. They do no I/O; `proxy` serves the
+//! resulting `Route`.
 
 pub(crate) mod gateway;
 pub(crate) mod ingress;
@@ -17,34 +18,34 @@ use crate::destination::Destination;
 use crate::page::{Early, Page};
 
 pub(crate) struct Route<'a> {
-    /// The Ingress or the Gateway API route. Its namespace pays for the connections to pods.
+    /// The Ingress or Gateway API route. Connections to pods are charged to its namespace.
     pub owner: &'a ObjectName,
     /// The rule's own path, if it is literal.
     pub path: &'a str,
-    /// Address lists, authentication, rate limits, affinity and the limits of a body.
+    /// The address lists, authentication, rate limits, affinity and body limits.
     pub options: &'a Options,
     pub requires_https: bool,
-    /// Why the rule serves nothing, or not this request.
+    /// The error response, if the rule is invalid or refuses this request.
     pub refusal: Option<Page>,
-    /// With the status of a preflight's response.
+    /// The CORS settings, with the status of a preflight's response.
     pub cors: Option<(&'a Cors, StatusCode)>,
-    /// The longest silence of the backend, or of either side in the middle of a body.
+    /// The idle timeout: for the backend's response, and between the frames of either body.
     pub timeout: Duration,
-    /// For the whole request.
+    /// The time limit of the whole request.
     pub deadline: Option<Duration>,
     pub changes: Vec<Change<'a>>,
 }
 
-/// A route, and its backend or the response that it gives by itself.
+/// A route, with either its backend or the response that it gives itself.
 pub(crate) type Matched<'a> = (Route<'a>, Result<Destination<'a>, Early>);
 
-/// Applied in order, after the proxy's own headers.
+/// A change to the request or response. Changes apply in order, after the proxy's own headers.
 pub(crate) enum Change<'a> {
     Target(Uri),
     SetHeader(HeaderName, HeaderValue),
     RequestHeaders(&'a Headers),
     ResponseHeaders(&'a Headers),
-    /// Of both directions.
+    /// An Ingress's header edits, for both the request and the response.
     Edits(Edits),
     Mirror(Destination<'a>),
 }
@@ -54,7 +55,7 @@ impl Route<'_> {
         self.options.features.as_deref()
     }
 
-    /// The bytes that were expanded for this request.
+    /// Returns the bytes that were allocated for this request's changes.
     pub fn size(&self) -> usize {
         let sizes = self.changes.iter().map(|change| match change {
             Change::Target(uri) => crate::shares::size_of_target(uri),
@@ -77,7 +78,8 @@ impl Route<'_> {
 }
 
 impl Change<'_> {
-    /// A rewrite of `/static(.*)` to `/files/$1` would make `/files/../secret` of `/static../secret`.
+    /// Builds a rewrite, and rejects a path with dot segments. Rewriting `/static(.*)` to
+    /// `/files/$1` would otherwise turn `/static../secret` into `/files/../secret`.
     fn target(text: String) -> Result<Self, Page> {
         let is_resolved = |path: &str| {
             caravel_gateway::path::resolved(path).is_ok_and(|resolved| resolved == path)

@@ -1,4 +1,5 @@
-//! The routing table, with the pods and the counters of each backend. A changed Ingress replaces only its own part.
+//! The Ingresses' routing table, with the pods and the counters of each backend. A changed Ingress
+//! replaces only its own entries.
 
 pub(crate) mod tenants;
 
@@ -13,18 +14,18 @@ use caravel_ingress_rules::{Backend, Rules, Table};
 use crate::traffic::Counter;
 use crate::upstreams::{Slot, Upstreams};
 
-/// A clone shares its memory.
+/// A snapshot of the routes. Clones share their structure, and are cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Routes {
     pub table: Table,
-    /// For each backend of each Ingress.
+    /// The targets of each Ingress, in the order of its backends.
     targets: imbl::HashMap<Arc<ObjectName>, Arc<[Target]>>,
     pub tenants: tenants::Tenants,
 }
 
 pub(crate) struct Target {
     pub upstream: Slot,
-    /// Shared by the ports of one Service.
+    /// The request counter, which all ports of one Service share.
     pub counter: Arc<Counter>,
 }
 
@@ -39,7 +40,7 @@ impl Routes {
         self.targets.get(&backend.ingress)?.get(backend.index)
     }
 
-    /// Adds, replaces or removes an Ingress. The Services that it keeps keep their counts.
+    /// Adds, replaces or removes an Ingress. Services that it still uses keep their request counts.
     pub fn set(
         &mut self,
         name: &ObjectName,

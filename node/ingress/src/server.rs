@@ -1,4 +1,5 @@
-//! Client connections: TLS by SNI, HTTP/1.1 or HTTP/2, and the limits on clients that are slow or many.
+//! Accepts client connections: TLS by SNI, then HTTP/1.1 or HTTP/2, with limits on slow and
+//! numerous clients.
 
 mod certificate;
 mod http1;
@@ -37,38 +38,40 @@ use crate::worker::Worker;
 
 const HTTP: u16 = 80;
 const HTTPS: u16 = 443;
-/// For open requests, once the ports are closed.
+/// The grace period for open requests after the ports are closed.
 const DRAIN: Duration = Duration::from_secs(30);
-/// For a successor to open a port.
+/// How long a port stays open while waiting for a replacement process to open it.
 const HANDOVER: Duration = Duration::from_secs(30);
-/// From `shutdown` until the process exits.
+/// The longest time from `shutdown` until the process exits.
 pub const LONGEST_EXIT: Duration = HANDOVER.saturating_add(DRAIN);
 
-/// Whom the proxy runs as.
+/// The proxy's configuration.
 pub struct Config {
-    /// For events about this node.
+    /// This node's name, for Events.
     pub node: String,
     pub client: kube::Client,
     /// The node daemon's socket for Services and EndpointSlices.
     pub feed_socket: std::path::PathBuf,
     /// `0.0.0.0`, or `::` for both families.
     pub listen: IpAddr,
-    /// Threads that serve connections.
+    /// The number of threads that serve connections.
     pub workers: usize,
     pub network: crate::guards::egress::Network,
-    /// For the lock files by which two proxies know of each other.
+    /// The directory for the proxy's sockets, and for the lock files by which an old and a new
+    /// proxy detect each other.
     pub run_dir: std::path::PathBuf,
 }
 
 pub(crate) struct Server {
     pub shared: Arc<Shared>,
     clients: Clients,
-    /// Of the clients' connections. It is closed from the start, so that it can be waited for whenever none is open.
+    /// Tracks the clients' connections. It is closed from the start, so that `wait` completes
+    /// whenever no connection is open.
     open: TaskTracker,
-    /// That of Ingresses.
+    /// The TLS configuration of Ingresses.
     tls: Arc<rustls::ServerConfig>,
     workers: Vec<Arc<Worker>>,
-    /// Of each worker.
+    /// The open requests of each worker.
     pub open_requests: Vec<OpenRequests>,
 }
 
@@ -84,7 +87,7 @@ impl Server {
         self.shared.held.loads.clone()
     }
 
-    /// Each of `runtimes` becomes a worker.
+    /// Creates a server with one worker for each of `runtimes`.
     pub fn new(
         current: Current,
         certificates: Loaded,
@@ -179,7 +182,8 @@ impl Server {
             .await;
     }
 
-    /// An Ingress that is created while connections remain opens the ports again.
+    /// Completes once the proxy is not needed and has no connections. An Ingress that is created
+    /// while connections remain keeps it running.
     async fn unused(&self) {
         loop {
             self.until(|state| !state.is_needed()).await;
@@ -190,7 +194,8 @@ impl Server {
         }
     }
 
-    /// A `port` other than those of Ingresses is a Gateway's node port.
+    /// Accepts connections until `close` completes. A `port` other than 80 and 443 is a Gateway's
+    /// node port.
     async fn accept(
         self: &Arc<Self>,
         listener: &TcpListener,
@@ -229,7 +234,8 @@ impl Server {
         }
     }
 
-    /// Until its header is read, the connection counts for the load balancer.
+    /// Reads the PROXY protocol header, and then admits the connection. Until then, it is charged
+    /// to the load balancer's address.
     fn admit_proxied(self: &Arc<Self>, mut stream: TcpStream, peer: Client) {
         let Ok(account) = self.clients.admit(peer.ip) else {
             return;
@@ -239,7 +245,7 @@ impl Server {
             match timeout(tls::HANDSHAKE, proxy_protocol::read(&mut stream)).await {
                 Ok(Ok(announced)) => {
                     let (ip, port) = announced.unwrap_or((peer.ip, peer.port));
-                    // The load balancer may have ended TLS.
+                    // The load balancer may have terminated TLS.
                     let is_tls = port == HTTPS;
                     server.admit(
                         stream,
@@ -252,7 +258,7 @@ impl Server {
                         peer.port,
                     );
                 }
-                // A TCP health check closes without a word.
+                // Log only protocol errors: a TCP health check closes without sending anything.
                 Ok(Err(error)) if error.kind() == std::io::ErrorKind::Other => {
                     let message = format_args!("closed a connection from {}: {error}", peer.ip);
                     server.shared.failures.log(message);
@@ -263,7 +269,8 @@ impl Server {
         });
     }
 
-    /// A refused connection is closed at once: before TLS, there is no way to say why.
+    /// Hands the connection to the least loaded worker. One that exceeds the limits is closed at
+    /// once, because no error can be sent before TLS.
     fn admit(self: &Arc<Self>, stream: TcpStream, client: Client, port: u16) -> Option<()> {
         let account = self.clients.admit(client.ip).ok()?;
         let worker = Worker::least_loaded(&self.workers)?;

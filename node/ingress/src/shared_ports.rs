@@ -1,4 +1,5 @@
-//! Selects the Gateway's port, or the Ingresses, for a connection or a request (ADR 81). Pure.
+//! Decides whether a Gateway or the Ingresses serve a host, when they share ports 80 and 443 (ADR
+//! 81). Pure.
 
 use std::sync::{Arc, LazyLock};
 
@@ -8,10 +9,11 @@ use caravel_ingress_rules::shared_ports::Owner;
 use crate::gateway::{Frontend, frontends};
 use crate::state::State;
 
-/// `port` accepted the connection, and `host` is its server name or the request's host, in lower case. `None` stands for the Ingresses.
+/// Returns the Gateway's port that serves `host`, or `None` for the Ingresses. `port` accepted the
+/// connection, and `host` is its SNI or the request's host, in lower case.
 pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'a Arc<Frontend>> {
     let (shared, ingresses) = (&state.shared_ports, &state.routes.table);
-    // A tenant controls the Service that leads to a node port, so no Ingress is served there.
+    // No Ingress is served on a node port, because a tenant controls the Service in front of it.
     let own = state.gateways.ports.get(&port);
     if own.is_some() || !shared.is_in_use() {
         return own;
@@ -22,7 +24,8 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
         Owner::Ingress => None,
         Owner::Nobody => gateway.filter(|gateway| gateway.port.listener(host).is_some()),
         Owner::Gateway(claim) => gateway.or_else(|| {
-            // A port that the Gateway does not use is left to the host's own namespace.
+            // On a port that the Gateway does not use, Ingresses may serve the host if they are in
+            // the claim's namespace, or if the claim names no host.
             let is_own = ingresses.namespace_of(host) == Some(&claim.source.namespace);
             let is_left = node_port.is_none() && (claim.is_hostless || is_own);
             if is_left { None } else { closed(port) }
@@ -30,7 +33,7 @@ pub(crate) fn frontend<'a>(state: &'a State, port: u16, host: &str) -> Option<&'
     }
 }
 
-/// A port without routes and certificates.
+/// Returns a placeholder port without routes and certificates, which serves nothing.
 fn closed(port: u16) -> Option<&'static Arc<Frontend>> {
     static CLOSED: LazyLock<Vec<Arc<Frontend>>> = LazyLock::new(|| {
         frontends(Gateway {
@@ -61,7 +64,8 @@ mod tests {
 
     use super::*;
 
-    /// With one Ingress, and a Gateway of the namespace `own` that has shared port 443 since revision 812.
+    /// Returns a state with one Ingress, and a Gateway in the namespace `own` that has shared port
+    /// 443 since revision 812.
     fn state(namespace: &str, host: &str, rank: &str) -> State {
         let backend = json!({"service": {"name": "web", "port": {"number": 80}}});
         let paths = json!([{"path": "/", "pathType": "Prefix", "backend": backend}]);
@@ -83,7 +87,7 @@ mod tests {
         state
     }
 
-    /// On ports 80 and 443, and on the node port.
+    /// Describes who serves `host` on port 80, on port 443, and on the node port.
     fn served(state: &State, host: &str) -> String {
         let name = |port| match frontend(state, port, host) {
             None => "ingress",
@@ -97,7 +101,8 @@ mod tests {
     fn a_host_on_a_shared_port_stays_with_the_earlier_claim() {
         #[rustfmt::skip] // a table
         let cases = [
-            // The Ingress's namespace, host and rank; the request's host.
+            // Columns: the Ingress's namespace, host and rank, the request's host, and who serves
+            // it.
             ("other", "a.test", "r811", "a.test", "ingress ingress gateway"),
             ("other", "a.test", "t1767225600", "a.test", "ingress ingress gateway"),
             ("other", "a.test", "r812", "a.test", "closed gateway gateway"),

@@ -1,4 +1,16 @@
-//! The proxy's pools of connections and memory (`docs/project/pools.md`). When one is full, its largest holder is refused or disconnected.
+//! Fair sharing of the proxy's connections and memory (`docs/project/pools.md`).
+//!
+//! - A *pool* is a fixed amount: of client connections, of client memory, or of backend memory.
+//! - A *holder* is a client address or a namespace. When a pool is full, its largest holder is
+//!   refused or disconnected.
+//! - An *account* is one connection's part of the pools.
+//! - A *charge* is a number of bytes in an account, which are returned when it is dropped.
+//!
+//! ```text
+//! 192.0.2.1 leaves responses unread, and fills the pool of client memory.
+//! 192.0.2.1 sends another request:  it gets a 429.
+//! 192.0.2.2 sends a request:        a connection of 192.0.2.1 is closed to make room.
+//! ```
 //!
 //! The pools are separate, so that idle connections cannot take the memory that their own requests need.
 
@@ -11,24 +23,25 @@ use http::{HeaderMap, Uri};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
-/// An idle one takes about 36 KiB with TLS.
+/// The most client connections. An idle one takes about 36 KiB with TLS.
 const CONNECTIONS: usize = 10_240;
-/// Bytes of requests, and of what their clients or backends have not taken yet.
+/// The memory for requests, and for the data that their clients or backends have not read yet.
 const CLIENT_BYTES: usize = 160 << 20;
 const BACKEND_BYTES: usize = 128 << 20;
-/// A connection to a pod with its first buffers, or a stream on one.
+/// The memory charged for a connection to a pod with its initial buffers, or for a stream on one.
 pub(crate) const BACKEND_COST: usize = 20 << 10;
-/// Of a connection's read buffer, and so of a head.
+/// The size limit of a connection's read buffer, and so of a message's head.
 pub(crate) const MAX_BUFFER: usize = 64 << 10;
-/// Each buffer that every connection starts with.
+/// The initial size of each of a connection's buffers, which is not charged.
 pub(crate) const FREE_BUFFER: usize = 8 << 10;
-/// Of a client's HTTP/2 connection.
+/// The most concurrent streams on a client's HTTP/2 connection.
 pub(crate) const MAX_STREAMS: usize = 128;
-/// Of an HTTP/2 stream, from a client or a pod.
+/// The flow control window of an HTTP/2 stream, from a client or a pod.
 pub(crate) const STREAM_WINDOW: usize = 256 << 10;
-/// A connection keeps this much of what its requests return, so that the next ones need not lock the pool.
+/// A connection keeps up to this much of its released charges, so that its next requests need not
+/// lock the pool.
 const RESERVE: usize = 64 << 10;
-/// A header's entry in a map, and in the copy that is kept for a retry.
+/// The overhead of one header in a map, and in the copy that is kept for a retry.
 const HEADER_COST: usize = 192;
 
 #[derive(Clone, Copy, Debug, thiserror::Error)]
@@ -52,11 +65,12 @@ pub(crate) struct Clients {
     bytes: Arc<Memory>,
 }
 
-/// Only the first half of a pool is used for what merely makes requests faster.
+/// A pool of bytes. Optional uses that only make requests faster are allowed while at most half of
+/// it is used.
 struct Memory {
     pool: Pool<Holder>,
     half: usize,
-    /// As of the last change. Reading it takes no lock.
+    /// Whether at most half was used after the last change. It can be read without a lock.
     has_spare: AtomicBool,
 }
 
@@ -65,31 +79,32 @@ pub(crate) struct Backends(Arc<Memory>);
 
 /// One connection's part of the pools.
 pub(crate) struct Account {
-    /// Cancelled when the connection has to close. Every task that serves it ends then.
+    /// Cancelled when the connection must close, which stops every task that serves it.
     pub end: CancellationToken,
     memory: Arc<Memory>,
     holder: Holder,
     bytes: Permit<Holder>,
-    /// Only a client's connection has one, and a reserve.
+    /// The connection's slot. Only a client's connection has one, and only it keeps a reserve.
     slot: Option<Permit<Holder>>,
     buffers: Mutex<Buffers>,
 }
 
-/// Bounds for the buffers of hyper and rustls, which do not tell their sizes.
+/// Upper bounds for the buffers of hyper and rustls, which do not expose their sizes.
 #[derive(Default)]
 struct Buffers {
-    /// Bytes read since a head or a frame was last passed on, and the most that this has been: a read buffer does not shrink.
+    /// The bytes read since the last head or frame was parsed. `most_unparsed` is its maximum,
+    /// because a read buffer never shrinks.
     unparsed: usize,
     most_unparsed: usize,
     is_upgraded: bool,
-    /// Whether the peer does not take what is written.
+    /// Whether writes are blocked because the peer does not read.
     is_blocked: bool,
-    /// Of the heads sent over HTTP/2, which no window holds back.
+    /// The total size of the heads sent over HTTP/2, which flow control does not limit.
     all_heads: usize,
-    /// Of those sent. The buffer in which they are encoded does not shrink either.
+    /// The largest head sent. The buffer in which heads are encoded never shrinks either.
     largest_head: usize,
     charged: usize,
-    /// Taken from the pool, and not in use.
+    /// Bytes that are taken from the pool, but not in use.
     reserve: usize,
 }
 
@@ -181,7 +196,8 @@ impl Memory {
 }
 
 impl Account {
-    /// For one request of a trusted proxy, whose address stands for every tenant's clients. Losing it closes the connection.
+    /// Opens an account of `namespace` for one request from a trusted proxy, whose address
+    /// represents the clients of all tenants. If the account is revoked, the connection closes.
     pub fn for_namespace(&self, namespace: &str) -> Result<Arc<Self>, Full> {
         self.memory.account(
             Holder::Namespace(namespace.into()),
@@ -200,7 +216,8 @@ impl Account {
         Ok(Charge(self.clone(), bytes))
     }
 
-    /// As [`Account::charge`], if that leaves half of the pool free, and the holder with an eighth at most.
+    /// Like [`Account::charge`], but only if half of the pool stays free, and the holder ends up
+    /// with at most an eighth.
     pub fn charge_spare(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
         let Memory { pool, half, .. } = &*self.memory;
         let fits = pool.used() + bytes <= *half && pool.held_by(&self.holder) + bytes <= half / 4;
@@ -242,7 +259,7 @@ impl Account {
         self.buffers.lock().unparsed = 0;
     }
 
-    /// A tunnel's buffers have a fixed size.
+    /// Stops counting received bytes, because a tunnel's buffers have a fixed size.
     pub fn upgraded(&self) {
         self.buffers.lock().is_upgraded = true;
     }
@@ -264,7 +281,8 @@ impl Account {
         });
     }
 
-    /// The memory is in use already, so a refusal closes the connection.
+    /// Updates the buffers' charge. The memory is already in use, so if the pool refuses it, the
+    /// connection is closed.
     fn update(&self, change: impl FnOnce(&mut Buffers)) {
         let mut buffers = self.buffers.lock();
         change(&mut buffers);
@@ -280,7 +298,7 @@ impl Account {
 
 impl Buffers {
     fn size(&self) -> usize {
-        // A full read buffer is doubled.
+        // hyper doubles a read buffer when it is full.
         let read = (2 * self.most_unparsed.min(MAX_BUFFER / 2)).saturating_sub(FREE_BUFFER);
         let kept = read + self.largest_head.saturating_sub(FREE_BUFFER);
         if self.is_blocked {
@@ -365,7 +383,10 @@ mod tests {
             let greedy = Vec::from_iter((0..50).map(|host| connect(format!("fd00::{host}"))));
             let other = connect("fd01::1".into());
             assert!(!other.end.is_cancelled());
-            let open = greedy.iter().filter(|it| !it.end.is_cancelled()).count();
+            let open = greedy
+                .iter()
+                .filter(|account| !account.end.is_cancelled())
+                .count();
             assert!((8..=11).contains(&open), "{open}");
             drop((greedy, other));
             assert_eq!(

@@ -1,4 +1,5 @@
-//! A TCP connection to a client or a pod that tells its account what fills the buffers above it.
+//! A TCP connection to a client or a pod. It reports reads and blocked writes to its account, which
+//! estimates the buffers of hyper and rustls from them.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -18,7 +19,8 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin + Send {}
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Io for T {}
 
 pub(crate) struct Socket {
-    /// A backend may answer an upload early and close. Failed writes are then ignored, so that its response is still read.
+    /// Whether to ignore write errors. A backend may respond to an upload early and close, and its
+    /// response must still be read.
     pub reads_after_reset: bool,
     stream: TcpStream,
     account: Arc<Account>,
@@ -27,7 +29,8 @@ pub(crate) struct Socket {
 
 impl Socket {
     pub fn new(stream: TcpStream, account: Arc<Account>) -> Self {
-        // Or the kernel would keep megabytes for a peer that does not read, which count against the process's memory limit.
+        // Limit unsent data, or the kernel would buffer megabytes for a peer that does not read,
+        // which count against the process's memory limit.
         _ = socket2::SockRef::from(&stream).set_tcp_notsent_lowat(MAX_BUFFER as u32);
         Self {
             stream,
@@ -96,7 +99,7 @@ impl AsyncWrite for Socket {
         self.wrote(written, length)
     }
 
-    /// Without it, hyper copies frames into a buffer of its own, which nothing charges.
+    /// If this were false, hyper would copy frames into its own buffer, which is not charged.
     fn is_write_vectored(&self) -> bool {
         true
     }

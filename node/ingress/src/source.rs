@@ -1,4 +1,5 @@
-//! Follows Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the `State` that they make.
+//! Watches Ingresses, their class, Gateways, Services and EndpointSlices, and publishes the
+//! resulting `State`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,10 +23,11 @@ use crate::routes::Routes;
 use crate::state::{Current, State};
 use crate::upstreams::Upstreams;
 
-/// The shortest time between two states. The first change after a pause is applied at once.
+/// The minimum time between two published states. The first change after a pause is applied at
+/// once.
 const GATHER: Duration = Duration::from_millis(20);
 
-/// Only the compiled rules are kept, not the objects.
+/// The compiled routes of Ingresses and Gateways. The API objects themselves are not kept.
 #[derive(Default)]
 struct Ingresses {
     routes: Routes,
@@ -36,7 +38,7 @@ struct Ingresses {
 impl Ingresses {
     fn state(&self, class: Option<&IngressClass>, configs: &Configs) -> State {
         State {
-            settings: class.map(|it| Settings::of(it).0).unwrap_or_default(),
+            settings: class.map(|class| Settings::of(class).0).unwrap_or_default(),
             has_ingresses: class.is_some() && self.routes.table.ingresses().next().is_some()
                 || configs.shared_ports.is_in_use(),
             shared_ports: configs.shared_ports.clone(),
@@ -94,8 +96,9 @@ pub(crate) async fn follow(
                         ingresses.gateways.set(name, config, &mut ingresses.upstreams, &services);
                     }
                 });
-                let state = ingresses.state(classes.iter().find(|it| is_built_in(it)), &configs);
-                // A process that replaces another must not take its connections before it has the certificates.
+                let state = ingresses.state(classes.iter().find(|class| is_built_in(class)), &configs);
+                // Publish nothing without the certificates, or a replacement process would accept
+                // connections that it cannot serve.
                 let is_complete = certificates.borrow().is_some() || !state.is_needed();
                 blocking(|| {
                     ingresses.upstreams.update(&mut services, state.settings.allows_external_names);
@@ -142,7 +145,11 @@ mod tests {
         }
         let is_routed = ["a", "b", "c"].map(|host| ingresses.routes.route(host, "/").is_some());
         assert_eq!(is_routed, [false, false, true]);
-        let counts = ingresses.routes.traffic().into_iter().map(|it| it.requests);
+        let counts = ingresses
+            .routes
+            .traffic()
+            .into_iter()
+            .map(|traffic| traffic.requests);
         assert_eq!(Vec::from_iter(counts), [[0, 1, 0, 0, 0]]);
     }
 }

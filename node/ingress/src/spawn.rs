@@ -1,5 +1,5 @@
-//! Background tasks: one for each client's connection, and for HTTP/2 streams and backends. Each ends with its connection.
-//! And three that follow the cluster: its Ingresses, its routes and its certificates.
+//! Starts this crate's tasks. Those for clients' connections, HTTP/2 streams and backends exit with
+//! their connection. A few others watch the cluster and report load.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ pub(crate) fn connection(work: impl Future<Output = ()> + Send + 'static) {
     drop(caravel_host::spawn(work));
 }
 
-/// As [`connection`], on a worker's thread.
+/// Like [`connection`], on a worker's runtime.
 pub(crate) fn on(
     runtime: &tokio::runtime::Handle,
     work: impl Future<Output = ()> + Send + 'static,
@@ -18,9 +18,9 @@ pub(crate) fn on(
     drop(runtime.spawn(work));
 }
 
-/// As [`connection`], and also ends when the connection loses its share.
+/// Like [`connection`], but the task also stops when its account is revoked.
 pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static) {
-    // Boxed, or the task would hold it twice.
+    // The future is boxed, or the task would store it twice.
     let work = Box::pin(work);
     connection(async move {
         tokio::select! {
@@ -31,7 +31,8 @@ pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static)
     });
 }
 
-/// Runs `work` as a task, so that a large Ingress holds up neither connections nor certificates. It ends with the future.
+/// Runs `work` as its own task, so that compiling a large Ingress delays neither connections nor
+/// certificates. Dropping the returned future aborts the task.
 pub(crate) async fn source(work: impl Future<Output = ()> + Send + 'static) {
     if let Err(error) = tokio_util::task::AbortOnDropHandle::new(caravel_host::spawn(work)).await {
         tracing::error!(%error, "the proxy no longer watches the cluster");

@@ -1,4 +1,5 @@
-//! What the proxy knows of the cluster. It is replaced whole, except that pods change in place.
+//! The proxy's view of the cluster. Each change replaces the whole snapshot, except that the pods
+//! of a Service are updated in place.
 
 use std::sync::Arc;
 
@@ -17,13 +18,13 @@ pub(crate) struct State {
     pub routes: Routes,
     pub gateways: Gateways,
     pub shared_ports: SharedPorts,
-    /// Whether the class and an Ingress of it exist, or a Gateway shares their ports.
+    /// Whether the class and one of its Ingresses exist, or a Gateway shares ports 80 and 443.
     pub has_ingresses: bool,
     pub settings: Settings,
 }
 
 impl State {
-    /// Whether the node's `port` is to be open.
+    /// Whether the proxy should listen on `port`.
     pub fn serves(&self, port: u16) -> bool {
         matches!(port, 80 | 443) && self.has_ingresses || self.gateways.ports.contains_key(&port)
     }

@@ -1,4 +1,8 @@
-//! Counts each Ingress's and each route's requests to each of its Services, and gives the counts to the node's daemon.
+//! Counts the requests from each Ingress or route to each of its Services, and serves the counts to
+//! the node's daemon.
+//!
+//! A *counter* is the total for one such pair. Each worker counts in its own *tally*, so that
+//! requests share no lock between workers.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,11 +21,12 @@ const WITHIN: Duration = Duration::from_secs(2);
 /// How long a request for a Service without ready pods counts as in flight.
 const REFUSED_IN_FLIGHT: Duration = Duration::from_secs(1);
 
-/// The requests of one Ingress or route to one Service. Workers count them in tallies of their own.
+/// The request counts of one Ingress or route to one Service: a base, plus the workers' tallies.
 #[derive(Default)]
 pub(crate) struct Counter(Mutex<(Counts, Vec<Arc<Tally>>)>);
 
-/// One worker's tallies, by the address of their counter. The reference keeps that address from being reused.
+/// One worker's tallies, keyed by the memory address of their counter. Each entry holds the
+/// counter, so that address cannot be reused.
 #[derive(Default)]
 pub(crate) struct Tallies(Mutex<BTreeMap<usize, CounterTally>>);
 
@@ -43,7 +48,7 @@ struct Counts {
 struct Running {
     counts: Counts,
     open: u32,
-    /// Up to when `counts.in_flight` is summed.
+    /// The time up to which `counts.in_flight` is summed.
     until: Option<Instant>,
 }
 
@@ -76,7 +81,8 @@ impl Drop for InFlight {
     }
 }
 
-/// A request that is counted when this is dropped. Without a response, its client has left, which is nginx's status 499.
+/// A request that is counted when this is dropped. If it has no response by then, the client has
+/// disconnected, which counts as nginx's status 499.
 pub(crate) struct Arrival<'a> {
     tally: &'a Tally,
     at: Instant,
@@ -103,7 +109,8 @@ impl Tally {
         InFlight(self.clone())
     }
 
-    /// Overload can make every pod unready. The requests that are then refused at once must not look like an idle Service.
+    /// Counts a refused request as briefly in flight. Overload can make every pod unready, and the
+    /// Service must not then look idle to an autoscaler.
     pub fn refused(&self) {
         self.0.lock().counts.in_flight += REFUSED_IN_FLIGHT;
     }
@@ -166,7 +173,8 @@ impl Counter {
     }
 }
 
-/// Takes the path over from an earlier proxy. Never returns if that fails.
+/// Binds a Unix socket, replacing that of an earlier proxy. If that fails, it logs a warning and
+/// never returns.
 pub(crate) async fn bind(path: &Path) -> UnixListener {
     _ = std::fs::remove_file(path);
     match UnixListener::bind(path) {
@@ -178,7 +186,7 @@ pub(crate) async fn bind(path: &Path) -> UnixListener {
     }
 }
 
-/// Never returns.
+/// Writes the counts as JSON to each client of the socket. Never returns.
 pub(crate) async fn serve(run_dir: &Path, read: impl Fn() -> Vec<Traffic>) {
     let listener = bind(&run_dir.join(SOCKET)).await;
     loop {

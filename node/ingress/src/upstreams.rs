@@ -1,4 +1,5 @@
-//! The pod addresses behind each backend of the route table. A changed Service or EndpointSlice replaces only its own.
+//! Resolves each backend of the routing table to its *upstream*: the pods behind a Service port. A
+//! changed Service or EndpointSlice updates only its own upstreams.
 
 use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
@@ -21,14 +22,14 @@ use crate::load::Load;
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Upstream {
     pub addresses: Vec<SocketAddr>,
-    /// A hash of each one's node.
+    /// A hash of each pod's node name.
     pub nodes: Box<[u32]>,
-    /// Whether they speak HTTP/2 without TLS.
+    /// Whether the pods speak HTTP/2 without TLS.
     pub h2c: bool,
     /// Whether an autoscaler starts a pod when a request waits for one.
     pub can_sleep: bool,
     pub load: Arc<Load>,
-    /// In place of `addresses`.
+    /// The destination of an ExternalName Service, used in place of `addresses`.
     pub external: Option<External>,
 }
 
@@ -51,20 +52,21 @@ impl Upstream {
     }
 }
 
-/// Shared by all Ingresses that route to one port of a Service.
+/// The current upstream of one Service port, shared by all routes to it.
 pub(crate) type Slot = Arc<RwLock<Arc<Upstream>>>;
 
 #[derive(Default)]
 pub(crate) struct Upstreams {
-    /// Each with the number of backends that use it.
+    /// The slots by Service and port, each with the number of backends that use it.
     slots: HashMap<ObjectName, HashMap<Port, (Slot, usize)>>,
-    /// Those of their Services that are of type ExternalName.
+    /// The Services in `slots` that are of type ExternalName.
     aliases: HashSet<ObjectName>,
     names: ExternalNames,
 }
 
 impl Upstreams {
-    /// The slot is kept current until [`Upstreams::release`]. Only a port that nothing used yet is resolved.
+    /// Returns the backend's slot, which is kept current until [`Upstreams::release`]. The port is
+    /// resolved only if no other backend uses it yet.
     pub fn acquire(&mut self, backend: &Backend, index: &ServiceIndex) -> Slot {
         let service = ObjectName::new(&backend.ingress.namespace, &backend.service);
         self.acquire_port(&service, &backend.port, index)
@@ -109,13 +111,15 @@ impl Upstreams {
         }
     }
 
-    /// Resolves the Services that have changed since the last call, and the ExternalNames that stand for them.
+    /// Resolves the Services that have changed since the last call, and the ExternalName Services
+    /// that point to them.
     pub fn update(&mut self, index: &mut ServiceIndex, allows_external_names: bool) {
         let mut changed = index.take_changed();
         let was_allowed = std::mem::replace(&mut self.names.are_allowed, allows_external_names);
         let follows = |alias: &&ObjectName| {
             let target = external_name::of(index, alias).and_then(external_name::in_cluster);
-            was_allowed != allows_external_names || target.is_some_and(|it| changed.contains(&it))
+            was_allowed != allows_external_names
+                || target.is_some_and(|service| changed.contains(&service))
         };
         let aliases = Vec::from_iter(self.aliases.iter().filter(follows).cloned());
         changed.extend(aliases);
@@ -144,7 +148,7 @@ fn resolve(
     let mut unreachable = Vec::new();
     let upstream = match names.target(index, &load.service, port) {
         None => upstream(index, &load.service, port, &mut unreachable).unwrap_or_default(),
-        // Its requests count for the alias, so they could not wake the other Service.
+        // Requests are counted for the ExternalName Service, so they cannot scale up its target.
         Some(Target::Service(service, port)) => Upstream {
             can_sleep: false,
             ..upstream(index, &service, &port, &mut unreachable).unwrap_or_default()
@@ -159,8 +163,9 @@ fn resolve(
     Arc::new(Upstream { load, ..upstream })
 }
 
-/// Ready pods, or if there are none, those that still serve while they terminate. A Service that can sleep waits for a new pod instead.
-/// Pods on unreachable nodes count only if no other does, and are otherwise added to `unreachable`.
+/// Selects the ready pods, or if there are none, those that are terminating but still serving. A
+/// Service that can scale to zero waits for a new pod instead. Pods on unreachable nodes are used
+/// only if there are no others, and are otherwise added to `unreachable`.
 fn upstream(
     index: &ServiceIndex,
     service_name: &ObjectName,
@@ -169,7 +174,11 @@ fn upstream(
 ) -> Option<Upstream> {
     let service = index.service(service_name)?;
     let ports = service.spec.as_ref()?.ports.iter().flatten();
-    let mut ports = ports.filter(|port| port.protocol.as_deref().is_none_or(|it| it == "TCP"));
+    let mut ports = ports.filter(|port| {
+        port.protocol
+            .as_deref()
+            .is_none_or(|protocol| protocol == "TCP")
+    });
     let port = ports.find(|port| match wanted {
         Port::Number(number) => port.port == *number,
         Port::Name(name) => port.name.as_ref() == Some(name),
@@ -179,11 +188,11 @@ fn upstream(
     let mut candidates = Vec::new();
     let mut can_sleep = false;
     let hasher = BuildHasherDefault::<DefaultHasher>::new();
-    // A dual-stack Service has each pod twice.
+    // Use one IP family, because a dual-stack Service lists each pod twice.
     let family = caravel_net::balancer::families(service)[0];
     for slice in index
         .slices(service_name)
-        .filter(|it| it.address_type == family.name())
+        .filter(|slice| slice.address_type == family.name())
     {
         let sleep = annotation(&slice.metadata, SCALE_TO_ZERO);
         can_sleep |= sleep.is_some();
@@ -191,8 +200,8 @@ fn upstream(
             continue;
         }
         let mut ports = slice.ports.iter().flatten();
-        let number = ports.find(|it| it.name.as_deref().unwrap_or_default() == name);
-        let Some(number) = number.and_then(|it| u16::try_from(it.port?).ok()) else {
+        let number = ports.find(|port| port.name.as_deref().unwrap_or_default() == name);
+        let Some(number) = number.and_then(|port| u16::try_from(port.port?).ok()) else {
             continue;
         };
         for endpoint in slice.endpoints.iter().flatten() {
@@ -253,7 +262,8 @@ mod tests {
         let ingress = json!({"metadata": {"namespace": "a"}, "spec": {"ingressClassName": "caravel", "defaultBackend": backend}});
         let rules = Rules::of(&from_value(ingress).unwrap()).unwrap();
         let service = json!({"metadata": {"namespace": "a", "name": "web"}, "spec": {"ports": [{"name": "http", "port": 80}]}});
-        // The slice's namespace; the address, readiness and serving of each endpoint; what is used.
+        // Columns: the slice's namespace, each endpoint's address, readiness and serving condition,
+        // and the expected pods.
         for (namespace, endpoints, expected) in [
             (
                 "a",
@@ -357,7 +367,10 @@ mod tests {
             match draw(8) {
                 0 => {
                     let new = routes((0..5).map(|_| (draw(4), 80 + draw(2))));
-                    slots = new.iter().map(|it| upstreams.acquire(it, &index)).collect();
+                    slots = new
+                        .iter()
+                        .map(|backend| upstreams.acquire(backend, &index))
+                        .collect();
                     backends.iter().for_each(|old| upstreams.release(old));
                     backends = new;
                 }
@@ -387,7 +400,11 @@ mod tests {
             index.take_changed();
             let mut upstreams = Upstreams::default();
             let backends = routes((0..count).map(|number| (number, 80)));
-            let slots = Vec::from_iter(backends.iter().map(|it| upstreams.acquire(it, &index)));
+            let slots = Vec::from_iter(
+                backends
+                    .iter()
+                    .map(|backend| upstreams.acquire(backend, &index)),
+            );
             let before = Vec::from_iter(slots.iter().map(|slot| slot.read().clone()));
             apply(&mut index, slice(1, 1, 2), true);
             upstreams.update(&mut index, false);

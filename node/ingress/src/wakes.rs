@@ -1,4 +1,5 @@
-//! Polls a part of a task only when that part was woken. A connection's task is polled for every request, and most parts have nothing to do.
+//! Polls a future within a task only if that future was woken. A connection's task is polled for
+//! every request, and most of its futures have nothing to do.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -8,7 +9,8 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use futures::task::AtomicWaker;
 
-/// Stands between a future and the task that polls it, which may change.
+/// A waker between a future and the task that polls it, which records whether the future was woken.
+/// The task may change between polls.
 pub(crate) struct Relay {
     signal: Arc<Signal>,
     waker: Waker,
@@ -44,12 +46,13 @@ impl Default for Relay {
 }
 
 impl Relay {
-    /// For polling the future.
+    /// Returns the context with which to poll the future.
     pub fn context(&self) -> Context<'_> {
         Context::from_waker(&self.waker)
     }
 
-    /// Whether the future was woken since the last call. If not, the next wake reaches `task`, and later ones do not.
+    /// Whether the future was woken since the last call. If not, `task` is registered for the next
+    /// wake only.
     pub fn is_due(&self, task: &Waker) -> bool {
         let Signal {
             is_woken,
@@ -62,7 +65,8 @@ impl Relay {
     }
 }
 
-/// For a future that waits long beside a busy one.
+/// Wraps a future that is rarely woken, so that it is not polled along with a busy one in the same
+/// task.
 pub(crate) async fn rarely<F: Future>(future: F) -> F::Output {
     let (relay, mut future) = (Relay::default(), pin!(future));
     poll_fn(|task| {

@@ -1,4 +1,5 @@
-//! What each of the proxy's threads has for itself. A client's connection stays on one, and so do its connections to pods (ADR 77).
+//! The state of one worker thread. A client's connection stays on one worker, and so do its
+//! connections to pods (ADR 77).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,7 +32,8 @@ impl Worker {
             loop {
                 tokio::time::sleep(SWEEP).await;
                 let Some(worker) = weak.upgrade() else { return };
-                // Or polling the idle connections would stop at the task's budget.
+                // Run unconstrained, or tokio's task budget would stop the sweep before it has
+                // polled every idle connection.
                 tokio::task::unconstrained(async { worker.pool.sweep() }).await;
                 worker.tallies.clear();
             }
@@ -39,7 +41,7 @@ impl Worker {
         worker
     }
 
-    /// Each connection holds one reference.
+    /// Returns the worker with the fewest connections, each of which holds one reference to it.
     pub fn least_loaded(workers: &[Arc<Self>]) -> Option<&Arc<Self>> {
         workers
             .iter()

@@ -1,4 +1,5 @@
-//! Follows the ConfigMaps of Gateways and routes, and keeps only the latest version of each until the table takes it.
+//! Watches the ConfigMaps of Gateways and routes, and keeps only the latest version of each until
+//! it is applied to the routing table.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,12 +16,13 @@ use crate::changes::PAGE_SIZE;
 
 #[derive(Default)]
 pub(crate) struct Configs {
-    /// Started once Gateways are in use: servers of an earlier release would refuse it.
+    /// The watch. It starts only once Gateways are in use, because API servers of an earlier
+    /// release would refuse it.
     events: Option<BoxStream<'static, Event<ConfigMap>>>,
-    /// `None` removes the config.
+    /// The changed configurations, with `None` for one to remove.
     pending: HashMap<String, Option<Config>>,
     known: HashSet<String>,
-    /// Those that the running list has not named yet.
+    /// During a relist, the known ConfigMaps that have not appeared in it yet.
     unlisted: HashSet<String>,
     is_listed: bool,
     pub shared_ports: SharedPorts,
@@ -41,7 +43,7 @@ impl Configs {
         self.is_listed || self.events.is_none()
     }
 
-    /// Completes after one event, and loses none if it is cancelled.
+    /// Waits for one watch event and records it. Cancel-safe.
     pub async fn changed(&mut self) {
         let event = match &mut self.events {
             Some(events) => events.next().await,

@@ -1,5 +1,5 @@
-//! Copies of requests for a mirror's Service. Its responses are discarded, and a mirror that is slow loses its copy instead of delaying
-//! the request.
+//! Request mirroring: sends a copy of a request to another Service, and discards the response. A
+//! slow mirror loses its copy instead of delaying the original request.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,18 +19,18 @@ use crate::pool::{Pool, Target};
 use crate::shares::size_of_headers;
 use crate::{headers, spawn};
 
-/// Bytes of heads and of body parts that mirrors have not taken yet.
+/// The memory limit for the heads and body chunks that mirrors have not read yet.
 const MEMORY: usize = 32 << 20;
 const TASK_COST: usize = 16 << 10;
 const FRAMES: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// By the namespace of the route.
+/// The memory pool for mirrored requests, shared between the routes' namespaces.
 pub(crate) struct Mirrors(shares::Pool<String>);
 
 type Permit = Arc<shares::Permit<String>>;
 
-/// `None` is the end of the body. A channel that closes without it has lost a part.
+/// A chunk of the body, or `None` at its end. If the channel closes without `None`, data was lost.
 type Part = Option<Bytes>;
 
 impl Default for Mirrors {
@@ -40,7 +40,7 @@ impl Default for Mirrors {
 }
 
 impl Mirrors {
-    /// `request` is ready for its own backend.
+    /// Mirrors `request`, which must already be prepared for its own backend.
     pub fn send(
         &self,
         pool: &Arc<Pool>,
@@ -108,7 +108,7 @@ struct Tee {
 impl Tee {
     fn pass_on(&mut self, part: Option<&Bytes>) {
         self.copy.take_if(|(sender, permit)| {
-            // Copied, or the mirror would hold on to the client's share of the buffers.
+            // Copy the data, or the mirror would keep the client's memory charge alive.
             let copy = part.map(|data| Bytes::copy_from_slice(data));
             permit.grow(part.map_or(0, Bytes::len)).is_err()
                 || sender.try_send(copy).is_err()
@@ -161,7 +161,7 @@ mod tests {
             );
             assert_eq!(original.collect().await.unwrap().to_bytes().len(), frames);
             assert_eq!(
-                copy.collect().await.ok().map(|it| it.to_bytes().len()),
+                copy.collect().await.ok().map(|body| body.to_bytes().len()),
                 expected
             );
         }

@@ -1,4 +1,5 @@
-//! The TLS settings of a Gateway's port: its listeners' certificates, and those that it asks of clients and shows to backends.
+//! The TLS settings of a Gateway's port: its listeners' certificates, the validation of client
+//! certificates, and the certificate that it presents to backends.
 
 use std::sync::Arc;
 
@@ -13,13 +14,15 @@ use super::Frontend;
 use crate::certificates::Loaded;
 
 impl Frontend {
-    /// Since a handshake, the port may have passed to another Gateway, or have come to ask for other client certificates.
+    /// Whether a connection that was accepted by `earlier` is still valid. Since its handshake, the
+    /// port may have passed to another Gateway, or its client CA may have changed.
     pub fn accepts_clients_of(&self, earlier: &Self) -> bool {
         std::ptr::eq(self, earlier)
             || self.uid == earlier.uid && self.port.client_ca == earlier.port.client_ca
     }
 
-    /// Adds the Gateway's client certificate. `None` while that has not arrived.
+    /// Adds the Gateway's client certificate to the backend's TLS settings. Returns `None` while
+    /// that certificate has not arrived.
     pub fn identify(
         &self,
         tls: crate::backend_tls::BackendTls,
@@ -80,7 +83,8 @@ impl std::fmt::Debug for Resolver {
 }
 
 impl ResolvesServerCert for Resolver {
-    /// Of a listener's certificates, one that the client can use and that names the host, or else the first.
+    /// Picks the listener's certificate that the client supports and that matches the SNI, or else
+    /// its first one.
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let host = hello.server_name().unwrap_or_default().to_ascii_lowercase();
         let all = self.certificates.borrow().clone()?;

@@ -1,4 +1,5 @@
-//! Basic authentication. Hashing runs off the async workers, on half of the cores at most, and namespaces take turns.
+//! Basic authentication. Passwords are hashed on blocking threads, on at most half of the CPUs, and
+//! namespaces are queued fairly.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -16,19 +17,20 @@ use tokio::time::timeout;
 
 use super::hashes;
 
-/// SHA-crypt's time grows with the password's length.
+/// Passwords are limited because SHA-crypt's time grows with their length.
 const MAX_PASSWORD: usize = 256;
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// Of each of two generations.
+/// The size of each of the two generations of the cache `verified`.
 const MAX_VERIFIED: usize = 7000;
 
-/// The lines of each Secret, by its name in the feed.
+/// The htpasswd content of each Secret, by its name in the certificate stream.
 pub(crate) type Users = HashMap<ObjectName, Arc<str>>;
 
 pub(crate) struct Passwords {
     users: RwLock<Users>,
     hashing: FairSemaphore<String>,
-    /// Digests of the hashes and passwords that matched, the recent ones first. A browser sends its password with every request.
+    /// A cache of successful checks, because a browser sends its password with every request. It
+    /// holds salted digests of hash and password, in a recent and an older generation.
     verified: Mutex<[HashSet<[u8; 32]>; 2]>,
     salt: [u8; 16],
 }
@@ -58,7 +60,9 @@ impl Passwords {
 
     pub async fn check(&self, users: &ObjectName, headers: &HeaderMap) -> Result<(), Denial> {
         let lines = self.users.read().get(users).cloned();
-        let lines = lines.filter(|it| !it.is_empty()).ok_or(Denial::NoUsers)?;
+        let lines = lines
+            .filter(|lines| !lines.is_empty())
+            .ok_or(Denial::NoUsers)?;
         let (user, password) = credentials(headers).ok_or(Denial::Unauthorized)?;
         let hash = htpasswd::find(&lines, &user).ok_or(Denial::Unauthorized)?;
         let digest = Sha256::new_with_prefix(self.salt)
@@ -70,12 +74,13 @@ impl Passwords {
         }
         let turn = timeout(MAX_WAIT, self.hashing.acquire(&users.namespace));
         let permit = turn.await.map_err(|_| Denial::Busy)?;
-        // A page's requests arrive together.
+        // Check again: a page's requests arrive together, and another may have verified the
+        // password.
         if self.is_verified(key) {
             return Ok(());
         }
         let hash = hash.to_owned();
-        // The permit goes along, since the hashing goes on if the client disconnects.
+        // Move the permit into the task, because hashing continues if the client disconnects.
         let work = move || (hashes::verify(&hash, &password), permit);
         let (matches, _permit) = caravel_host::spawn_blocking(work).await;
         if !matches {

@@ -1,6 +1,9 @@
-//! Where an `auth-url` may lead. The proxy runs in the node's network, and NetworkPolicies admit it where they admit no tenant's pod.
+//! Restricts the destinations of `auth-url`. The proxy runs in the node's network namespace, and
+//! NetworkPolicies may admit it where they admit no tenant's pod.
 //!
-//! It cannot tell which pods a request stands for, so any policy on the way refuses it, unless one there lists the URL's host.
+//! The proxy cannot tell on behalf of which pods it sends a request. So any egress policy in the
+//! Ingress's namespace, or ingress policy in the destination's, blocks the request, unless a policy
+//! in that namespace lists the URL's host in an annotation.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io::ErrorKind;
@@ -24,7 +27,8 @@ use tokio::time::Instant;
 use super::exposed::Exposed;
 use crate::changes::PAGE_SIZE;
 
-/// On a NetworkPolicy: the hosts of `auth-url` that may pass its namespace's policies, separated by commas.
+/// The NetworkPolicy annotation that lists, separated by commas, the `auth-url` hosts that may pass
+/// its namespace's policies.
 const AUTH_HOSTS: &str = "ingress.caravel.io/auth-hosts";
 const MAX_AUTH_HOSTS: usize = 1024;
 const MAX_NAMES: usize = 256;
@@ -34,24 +38,24 @@ const KEEP_FAILURE: Duration = Duration::from_secs(2);
 
 const ISOLATED: &str = "a NetworkPolicy may forbid the request to the authentication service; list its host in the policy's annotation ingress.caravel.io/auth-hosts\n";
 
-/// What the proxy has to know of the cluster's network.
+/// The cluster's network settings that the proxy needs.
 #[derive(Clone)]
 pub struct Network {
-    /// Such as `cluster.local`.
+    /// The cluster domain, such as `cluster.local`.
     pub domain: String,
     pub pod_ranges: Vec<IpNet>,
 }
 
-/// The addresses of names, and when they expire.
+/// A DNS cache: the addresses of each `host:port`, and when they expire.
 pub(crate) type Resolved = HashMap<String, (Vec<IpAddr>, Instant)>;
 
-/// `None` until it has been listed.
+/// A watch cache, which is `None` until the first list has completed.
 type Listed<T> = watch::Sender<Option<BTreeMap<ObjectName, T>>>;
 
 #[derive(Default)]
 pub(crate) struct Egress {
     network: OnceLock<Network>,
-    /// Nothing is watched before the first request that needs it.
+    /// Starts the watches, on the first request that needs them.
     is_needed: Notify,
     policies: Listed<Policy>,
     service_ranges: Listed<Vec<IpNet>>,
@@ -98,7 +102,11 @@ impl Egress {
     }
 
     pub fn is_cluster_domain(&self, domain: &str) -> bool {
-        domain.is_empty() || self.network.get().is_some_and(|it| it.domain == domain)
+        domain.is_empty()
+            || self
+                .network
+                .get()
+                .is_some_and(|network| network.domain == domain)
     }
 
     /// Whether the namespace `from` may send to `host`, which is in the namespace `to` or outside the cluster.
@@ -123,7 +131,12 @@ impl Egress {
                 .filter(|policy| limits(policy))
                 .peekable();
             limiting.peek().is_none()
-                || limiting.any(|it| it.auth_hosts.split(',').any(|it| it.trim() == host))
+                || limiting.any(|policy| {
+                    policy
+                        .auth_hosts
+                        .split(',')
+                        .any(|listed| listed.trim() == host)
+                })
         };
         let enters = to.is_none_or(|to| passes(to, |policy| policy.limits_ingress));
         if enters && passes(from, |policy| policy.limits_egress) {
@@ -133,7 +146,8 @@ impl Egress {
         }
     }
 
-    /// An address of `host` that nodes translate counts as its Service.
+    /// Like [`Self::permit`], for each Service that one of the `addresses` belongs to: as a load
+    /// balancer address, an external IP or a node port.
     pub async fn permit_addresses(
         &self,
         from: &str,
@@ -151,7 +165,8 @@ impl Egress {
         Ok(())
     }
 
-    /// The addresses of a host outside the cluster. Those that were checked are the ones to connect to.
+    /// Resolves a host outside the cluster, and drops forbidden addresses. The caller must connect
+    /// to the returned addresses, and not resolve the name again.
     pub async fn resolve(
         &self,
         resolved: &Arc<tokio::sync::Mutex<Resolved>>,
@@ -185,7 +200,11 @@ impl Egress {
 
     fn is_in_cluster(&self, ip: IpAddr) -> bool {
         let services = self.service_ranges.borrow();
-        let pods = self.network.get().into_iter().map(|it| &it.pod_ranges);
+        let pods = self
+            .network
+            .get()
+            .into_iter()
+            .map(|network| &network.pod_ranges);
         let ranges = services.iter().flat_map(BTreeMap::values).chain(pods);
         ranges.flatten().any(|range| range.contains(&ip))
     }
@@ -212,19 +231,20 @@ impl Policy {
             limits_ingress: types.iter().any(|kind| kind == "Ingress"),
             limits_egress: types.iter().any(|kind| kind == "Egress"),
             auth_hosts: hosts
-                .filter(|it| it.len() <= MAX_AUTH_HOSTS)
+                .filter(|hosts| hosts.len() <= MAX_AUTH_HOSTS)
                 .unwrap_or_default(),
         }
     }
 }
 
-/// Keeps the objects of which `reduce` leaves something.
+/// Keeps `listed` current with what `reduce` returns for each object.
 async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
     mut events: impl Stream<Item = Event<K>> + Unpin,
     listed: &Listed<T>,
     reduce: impl Fn(K) -> Option<T>,
 ) {
-    let name = |it: &K| ObjectName::new(it.metadata().namespace(), it.metadata().name());
+    let name =
+        |object: &K| ObjectName::new(object.metadata().namespace(), object.metadata().name());
     let set = |all: &mut BTreeMap<ObjectName, T>, object: K| match (name(&object), reduce(object)) {
         (name, Some(reduced)) => _ = all.insert(name, reduced),
         (name, None) => _ = all.remove(&name),
@@ -242,15 +262,15 @@ async fn follow<K: k8s_openapi::Metadata<Ty = ObjectMeta> + Send + 'static, T>(
     }
 }
 
-/// Blocks. `name` has a port.
+/// Resolves `name`, which is `host:port`, and caches the allowed addresses. Blocks.
 fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
     let found = std::net::ToSocketAddrs::to_socket_addrs(&name)
         .into_iter()
         .flatten();
-    let found = found.map(|it| SocketAddr::new(it.ip().to_canonical(), it.port()));
+    let found = found.map(|address| SocketAddr::new(address.ip().to_canonical(), address.port()));
     let allowed = found
         .take(MAX_ADDRESSES)
-        .filter(|it| is_routable(it.ip()) && is_remote_or_public(*it));
+        .filter(|address| is_routable(address.ip()) && is_remote_or_public(*address));
     let all = Vec::from_iter(allowed.map(|address| address.ip()));
     if resolved.len() >= MAX_NAMES {
         resolved.clear();
@@ -264,7 +284,8 @@ fn look_up(resolved: &mut Resolved, name: String) -> Vec<IpAddr> {
     all
 }
 
-/// A connection to any of the node's own addresses passes no firewall, so only the proxy's own ports are open. No packet is sent.
+/// Whether the address is on another machine, or is port 80 or 443 of this one. Other local ports
+/// are forbidden, because a local connection passes no firewall. No packet is sent.
 fn is_remote_or_public(address: SocketAddr) -> bool {
     let any = if address.is_ipv4() {
         "0.0.0.0:0"
@@ -279,8 +300,9 @@ fn is_remote_or_public(address: SocketAddr) -> bool {
     })
 }
 
-/// A secondary IPv4 address is reached from the primary one, so the default source does not show that it is local.
-/// With `ip_nonlocal_bind`, any address can be bound, but only a local one can connect.
+/// Whether an IPv4 address can be a source, and so is local. A secondary address is reached from
+/// the primary one, so the default source does not reveal it. The test also connects, because with
+/// `ip_nonlocal_bind` any address can be bound.
 fn may_be_source(address: SocketAddr) -> bool {
     let result = UdpSocket::bind((address.ip(), 0)).and_then(|socket| socket.connect(address));
     !matches!(

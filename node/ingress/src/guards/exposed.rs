@@ -1,4 +1,5 @@
-//! The addresses outside the cluster's ranges that nodes translate to a Service's pods. Pure.
+//! Finds the addresses outside the cluster's ranges at which nodes forward to a Service's pods.
+//! Pure.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,14 +10,15 @@ use k8s_openapi::api::core::v1::Service;
 const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 
 pub(super) struct Exposed {
-    /// Its load balancer's, and its `externalIPs`.
+    /// The addresses of the Service's load balancer, and its `externalIPs`.
     addresses: Vec<IpAddr>,
     ports: Vec<i32>,
     node_ports: Vec<i32>,
 }
 
 impl Exposed {
-    /// `None` if it has only cluster IPs, or leads to the proxies. A tenant that fakes the latter exposes only its own pods.
+    /// Returns `None` if the Service has only cluster IPs, or routes to the Ingress proxies. A
+    /// tenant that fakes the latter exposes only its own pods.
     pub fn of(service: &Service) -> Option<Self> {
         let (meta, spec) = (&service.metadata, service.spec.as_ref()?);
         let is_gateway = meta.labels.iter().any(|all| all.contains_key(GATEWAY_NAME));
@@ -40,7 +42,8 @@ impl Exposed {
         (!exposed.addresses.is_empty() || !exposed.node_ports.is_empty()).then_some(exposed)
     }
 
-    /// The proxy does not know the nodes' addresses, so a node port counts on any address.
+    /// Whether `address` reaches the Service. The proxy does not know the nodes' addresses, so a
+    /// node port matches on any IP.
     pub fn has(&self, address: SocketAddr) -> bool {
         let port = address.port().into();
         self.node_ports.contains(&port)

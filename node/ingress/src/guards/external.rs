@@ -1,6 +1,7 @@
-//! External authentication, as nginx's `auth_request`: a service sees the request's head and answers 2xx, 401 or 403.
+//! External authentication, like nginx's `auth_request`: a service gets the request's headers, and
+//! responds with 2xx, 401 or 403.
 //!
-//! Its connections count for the Ingress's namespace, as those to backends do.
+//! Connections to that service are charged to the Ingress's namespace, like those to backends.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ use crate::shares::{Account, MAX_BUFFER, size_of_headers, size_of_target};
 use crate::upstreams::Upstream;
 
 const DEADLINE: Duration = Duration::from_secs(10);
-/// For the response's body, which is read only to keep the connection.
+/// The time limit for reading the response's body, which is read only to reuse the connection.
 const DRAIN: Duration = Duration::from_millis(50);
 
 const INVALID: Page =
@@ -43,7 +44,7 @@ pub(crate) struct Call<'a> {
     pub request: &'a Variables<'a>,
     pub routes: &'a Routes,
     pub connection: &'a Connection,
-    /// That of the client's request.
+    /// The account that the client's request is charged to.
     pub account: &'a Arc<Account>,
 }
 
@@ -53,7 +54,8 @@ enum Location {
 }
 
 impl Call<'_> {
-    /// `forwarded` is the request's head as an HTTP/1.1 backend would get it.
+    /// Sends the authentication request. `forwarded` is the client's request head as an HTTP/1.1
+    /// backend would get it.
     pub async fn send(&self, forwarded: Parts) -> Result<(StatusCode, HeaderMap), Page> {
         timeout(DEADLINE.min(self.timeout), self.exchange(forwarded))
             .await
@@ -62,13 +64,14 @@ impl Call<'_> {
 
     async fn exchange(&self, mut head: Parts) -> Result<(StatusCode, HeaderMap), Page> {
         prepare(self.external, self.request, &mut head).ok_or(INVALID)?;
-        // It is kept twice, for a retry.
+        // Charge the head twice, because a copy is kept for a retry.
         let size = 2 * (size_of_headers(&head.headers) + size_of_target(&head.uri));
         let _charge = self.account.charge(size).map_err(|_| Cut::OverShare)?;
         let (location, tls) = self.locate(&mut head).await.map_err(Page::unavailable)?;
         let (pods, is_anonymous) = match &location {
             Location::Service(upstream) => (upstream.pods(), false),
-            // Another node may translate the address, as for a `hostPort`.
+            // Connect anonymously, because another node may forward the address to a pod, as for a
+            // `hostPort`.
             Location::Outside(addresses) => (Pods::at(addresses), true),
         };
         if pods.addresses.is_empty() {
@@ -102,7 +105,8 @@ impl Call<'_> {
         Ok((head.status, head.headers))
     }
 
-    /// A Service, else a rule of the same namespace, else a host outside the cluster.
+    /// Resolves `auth-url` to a Service, or else to an Ingress rule of the same namespace, or else
+    /// to a host outside the cluster.
     async fn locate(
         &self,
         head: &mut Parts,
@@ -146,7 +150,9 @@ impl Call<'_> {
         Ok((Location::Outside(addresses), verified(url, host)))
     }
 
-    /// Another namespace's rule is never taken: anybody may name the host of an identity provider in an Ingress.
+    /// Finds an unguarded rule of the Ingress's namespace that serves the URL. Rules of other
+    /// namespaces are never used, because anybody can name an identity provider's host in an
+    /// Ingress.
     fn own_rule(
         &self,
         host: &str,
@@ -184,12 +190,12 @@ impl Call<'_> {
     }
 }
 
-/// Sets the headers of ingress-nginx.
+/// Turns `head` into the authentication request, with the headers that ingress-nginx sets.
 fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Option<()> {
     head.method = external.method.clone();
     head.uri = Uri::try_from(external.url.target.expand(request, &[])?).ok()?;
     let headers = &mut head.headers;
-    // Some servers read `_` as `-`, and would take the client's word for the headers below.
+    // Drop names with `_`. Some servers read it as `-`, so a client could forge the headers below.
     let is_dropped = |name: &&HeaderName| {
         matches!(
             name.as_str(),
@@ -199,7 +205,8 @@ fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Op
     for name in Vec::from_iter(headers.keys().filter(is_dropped).cloned()) {
         headers.remove(name);
     }
-    // Services choose their rules by these, and a trusted proxy in front may pass on the client's.
+    // Authentication services choose their rules by these headers, and a trusted proxy in front may
+    // have passed on the client's values.
     for name in ["x-forwarded-uri", "x-forwarded-method"] {
         headers.remove(name);
     }
@@ -239,7 +246,7 @@ fn prepare(external: &External, request: &Variables<'_>, head: &mut Parts) -> Op
     (size_of_headers(headers) <= 4 * MAX_BUFFER).then_some(())
 }
 
-/// By the node's CAs.
+/// For an HTTPS URL, returns TLS settings that verify `host` against the node's CAs.
 fn verified(url: &AuthUrl, host: &str) -> Option<BackendTls> {
     let hostname = host.trim_matches(['[', ']']).to_owned();
     let policy = config::BackendTls {
@@ -256,7 +263,7 @@ mod tests {
     use caravel_ingress_rules::Options;
 
     #[test]
-    fn the_service_gets_no_client_s_word_for_what_was_requested() {
+    fn a_client_cannot_forge_the_headers_that_describe_its_request() {
         let annotation = (
             "nginx.ingress.kubernetes.io/auth-url".into(),
             "http://sso.test/".into(),

@@ -1,4 +1,4 @@
-//! Compares a password with a hash of an htpasswd file. It may take a quarter of a second.
+//! Verifies a password against a hash from an htpasswd file, which may take a quarter of a second.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -41,9 +41,11 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
         }) => {
             let salt = salt.as_bytes();
             let found = if is_512 {
-                Sha512Params::new(rounds).and_then(|it| sha512_crypt_b64(password, salt, &it))
+                Sha512Params::new(rounds)
+                    .and_then(|params| sha512_crypt_b64(password, salt, &params))
             } else {
-                Sha256Params::new(rounds).and_then(|it| sha256_crypt_b64(password, salt, &it))
+                Sha256Params::new(rounds)
+                    .and_then(|params| sha256_crypt_b64(password, salt, &params))
             };
             found.is_ok_and(|found| is_same(digest.as_bytes(), found.as_bytes()))
         }

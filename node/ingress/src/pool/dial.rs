@@ -15,13 +15,16 @@ use crate::shares::Account;
 use crate::socket::{Io, Socket};
 
 pub(super) const HTTP1: &[u8] = b"http/1.1";
-/// A pod that was deleted a moment ago does not refuse; it is silent.
+/// The connect timeout is short, because a pod that was just deleted does not refuse connections
+/// but drops them.
 const CONNECT: Duration = Duration::from_secs(2);
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// The kernel would grow it to megabytes, which stay filled while a client does not read.
+/// A fixed receive buffer. The kernel would grow it to megabytes, which stay filled while a client
+/// does not read.
 const RECEIVE_BUFFER: usize = 256 << 10;
 
-/// Connections are reused only between requests with the same one.
+/// The pool's key: the address, the ID of the TLS settings, and whether the connection is
+/// anonymous.
 pub(super) type Key = (SocketAddr, Option<u64>, bool);
 
 #[derive(Clone, Copy)]
@@ -66,7 +69,7 @@ impl Peer<'_> {
         } else {
             TcpSocket::new_v6()?
         };
-        // NetworkPolicies know the proxy by it.
+        // NetworkPolicies recognize the proxy by this TTL.
         let ttl = caravel_net::ingress_identity::TTL.into();
         match (self.is_anonymous, is_ipv4) {
             (true, _) => {}

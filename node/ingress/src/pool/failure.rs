@@ -42,15 +42,16 @@ impl Failure {
         }
     }
 
-    /// Whether the pod has answered, though not in HTTP. nginx does not repeat such a request either.
+    /// Whether the pod responded with invalid HTTP. Such a request is not retried, as in nginx.
     pub(super) fn is_final(&self) -> bool {
         matches!(self, Self::Http { error, .. } if error.is_parse())
     }
 
-    /// How long other requests avoid the pod. Nothing counts that a request or a route's settings can cause.
+    /// Returns how long other requests should avoid the pod. Failures that a request or a route's
+    /// settings can cause do not count.
     pub(super) fn avoid_for(&self) -> Option<Duration> {
         match self {
-            // Trying again costs little, and a pod without a readiness probe is about to listen.
+            // Retrying costs little, and a pod without a readiness probe may be about to listen.
             Self::Connect(_, error) if error.kind() == ErrorKind::ConnectionRefused => {
                 Some(Duration::from_secs(1))
             }

@@ -1,4 +1,5 @@
-//! HTTP/1.1 connections to pods. They have no tasks: the request that uses one polls it (ADR 77).
+//! Pooled HTTP/1.1 connections to pods. A connection has no task of its own: the request that uses
+//! it polls it (ADR 77).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -27,11 +28,12 @@ use crate::wakes::{Relay, rarely};
 
 const MAX_IDLE_PER_POD: usize = 256;
 const MAX_IDLE_TIME: Duration = Duration::from_secs(30);
-/// A request that cannot be repeated takes no connection that has been idle for longer: the pod may be closing it.
+/// A request that is unsafe to repeat uses no connection that has been idle for longer than this,
+/// because the pod may be closing it.
 const FRESH: Duration = Duration::from_millis(900);
-/// Of a response.
+/// The most headers in a response.
 const MAX_HEADERS: usize = 400;
-/// Of a connection, before other tasks get their turn.
+/// How often a connection is polled before its task yields.
 const MAX_POLLS: usize = 4;
 
 #[derive(Default)]
@@ -39,13 +41,15 @@ pub(super) struct Idle(Mutex<BTreeMap<Key, VecDeque<(Connection, Instant)>>>);
 
 struct Connection {
     sender: SendRequest<Body>,
-    /// Reads and writes. `None` once it has ended: dropping it is what fails or returns its request.
+    /// hyper's connection future, which reads and writes. It is dropped as soon as it completes,
+    /// because only that makes hyper fail or return the pending request.
     io: Option<BoxFuture<'static, ()>>,
     relay: Relay,
     account: Arc<Account>,
 }
 
-/// A connection whose response is being read. Dropping it keeps the connection if that response has ended.
+/// A connection whose response is being read. On drop, it returns to the pool if that response is
+/// complete.
 pub(super) struct Lease {
     connection: Option<Connection>,
     idle: Arc<Idle>,
@@ -53,7 +57,8 @@ pub(super) struct Lease {
     _refused_upload: Option<DropGuard>,
 }
 
-/// hyper would send a GET of unknown length without its body.
+/// Marks a body of unknown length as chunked. hyper would otherwise send such a GET without its
+/// body.
 pub(super) fn set_framing(request: &mut Request<Body>) {
     if request.body().size_hint().exact().is_none()
         && !request.headers().contains_key(header::CONTENT_LENGTH)
@@ -66,14 +71,15 @@ pub(super) fn set_framing(request: &mut Request<Body>) {
 }
 
 impl Idle {
-    /// `admit` gives the account of a new connection.
+    /// Sends the request on an idle or a new connection. `admit` opens the account of a new one.
     pub async fn send(
         self: &Arc<Self>,
         pod: Peer<'_>,
         admit: impl Fn() -> Result<Arc<Account>, Full>,
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Account>, Lease), Failure> {
-        // Its other reference lasts as long as the upload.
+        // The body holds a second reference to this marker, so its count shows whether the upload
+        // is still running.
         let upload = request
             .as_mut()
             .filter(|request| !request.body().is_end_stream())
@@ -114,7 +120,8 @@ impl Idle {
             };
             if let Some(unsent) = error.take_message() {
                 *request = Some(unsent);
-                // The pod closed it while it was idle, which is no failed attempt.
+                // The pod closed the connection while it was idle, which does not count as a failed
+                // attempt.
                 if is_reused {
                     continue;
                 }
@@ -138,7 +145,8 @@ impl Idle {
         status: StatusCode,
         is_uploading: bool,
     ) -> Lease {
-        // These go on while nobody reads the response's body.
+        // Uploads and upgrades need their own task, because they continue while nothing reads the
+        // response's body.
         if let Some(io) = connection
             .io
             .take_if(|_| is_uploading || status == StatusCode::SWITCHING_PROTOCOLS)
@@ -197,7 +205,8 @@ impl Connection {
         })
     }
 
-    /// Reads and writes until `result` is ready. What hyper's two halves tell each other meanwhile wakes no task.
+    /// Polls the connection until `result` is ready. Wakes between hyper's sender and connection
+    /// are handled in this loop, without rescheduling the task.
     fn drive<T>(
         &mut self,
         task: &Context<'_>,
@@ -219,7 +228,7 @@ impl Connection {
             .take_if(|io| io.as_mut().poll(&mut self.relay.context()).is_ready());
     }
 
-    /// Whether it can take a request, after it has read what has arrived.
+    /// Polls the connection once, and returns whether it can take a request.
     fn becomes_ready(&mut self) -> bool {
         self.poll_io();
         self.io.is_some() && self.sender.is_ready()
@@ -241,7 +250,8 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        // Idle connections must leave room for those in use.
+        // Keep the connection only if the memory pool has room, so that idle ones never displace
+        // those in use.
         if let Some(mut connection) = self.connection.take()
             && connection.io.is_some()
             && (connection.sender.is_ready() || connection.becomes_ready())

@@ -1,4 +1,5 @@
-//! HTTP/2 connections to pods, shared by a worker's clients. When a pod's connections are at its stream limit, another one is opened.
+//! HTTP/2 connections to pods, shared by a worker's clients. When all connections to a pod are at
+//! its stream limit, another one is opened.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -25,17 +26,19 @@ use crate::body::{self, Body};
 use crate::shares::{Account, BACKEND_COST, Charge, Full, MAX_BUFFER, STREAM_WINDOW};
 use crate::spawn;
 
-/// At the usual limit of 100 streams, these carry more requests than the proxy admits.
+/// At the usual limit of 100 streams, this many connections carry more requests than the proxy
+/// admits.
 const MAX_CONNECTIONS_PER_POD: usize = 256;
-/// Clients that do not read must not use up the window of a connection that others share.
+/// The largest possible window, so that clients that do not read cannot stall a shared connection.
 const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
-/// Their windows fit into that of the connection.
+/// The most streams per connection, so that their windows fit into the connection's.
 const MAX_STREAMS: usize = 1024;
 
-/// After it, a pod's connections get no new streams.
+/// After this time, a pod's connections get no new streams.
 const LIFETIME: Duration = Duration::from_secs(30);
 
-/// Requests that arrive during a handshake wait for it, instead of each opening a connection.
+/// A connection that may still be opening. Requests that arrive during the handshake wait for it,
+/// instead of each opening their own.
 type Opening = Shared<BoxFuture<'static, Result<Arc<Connection>, Failure>>>;
 
 #[derive(Default)]
@@ -53,7 +56,7 @@ struct Streams {
     limit: AtomicUsize,
 }
 
-/// Counts as an open stream until it is dropped. The bodies of both directions hold it.
+/// A guard that counts as an open stream. The request's and the response's body both hold it.
 pub(super) struct Stream {
     streams: Arc<Streams>,
     pub account: Arc<Account>,
@@ -66,7 +69,7 @@ impl Drop for Stream {
     }
 }
 
-/// Moves `Host` into the URI.
+/// Converts an HTTP/1.1 request to HTTP/2, which moves `Host` into the URI.
 pub(super) fn convert(request: &mut Request<Body>, is_tls: bool) -> Option<()> {
     let headers = request.headers_mut();
     let host = headers.remove(header::HOST)?;
@@ -83,7 +86,7 @@ pub(super) fn convert(request: &mut Request<Body>, is_tls: bool) -> Option<()> {
 }
 
 impl Connections {
-    /// `admit` gives the account of a new connection.
+    /// Sends the request on a free stream. `admit` opens the account of a new connection.
     pub async fn send(
         &self,
         pod: Peer<'_>,
@@ -130,7 +133,9 @@ impl Connections {
                     Some(Err(_)) => false,
                     None => true,
                 });
-                let mut open = connections.iter().filter_map(|it| it.peek()?.as_ref().ok());
+                let mut open = connections
+                    .iter()
+                    .filter_map(|opening| opening.peek()?.as_ref().ok());
                 if let Some(stream) = open.find_map(|connection| connection.stream()) {
                     return Ok(stream);
                 }
@@ -154,7 +159,7 @@ impl Connections {
         }
     }
 
-    /// Each connection closes after its last stream.
+    /// Retires old connections. Each closes after its last stream.
     pub fn sweep(&self) {
         self.0
             .lock()
@@ -179,7 +184,7 @@ impl Connection {
     }
 }
 
-/// Completes when the pod has announced its stream limit.
+/// Opens a connection, and waits until the pod has announced its stream limit.
 async fn connect(
     address: SocketAddr,
     tls: Option<BackendTls>,
@@ -231,7 +236,8 @@ async fn connect(
     }))
 }
 
-/// Runs hyper's tasks of one connection. hyper does not tell when SETTINGS have arrived, so this tells of every poll.
+/// The executor for one connection's hyper tasks. hyper does not signal the arrival of SETTINGS, so
+/// this notifies `polled` after every poll.
 #[derive(Clone)]
 struct Tasks {
     account: Arc<Account>,
@@ -259,7 +265,8 @@ mod tests {
     use hyper_util::rt::{TokioExecutor, TokioIo};
     use tokio::net::TcpListener;
 
-    /// A pod that allows two streams on a connection, and the number of connections that it accepted.
+    /// Starts a pod that allows two streams per connection. Returns its address and a count of its
+    /// connections.
     async fn pod() -> (SocketAddr, Arc<AtomicUsize>) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let (address, accepted) = (

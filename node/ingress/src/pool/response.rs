@@ -14,11 +14,12 @@ use crate::busy::OpenRequest;
 use crate::shares::Account;
 
 pub(crate) struct PodBody {
-    /// Dropped before the link, which then finds out whether its connection can be reused.
+    /// Declared first so that it is dropped before `link`, which then checks whether its connection
+    /// can be reused.
     pub(super) incoming: Incoming,
     pub(super) link: Link,
     pub pod: SocketAddr,
-    /// The connection's.
+    /// The account of the connection to the pod.
     pub account: Arc<Account>,
     pub(super) _open: OpenRequest,
 }

@@ -1,4 +1,5 @@
-//! Whether a request passes a route's authentication, and what that changes in it and in its response.
+//! Authenticates a request as its route requires, and applies the resulting header changes to the
+//! request and its response.
 
 use std::sync::Arc;
 
@@ -17,7 +18,7 @@ const UNAUTHORIZED: Page = Page::new(StatusCode::UNAUTHORIZED, "401 unauthorized
 
 pub(super) struct Granted<'a> {
     features: &'a Features,
-    /// Of the authentication service's response, if it was that which let the request pass.
+    /// The headers of the authentication service's response, if that service admitted the request.
     headers: HeaderMap,
     _charge: Charge,
 }
@@ -28,7 +29,7 @@ struct Access<'a> {
     head: &'a Parts,
 }
 
-/// `None` for a route without authentication.
+/// Authenticates the request. Returns `None` for a route without authentication.
 pub(super) async fn check<'a>(
     exchange: &Exchange<'a>,
     account: &Arc<Account>,
@@ -65,7 +66,8 @@ impl Access<'_> {
     async fn check(self, features: &Features) -> Result<HeaderMap, Early> {
         let route = self.exchange.route;
         let is_listed = features.satisfy_any && !route.options.allowed.is_empty();
-        // cert-manager can add its solver's path to the Ingress itself.
+        // Exempt ACME challenges, because cert-manager can add its solver's path to the Ingress
+        // itself.
         let is_challenge = route.path.starts_with(acme::PATH);
         if (is_listed || is_challenge) && route.options.admits(self.exchange.client.ip) {
             return Ok(HeaderMap::new());
@@ -154,7 +156,8 @@ impl Access<'_> {
 }
 
 impl Granted<'_> {
-    /// A backend trusts the headers of `auth-response-headers`, so the client's own are removed however the request passed.
+    /// Copies the `auth-response-headers` into the request. Backends trust them, so the client's
+    /// own are removed even if the request was admitted in another way.
     pub fn change_request(&self, headers: &mut HeaderMap) {
         let Some(external) = &self.features.external else {
             return;
@@ -176,7 +179,8 @@ impl Granted<'_> {
         }
     }
 
-    /// The password was for the proxy.
+    /// Removes `Authorization` after basic authentication, because the password was meant for the
+    /// proxy.
     pub fn remove_password(&self, headers: &mut HeaderMap) {
         if self.features.basic.is_some() {
             headers.remove(header::AUTHORIZATION);
@@ -188,7 +192,7 @@ impl Granted<'_> {
             .features
             .external
             .as_ref()
-            .is_some_and(|it| it.always_sets_cookie);
+            .is_some_and(|external| external.always_sets_cookie);
         if always || status.is_success() || status.is_redirection() {
             copy(&header::SET_COOKIE, &self.headers, headers);
         }

@@ -1,4 +1,5 @@
-//! Cookie affinity and `upstream-hash-by`: the pod that a request asks for, and the cookie of the pod that served it.
+//! Session affinity by cookie and by `upstream-hash-by`: finds a request's preferred pod, and
+//! builds the cookie for the pod that served it.
 
 use std::net::SocketAddr;
 

@@ -26,7 +26,7 @@ use crate::traffic::Tally;
 use crate::upstreams::Upstream;
 use crate::{buffering, headers};
 
-/// In the extensions of a response for HTTP/2: that of its route.
+/// The route's timeout, attached to a response's extensions for the HTTP/2 server.
 #[derive(Clone, Copy)]
 pub(crate) struct Timeout(pub Duration);
 
@@ -111,7 +111,8 @@ impl Call<'_> {
                 .pool
                 .send(&target, self.prepare(head, body, upgrade.as_ref())?)
         );
-        // An upload that goes on is no silence of the backend.
+        // The deadline moves with each frame, so that a long upload does not count as a silent
+        // backend.
         let deadline = || progress.lock().last_frame + route.timeout;
         let mut response = loop {
             match timeout_at(deadline(), &mut sent).await {
@@ -156,7 +157,7 @@ impl Call<'_> {
         Ok(response.map(|body| body::limited(body, limits(u64::MAX, backlog), held)))
     }
 
-    /// The addresses of an ExternalName, or the pods of a Service once it is awake.
+    /// Resolves an ExternalName, or waits until a Service that was scaled to zero has a pod.
     async fn await_pods(&self, upstream: &Upstream) -> Result<Arc<[SocketAddr]>, Page> {
         let (connection, limit) = (self.exchange.connection, self.exchange.route.timeout);
         let _busy = connection.track(limit);

@@ -1,4 +1,4 @@
-//! What the steps know of a request once it has matched a route.
+//! The context that the proxy's steps share once a request has matched a route.
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub(super) struct Exchange<'a> {
     pub informational: &'a Informational,
     pub client: Client,
     pub authority: &'a Authority,
-    /// In lower case, without a port.
+    /// The request's host in lower case, without a port.
     pub host: &'a str,
     pub route: &'a Route<'a>,
     pub started: Instant,
@@ -37,7 +37,7 @@ impl Exchange<'_> {
         &self.route.owner.namespace
     }
 
-    /// Makes `head` the request to an HTTP/1.1 backend.
+    /// Turns `head` into the request to an HTTP/1.1 backend.
     pub fn forward(&self, head: &mut Parts) -> Result<(), Page> {
         let address = self.connection.address_header(self.client.ip);
         headers::forward(head, self.authority, self.client, address).map_err(|_| MALFORMED)

@@ -1,4 +1,5 @@
-//! The guards that need no I/O: the scheme, the client's address, its rate and its share of the memory.
+//! The checks that need no I/O: the HTTPS redirect, the client's address, its rate limits and its
+//! share of the memory.
 
 use std::sync::Arc;
 
@@ -14,18 +15,19 @@ use crate::page::{self, Early, FORBIDDEN, NAMESPACE_IS_FULL, Page};
 use crate::rate_limit::Open;
 use crate::shares::{Account, BACKEND_COST, Charge, size_of_headers, size_of_target};
 
-/// The state of a request, beside its head. Its connection to a pod counts too, so that a client's share ends before a namespace's.
+/// The memory charged for a request, in addition to its head. It includes a connection to a pod, so
+/// that one client reaches its own limit before it exhausts a namespace's.
 const REQUEST_COST: usize = (8 << 10) + BACKEND_COST;
-/// The status is that of ingress-nginx.
+/// The status is 503, as in ingress-nginx.
 const RATE_EXCEEDED: Page =
     Page::unavailable("this address exceeds the limit of this Ingress\n").temporary();
 
 pub(super) struct Admission {
-    /// The client's, or behind a trusted proxy the namespace's.
+    /// The account to charge: the client's, or behind a trusted proxy the namespace's.
     pub account: Arc<Account>,
-    /// Of the request's body.
+    /// The charge for the request body's buffered data.
     pub backlog: Backlog,
-    /// To be kept until the response ends.
+    /// The request's memory charge and rate limit slot, to be kept until the response is complete.
     pub held: (Charge, Option<Open>),
 }
 

@@ -1,4 +1,5 @@
-//! Finds a request's route: first the Ingresses or the Gateway that has its host at this port, then the rule.
+//! Finds a request's route: first whether the Ingresses or a Gateway own its host on this port, and
+//! then the matching rule.
 
 use caravel_gateway::config::Mode;
 use caravel_gateway::path;
@@ -14,7 +15,8 @@ use crate::route::{Matched, gateway, ingress};
 use crate::shared_ports;
 use crate::state::State;
 
-/// The other end of the connection. It knows a Gateway's node port by the listener's number.
+/// Returns the connection's direct peer. For a Gateway, the node port is replaced by the listener's
+/// port, which the peer connected to.
 pub(super) fn peer(connection: &Connection, state: &State) -> Client {
     let mut peer = connection.client;
     if let Some(frontend) = state.gateways.ports.get(&peer.port) {
@@ -23,7 +25,7 @@ pub(super) fn peer(connection: &Connection, state: &State) -> Client {
     peer
 }
 
-/// The cluster's own ACME challenges come before every rule.
+/// Answers the cluster's own ACME challenges, which take precedence over every rule.
 pub(super) async fn challenge(
     connection: &Connection,
     state: &State,
@@ -47,7 +49,7 @@ pub(super) async fn challenge(
     .await
 }
 
-/// `port` is the one that the client sees.
+/// Matches the request. `port` is the port as the client sees it.
 pub(super) fn find<'a>(
     connection: &'a Connection,
     state: &'a State,

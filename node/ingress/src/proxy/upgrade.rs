@@ -1,4 +1,5 @@
-//! `Upgrade`: after a backend's 101, bytes are copied both ways without a timeout.
+//! HTTP `Upgrade`, as for WebSockets: after a backend's 101, bytes are copied both ways without a
+//! timeout.
 
 use std::sync::Arc;
 
@@ -11,7 +12,8 @@ use crate::connection::Connection;
 use crate::shares::Account;
 use crate::spawn;
 
-/// They carry further requests, which would pass no rule.
+/// Upgrades to these protocols are refused, because they carry further requests that would bypass
+/// the routing rules.
 const CARRY_HTTP: [&str; 4] = ["h2c", "h2", "http", "tls"];
 
 pub(super) struct Upgrade {
@@ -20,7 +22,8 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    /// A backend that speaks HTTP/2 gets HTTP/1.1 only for a WebSocket.
+    /// Extracts the upgrade from a request, if it may be passed on. An HTTP/2 backend is offered
+    /// only WebSocket upgrades, over HTTP/1.1.
     pub fn take(head: &mut Parts, is_http2_backend: bool) -> Option<Self> {
         let protocols = head.headers.get(header::UPGRADE)?.clone();
         let client = head.extensions.remove::<OnUpgrade>()?;
@@ -41,7 +44,7 @@ impl Upgrade {
         headers.insert(header::UPGRADE, self.protocols.clone());
     }
 
-    /// Keeps `held` until the tunnel closes.
+    /// Starts the tunnel in a new task, which keeps `held` until it closes.
     pub fn open(
         self,
         connection: Arc<Connection>,

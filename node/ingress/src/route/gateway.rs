@@ -1,4 +1,5 @@
-//! The route of a rule of an HTTPRoute or a GRPCRoute, with the filters of the rule and of the chosen backend.
+//! Builds the `Route` for a rule of an HTTPRoute or a GRPCRoute, with the filters of the rule and
+//! of the chosen backend.
 
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -15,10 +16,10 @@ use crate::destination::Destination;
 use crate::gateway::{Frontend, Gateways, Target, choose};
 use crate::page::{self, FORBIDDEN, NOT_FOUND, Page};
 
-/// The longest silence of a backend, without a timeout in the rule.
-const SILENCE: Duration = Duration::from_secs(60);
-/// The same for gRPC streams, and for a rule whose timeout is zero.
-const LONG_SILENCE: Duration = Duration::from_secs(86_400);
+/// The idle timeout of a rule that sets no timeout.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The idle timeout of gRPC streams, and of a rule whose timeout is zero.
+const LONG_IDLE_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 static DEFAULTS: LazyLock<Options> = LazyLock::new(Options::default);
 
@@ -27,13 +28,15 @@ pub(crate) struct Listener<'a> {
     pub gateways: &'a Gateways,
     pub frontend: &'a Frontend,
     pub name: &'a str,
-    /// As the client sees it.
+    /// The port as the client sees it.
     pub port: u16,
     pub certificates: &'a Loaded,
 }
 
 impl<'a> Listener<'a> {
-    /// `path` is the request's in normal form, and `readings` are the other ways in which a backend may read it.
+    /// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
+    /// backend might interpret it. The request is refused if one of those would evade a guarding
+    /// rule.
     pub fn find(
         &self,
         request: &Variables<'_>,
@@ -81,7 +84,7 @@ impl<'a> Listener<'a> {
 
     fn route(&self, found: &Found<'a, Vec<Target>>, url: Url<'_>) -> Result<Matched<'a>, Page> {
         let (rule, is_grpc) = (found.rule, found.compiled.route.is_grpc);
-        // gRPC clients take 503 for UNAVAILABLE, which the API prescribes for them.
+        // gRPC clients map 503 to UNAVAILABLE, which the Gateway API prescribes for them.
         let failure = |text| {
             if is_grpc {
                 Page::unavailable(text)
@@ -97,10 +100,10 @@ impl<'a> Listener<'a> {
             refusal: None,
             cors: None,
             timeout: match rule.timeout_ms {
-                None if !is_grpc => SILENCE,
-                None | Some(0) => LONG_SILENCE,
-                // The deadline comes first.
-                Some(millis) => Duration::from_millis(millis) + SILENCE,
+                None if !is_grpc => IDLE_TIMEOUT,
+                None | Some(0) => LONG_IDLE_TIMEOUT,
+                // Longer than the deadline, so that the deadline expires first.
+                Some(millis) => Duration::from_millis(millis) + IDLE_TIMEOUT,
             },
             deadline: rule
                 .timeout_ms
@@ -148,7 +151,8 @@ impl<'a> Listener<'a> {
                 }
             }
         }
-        // A mirror gets the rewritten request, wherever its filter stands.
+        // Apply rewrites first, so that a mirror gets the rewritten request regardless of the
+        // filters' order.
         changes.sort_by_key(|change| !matches!(change, Change::Target(_) | Change::SetHeader(..)));
         if let Some(redirect) = redirect {
             let status = redirect.status_code.and_then(|code| code.try_into().ok());

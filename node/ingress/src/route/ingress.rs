@@ -1,4 +1,4 @@
-//! The route of an Ingress's rule, with or without annotations.
+//! Builds the `Route` for a rule of an Ingress, including the effects of its annotations.
 
 use caravel_ingress_rules::{self as rules, Backend, Refusal, Rewritten, Variables, acme};
 use http::{HeaderName, StatusCode, header};
@@ -10,7 +10,9 @@ use crate::page::{self, Early, FORBIDDEN, NOT_FOUND, Page};
 use crate::routes::Routes;
 use crate::{body, headers};
 
-/// `path` is the request's in normal form, and `readings` are the other ways in which a backend may read it.
+/// Matches a request. `path` is its normalized path, and `readings` are other ways in which a
+/// backend might interpret it. The request is refused if one of those matches a guarded rule of
+/// another Ingress.
 pub(crate) fn find<'a>(
     routes: &'a Routes,
     request: &Variables<'_>,
@@ -49,7 +51,7 @@ pub(crate) fn find<'a>(
         deadline: None,
         changes: Vec::new(),
     };
-    // A snippet may rewrite the path to that of another rule, which then says how its backend is reached.
+    // A snippet may rewrite the path to that of another rule, whose backend settings then apply.
     let rewritten = rule
         .is_annotated()
         .then(|| rule.destination(request))
@@ -97,7 +99,8 @@ fn annotate(
     Ok(())
 }
 
-/// The canary, the rule's own backend or its fallback. A client with an affinity cookie stays where it is.
+/// Chooses between the canary, the rule's own backend and its fallback. An affinity cookie keeps a
+/// client on its earlier choice.
 fn backend<'a>(
     routes: &'a Routes,
     rule: &rules::Route<'a>,

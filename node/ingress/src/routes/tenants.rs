@@ -1,4 +1,5 @@
-//! What the annotations of Ingresses need beside the table. Each namespace has its own state, so none displaces another's.
+//! The runtime state that Ingress annotations need: rate limiters, DNS caches and authentication
+//! Services. Each namespace has its own, so that none can displace another's.
 
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use crate::guards::egress::Resolved;
 use crate::rate_limit::Limiter;
 use crate::upstreams::{Slot, Upstreams};
 
-/// A clone shares its memory.
+/// The state of all namespaces. Clones share their structure, and are cheap.
 #[derive(Clone, Default)]
 pub(crate) struct Tenants {
     namespaces: imbl::HashMap<String, Arc<Tenant>>,
@@ -21,7 +22,7 @@ pub(crate) struct Tenants {
 #[derive(Default)]
 pub(crate) struct Tenant {
     pub limiter: Arc<Limiter>,
-    /// Locked during a lookup, so a name server that hangs takes one thread.
+    /// The DNS cache. It is locked during a lookup, so a hanging nameserver blocks only one thread.
     pub resolved: Arc<tokio::sync::Mutex<Resolved>>,
 }
 
@@ -34,7 +35,7 @@ impl Tenants {
         self.auth_services.get(ingress)
     }
 
-    /// After an Ingress has changed in `table`.
+    /// Updates the state after the Ingress `name` has changed in `table`.
     pub(super) fn update(
         &mut self,
         table: &Table,

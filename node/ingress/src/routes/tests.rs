@@ -1,4 +1,5 @@
-//! Measures the memory that the worst Ingresses take in the proxy, against their prices in the budget.
+//! Checks that worst-case Ingresses take no more memory in the proxy than the budget charges for
+//! them.
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -59,7 +60,7 @@ fn no_ingress_takes_more_memory_than_its_price() {
     let external = nginx(&[("auth-url", "http://a.b.svc/$uri$uri$uri$uri")]);
     let snippet = nginx(&[("server-snippet", &"if ($1){set $a $1;}".repeat(800))]);
     let aliases = nginx(&[("from-to-www-redirect", "true")]);
-    // How many Ingresses, and the annotations and the spec of each.
+    // Columns: the case, the number of Ingresses, and the annotations and the spec of each.
     #[rustfmt::skip] // a table
     let cases = [
         ("Ingresses", 300, &shared, json!({})),

@@ -1,4 +1,4 @@
-//! The TLS settings of Ingresses: a host's certificate by its server name, or else a self-signed one.
+//! The TLS settings of Ingresses: the certificate is selected by SNI, with a self-signed fallback.
 
 use std::sync::Arc;
 

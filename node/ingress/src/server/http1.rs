@@ -1,4 +1,4 @@
-//! A client's HTTP/1 connection.
+//! Serves a client's HTTP/1 connection.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -20,13 +20,14 @@ use crate::informational::Informational;
 use crate::shares::{MAX_BUFFER, size_of_headers};
 use crate::{headers, proxy};
 
-/// Returns the stream if its last response was sent, and the client may still be sending.
+/// Serves requests until the connection ends. Returns the stream if its last response was sent, so
+/// that the caller can drain what the client is still sending.
 pub(super) async fn serve(
     stream: ClientStream,
     connection: &Arc<Connection>,
 ) -> Option<ClientStream> {
     let informational = stream.informational.clone();
-    // Boxed, or hyper would keep room for a request while the connection is idle.
+    // The future is boxed, or hyper would reserve its memory even while the connection is idle.
     let service = service_fn(|request| Box::pin(respond(connection, &informational, request)));
     let mut served = Builder::new()
         .preserve_header_case(true)
@@ -66,18 +67,21 @@ async fn respond(
         .await
         .unwrap_or_else(|early| *early);
     if !informational.is_empty() {
-        // The stream takes them at the end of this poll, unless the client is not reading.
+        // Yield, so that the stream writes the informational responses first. They are dropped if
+        // the client is not reading.
         tokio::task::yield_now().await;
         informational.take();
     }
-    // Or hyper would promise keep-alive to an HTTP/1.0 client, although the connection is about to close.
+    // Use the request's version, or hyper would promise keep-alive to an HTTP/1.0 client although
+    // the connection is about to close.
     if response.body().size_hint().exact().is_none()
         || response.headers().contains_key(header::CONNECTION)
     {
         *response.version_mut() = version;
     }
     let headers = response.headers_mut();
-    // After `Expect`, nothing tells whether the body or the next request follows.
+    // Close after an unread body with `Expect`, because it is unknown whether the client sends the
+    // body or its next request.
     if connection.shared.is_draining()
         || expects_continue && unread.as_ref().is_some_and(Unread::exists)
     {

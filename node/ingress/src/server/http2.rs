@@ -1,5 +1,6 @@
-//! A client's HTTP/2 connection. It uses h2 without hyper, to reset a single stalled stream, to send informational responses, and to
-//! widen its windows only as far as memory is reserved.
+//! Serves a client's HTTP/2 connection. It uses h2 directly rather than hyper, in order to reset a
+//! single stalled stream, to send informational responses, and to widen its flow control windows
+//! only as far as memory is reserved.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -28,7 +29,8 @@ use crate::{proxy, spawn};
 const PING_PERIOD: Duration = Duration::from_secs(75);
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
 const CONNECTION_WINDOW: u32 = 1 << 20;
-/// For a connection that uploads. A stream then carries 80 MB/s over a round trip of 50 ms.
+/// The windows of a connection with a large upload. A stream then carries 80 MB/s at a round-trip
+/// time of 50 ms.
 const WIDE_STREAM_WINDOW: u32 = 4 << 20;
 const WIDE_CONNECTION_WINDOW: u32 = 5 << 20;
 
@@ -41,9 +43,10 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
         .max_header_list_size(MAX_BUFFER as u32)
         .handshake::<_, Bytes>(stream);
     let mut session = handshake.await.ok()?;
-    // The most bytes that a backend has taken of one upload, since this was last read.
+    // The largest progress of any upload since this was last read, in bytes.
     let uploaded = Arc::new(AtomicUsize::new(0));
-    // A window cannot be taken back, so its memory stays reserved.
+    // The charge for the wide windows. A window cannot be revoked, so it lasts as long as the
+    // connection.
     let mut wide_windows = None;
     let mut pings = pin!(keep_alive(session.ping_pong()?));
     loop {
@@ -72,7 +75,8 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
     }
 }
 
-/// Returns when the client does not answer. TCP's keep-alive ends at a load balancer, and misses a frozen process.
+/// Pings the client, and returns when it does not answer. TCP keepalive only reaches a load
+/// balancer in front, and does not detect a frozen process.
 async fn keep_alive(mut pings: PingPong) -> Option<()> {
     loop {
         sleep(PING_PERIOD).await;
@@ -83,7 +87,7 @@ async fn keep_alive(mut pings: PingPong) -> Option<()> {
     }
 }
 
-/// The code with which a backend has reset its stream, which gRPC clients read as a status.
+/// Returns the code with which a backend has reset its stream, which gRPC clients map to a status.
 fn reason(error: &(dyn std::error::Error + 'static)) -> Reason {
     let mut causes = std::iter::successors(Some(error), |error| error.source());
     causes
@@ -91,7 +95,8 @@ fn reason(error: &(dyn std::error::Error + 'static)) -> Reason {
         .unwrap_or(Reason::INTERNAL_ERROR)
 }
 
-/// Ends when the client resets the stream or the connection closes. A stream that is dropped before its end is reset.
+/// Serves one stream. It stops if the client resets the stream or the connection closes. A stream
+/// that is dropped unfinished is reset.
 async fn respond(
     connection: &Arc<Connection>,
     request: Request<RecvStream>,
@@ -164,7 +169,7 @@ async fn respond(
     Some(())
 }
 
-/// Fails if the client grants no window for the time `stall`.
+/// Sends a response body. Fails if the client grants no flow control window within `stall`.
 async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Duration) -> Option<()> {
     loop {
         let next = poll_fn(|context| match stream.poll_reset(context) {
@@ -179,7 +184,7 @@ async fn send_body(mut body: Body, stream: &mut SendStream<Bytes>, stall: Durati
             Ok(data) => data,
             Err(frame) => return stream.send_trailers(frame.into_trailers().ok()?).ok(),
         };
-        // h2 queues a whole frame, whatever the window. So each waits until the one before it can leave.
+        // h2 queues a whole frame regardless of the window, so wait for capacity before each one.
         if !data.is_empty() {
             stream.reserve_capacity(1);
             let window = poll_fn(|context| {

@@ -1,4 +1,5 @@
-//! The body of a request over HTTP/2. The client gets its window back as the body is read.
+//! The body of an HTTP/2 request. Flow control capacity is returned to the client as the body is
+//! read.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,10 +15,10 @@ use crate::body::BoxError;
 
 pub(super) struct Upload {
     stream: RecvStream,
-    /// h2 fails a stream that does not have it.
+    /// The `Content-Length`. h2 fails a stream whose length differs.
     length: Option<u64>,
     read: usize,
-    /// Tells the connection of `read`.
+    /// Reports `read` to the connection, which widens its windows for large uploads.
     uploaded: Arc<AtomicUsize>,
 }
 

@@ -1,5 +1,6 @@
-//! Reads and discards the rest of an upload that was refused. Many clients read no response before they have sent everything, and a
-//! reset would hide it from them (RFC 9112, 9.6). The times are those of nginx.
+//! Lingering close: reads and discards the rest of a refused upload. Many clients read no response
+//! until they have sent everything, and a TCP reset would hide it from them (RFC 9112, 9.6). The
+//! timeouts are those of nginx.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ const LONGEST: Duration = Duration::from_secs(30);
 const SILENCE: Duration = Duration::from_secs(5);
 const TASK_COST: usize = 2 << 10;
 
-/// Gets a request's body back if it is dropped before its end.
+/// Receives a request's body if that is dropped before its end.
 pub(super) struct Unread(oneshot::Receiver<Body>);
 
 struct Returning {
@@ -48,7 +49,7 @@ impl Unread {
         !self.0.is_empty()
     }
 
-    /// Discards it in the background, now or when the backend stops reading it.
+    /// Drains the body in the background, now or once the backend stops reading it.
     pub fn discard(mut self, account: &Arc<Account>) {
         if !self.exists() && matches!(self.0.try_recv(), Err(oneshot::error::TryRecvError::Closed))
         {
@@ -68,7 +69,7 @@ impl Unread {
     }
 }
 
-/// For a connection whose last response has been sent.
+/// Drains a connection whose last response has been sent, and then closes it.
 pub(super) async fn close(mut stream: impl AsyncRead + Unpin) {
     let mut buffer = vec![0; 8 << 10];
     let reads =

@@ -20,7 +20,7 @@ use super::Config;
 
 const BACKLOG: i32 = 4096;
 const RETRY: Duration = Duration::from_secs(2);
-/// Attempts between two events, which expire after an hour.
+/// The number of attempts between two Events, which expire after an hour.
 const REPORT_EVERY: u64 = 900;
 /// The kernel closes the connection of a client that has vanished, or that reads nothing, after this time.
 const UNRESPONSIVE: Duration = Duration::from_secs(120);
@@ -29,7 +29,7 @@ pub(super) struct Port {
     pub listener: TcpListener,
     /// Every proxy that has the port holds a shared lock on this file.
     lock: File,
-    /// Tells the daemon that the socket is a proxy's.
+    /// A file named after the socket's inode, which tells the daemon that the socket is a proxy's.
     mark: PathBuf,
 }
 
@@ -49,12 +49,13 @@ impl Port {
     }
 }
 
-fn take(address: SocketAddr, run_dir: &Path) -> io::Result<Port> {
+fn try_open(address: SocketAddr, run_dir: &Path) -> io::Result<Port> {
     let (port, marks) = (address.port(), run_dir.join(LISTENERS));
     std::fs::create_dir_all(&marks)?;
     let lock = File::create(run_dir.join(format!("ingress.{port}.lock")))?;
     if lock.try_lock().is_ok() {
-        // No predecessor has it. With SO_REUSEPORT, the bind would succeed beside another program that sets it too.
+        // No other proxy has the port, so test it without SO_REUSEPORT. With that option, the bind
+        // would succeed beside any other program that sets it too.
         std::net::TcpListener::bind(address)?;
     }
     let socket = bound(address)?;
@@ -76,7 +77,7 @@ fn take(address: SocketAddr, run_dir: &Path) -> io::Result<Port> {
 pub(super) async fn open(port: u16, config: &Config) -> Port {
     let mut failures = 0;
     loop {
-        match take((config.listen, port).into(), &config.run_dir) {
+        match try_open((config.listen, port).into(), &config.run_dir) {
             Ok(port) => return port,
             Err(error) if failures % REPORT_EVERY == 0 => {
                 let message = format!(
@@ -102,7 +103,8 @@ pub(super) async fn open(port: u16, config: &Config) -> Port {
     }
 }
 
-/// Accepted connections inherit these options. A successor binds beside this process, so that an upgrade leaves no gap.
+/// Binds a socket, whose options accepted connections inherit. SO_REUSEPORT lets a replacement
+/// process bind too, so that an upgrade leaves no gap.
 fn bound(address: SocketAddr) -> io::Result<Socket> {
     let configure = |socket: &Socket| {
         if address.is_ipv6() {
@@ -122,7 +124,8 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
     if matches!(address.port(), super::HTTP | super::HTTPS) {
         return caravel_privileges::sockets::bind(address, Type::STREAM, configure);
     }
-    // Not one of root's: a Gateway's port must have the same owner in the next proxy.
+    // Bind as this process's user, not through root: the next proxy must have the same owner to
+    // share a Gateway's port.
     let socket = Socket::new(socket2::Domain::for_address(address), Type::STREAM, None)?;
     configure(&socket)?;
     socket.bind(&address.into())?;

@@ -6,15 +6,16 @@ use std::net::IpAddr;
 use ppp::{v1, v2};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// `PROXY UNKNOWN\r\n`.
+/// The length of the shortest header, `PROXY UNKNOWN\r\n`.
 const SHORTEST: usize = 15;
 const LONGEST_LINE: usize = 107;
-/// The part of a binary header that has its length.
+/// The length of a binary header's fixed part, which ends with the length of the rest.
 const FIXED: usize = 16;
-/// With its TLVs.
+/// The length limit of a binary header, including its TLVs.
 const LONGEST_BINARY: usize = 4096;
 
-/// The client's address, and the port that it connected to. `None` for a connection of the load balancer itself, such as a health check. The caller limits the time.
+/// Returns the client's address and the port that it connected to, or `None` for the load
+/// balancer's own connection, such as a health check. The caller must apply a timeout.
 pub(super) async fn read(
     stream: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<Option<(IpAddr, u16)>> {
@@ -30,12 +31,13 @@ pub(super) async fn read(
         stream.read_exact(&mut header[FIXED..]).await?;
         let header = v2::Header::try_from(&header[..]).map_err(io::Error::other)?;
         return Ok(match (header.command, header.addresses) {
-            (v2::Command::Proxy, v2::Addresses::IPv4(it)) => {
-                Some((it.source_address.into(), it.destination_port))
+            (v2::Command::Proxy, v2::Addresses::IPv4(addresses)) => {
+                Some((addresses.source_address.into(), addresses.destination_port))
             }
-            (v2::Command::Proxy, v2::Addresses::IPv6(it)) => {
-                Some((it.source_address.to_canonical(), it.destination_port))
-            }
+            (v2::Command::Proxy, v2::Addresses::IPv6(addresses)) => Some((
+                addresses.source_address.to_canonical(),
+                addresses.destination_port,
+            )),
             _ => None,
         });
     }
@@ -47,8 +49,13 @@ pub(super) async fn read(
     }
     let header = v1::Header::try_from(&header[..]).map_err(io::Error::other)?;
     Ok(match header.addresses {
-        v1::Addresses::Tcp4(it) => Some((it.source_address.into(), it.destination_port)),
-        v1::Addresses::Tcp6(it) => Some((it.source_address.to_canonical(), it.destination_port)),
+        v1::Addresses::Tcp4(addresses) => {
+            Some((addresses.source_address.into(), addresses.destination_port))
+        }
+        v1::Addresses::Tcp6(addresses) => Some((
+            addresses.source_address.to_canonical(),
+            addresses.destination_port,
+        )),
         v1::Addresses::Unknown => None,
     })
 }

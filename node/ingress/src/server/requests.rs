@@ -11,13 +11,15 @@ use crate::connection::{Activity, Connection};
 use crate::socket::Io;
 use crate::wakes::rarely;
 
-/// Between requests. Longer than the 60 s of common load balancers, so that they close first.
+/// The idle timeout between requests. It exceeds the 60 s of common load balancers, so that they
+/// close first.
 const KEEP_ALIVE: Duration = Duration::from_secs(75);
-/// The first request's head has to arrive before the first check.
+/// The interval between activity checks. The first request's head must arrive before the first.
 const CHECK: Duration = Duration::from_secs(10);
-/// While draining, a busy client learns from its next response that the connection closes. This is how long it gets for that.
+/// While draining, a busy client learns from its next response that the connection will close. It
+/// gets this long for that before the connection is closed gracefully.
 const DRAIN_CHECK: Duration = Duration::from_secs(2);
-/// For the end of the last response to leave the buffers.
+/// The extra time for the end of the last response to leave the buffers.
 const FLUSH: Duration = Duration::from_secs(60);
 
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
@@ -32,7 +34,7 @@ pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Optio
         }
         Box::pin(http1::serve(stream, &connection)).await
     };
-    // In this order, the protocol sees in the same poll that the connection is closing.
+    // Poll `supervise` first, so that the protocol notices a close in the same poll.
     let stream = tokio::select! {
         biased;
         () = rarely(supervise(&connection, first_check, is_http2)) => None,
@@ -42,7 +44,7 @@ pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Optio
     Some(())
 }
 
-/// Returns when the connection has to be dropped.
+/// Checks the connection periodically, and returns when it must be dropped.
 async fn supervise(connection: &Connection, mut check: Instant, is_http2: bool) {
     let draining = &connection.shared.draining;
     loop {

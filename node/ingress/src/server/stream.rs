@@ -1,5 +1,5 @@
-//! A client's byte stream as HTTP reads and writes it. It replays the bytes that told the version, and writes the informational
-//! responses of HTTP/1.1, which hyper's server cannot send.
+//! Wraps a client's byte stream for HTTP. It replays the bytes that were read to detect the HTTP
+//! version, and writes HTTP/1.1's informational responses, which hyper's server cannot send.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -20,7 +20,7 @@ pub(super) struct ClientStream {
 }
 
 impl ClientStream {
-    /// With whether the client speaks HTTP/2.
+    /// Reads the first bytes, and returns the stream and whether the client speaks HTTP/2.
     pub async fn detect(mut io: Box<dyn Io>) -> Option<(Self, bool)> {
         let mut unread = Vec::with_capacity(1024);
         while HTTP2_PREFACE.starts_with(&unread) {
@@ -93,7 +93,8 @@ impl AsyncWrite for ClientStream {
         true
     }
 
-    /// hyper flushes at the end of each poll, once it has written all earlier responses.
+    /// Writes the queued informational responses. That is safe here, because hyper flushes at the
+    /// end of each poll, after it has written all earlier responses.
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         for response in self.informational.take() {
             let status = response.status();

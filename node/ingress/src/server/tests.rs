@@ -1,4 +1,5 @@
-//! A proxy with small pools, between clients and a backend on loopback. Clients differ by their source addresses.
+//! Tests a proxy with small pools between clients and a backend on loopback. Clients differ by
+//! their source addresses.
 
 mod messages;
 
@@ -61,7 +62,7 @@ async fn pod() -> SocketAddr {
     address
 }
 
-/// The namespaces `a` and `b` have a host of their name and a pod each.
+/// Starts a proxy for the namespaces `a` and `b`, each with one pod and a host of the same name.
 async fn proxy(clients: Clients, backends: Backends, h2c: bool) -> SocketAddr {
     start(clients, backends, h2c).await.0
 }
@@ -127,7 +128,7 @@ async fn connect(client: u8, proxy: SocketAddr) -> TcpStream {
         .unwrap()
 }
 
-/// `window` is that of each stream.
+/// Opens an HTTP/2 connection whose streams have this flow control `window`.
 async fn session(client: u8, proxy: SocketAddr, window: u32) -> SendRequest<String> {
     let mut builder = Builder::new(TokioExecutor::new());
     let stream = TokioIo::new(connect(client, proxy).await);
@@ -169,7 +170,7 @@ async fn an_address_with_all_connections_is_refused_and_loses_one_to_another() {
 
 #[tokio::test]
 async fn open_streams_and_unread_responses_refuse_only_their_client() {
-    // The number of such streams that fit into 1 MiB, at least and at most.
+    // `fit` is the expected range for the number of such streams that fit into 1 MiB.
     for (url, h2c, fit) in [
         ("http://a/silent", false, 25..40),
         ("http://a/", false, 20..32),
@@ -214,7 +215,7 @@ async fn a_backend_that_hangs_refuses_only_requests_to_its_namespace() {
         let statuses = Vec::from_iter(open.iter().map(|response| response.status().as_u16()));
         assert_eq!(statuses, [vec![200; fit], vec![503; 10 - fit]].concat());
         assert_served(2, proxy, "http://b/").await;
-        // The newest connection made room. Its response must not look complete.
+        // The newest connection was closed to make room. Its response must not look complete.
         assert!(
             open.swap_remove(fit - 1)
                 .into_body()

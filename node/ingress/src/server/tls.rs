@@ -1,6 +1,8 @@
-//! A connection to a TLS port. Its server name decides whether the proxy serves HTTPS, or passes the bytes to a backend.
+//! Handles a connection to a TLS port. Its SNI decides whether the proxy serves HTTPS, terminates
+//! TLS for a TCP backend, or passes the bytes through.
 //!
-//! A Gateway closes a connection that it does not serve without an alert, so that it shows no other host's certificate.
+//! A Gateway closes a connection that it does not serve without an alert, so that it reveals no
+//! other host's certificate.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,9 +23,9 @@ use crate::socket::{Io, Socket};
 use crate::upstreams::Upstream;
 
 pub(super) const HANDSHAKE: Duration = Duration::from_secs(10);
-/// With post-quantum key shares, a ClientHello has about 2 KiB.
+/// The size limit of a ClientHello. With post-quantum key shares, one has about 2 KiB.
 const MAX_HELLO: usize = 16 << 10;
-/// The buffers of both directions.
+/// The memory charged for a tunnel's buffers in both directions.
 const TUNNEL_COST: usize = 32 << 10;
 
 enum Service {
@@ -38,7 +40,8 @@ struct Tunnel {
     tls: Option<BackendTls>,
 }
 
-/// Returns the stream if it carries HTTPS. A tunnel is served here, to its end.
+/// Returns the decrypted stream if the connection carries HTTPS. Otherwise it runs the tunnel until
+/// it closes, and returns `None`.
 pub(super) async fn accept(
     mut client: Socket,
     connection: &Connection,
@@ -76,7 +79,7 @@ pub(super) async fn accept(
 fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) -> Option<Service> {
     let (state, certificates) = (connection.state()?, &connection.shared.certificates);
     let Some(frontend) = shared_ports::frontend(&state, connection.port, host) else {
-        // A client that the rule refuses gets its 403 over HTTPS.
+        // A client that a passthrough rule refuses is served HTTPS instead, so that it gets a 403.
         let rule = state.routes.table.passthrough(host);
         let Some(rule) = rule.filter(|rule| {
             rule.refusal.is_none() && rule.backend.options.admits(connection.client.ip)
@@ -122,7 +125,7 @@ fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) ->
     })
 }
 
-/// With the bytes that were read.
+/// Reads the ClientHello, and returns it with the bytes that were read.
 async fn read_hello(client: &mut Socket) -> Option<(Accepted, Vec<u8>)> {
     let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::with_capacity(2048));
     while bytes.len() < MAX_HELLO {
@@ -151,7 +154,8 @@ async fn read_hello(client: &mut Socket) -> Option<(Accepted, Vec<u8>)> {
 }
 
 impl Tunnel {
-    /// `hello` was read of the client, and belongs to the backend. Like a WebSocket, a tunnel has no timeout.
+    /// Copies bytes both ways, starting with `hello`, which was already read from the client. Like
+    /// a WebSocket, a tunnel has no timeout.
     async fn run(
         self,
         connection: &Connection,

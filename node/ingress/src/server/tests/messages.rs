@@ -1,4 +1,5 @@
-//! What reaches a backend and a client, byte by byte. `tests/proxy` compares many more messages with nginx.
+//! Tests the exact bytes that reach a backend and a client. `tests/proxy` compares many more
+//! messages with nginx.
 
 use tokio::io::AsyncWriteExt as _;
 
@@ -6,7 +7,7 @@ use super::*;
 
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
-/// A proxy whose host `a` leads to the returned listener, and to `others`.
+/// Starts a proxy whose host `a` routes to the returned listener, and to `others`.
 async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
     let (proxy, state, _) = start(Clients::default(), Backends::default(), false).await;
     let (listener, address) = listen().await;
@@ -35,7 +36,8 @@ async fn read_until(stream: &mut TcpStream, end: &str) -> String {
 
 #[tokio::test]
 async fn messages_change_only_as_they_must() {
-    // A request and a part of what the backend gets; its response and a part of what the client gets.
+    // Columns: a request, part of what the backend gets, its response, and part of what the client
+    // gets.
     #[rustfmt::skip] // a table
     let cases = [
         ("GET / HTTP/1.1\r\nx-aMz: 1", "x-aMz: 1", "200 OK\r\nx-amz-meta: 1", "x-amz-meta: 1"),
