@@ -1,4 +1,5 @@
-//! Corrects the cached EndpointSlices from the state of the node's pods, in place of the controller. Pure.
+//! Updates the cached EndpointSlices from the state of the node's pods, in place of the
+//! EndpointSlice controller. Pure.
 //!
 //! A pod is identified by its UID, never by its address, which another pod may have by now.
 
@@ -20,14 +21,14 @@ pub(crate) struct LocalPod {
     is_ready: bool,
 }
 
-/// By UID.
+/// The node's pods that have an IP and have not terminated, by UID.
 pub(crate) type LocalPods = BTreeMap<String, LocalPod>;
 
 pub(crate) fn local_pods(pods: &[Arc<Pod>]) -> LocalPods {
     let local = |pod: &Arc<Pod>| {
         let ips = pod.status.as_ref()?.pod_ips.as_ref()?;
         let local = LocalPod {
-            addresses: ips.iter().map(|it| it.ip.clone()).collect(),
+            addresses: ips.iter().map(|pod_ip| pod_ip.ip.clone()).collect(),
             is_ready: is_ready(pod),
         };
         (!is_terminal(pod)).then(|| (pod.metadata.uid().to_owned(), local))
@@ -39,7 +40,7 @@ pub(crate) struct Endpoints {
     slices: Vec<EndpointSlice>,
     /// The namespaces and names of the Services with `publishNotReadyAddresses`.
     always_ready: BTreeSet<(String, String)>,
-    /// Endpoints name mirror pods. From their UIDs to those of the static pods.
+    /// Maps the UIDs of mirror pods, which endpoints refer to, to those of their static pods.
     static_uids: BTreeMap<String, String>,
 }
 
@@ -72,7 +73,8 @@ impl Endpoints {
         section
     }
 
-    /// `None` if the endpoint's pod does not run here with an address of the slice's family.
+    /// Updates an endpoint from its pod. Returns `None` if it must be removed, because the pod does
+    /// not run here with an address of the slice's family.
     fn update(
         &self,
         endpoint: &mut Endpoint,
@@ -88,7 +90,7 @@ impl Endpoints {
         let address = pod
             .addresses
             .iter()
-            .find(|it| it.contains(':') == is_ipv6)?;
+            .find(|ip| ip.contains(':') == is_ipv6)?;
         let labels = slice.metadata.labels.as_ref()?;
         let service = labels.get(caravel_net::SERVICE_NAME_LABEL)?.clone();
         let service = (slice.metadata.namespace().to_owned(), service);
@@ -111,7 +113,8 @@ mod tests {
     fn an_endpoint_follows_its_pod_and_not_its_address() {
         let mirror = json!({"metadata": {"uid": "mirror", "annotations": {"kubernetes.io/config.mirror": "static"}}});
         let eager = json!({"metadata": {"namespace": "a", "name": "eager"}, "spec": {"publishNotReadyAddresses": true}});
-        // The Service, the UID in its endpoint at 10.42.0.2, the pod that runs, and the endpoint's address and readiness.
+        // Columns: the Service, the UID in its endpoint at 10.42.0.2, the running pod, and the
+        // endpoint's expected address and readiness.
         #[rustfmt::skip]
         let cases = [
             ("web", Some("u"), ("u", "10.42.0.2", "Running", "True"), Some(("10.42.0.2", true))),

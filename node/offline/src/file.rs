@@ -1,4 +1,5 @@
-//! The cache on disk: one file, encrypted with XChaCha20-Poly1305 and replaced atomically. Format: `docs/adr/055-*`. Everything blocks.
+//! The cache on disk: one file, encrypted with XChaCha20-Poly1305 and replaced atomically. Its
+//! format is in `docs/adr/055-*`. All functions block.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read as _, Write as _};
@@ -11,18 +12,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::snapshot::Snapshot;
 
-/// In the node's data directory.
+/// The cache's file name in the node's data directory.
 pub const FILE: &str = "offline-cache";
-/// Outside it, so that a copy of the data directory cannot be decrypted.
+/// The key is stored outside the data directory, so that a copy of that directory cannot be
+/// decrypted.
 pub const KEY_FILE: &str = "/etc/caravel/offline-cache.key";
 
-/// Also the associated data.
+/// The file's first line, which is also the cipher's associated data.
 const HEADER: &[u8] = b"caravel-offline-cache 1\n";
 const MAX_BYTES: usize = 128 << 20;
-/// What the owner leaves to the sections.
+/// The bytes available for the sections. The rest is reserved for the [`Owner`].
 pub(crate) const CAPACITY: usize = MAX_BYTES - 1024;
 
-/// Whose objects a cache holds.
+/// The node and the cluster that a cache belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     pub node: String,
@@ -56,7 +58,8 @@ pub struct CacheFile {
 }
 
 impl CacheFile {
-    /// `None` if there is no file. `owner` is `None` if the node does not know its cluster, and then no file is its own.
+    /// Loads the cache, or returns `None` if there is no file. `owner` is `None` if the node does
+    /// not know its cluster, in which case any file is rejected as foreign.
     pub fn load(&self, owner: Option<&Owner>) -> Result<Option<Snapshot>, LoadError> {
         let file = match File::open(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
@@ -80,7 +83,8 @@ impl CacheFile {
         Ok(Some(content.sections))
     }
 
-    /// After a failure there is no file: an outdated one could start a pod without its NetworkPolicy.
+    /// Writes the cache. On failure it removes the old file, because an outdated cache could start
+    /// a pod without its NetworkPolicy.
     pub(crate) fn save(&self, owner: &Owner, sections: &Snapshot) -> io::Result<()> {
         let result = self.try_save(owner, sections);
         if result.is_err() {
@@ -105,7 +109,8 @@ impl CacheFile {
         self.path.exists() && self.key.exists()
     }
 
-    /// Deletes the key too, which makes the freed blocks unreadable. Without a cache, the key may be another data directory's.
+    /// Deletes the cache and its key, which makes the freed blocks unreadable. If there is no
+    /// cache, the key is kept, because it may belong to another data directory.
     pub fn delete(&self) -> io::Result<()> {
         if self.path.exists()
             || files::is_unfinished(&self.path)
@@ -139,7 +144,7 @@ fn directory(path: &Path) -> &Path {
     path.parent().unwrap_or(path)
 }
 
-/// An earlier release may have left this file behind.
+/// Returns the path of the temporary file that an earlier release may have left behind.
 fn old_temporary(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
@@ -216,7 +221,8 @@ mod tests {
         let own = owner("node-1", "fbb778a098874e4462bf50f0fda3d9cd", 0);
         let snapshot = file.load(Some(&own)).unwrap().unwrap();
         let wanted = crate::source::wanted(&snapshot, &own.node);
-        let paths = std::collections::BTreeSet::from_iter(wanted.iter().map(|it| it.path()));
+        let paths =
+            std::collections::BTreeSet::from_iter(wanted.iter().map(|source| source.path()));
         assert_eq!(paths, snapshot.0.keys().cloned().collect());
         let secret = snapshot.lookup("secrets", "default", "pull");
         assert!(secret.unwrap().unwrap().contains(".dockerconfigjson"));

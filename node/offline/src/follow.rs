@@ -1,4 +1,5 @@
-//! Reads one source from the API, as an endless stream of changes. Failures are retried, and never taken for absence.
+//! Reads one source from the API server as an endless stream of changes. A failure is retried, and
+//! never mistaken for a missing object.
 
 use std::future::ready;
 use std::time::Duration;
@@ -32,9 +33,11 @@ use crate::trim::{self, Trim};
 
 const RETRY: Duration = Duration::from_secs(5);
 const DEADLINE: Duration = Duration::from_secs(65);
-/// For the kinds that a node may not watch. What it needs of them is immutable.
+/// The polling period for kinds that a node may not watch. It is long because the fields that the
+/// node needs are immutable.
 const REREAD: Duration = Duration::from_secs(3600);
-/// Each renewal is a write. A fresh token would not outlast a long outage either.
+/// Tokens are renewed rarely, because each renewal rewrites the file, and even a fresh token would
+/// not outlast a long outage.
 const TOKEN_RENEWAL: Duration = Duration::from_secs(12 * 3600);
 const PAGE_SIZE: u32 = 100;
 
@@ -43,7 +46,8 @@ pub(crate) type Changes = BoxStream<'static, Change>;
 pub(crate) struct Clients {
     pub node: String,
     pub own: Client,
-    /// Only the proxy's credential may read the certificates of Ingresses.
+    /// A client with the Ingress proxy's credential, the only one that may read Ingress
+    /// certificates.
     pub ingress: Client,
 }
 
@@ -80,7 +84,10 @@ impl Clients {
             }
             Source::Claim(pod, name) => {
                 let is_bound = |claim: &PersistentVolumeClaim| {
-                    let phase = claim.status.as_ref().and_then(|it| it.phase.as_deref());
+                    let phase = claim
+                        .status
+                        .as_ref()
+                        .and_then(|status| status.phase.as_deref());
                     phase == Some("Bound")
                 };
                 poll(Api::namespaced(own, &pod.namespace), name, is_bound)
@@ -171,6 +178,7 @@ where
     reads.filter_map(ready).boxed()
 }
 
+/// Polls one object: every `RETRY` until `is_final` holds for it, and then every `REREAD`.
 fn poll<K>(api: Api<K>, name: &str, is_final: fn(&K) -> bool) -> Changes
 where
     K: Resource + Metadata<Ty = ObjectMeta> + Codec + Send + 'static,
@@ -219,7 +227,8 @@ fn token(client: Client, pod: &PodRef, account: &str, audience: &str, seconds: i
     })
 }
 
-/// A line of the NetworkPolicy feed or the certificate feed. Lines are stored as they are.
+/// The effect of one line of the NetworkPolicy feed or the certificate feed. Lines are stored
+/// verbatim.
 enum Line {
     Set(String),
     Remove(String),
@@ -227,7 +236,8 @@ enum Line {
     Ignored,
 }
 
-/// Pods are ignored: the node knows its own, and the others' addresses will be outdated.
+/// Classifies a line of the NetworkPolicy feed. Pods are ignored, because the node knows its own,
+/// and the addresses of the others will be outdated.
 fn policy_line(line: &str) -> serde_json::Result<Line> {
     let (key, exists) = match serde_json::from_str(line)? {
         PolicyUpdate::Policy(key, policy) => (key, policy.is_some()),
@@ -266,7 +276,8 @@ fn feed(client: Client, path: String, parse: Parse) -> Changes {
     attempts.flatten().boxed()
 }
 
-/// One request. Yields the whole section whenever it is complete and has changed.
+/// Opens the feed once. The stream yields the whole section each time that it is complete and has
+/// changed.
 async fn open_feed(
     client: Client,
     path: String,

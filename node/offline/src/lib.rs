@@ -1,7 +1,17 @@
 //! A node's offline cache: an encrypted copy of the API objects that its pods need, and a read-only API server for that copy (ADR 55).
 //!
-//! While a server is reachable, [`Recorder`] keeps the [`CacheFile`] current. Without one, the agent, the DNS server and the Ingress
-//! proxy are clients of a [`LocalServer`]. Nothing here is ever written back to the cluster.
+//! While an API server is reachable, [`Recorder`] keeps the [`CacheFile`] current. Without one, the
+//! agent, the DNS server and the Ingress proxy are clients of a [`LocalServer`]. Nothing here is
+//! ever written back to the cluster.
+//!
+//! A *source* is something to cache: a list, a single object, a token or a feed. Its objects form
+//! one *section* of the [`Snapshot`], keyed by the source's API path.
+//!
+//! ```text
+//! /api/v1/pods                          {"shop/db-0": ..., "shop/web": ...}
+//! /api/v1/namespaces/shop/secrets/tls   {"shop/tls": ...}
+//! /api/v1/namespaces/shop/secrets/old   {}   (known not to exist)
+//! ```
 
 mod endpoints;
 mod file;

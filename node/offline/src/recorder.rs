@@ -1,4 +1,5 @@
-//! Keeps the cache file current while the node has a server. It writes only after a change, and at a limited rate.
+//! Keeps the cache file current while an API server is reachable. It writes only after a change,
+//! and at a limited rate.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,28 +22,30 @@ use crate::snapshot::{Change, Effect, Snapshot};
 use crate::source::{ESSENTIAL, Source, wanted};
 
 const TICK: Duration = Duration::from_millis(500);
-/// Lets a new pod's references and endpoints arrive, so that they share its write.
+/// The delay before a write, so that a new pod's references and endpoints are included in it.
 const SETTLE: Duration = Duration::from_secs(2);
 const WRITE_EVERY: Duration = Duration::from_secs(10);
-/// When a pod was removed or a NetworkPolicy changed: the file then allows what the cluster no longer does.
+/// The shorter write interval after a pod was removed or a NetworkPolicy changed, because until
+/// then the file allows what the cluster no longer does.
 const URGENT_EVERY: Duration = Duration::from_secs(2);
-/// Of namespaces that are left out.
+/// The most warnings about namespaces that were left out.
 const MAX_WARNINGS: usize = 20;
 
 #[derive(Clone)]
 pub struct Recorder {
     pub file: CacheFile,
     pub node: String,
-    /// Reads the cluster that the node belongs to, which a restore or a reset changes. May block.
+    /// Returns the cluster that the node belongs to, which a restore or a reset changes. May block.
     pub cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
     pub client: Config,
     pub ingress_client: Config,
-    /// What the file holds or is about to. `None` until a server has sent all that a node needs.
+    /// The snapshot that the file holds or is about to. `None` until an API server has sent all
+    /// essential sources.
     pub synced: watch::Sender<Option<Snapshot>>,
 }
 
 impl Recorder {
-    /// Until `shutdown`, when it writes what is pending.
+    /// Records until `shutdown`, and then writes the pending changes.
     pub async fn run(self, shutdown: CancellationToken) -> anyhow::Result<()> {
         let client = |config: &Config| {
             let server = config.servers.first().map_or("", String::as_str);
@@ -63,9 +66,9 @@ impl Recorder {
         Ok(())
     }
 
-    /// Until `shutdown`, or until the node belongs to another cluster.
+    /// Records until `shutdown`, or until the node belongs to another cluster.
     async fn record(&self, clients: &Clients, owner: Owner, shutdown: &CancellationToken) {
-        // The previous content stays until the API has replaced it, so that a restart loses nothing and rewrites little.
+        // Start from the previous content, so that a restart loses nothing and rewrites little.
         let previous = blocking(|| self.file.load(Some(&owner)));
         let mut state = Recording::new(previous.unwrap_or_default().unwrap_or_default());
         let mut streams = StreamMap::<Source, Changes>::new();
@@ -145,7 +148,8 @@ impl Recording {
         }
     }
 
-    /// What the file has room for. The rest stays in memory, so that a namespace returns when it shrinks.
+    /// Returns the part of the snapshot that fits into the file. The rest stays in memory, so that
+    /// a namespace is included again when it shrinks.
     fn content(&mut self) -> Snapshot {
         let (content, left_out) = shares::fit(&self.snapshot, CAPACITY);
         self.left_out.clear();
@@ -179,7 +183,8 @@ impl Recording {
         self.has_new_references = true;
     }
 
-    /// Opens and closes streams, and forgets what no pod refers to any more.
+    /// Starts and stops streams to match the wanted sources, and drops the sections that no pod
+    /// refers to any more.
     fn follow_references(&mut self, clients: &Clients, streams: &mut StreamMap<Source, Changes>) {
         if !std::mem::take(&mut self.has_new_references) {
             return;
@@ -214,7 +219,7 @@ impl Schedule {
         self.is_urgent |= is_urgent;
     }
 
-    /// If it returns true, the changes count as written.
+    /// Whether a write is due. If so, the changes count as written.
     fn take_due(&mut self, now: Instant, is_exiting: bool) -> bool {
         let Some(changed_at) = self.changed_at else {
             return false;
@@ -239,7 +244,8 @@ mod tests {
 
     #[test]
     fn writes_of_the_offline_cache_are_debounced() {
-        // The seconds of the changes, whether they are urgent, and the seconds of the writes.
+        // Columns: the seconds at which changes occur, whether they are urgent, and the seconds of
+        // the expected writes.
         for (changes, is_urgent, expected) in [
             (0..0, false, &[][..]),
             (0..2, false, &[2]),

@@ -1,6 +1,7 @@
 //! Decides the local server's response to a request. Pure.
 //!
-//! An object that the cache does not know is an error, never a 404: a pod would start without an optional Secret that exists.
+//! An object that the cache does not know gives an error, never a 404. Otherwise a pod would start
+//! without an optional Secret that does exist.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::source::{Source, requested_token};
 
 const LONGEST_WATCH: u64 = 600;
 
-/// A client of the local server. Each may read no more than from the cluster.
+/// A client of the local server. Each may read no more than it could from the real API server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consumer {
     Agent,
@@ -41,17 +42,17 @@ impl Consumer {
 #[derive(Debug, PartialEq)]
 pub(crate) enum Reply {
     Json(String),
-    /// Only EndpointSlices have events.
+    /// A watch. Only EndpointSlices ever have events.
     Watch {
         of_slices: bool,
         duration: Duration,
     },
-    /// The lines, and the one that marks them complete and is then the heartbeat.
+    /// A feed: its lines, and the marker that completes them and is then repeated as the heartbeat.
     Feed(Vec<Json>, String),
     Failure(StatusCode, &'static str),
 }
 
-/// Clients retry a 503 at once, and a 504 never.
+/// The status is 504 because clients retry a 503 at once, but never a 504.
 const UNAVAILABLE: Reply = Reply::Failure(
     StatusCode::GATEWAY_TIMEOUT,
     "no API server is reachable, and the node's offline cache cannot serve this request",
@@ -59,7 +60,7 @@ const UNAVAILABLE: Reply = Reply::Failure(
 const FORBIDDEN: Reply = Reply::Failure(StatusCode::FORBIDDEN, "not allowed for this client");
 const NOT_FOUND: Reply = Reply::Failure(StatusCode::NOT_FOUND, "not found");
 
-/// `slices` replaces the snapshot's EndpointSlices.
+/// Returns the reply to a request. `slices` replaces the snapshot's EndpointSlices.
 pub(crate) fn route(
     (snapshot, slices): (&Snapshot, &Section),
     consumer: Consumer,
@@ -71,7 +72,7 @@ pub(crate) fn route(
     };
     let path = uri.path();
     let is_list = is_collection(path);
-    // The section, and the key of one object in it.
+    // Find the section, and the key of the object if the request is for a single one.
     let (name, key) = if method == Method::POST {
         let request = caravel_codec::from_slice::<TokenRequest>(body).ok();
         match request.and_then(|request| requested_token(path, &request.spec?)) {
@@ -130,7 +131,8 @@ fn line(update: &impl serde::Serialize) -> String {
     serde_json::to_string(update).expect("a marker has no content that could fail")
 }
 
-/// An object has a section of its own, or is in that of its list.
+/// Returns an object's section and key. The object is in its list's section if that is cached, and
+/// otherwise has its own.
 fn locate(snapshot: &Snapshot, path: &str) -> (String, Option<String>) {
     match path.rsplit_once('/') {
         Some((list, name)) if snapshot.0.contains_key(list) => (list.into(), Some(name.into())),

@@ -1,7 +1,7 @@
 //! Serves a snapshot as a read-only API server on a loopback port.
 //!
-//! It has its own certificate and a token for each client, all new at each start, so that neither a wrong clock nor the expiry of the
-//! node's certificates matters.
+//! The server generates its own certificate and a token for each client at every start, so that
+//! neither a wrong clock nor the expiry of the node's certificates matters.
 
 use std::convert::Infallible;
 use std::future::ready;
@@ -39,7 +39,7 @@ use crate::source::Source;
 /// How often the pods' addresses and readiness are read.
 const PERIOD: Duration = Duration::from_millis(250);
 const MAX_CONNECTIONS: usize = 256;
-/// As the API server allows, which the clients' pools rely on.
+/// The same stream limit as the API server's, which the clients' connection pools rely on.
 const MAX_STREAMS: u32 = 250;
 const MAX_BODY: usize = 64 << 10;
 /// Any local process can connect. One that sends no valid token in this time is disconnected.
@@ -58,7 +58,8 @@ pub struct LocalServer {
 struct State {
     snapshot: Snapshot,
     slices: watch::Sender<Arc<Section>>,
-    /// Until `slices` is first computed, requests for it wait: a restarted daemon must not drop the endpoints of running pods.
+    /// Whether `slices` has been computed. Requests for it wait until then, so that a restarted
+    /// daemon does not drop the endpoints of running pods.
     has_slices: watch::Sender<bool>,
     tokens: [(Consumer, String); 3],
 }
@@ -100,7 +101,8 @@ impl LocalServer {
         })
     }
 
-    /// For a multiplexed client: the server speaks only HTTP/2.
+    /// Returns the client configuration of a consumer. The client must be multiplexed, because the
+    /// server speaks only HTTP/2.
     pub fn client(&self, consumer: Consumer) -> Config {
         let own = self.state.tokens.iter().find(|(own, _)| *own == consumer);
         Config {
@@ -113,7 +115,8 @@ impl LocalServer {
         }
     }
 
-    /// Returns only an error. `pods` lists the node's pods with their current status, once they are known.
+    /// Serves requests, and returns only on an error. `pods` lists the node's pods with their
+    /// current status, once they are known.
     pub async fn run(
         self,
         pods: impl Fn() -> Option<Vec<Arc<Pod>>>,
@@ -162,19 +165,19 @@ async fn serve(socket: TcpStream, tls: TlsAcceptor, state: Arc<State>) {
         builder.max_concurrent_streams(MAX_STREAMS);
         anyhow::Ok(builder.serve_connection(socket, service).await?)
     };
-    let is_stranger = async {
+    let is_unauthenticated = async {
         sleep(AUTHENTICATE_WITHIN).await;
         !is_authenticated.load(Ordering::Relaxed)
     };
     tokio::select! {
         _ = Box::pin(connection) => {}
-        true = is_stranger => {}
+        true = is_unauthenticated => {}
     }
 }
 
 impl State {
     fn authenticate(&self, header: Option<&HeaderValue>) -> Option<Consumer> {
-        // Comparing digests leaks nothing through its duration.
+        // Compare digests, so that the timing reveals nothing about a token.
         let digest = Sha256::digest(header?.as_bytes().strip_prefix(b"Bearer ")?);
         let mut tokens = self.tokens.iter();
         let found = tokens.find(|(_, token)| Sha256::digest(token) == digest);
@@ -227,7 +230,8 @@ impl State {
     }
 }
 
-/// Starts with every slice, since any may have changed after the client's list.
+/// Returns the watch events for the slices. It starts with all of them, because any may have
+/// changed since the client's list.
 fn slice_events(slices: watch::Receiver<Arc<Section>>) -> BoxStream<'static, String> {
     let mut sent = Arc::<Section>::default();
     let events = WatchStream::new(slices).map(move |current| {

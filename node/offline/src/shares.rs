@@ -1,15 +1,17 @@
-//! Divides the cache file among namespaces: if the objects do not fit, the largest namespaces are left out. Pure.
+//! Divides the cache file's capacity among namespaces. If the objects do not fit, the largest
+//! namespaces are left out. Pure.
 //!
-//! A namespace is left out whole. A part of it could start a pod without its NetworkPolicy, or serve a path without its guard.
+//! A namespace is left out completely. With only a part of it, a pod could start without its
+//! NetworkPolicy, or an Ingress path be served without its access rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::snapshot::{Snapshot, namespace};
 
-/// The braces, colon and comma that go with a key in the file.
+/// The bytes of the braces, colon and comma around a key in the file.
 const PUNCTUATION: usize = 4;
 
-/// What to write within `capacity` bytes, and the namespaces that are left out.
+/// Returns the part of the snapshot that fits into `capacity` bytes, and the namespaces left out.
 pub(crate) fn fit(snapshot: &Snapshot, capacity: usize) -> (Snapshot, BTreeSet<&str>) {
     let mut sizes = BTreeMap::<Option<&str>, usize>::new();
     for (path, section) in &snapshot.0 {
@@ -40,14 +42,16 @@ pub(crate) fn fit(snapshot: &Snapshot, capacity: usize) -> (Snapshot, BTreeSet<&
     (kept, left_out)
 }
 
-/// The namespace that is charged. `None` for what all pods need: cluster-scoped objects, `kube-system` and the API's Service.
+/// Returns the namespace that an object is charged to. Returns `None` for what all pods need:
+/// cluster-scoped objects, `kube-system`, and the Service `default/kubernetes`.
 fn owner<'a>(path: &'a str, key: &'a str) -> Option<&'a str> {
     let owner = namespace(path).or_else(|| Some(key.split_once('/')?.0))?;
     let is_api = (path, key) == ("/api/v1/services", "default/kubernetes");
     (owner != "kube-system" && !is_api).then_some(owner)
 }
 
-/// With its escapes: a token's path contains an audience, which can be any text.
+/// Returns a key's size in the file, including JSON escapes. A token's path contains its audience,
+/// which can be any text.
 fn key_size(key: &str) -> usize {
     serde_json::Value::from(key).to_string().len() + PUNCTUATION
 }

@@ -7,9 +7,10 @@ use caravel_codec::Codec;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
-/// Of all cached objects. The clients see one list, and no history.
+/// The resource version of all cached objects. Clients see one list, and no history.
 pub(crate) const RESOURCE_VERSION: &str = "1";
-/// Bytes of the ConfigMaps, Secrets, claims and tokens of one namespace, and of all.
+/// The size limits of the cached ConfigMaps, Secrets, claims and tokens: per namespace, and in
+/// total.
 const NAMESPACE_BUDGET: usize = 16 << 20;
 const TOTAL_BUDGET: usize = 64 << 20;
 
@@ -37,12 +38,13 @@ impl PartialEq for Json {
     }
 }
 
-/// By `NAME` or `NAMESPACE/NAME`. The section of a single object is empty if the API said that it does not exist.
+/// The objects from one API path, keyed by `NAME` or `NAMESPACE/NAME`. The section of a single
+/// object is empty if the API server said that it does not exist.
 pub(crate) type Section = BTreeMap<String, Json>;
 
 pub(crate) enum Change {
     Replace(Section),
-    /// `None` removes the object.
+    /// Sets an object, or removes it if the value is `None`.
     Set(String, Option<Json>),
 }
 
@@ -52,16 +54,17 @@ pub(crate) enum Effect {
     Changed,
     /// At least one object was removed.
     Shrunk,
-    /// The section was removed, since an outdated object must not stay.
+    /// The section no longer fits, and was removed so that no outdated version remains.
     OverBudget,
 }
 
-/// A path without a section is unknown, which is not the same as absent.
+/// The cached sections by API path. A path without a section is unknown, not absent.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Snapshot(pub(crate) BTreeMap<String, Section>);
 
 impl Snapshot {
-    /// The JSON of an object in the core group. `Some(None)` if it does not exist, and `None` if that is not known.
+    /// Returns the JSON of an object in the core group: `Some(None)` if it does not exist, and
+    /// `None` if that is unknown.
     pub fn lookup(&self, resource: &str, namespace: &str, name: &str) -> Option<Option<String>> {
         let section = self.0.get(&core_path(resource, namespace, name))?;
         Some(section.values().next().map(|json| json.text().to_owned()))

@@ -28,18 +28,19 @@ pub(crate) enum Source {
     IngressClasses,
     IngressCertificates,
     TrustBundles,
-    /// Namespace and name.
+    /// A ConfigMap, by namespace and name.
     ConfigMap(String, String),
     Secret(String, String),
-    /// Claims are not watched, so each pod has its own read: another claim may have taken the name.
+    /// A claim is not watched, so it is read again for each pod: another claim may have taken its
+    /// name.
     Claim(PodRef, String),
-    /// Each pod has its own read here too, because a restore or a move changes the path.
+    /// A volume is also read again for each pod, because a restore or a move changes its path.
     Volume(PodRef, String),
     RuntimeClass(String),
     Token {
         pod: PodRef,
         account: String,
-        /// Empty for the API server's.
+        /// The token's audience, or empty for the API server's default.
         audience: String,
         seconds: i64,
     },
@@ -62,7 +63,7 @@ pub(crate) const ESSENTIAL: [Source; 5] = [
 ];
 
 impl Source {
-    /// The key of its section.
+    /// Returns the API path, which is the key of the source's section.
     pub fn path(&self) -> String {
         match self {
             Self::Pods => list::<Pod>(),
@@ -103,7 +104,7 @@ fn list<K: Resource>() -> String {
     format!("/{prefix}/{}/{}", K::API_VERSION, K::URL_PATH_SEGMENT)
 }
 
-/// Of a kind in the core group.
+/// Returns the path of a namespaced object in the core group.
 fn object<K: Resource>(namespace: &str, name: &str) -> String {
     core_path(K::URL_PATH_SEGMENT, namespace, name)
 }
@@ -112,14 +113,15 @@ fn token_path(path: &str, uid: &str, audience: &str, seconds: i64) -> String {
     format!("{path}?pod={uid}&seconds={seconds}&audience={audience}")
 }
 
-/// The section with the response to a TokenRequest that is posted to `path`.
+/// Returns the key of the section that holds the response to a TokenRequest posted to `path`.
 pub(crate) fn requested_token(path: &str, spec: &TokenRequestSpec) -> Option<String> {
     let uid = spec.bound_object_ref.as_ref()?.uid.as_ref()?;
     let audience = spec.audiences.as_deref().unwrap_or_default().join(",");
     Some(token_path(path, uid, &audience, spec.expiration_seconds?))
 }
 
-/// Grows as sections arrive: a pod names a claim, and the claim a volume.
+/// Returns the sources to cache. The set grows as sections arrive: a pod names a claim, and the
+/// claim names a volume.
 pub(crate) fn wanted(snapshot: &Snapshot, node: &str) -> BTreeSet<Source> {
     let mut sources = BTreeSet::from(ESSENTIAL);
     sources.extend([
@@ -178,7 +180,9 @@ fn references(pod: &Pod) -> Vec<Source> {
         needs.secrets.extend(secrets);
     }
     let pull_secrets = spec.image_pull_secrets.iter().flatten();
-    needs.secrets.extend(pull_secrets.map(|it| it.name.clone()));
+    needs
+        .secrets
+        .extend(pull_secrets.map(|secret| secret.name.clone()));
     let is_named = |name: &String| !name.is_empty();
     let account = spec.service_account_name.clone().filter(is_named);
 

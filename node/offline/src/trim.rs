@@ -9,11 +9,11 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 use crate::snapshot::RESOURCE_VERSION;
 
-/// On a mirror pod: the UID of its static pod.
+/// The annotation of a mirror pod that holds the UID of its static pod.
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
-/// Takes an object and this node's name. `None` leaves the object out.
+/// Reduces an object, given this node's name. Returning `None` leaves the object out of the cache.
 pub(crate) type Trim<K> = fn(K, &str) -> Option<K>;
 
 pub(crate) fn version(metadata: &mut ObjectMeta) {
@@ -32,7 +32,8 @@ pub(crate) fn static_uid(mirror: &Pod) -> Option<&String> {
     mirror.metadata.annotations.as_ref()?.get(MIRROR)
 }
 
-/// A mirror pod stays, as the record that its static pod has finished.
+/// Leaves out terminated and deleted pods. A mirror pod is kept, because it records that its static
+/// pod has finished.
 pub(crate) fn pod(pod: Pod, _: &str) -> Option<Pod> {
     let is_over = is_terminal(&pod) || pod.metadata.deletion_timestamp.is_some();
     (!is_over || static_uid(&pod).is_some()).then_some(pod)
@@ -66,19 +67,26 @@ pub(crate) fn target_pod(endpoint: &Endpoint) -> Option<&ObjectReference> {
     target.filter(|target| target.kind.as_deref() == Some("Pod"))
 }
 
-/// Other nodes' pods are left out: by the time that the cache is used, their addresses may belong to other pods.
+/// Leaves out the endpoints of other nodes' pods. By the time the cache is used, their addresses
+/// may belong to other pods.
 pub(crate) fn slice(mut slice: EndpointSlice, own: &str) -> Option<EndpointSlice> {
     (slice.metadata.annotations, slice.metadata.generation) = (None, None);
     let endpoints = slice.endpoints.as_mut()?;
-    endpoints.retain(|it| target_pod(it).is_none() || it.node_name.as_deref() == Some(own));
-    for endpoint in endpoints.iter_mut().filter(|it| target_pod(it).is_some()) {
+    endpoints.retain(|endpoint| {
+        target_pod(endpoint).is_none() || endpoint.node_name.as_deref() == Some(own)
+    });
+    for endpoint in endpoints
+        .iter_mut()
+        .filter(|endpoint| target_pod(endpoint).is_some())
+    {
         (endpoint.conditions, endpoint.hints) = (None, None);
     }
     endpoints.sort_by(|a, b| a.addresses.cmp(&b.addresses));
     (!endpoints.is_empty()).then_some(slice)
 }
 
-/// Gateways are not cached, so the proxy must not wait for them.
+/// Removes the annotation that says Gateways are in use. They are not cached, so the proxy must not
+/// wait for them.
 pub(crate) fn ingress_class(mut class: IngressClass, own: &str) -> Option<IngressClass> {
     if let Some(annotations) = &mut class.metadata.annotations {
         annotations.remove(caravel_ingress_rules::gateways::IN_USE);
@@ -97,7 +105,7 @@ mod tests {
     use serde_json::{Value, from_value, json};
 
     #[test]
-    fn pods_that_are_over_are_left_out() {
+    fn terminated_and_deleted_pods_are_left_out() {
         let mirror = json!({"annotations": {MIRROR: "u"}});
         let deleted = json!({"deletionTimestamp": "2026-01-01T00:00:00Z"});
         for (metadata, phase, is_kept) in [
