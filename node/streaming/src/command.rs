@@ -1,4 +1,5 @@
-//! A remote command's streams, whatever carries them, and the loop that joins them to a process.
+//! The streams of an exec or attach session, independent of their transport, and the loop that
+//! connects them to a process.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use crate::{StreamError, StreamOptions, spdy, websocket};
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Size {
-    // The JavaScript client writes lower case.
+    // The JavaScript client sends the field names in lower case.
     #[serde(alias = "width")]
     pub width: u16,
     #[serde(alias = "height")]
@@ -28,8 +29,9 @@ pub struct Size {
 
 /// How long a client may take to open its streams.
 pub(crate) const OPEN: Duration = Duration::from_secs(30);
-/// How long a connection may stay open when nothing runs behind it; the kubelet's `streamingConnectionIdleTimeout`. Socket buffers on
-/// the way hold megabytes, which a slow client takes minutes to read.
+/// How long an idle connection may stay open, like the kubelet's `streamingConnectionIdleTimeout`.
+/// It is long because socket buffers on the path hold megabytes, which a slow client takes minutes
+/// to read.
 pub(crate) const IDLE: Duration = Duration::from_secs(4 * 3600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -41,10 +43,10 @@ pub(crate) enum Channel {
 
 pub(crate) type Sent = Pin<Box<dyn Future<Output = Result<(), StreamError>> + Send>>;
 
-/// The way to the client.
+/// Sends output to the client, over either transport.
 pub(crate) trait Outgoing: Send + Sync {
     fn send(&self, channel: Channel, bytes: Bytes) -> Sent;
-    /// No more will come on any channel; resolves when the client has it all.
+    /// Closes all channels. The future completes when everything has been written.
     fn close(&self) -> Sent;
 }
 
@@ -53,17 +55,17 @@ pub struct RemoteCommand {
     pub(crate) stdin: Option<mpsc::Receiver<Bytes>>,
     pub(crate) resize: Option<mpsc::Receiver<Size>>,
     pub(crate) out: Arc<dyn Outgoing>,
-    /// True once the client has gone.
+    /// Becomes true when the client disconnects.
     pub(crate) gone: watch::Receiver<bool>,
     pub(crate) as_status: bool,
-    /// What listens to the client, where the streams do not own it.
-    pub(crate) hearing: Option<tokio::task::AbortHandle>,
+    /// The task that reads from a WebSocket client. With SPDY, `out` owns that task.
+    pub(crate) reader_task: Option<tokio::task::AbortHandle>,
 }
 
 impl Drop for RemoteCommand {
     fn drop(&mut self) {
-        if let Some(hearing) = &self.hearing {
-            hearing.abort();
+        if let Some(reader_task) = &self.reader_task {
+            reader_task.abort();
         }
     }
 }
@@ -95,7 +97,7 @@ impl RemoteCommand {
             }
             Transport::Spdy { status } => {
                 let connection = spdy::Connection::serve(io);
-                // The second version of the protocol knew no sizes.
+                // Resizing was added in version 3 of the protocol.
                 let resizable = ["v3.", "v4.", "v5."]
                     .iter()
                     .any(|version| accepted.protocol.starts_with(version));
@@ -105,7 +107,8 @@ impl RemoteCommand {
         }
     }
 
-    /// The terminal's size, where the client tells it right away: a command started with it needs no redraw.
+    /// Waits up to `wait` for the client's first terminal size. A command that starts with the
+    /// right size needs no redraw.
     pub async fn first_size(&mut self, wait: Duration) -> Option<Size> {
         let sizes = self.resize.as_mut()?;
         tokio::time::timeout(wait, sizes.recv())
@@ -115,33 +118,35 @@ impl RemoteCommand {
     }
 
     async fn finish(&self, outcome: &Outcome) {
-        let farewell = async {
+        let report_and_close = async {
             let bytes = outcome.encode(self.as_status);
             if !bytes.is_empty() {
                 self.out.send(Channel::Error, bytes.into()).await?;
             }
             self.out.close().await?;
-            // Hanging up first could destroy what the client has not read yet.
+            // Wait for the client to disconnect. Closing first could discard output that it has not
+            // read.
             let _ = self.gone.clone().wait_for(|gone| *gone).await;
             Ok::<(), StreamError>(())
         };
-        // The client may be gone: then nobody wants to know.
-        let _ = tokio::time::timeout(IDLE, farewell).await;
+        // Ignore errors, which only mean that the client has disconnected.
+        let _ = tokio::time::timeout(IDLE, report_and_close).await;
     }
 }
 
-/// What runs behind the streams.
+/// The local end of the streams: a running process.
 pub struct Process {
     pub stdin: Option<Box<dyn AsyncWrite + Send + Unpin>>,
     pub stdout: Option<Box<dyn AsyncRead + Send + Unpin>>,
     pub stderr: Option<Box<dyn AsyncRead + Send + Unpin>>,
     pub resize: Option<mpsc::Sender<Size>>,
-    /// Dropped when the client goes.
+    /// Completes when the process exits. It is dropped if the client disconnects first.
     pub exit: Pin<Box<dyn Future<Output = Outcome> + Send>>,
 }
 
-/// Carries everything until the process and its output have ended or the client goes; tells the client how it ended.
-/// A process that could not be started is given as its outcome.
+/// Copies the streams until the process has exited and its output is drained, and then reports the
+/// outcome to the client. Returns early if the client disconnects. If `process` is `Err`, it could
+/// not be started, and that outcome is reported.
 pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Outcome>) {
     let process = match process {
         Ok(process) => process,
@@ -154,19 +159,19 @@ pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Out
         resize,
         exit,
     } = process;
-    let input = feed(remote.stdin.take(), stdin);
+    let input = copy_stdin(remote.stdin.take(), stdin);
     let sizes = apply_sizes(remote.resize.take(), resize);
     let output = async {
         tokio::join!(
-            pump(stdout, Channel::Stdout, &*remote.out),
-            pump(stderr, Channel::Stderr, &*remote.out),
+            copy_output(stdout, Channel::Stdout, &*remote.out),
+            copy_output(stderr, Channel::Stderr, &*remote.out),
         )
     };
     let work = async {
         let ending = async { tokio::join!(exit, output).0 };
         tokio::select! {
             outcome = ending => outcome,
-            // Both only ever wait for more.
+            // Neither of these futures ever completes.
             ((), ()) = async { tokio::join!(input, sizes) } => std::future::pending().await,
         }
     };
@@ -178,7 +183,10 @@ pub async fn run_command(mut remote: RemoteCommand, process: Result<Process, Out
     remote.finish(&outcome).await;
 }
 
-async fn feed(from: Option<mpsc::Receiver<Bytes>>, to: Option<Box<dyn AsyncWrite + Send + Unpin>>) {
+async fn copy_stdin(
+    from: Option<mpsc::Receiver<Bytes>>,
+    to: Option<Box<dyn AsyncWrite + Send + Unpin>>,
+) {
     if let (Some(mut from), Some(mut to)) = (from, to) {
         while let Some(bytes) = from.recv().await {
             if to.write_all(&bytes).await.is_err() || to.flush().await.is_err() {
@@ -187,7 +195,7 @@ async fn feed(from: Option<mpsc::Receiver<Bytes>>, to: Option<Box<dyn AsyncWrite
         }
         let _ = to.shutdown().await;
         drop(to);
-        // A client that goes on typing must not be held up.
+        // Discard further input, so that a client that keeps sending is not blocked.
         while from.recv().await.is_some() {}
     }
     std::future::pending().await
@@ -204,7 +212,7 @@ async fn apply_sizes(from: Option<mpsc::Receiver<Size>>, to: Option<mpsc::Sender
     std::future::pending().await
 }
 
-async fn pump(
+async fn copy_output(
     from: Option<Box<dyn AsyncRead + Send + Unpin>>,
     channel: Channel,
     to: &dyn Outgoing,

@@ -1,9 +1,9 @@
-//! The streaming protocols of exec, attach and port-forward, the server's side: WebSocket
-//! (`v5.channel.k8s.io` and older) and SPDY/3.1, also tunnelled inside a WebSocket.
+//! The server side of the streaming protocols for exec, attach and port-forward: WebSocket
+//! (`v5.channel.k8s.io` and older) and SPDY/3.1, which may also be tunnelled inside a WebSocket.
 //!
-//! [`negotiate`] decides from the request's head, [`Accepted::response`] is the 101, and the accepted
-//! connection becomes a [`RemoteCommand`] or a [`PortForward`]. What it must never do: know what runs
-//! behind the streams.
+//! [`negotiate`] picks the protocol from the request's headers, and [`Accepted::response`] builds
+//! the 101 response. The upgraded connection then becomes a [`RemoteCommand`], or is passed to
+//! [`run_port_forward`]. This crate knows nothing about what runs behind the streams.
 //!
 //! Upstream: `k8s.io/apimachinery/pkg/util/{httpstream,remotecommand}`, `k8s.io/kubelet/pkg/cri/streaming`,
 //! `moby/spdystream`.
@@ -26,7 +26,7 @@ pub use negotiate::{Accepted, Purpose, Refused, Transport, negotiate};
 pub use port_forward::{Dial, Dialled, run_port_forward};
 pub use status::Outcome;
 
-/// Why a streaming session broke.
+/// Why a streaming session failed.
 #[derive(Debug, thiserror::Error)]
 pub enum StreamError {
     #[error("the connection was not upgraded: {0}")]
@@ -51,13 +51,14 @@ pub struct StreamOptions {
 }
 
 impl StreamOptions {
-    /// With a terminal there is no separate stderr. Upstream wants at least one stream.
+    /// Drops stderr if there is a terminal, which merges it into stdout.
     pub fn normalised(self) -> StreamOptions {
         StreamOptions {
             stderr: self.stderr && !self.tty,
             ..self
         }
     }
+    /// Whether at least one stream is requested, as upstream requires.
     pub fn is_valid(self) -> bool {
         self.stdin || self.stdout || self.stderr
     }

@@ -1,4 +1,4 @@
-//! Which protocol a streaming request is answered with: pure, from its headers.
+//! Negotiates the protocol of a streaming request from its headers. Pure.
 
 use std::fmt;
 
@@ -15,7 +15,7 @@ pub enum Purpose {
     PortForward,
 }
 
-/// How bytes are framed, the best first.
+/// How the streams are framed on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Transport {
     WebSocket {
@@ -52,7 +52,7 @@ impl fmt::Display for Refused {
 
 const STREAM_PROTOCOL: &str = "x-stream-protocol-version";
 
-/// (name, transport), in our order of preference.
+/// The WebSocket sub-protocols for exec and attach with their transports, in order of preference.
 const COMMAND_WEBSOCKET: &[(&str, Transport)] = &[
     (
         "v5.channel.k8s.io",
@@ -152,12 +152,14 @@ pub fn negotiate(headers: &HeaderMap, purpose: Purpose) -> Result<Accepted, Refu
 }
 
 impl Accepted {
-    /// The ports that a plain WebSocket forwards: it names them in the query, the others in their streams.
+    /// Parses the ports in the query of a plain WebSocket port-forward. The other transports name
+    /// their ports in stream headers, so the list is empty for them.
     pub fn ports(&self, asked: &[String]) -> Result<Vec<u16>, Refused> {
         let Transport::WebSocket { base64, .. } = self.transport else {
             return Ok(Vec::new());
         };
-        // Two channels a port, numbered by one digit or one byte.
+        // Each port takes two channels, whose numbers are one digit with base64 and otherwise one
+        // byte.
         let most = if base64 { 5 } else { 127 };
         let ports: Option<Vec<u16>> = asked
             .iter()
@@ -171,7 +173,7 @@ impl Accepted {
             })
     }
 
-    /// The 101, without a body.
+    /// Builds the 101 response, which has no body.
     pub fn response(&self) -> Response<()> {
         let mut response = Response::new(());
         *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -229,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn cases() {
+    fn the_preferred_common_protocol_is_selected() {
         let ws = [
             ("connection", "keep-alive, Upgrade"),
             ("upgrade", "websocket"),
@@ -285,7 +287,7 @@ mod tests {
             Purpose::Command,
         )
         .unwrap();
-        // RFC 6455's own example.
+        // The expected value is from the example in RFC 6455.
         assert_eq!(
             accepted.response().headers()["sec-websocket-accept"],
             "s3pPLMBiTxaQ9kYGzzhZRbK+xOo="

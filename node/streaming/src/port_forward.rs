@@ -18,8 +18,8 @@ use crate::negotiate::{Accepted, Transport};
 use crate::spdy::{Connection, Stream};
 use crate::{StreamError, spawn, tunnel};
 
-/// Half pairs that may wait for their other half.
-const MOST_HALVES: usize = 128;
+/// The most streams that may wait for the other stream of their pair.
+const MAX_UNPAIRED: usize = 128;
 
 pub type Dialled = Pin<Box<dyn Future<Output = Result<TcpStream, String>> + Send>>;
 
@@ -34,7 +34,7 @@ impl<F: Fn(u16) -> Dialled + Send + Sync + 'static> Dial for F {
     }
 }
 
-/// Serves until the client goes. `pod` names the pod in errors.
+/// Serves port-forward until the client disconnects. `pod` is the pod's name, for error messages.
 pub async fn run_port_forward(
     upgrade: OnUpgrade,
     accepted: &Accepted,
@@ -59,23 +59,23 @@ pub(crate) async fn serve(
     dial: Arc<dyn Dial>,
 ) -> Result<(), StreamError> {
     let (mut streams, mut gone, closer) = connection.split();
-    let mut halves: HashMap<String, Stream> = HashMap::new();
+    let mut unpaired: HashMap<String, Stream> = HashMap::new();
     let mut forwards: Vec<tokio::task::AbortHandle> = Vec::new();
     loop {
         forwards.retain(|forward| !forward.is_finished());
         let stream = tokio::select! {
             stream = tokio::time::timeout(IDLE, streams.recv()) => match stream {
                 Ok(Some(stream)) => stream,
-                // A connection was open during that time.
+                // The connection is not idle while a forward is running.
                 Err(_) if !forwards.is_empty() => continue,
                 Ok(None) | Err(_) => break,
             },
             _ = gone.wait_for(|gone| *gone) => break,
         };
         let key = pair_key(&stream);
-        match halves.remove(&key) {
-            None if halves.len() < MOST_HALVES => {
-                halves.insert(key, stream);
+        match unpaired.remove(&key) {
+            None if unpaired.len() < MAX_UNPAIRED => {
+                unpaired.insert(key, stream);
             }
             None => return Err(StreamError::Protocol("too many unpaired streams".into())),
             Some(other) => {
@@ -89,8 +89,8 @@ pub(crate) async fn serve(
                         "two streams of one type for request {key}"
                     )));
                 }
-                // Ends with its streams, which end with the connection.
-                forwards.push(spawn::half(forward(
+                // The task exits when its streams close, at the latest with the connection.
+                forwards.push(spawn::task(forward(
                     data,
                     error,
                     pod.to_owned(),
@@ -110,7 +110,8 @@ fn is_data(stream: &Stream) -> bool {
         .is_some_and(|kind| kind == "data")
 }
 
-/// Clients older than request ids open the error stream first, the data stream right after it.
+/// Returns the key that pairs a data stream with its error stream. Old clients send no request ID,
+/// but open the data stream directly after the error stream.
 fn pair_key(stream: &Stream) -> String {
     match stream.headers.get("requestid") {
         Some(id) => id.clone(),
@@ -131,7 +132,7 @@ async fn forward(data: Stream, error: Stream, pod: String, dial: Arc<dyn Dial>) 
     };
     let port = port.unwrap_or(0);
     let result = match connected {
-        Ok(socket) => carry(&data.writer, data.incoming, socket).await,
+        Ok(socket) => copy_both_ways(&data.writer, data.incoming, socket).await,
         Err(message) => Err(message),
     };
     if let Err(message) = result {
@@ -144,13 +145,13 @@ async fn forward(data: Stream, error: Stream, pod: String, dial: Arc<dyn Dial>) 
     let _ = error.writer.finish().await;
 }
 
-async fn carry(
+async fn copy_both_ways(
     to_client: &crate::spdy::StreamWriter,
     mut from_client: tokio::sync::mpsc::Receiver<Bytes>,
     socket: TcpStream,
 ) -> Result<(), String> {
     let (mut read, mut write) = socket.into_split();
-    let inwards = async move {
+    let to_pod = async move {
         while let Some(bytes) = from_client.recv().await {
             write
                 .write_all(&bytes)
@@ -160,7 +161,7 @@ async fn carry(
         let _ = write.shutdown().await;
         Ok::<(), String>(())
     };
-    let outwards = async {
+    let from_pod = async {
         let mut buffer = vec![0u8; 16 * 1024];
         loop {
             match read.read(&mut buffer).await {
@@ -175,13 +176,13 @@ async fn carry(
             }
         }
     };
-    tokio::pin!(inwards);
-    tokio::pin!(outwards);
-    // When the pod's side ends there is nobody left to write to; when the client's does, it may still
-    // wait for the answer.
+    tokio::pin!(to_pod);
+    tokio::pin!(from_pod);
+    // Finish when the pod closes its side. When the client closes its own, it may still be waiting
+    // for the response.
     tokio::select! {
-        result = &mut outwards => result,
-        // A pod that stops reading may have answered already.
-        result = &mut inwards => outwards.await.and(result),
+        result = &mut from_pod => result,
+        // Keep reading even if writing failed, because the pod may already have responded.
+        result = &mut to_pod => from_pod.await.and(result),
     }
 }

@@ -1,4 +1,4 @@
-//! Whole sessions over in-memory connections: a client's bytes in, a client's bytes out, for each transport.
+//! Tests whole sessions of each transport over in-memory connections.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const ALL: StreamOptions = StreamOptions {
     tty: false,
 };
 
-/// Echoes stdin to stdout, says `err` on stderr, then exits with 3.
+/// Returns a process that echoes stdin to stdout, writes `err` to stderr, and exits with 3.
 fn echo() -> Process {
     let (ours, theirs) = tokio::io::duplex(1024);
     let (mut from, mut to) = tokio::io::split(theirs);
@@ -78,7 +78,7 @@ impl Client {
         .await;
     }
 
-    /// Data by stream, until the server says goodbye.
+    /// Collects the data of each stream, until the server sends GOAWAY or closes.
     async fn rest(&mut self) -> BTreeMap<u32, Vec<u8>> {
         let mut data: BTreeMap<u32, Vec<u8>> = BTreeMap::new();
         loop {
@@ -174,7 +174,7 @@ async fn command_over_websocket() {
     server.await.unwrap();
 }
 
-/// Exits at once; a child writes 100 kB to its stdout a minute later.
+/// Returns a process that exits at once, while a child writes 100 kB to its stdout a minute later.
 fn late_writer() -> Process {
     let (read, mut write) = tokio::io::duplex(1024);
     tokio::spawn(async move {
@@ -241,7 +241,7 @@ async fn a_slow_spdy_client_may_ping_until_it_has_read_everything() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_that_goes_ends_the_process() {
+async fn a_disconnect_cancels_the_process() {
     let (ours, theirs) = tokio::io::duplex(1024);
     let dialect = websocket::Dialect {
         base64: false,

@@ -1,20 +1,20 @@
-//! The background work of streaming connections: each ends with its connection.
+//! Starts the background tasks of streaming connections. Each exits with its connection.
 
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 
-/// Runs until the client goes, then says so.
+/// Spawns the task that reads from the client. When it finishes, `disconnected` is set to true.
 pub(crate) fn until_gone(
     work: impl Future<Output = ()> + Send + 'static,
-    went: watch::Sender<bool>,
+    disconnected: watch::Sender<bool>,
 ) -> AbortHandle {
-    half(async move {
+    task(async move {
         work.await;
-        let _ = went.send(true);
+        let _ = disconnected.send(true);
     })
 }
 
-/// One half of a connection, or one forwarded connection.
-pub(crate) fn half(work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
+/// Spawns the reader or the writer of a connection, or one forwarded connection.
+pub(crate) fn task(work: impl Future<Output = ()> + Send + 'static) -> AbortHandle {
     caravel_host::spawn(work).abort_handle()
 }

@@ -1,5 +1,5 @@
-//! SPDY/3.1, as far as Kubernetes clients use it: streams over one connection, the server's side.
-//! Like `moby/spdystream`, the only client there is, it neither sends nor heeds flow-control windows.
+//! The server side of SPDY/3.1, as far as Kubernetes clients use it: multiplexed streams over one
+//! connection. Like `moby/spdystream`, the only client in use, it implements no flow control.
 
 pub(crate) mod command;
 mod connection;

@@ -1,5 +1,5 @@
-//! How a remote command ended, as the client's error stream carries it: a `Status` object since the
-//! fourth version of the protocol, a sentence before. Upstream: kubelet's `remotecommand.ServeExec`.
+//! The outcome of a remote command, as sent on the client's error stream: a `Status` object since
+//! version 4 of the protocol, and plain text before. Upstream: kubelet's `remotecommand.ServeExec`.
 
 use serde_json::json;
 
@@ -11,7 +11,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Nothing for a success before version 4.
+    /// Encodes the outcome for the error stream. Before version 4, success is an empty message.
     pub fn encode(&self, as_status: bool) -> Vec<u8> {
         if !as_status {
             return match self {

@@ -11,7 +11,8 @@ use crate::{spawn, websocket};
 
 const BUFFER: usize = 64 * 1024;
 
-/// The stream's other end; both directions end with the WebSocket or when it is dropped.
+/// Accepts the WebSocket, and returns the tunnelled byte stream. Both directions close with the
+/// WebSocket, or when the returned stream is dropped.
 pub(crate) async fn open<S>(io: S) -> DuplexStream
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -20,24 +21,24 @@ where
     let sink = Arc::new(Mutex::new(sink));
     let (ours, theirs) = tokio::io::duplex(BUFFER);
     let (mut from, mut to) = tokio::io::split(theirs);
-    let answering = sink.clone();
-    let inwards = async move {
+    let reply_sink = sink.clone();
+    let from_client = async move {
         while let Some(Ok(message)) = stream.next().await {
             match message {
                 Message::Binary(bytes) if to.write_all(&bytes).await.is_err() => break,
                 Message::Close(_) => {
-                    let _ = answering.lock().await.flush().await;
+                    let _ = reply_sink.lock().await.flush().await;
                     break;
                 }
                 Message::Ping(_) => {
-                    let _ = answering.lock().await.flush().await;
+                    let _ = reply_sink.lock().await.flush().await;
                 }
                 _ => {}
             }
         }
         let _ = to.shutdown().await;
     };
-    let outwards = async move {
+    let to_client = async move {
         let mut buffer = vec![0u8; 32 * 1024];
         while let Ok(length) = from.read(&mut buffer).await {
             if length == 0 {
@@ -50,7 +51,7 @@ where
         }
         let _ = sink.lock().await.send(Message::Close(None)).await;
     };
-    spawn::half(inwards);
-    spawn::half(outwards);
+    spawn::task(from_client);
+    spawn::task(to_client);
     ours
 }

@@ -29,18 +29,18 @@ const ERROR: u8 = 3;
 const RESIZE: u8 = 4;
 const CLOSE: u8 = 255;
 
-/// Larger messages end the connection.
-pub(crate) const LARGEST: usize = 4 * 1024 * 1024;
+/// The size limit of a message. A larger one closes the connection.
+pub(crate) const MAX_MESSAGE: usize = 4 * 1024 * 1024;
 
-/// Bytes of output between unsolicited pongs. client-go gives up after a minute without a pong, and the answer to its ping waits
-/// behind all output that it has not read yet.
+/// The bytes of output between unsolicited pongs. client-go gives up after a minute without a pong,
+/// and the reply to its own ping is queued behind all output that it has not read yet.
 const HEARTBEAT: usize = 64 * 1024;
 
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Dialect {
     pub base64: bool,
     pub close_signal: bool,
-    /// Status objects on the error channel.
+    /// Whether the error channel carries `Status` objects rather than text.
     pub status: bool,
 }
 
@@ -49,8 +49,8 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let config = WebSocketConfig::default()
-        .max_message_size(Some(LARGEST))
-        .max_frame_size(Some(LARGEST));
+        .max_message_size(Some(MAX_MESSAGE))
+        .max_frame_size(Some(MAX_MESSAGE));
     WebSocketStream::from_raw_socket(io, Role::Server, Some(config)).await
 }
 
@@ -84,7 +84,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send + 'static> Outgoing for Out<S> {
     }
 }
 
-/// Sends the close frame and the end of the byte stream. The caller goes on reading until the client hangs up.
+/// Sends the close frame, and shuts down the writing side. The caller must keep reading until the
+/// client disconnects.
 pub(crate) async fn close<S: AsyncRead + AsyncWrite + Unpin>(
     sink: &mut SplitSink<WebSocketStream<S>, Message>,
     half_close: &Trigger,
@@ -116,7 +117,7 @@ pub(crate) fn encode(channel: u8, bytes: &[u8], base64: bool) -> Message {
     Message::Binary(message.freeze())
 }
 
-/// Channel number and payload.
+/// Returns a data message's channel number and payload.
 pub(crate) fn decode(message: Message, base64: bool) -> Option<(u8, Bytes)> {
     let bytes = match message {
         Message::Binary(bytes) => bytes,
@@ -143,7 +144,7 @@ where
     let (io, half_close) = half_close::wrap(io);
     let (sink, stream) = accept(io).await.split();
     let sink = Arc::new(Mutex::new(sink));
-    // An empty message tells the client that the streams are there.
+    // An empty first message tells the client that the streams are ready.
     let first = if wanted.stdout {
         STDOUT
     } else if wanted.stderr {
@@ -156,28 +157,34 @@ where
         .send(encode(first, b"", dialect.base64))
         .await
         .map_err(|_| StreamError::Gone)?;
-    let (typed, stdin) = mpsc::channel(64);
+    let (stdin_sender, stdin) = mpsc::channel(64);
     let (sizes, resize) = mpsc::channel(8);
-    let (went, gone) = watch::channel(false);
+    let (disconnected, gone) = watch::channel(false);
     let out = Arc::new(Out {
         sink: sink.clone(),
         base64: dialect.base64,
         sent: AtomicUsize::new(0),
         half_close,
     });
-    let hearing = hear(stream, sink, dialect, wanted.stdin.then_some(typed), sizes);
-    let hearing = Some(spawn::until_gone(hearing, went));
+    let reader_task = read_messages(
+        stream,
+        sink,
+        dialect,
+        wanted.stdin.then_some(stdin_sender),
+        sizes,
+    );
+    let reader_task = Some(spawn::until_gone(reader_task, disconnected));
     Ok(RemoteCommand {
         stdin: wanted.stdin.then_some(stdin),
         resize: wanted.tty.then_some(resize),
         out,
         gone,
         as_status: dialect.status,
-        hearing,
+        reader_task,
     })
 }
 
-async fn hear<S>(
+async fn read_messages<S>(
     mut stream: SplitStream<WebSocketStream<S>>,
     sink: Sink<S>,
     dialect: Dialect,
@@ -188,7 +195,7 @@ async fn hear<S>(
 {
     while let Some(Ok(message)) = stream.next().await {
         match message {
-            // The answer is queued by the library and leaves with the next flush.
+            // The library queues the pong, and the flush sends it.
             Message::Ping(_) => {
                 let _ = sink.lock().await.flush().await;
                 continue;
@@ -226,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages() {
+    fn channel_messages_are_encoded_and_decoded() {
         assert_eq!(
             decode(encode(3, b"ab", false), false),
             Some((3, Bytes::from_static(b"ab")))

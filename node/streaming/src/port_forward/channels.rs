@@ -1,6 +1,7 @@
 //! Port-forward over a plain WebSocket: one connection for each port, on a data channel and an error channel.
 //!
-//! Each channel opens with its port's number. Upstream: `k8s.io/cri-streaming`, portforward/websocket.go.
+//! The first message on each channel is its port number. Upstream: `k8s.io/cri-streaming`,
+//! portforward/websocket.go.
 
 use futures::future::join_all;
 use futures::{SinkExt, StreamExt};
@@ -55,7 +56,7 @@ where
             }
         }
     }
-    let inwards = async {
+    let to_pod = async {
         while let Some(Ok(message)) = client.next().await {
             if let Some((channel, bytes)) = decode(message, base64)
                 && let Some(pod) = writers.get_mut(&channel)
@@ -64,17 +65,17 @@ where
             }
         }
     };
-    tokio::pin!(inwards);
+    tokio::pin!(to_pod);
     let hung_up = tokio::select! {
         _ = join_all(readers) => false,
-        () = &mut inwards => true,
+        () = &mut to_pod => true,
     };
-    let farewell = async {
+    let shutdown = async {
         close(&mut *sink.lock().await, &half_close).await?;
         if !hung_up {
-            inwards.await;
+            to_pod.await;
         }
         Ok(())
     };
-    tokio::time::timeout(IDLE, farewell).await.unwrap_or(Ok(()))
+    tokio::time::timeout(IDLE, shutdown).await.unwrap_or(Ok(()))
 }

@@ -93,7 +93,7 @@ pub(crate) async fn open(
     let stdin = open.remove("stdin").map(|stream| stream.incoming);
     let resize = open.remove("resize").map(|stream| {
         let (sizes, resize) = mpsc::channel(8);
-        spawn::half(read_sizes(stream.incoming, sizes));
+        spawn::task(read_sizes(stream.incoming, sizes));
         resize
     });
     let mut writer = |name| open.remove(name).map(|stream| stream.writer);
@@ -109,11 +109,11 @@ pub(crate) async fn open(
         out,
         gone,
         as_status: status,
-        hearing: None,
+        reader_task: None,
     })
 }
 
-/// JSON objects, one after another.
+/// Parses terminal sizes from a stream of concatenated JSON objects.
 async fn read_sizes(mut from: mpsc::Receiver<Bytes>, to: mpsc::Sender<Size>) {
     let mut buffer = Vec::new();
     while let Some(bytes) = from.recv().await {

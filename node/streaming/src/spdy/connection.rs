@@ -1,5 +1,6 @@
-//! One SPDY connection: a reading and a writing half, and the streams between them. Streams and
-//! buffers are bounded; a stream that nobody reads holds up its connection, as in spdystream.
+//! One SPDY connection, with a reader task, a writer task, and its streams. The number of streams
+//! and their buffers are bounded. As in spdystream, a stream that is not read blocks its
+//! connection.
 
 use std::collections::HashMap;
 
@@ -12,23 +13,24 @@ use super::frame::{Decoder, Encoder, Frame};
 use super::headers::Headers;
 use crate::{StreamError, spawn};
 
-const MOST_STREAMS: usize = 512;
-/// Frames waiting in one stream.
-const WAITING: usize = 64;
+const MAX_STREAMS: usize = 512;
+/// The capacity of each stream's queue of incoming frames, and of the outgoing queue.
+const QUEUED_FRAMES: usize = 64;
 const REFUSED_STREAM: u32 = 3;
-/// Of one data frame.
-const PIECE: usize = 16 * 1024;
+/// The largest payload of an outgoing data frame.
+const MAX_DATA_FRAME: usize = 16 * 1024;
 
-enum Order {
+enum WriteRequest {
     Frame(Frame),
-    /// Everything before has been written; the writing side is shut down.
+    /// Sends GOAWAY after all earlier frames, shuts down the writing side, and then signals the
+    /// sender.
     Close(oneshot::Sender<()>),
 }
 
 pub struct Stream {
     pub id: u32,
     pub headers: Headers,
-    /// Ends when the client finishes or resets the stream, or goes.
+    /// The stream's data. It closes when the client finishes or resets the stream, or disconnects.
     pub incoming: mpsc::Receiver<Bytes>,
     pub writer: StreamWriter,
 }
@@ -36,13 +38,13 @@ pub struct Stream {
 #[derive(Clone)]
 pub struct StreamWriter {
     id: u32,
-    out: mpsc::Sender<Order>,
+    out: mpsc::Sender<WriteRequest>,
 }
 
 impl StreamWriter {
     pub async fn send(&self, mut bytes: Bytes) -> Result<(), StreamError> {
         while !bytes.is_empty() {
-            let piece = bytes.split_to(bytes.len().min(PIECE));
+            let piece = bytes.split_to(bytes.len().min(MAX_DATA_FRAME));
             self.frame(Frame::Data {
                 id: self.id,
                 fin: false,
@@ -64,7 +66,7 @@ impl StreamWriter {
 
     async fn frame(&self, frame: Frame) -> Result<(), StreamError> {
         self.out
-            .send(Order::Frame(frame))
+            .send(WriteRequest::Frame(frame))
             .await
             .map_err(|_| StreamError::Gone)
     }
@@ -76,27 +78,27 @@ pub struct Connection {
     closer: Closer,
 }
 
-/// Ends the connection when dropped.
+/// Owns the connection's tasks, and aborts them when dropped.
 pub struct Closer {
-    out: mpsc::Sender<Order>,
-    halves: [AbortHandle; 2],
+    out: mpsc::Sender<WriteRequest>,
+    tasks: [AbortHandle; 2],
 }
 
 impl Drop for Closer {
     fn drop(&mut self) {
-        for half in &self.halves {
-            half.abort();
+        for task in &self.tasks {
+            task.abort();
         }
     }
 }
 
 impl Closer {
-    /// Resolves when everything has been written.
+    /// Closes the writing side. The future completes when everything has been written.
     pub fn close(&self) -> impl Future<Output = Result<(), StreamError>> + Send + 'static {
         let out = self.out.clone();
         async move {
             let (done, wait) = oneshot::channel();
-            out.send(Order::Close(done))
+            out.send(WriteRequest::Close(done))
                 .await
                 .map_err(|_| StreamError::Gone)?;
             wait.await.map_err(|_| StreamError::Gone)
@@ -107,45 +109,46 @@ impl Closer {
 impl Connection {
     pub fn serve<S: AsyncRead + AsyncWrite + Send + 'static>(io: S) -> Connection {
         let (read, write) = tokio::io::split(io);
-        let (out, orders) = mpsc::channel(WAITING);
-        let (opened, streams) = mpsc::channel(MOST_STREAMS);
-        let (went, gone) = watch::channel(false);
-        let reader = spawn::until_gone(hear(read, opened, out.clone()), went);
-        let writer = spawn::half(say(write, orders));
+        let (out, requests) = mpsc::channel(QUEUED_FRAMES);
+        let (opened, streams) = mpsc::channel(MAX_STREAMS);
+        let (disconnected, gone) = watch::channel(false);
+        let reader = spawn::until_gone(read_frames(read, opened, out.clone()), disconnected);
+        let writer = spawn::task(write_frames(write, requests));
         Connection {
             streams,
             gone,
             closer: Closer {
                 out,
-                halves: [reader, writer],
+                tasks: [reader, writer],
             },
         }
     }
 
-    /// The connection without its streams: it lives as long as this does.
+    /// Returns the new streams, the disconnect signal, and the `Closer` that keeps the connection
+    /// open.
     pub fn split(self) -> (mpsc::Receiver<Stream>, watch::Receiver<bool>, Closer) {
         (self.streams, self.gone, self.closer)
     }
 }
 
-async fn say<S: AsyncRead + AsyncWrite + Send>(
+async fn write_frames<S: AsyncRead + AsyncWrite + Send>(
     mut io: WriteHalf<S>,
-    mut orders: mpsc::Receiver<Order>,
+    mut requests: mpsc::Receiver<WriteRequest>,
 ) {
     let mut encoder = Encoder::default();
-    while let Some(order) = orders.recv().await {
-        match order {
-            Order::Frame(frame) => {
+    while let Some(request) = requests.recv().await {
+        match request {
+            WriteRequest::Frame(frame) => {
                 let Ok(bytes) = encoder.encode(&frame) else {
                     return;
                 };
                 if io.write_all(&bytes).await.is_err()
-                    || (orders.is_empty() && io.flush().await.is_err())
+                    || (requests.is_empty() && io.flush().await.is_err())
                 {
                     return;
                 }
             }
-            Order::Close(done) => {
+            WriteRequest::Close(done) => {
                 if let Ok(bytes) = encoder.encode(&Frame::GoAway) {
                     let _ = io.write_all(&bytes).await;
                 }
@@ -157,10 +160,10 @@ async fn say<S: AsyncRead + AsyncWrite + Send>(
     }
 }
 
-async fn hear<S: AsyncRead + AsyncWrite + Send>(
+async fn read_frames<S: AsyncRead + AsyncWrite + Send>(
     mut io: ReadHalf<S>,
     opened: mpsc::Sender<Stream>,
-    out: mpsc::Sender<Order>,
+    out: mpsc::Sender<WriteRequest>,
 ) {
     let mut decoder = Decoder::default();
     let mut buffer = BytesMut::new();
@@ -177,23 +180,28 @@ async fn hear<S: AsyncRead + AsyncWrite + Send>(
             };
             match frame {
                 Frame::Open { id, fin, headers } => {
-                    // Streams whose handler has gone are still open for the client, not for us.
+                    // Streams whose handler has exited do not count, although the client still sees
+                    // them as open.
                     streams.retain(|_, to| !to.is_closed());
-                    if streams.len() >= MOST_STREAMS {
+                    if streams.len() >= MAX_STREAMS {
                         let reset = Frame::Reset {
                             id,
                             status: REFUSED_STREAM,
                         };
-                        if out.send(Order::Frame(reset)).await.is_err() {
+                        if out.send(WriteRequest::Frame(reset)).await.is_err() {
                             return;
                         }
                         continue;
                     }
-                    let (to, incoming) = mpsc::channel(WAITING);
+                    let (to, incoming) = mpsc::channel(QUEUED_FRAMES);
                     if !fin {
                         streams.insert(id, to);
                     }
-                    if out.send(Order::Frame(Frame::Reply { id })).await.is_err() {
+                    if out
+                        .send(WriteRequest::Frame(Frame::Reply { id }))
+                        .await
+                        .is_err()
+                    {
                         return;
                     }
                     let writer = StreamWriter {
@@ -220,10 +228,11 @@ async fn hear<S: AsyncRead + AsyncWrite + Send>(
                     }
                 }
                 Frame::Reset { id, .. } => drop(streams.remove(&id)),
-                // Odd numbers are the client's own pings.
+                // Pings with odd IDs originate from the client, and must be echoed.
                 Frame::Ping(id) if id % 2 == 1 => {
-                    // After our side is shut down the client still pings while it reads the rest.
-                    let _ = out.send(Order::Frame(Frame::Ping(id))).await;
+                    // Ignore errors: after the writing side is shut down, the client still pings
+                    // while it reads.
+                    let _ = out.send(WriteRequest::Frame(Frame::Ping(id))).await;
                 }
                 Frame::Ping(_) | Frame::Reply { .. } | Frame::GoAway | Frame::Other(_) => {}
             }

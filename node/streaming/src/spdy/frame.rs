@@ -1,11 +1,11 @@
-//! SPDY/3.1 frames to and from bytes.
+//! Encodes and decodes SPDY/3.1 frames.
 
 use bytes::{Buf, Bytes, BytesMut};
 
 use super::headers::{Deflate, Headers, Inflate};
 
-/// Larger frames end the connection.
-const LARGEST: usize = 1024 * 1024;
+/// The size limit of a frame. A larger one closes the connection.
+const MAX_FRAME: usize = 1024 * 1024;
 const FIN: u8 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum Frame {
         fin: bool,
         bytes: Bytes,
     },
-    /// Settings, windows, late headers: nothing that we act on.
+    /// A control frame that is ignored, such as SETTINGS, WINDOW_UPDATE or HEADERS.
     Other(u16),
 }
 
@@ -53,13 +53,13 @@ pub struct Decoder {
 }
 
 impl Decoder {
-    /// Takes the first complete frame off the front.
+    /// Removes and decodes the first frame of `buffer`, or returns `None` if it is incomplete.
     pub fn take(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame>, FrameError> {
         let Some(head) = buffer.first_chunk::<8>().copied() else {
             return Ok(None);
         };
         let length = u32::from_be_bytes([0, head[5], head[6], head[7]]) as usize;
-        if length > LARGEST {
+        if length > MAX_FRAME {
             return Err(FrameError::TooLarge(length));
         }
         if buffer.len() < 8 + length {
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn frames_come_back() {
+    fn frames_survive_a_round_trip() {
         let (mut encoder, mut decoder) = (Encoder::default(), Decoder::default());
         let frames = [
             Frame::Open {

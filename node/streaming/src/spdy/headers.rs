@@ -8,8 +8,8 @@ use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress};
 use super::frame::FrameError;
 
 static DICTIONARY: &[u8] = include_bytes!("dictionary.bin");
-/// Uncompressed; a larger block ends the connection.
-const LARGEST: usize = 64 * 1024;
+/// The size limit of an uncompressed header block. A larger one closes the connection.
+const MAX_BLOCK: usize = 64 * 1024;
 
 pub type Headers = BTreeMap<String, String>;
 
@@ -26,7 +26,7 @@ impl Inflate {
         let mut out = Vec::with_capacity(4096);
         while !block.is_empty() {
             if out.len() == out.capacity() {
-                if out.len() >= LARGEST {
+                if out.len() >= MAX_BLOCK {
                     return Err(FrameError::HeadersTooLarge);
                 }
                 out.reserve(out.capacity());
@@ -50,7 +50,7 @@ impl Inflate {
             }
             block = &block[used..];
         }
-        // What did not fit the last time is still inside.
+        // Drain the output that the decompressor still holds because the buffer was full.
         loop {
             if out.len() == out.capacity() {
                 out.reserve(4096);
@@ -60,7 +60,7 @@ impl Inflate {
             if out.len() == before {
                 break;
             }
-            if out.len() > LARGEST {
+            if out.len() > MAX_BLOCK {
                 return Err(FrameError::HeadersTooLarge);
             }
         }
@@ -99,7 +99,7 @@ pub struct Deflate(Compress);
 impl Default for Deflate {
     fn default() -> Self {
         let mut compress = Compress::new(Compression::default(), true);
-        // Fails only after the first byte has been compressed.
+        // This can fail only after compression has started.
         let _ = compress.set_dictionary(DICTIONARY);
         Deflate(compress)
     }
@@ -123,7 +123,7 @@ impl Deflate {
                 .compress_vec(rest, &mut out, FlushCompress::Sync)
                 .map_err(|_| FrameError::Headers)?;
             rest = &rest[(self.0.total_in() - before) as usize..];
-            // Room left over means that the flush is complete.
+            // Spare capacity in the output means that the flush is complete.
             if rest.is_empty() && out.len() < out.capacity() {
                 return Ok(out);
             }
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_come_back_in_order() {
+    fn header_blocks_survive_a_round_trip() {
         let (mut deflate, mut inflate) = (Deflate::default(), Inflate::default());
         for size in [0usize, 5, 20_000, 3] {
             let headers: Headers = [
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_refused() {
+    fn a_decompression_bomb_is_refused() {
         let (mut deflate, mut inflate) = (Deflate::default(), Inflate::default());
         let headers: Headers = [("x".to_owned(), "y".repeat(1_000_000))].into();
         assert_eq!(
