@@ -1,4 +1,4 @@
-//! The interface to the clients of shared file systems.
+//! The interface to the clients that mount shared file systems (NFS, CephFS and GlusterFS).
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -9,12 +9,14 @@ use caravel_pod::shared_fs::Share;
 
 use crate::error::Cause;
 
-/// The data of a class's Secret.
+/// The data of the Secret that a StorageClass names.
 pub type Secret = BTreeMap<String, String>;
 
-/// The clients of shared file systems, by their homes: an edge with a fake.
+/// Starts and stops the clients of shared file systems. A client is identified by its `home`, the
+/// local directory that holds its mounts and state. Tests use a fake implementation.
 pub trait Clients {
-    /// Starts a client unless a live one exists, and opens the root of its file system. `cgroup_parent` is the node's setting.
+    /// Starts a client unless a live one exists, and opens the root of its file system. A FUSE
+    /// client gets a cgroup below `cgroup_parent`.
     fn connect(
         &self,
         share: &Share,
@@ -24,7 +26,7 @@ pub trait Clients {
     ) -> Result<File, Cause>;
     /// False once the client has exited or was aborted. Never waits for a server.
     fn is_live(&self, home: &Path) -> bool;
-    /// Stops the client. Success means that it has no writes left.
+    /// Stops the client. Success means that it has flushed all its writes.
     fn disconnect(&self, home: &Path) -> io::Result<()>;
     /// Discards the client's pending writes, and makes later ones fail. Never waits for a server.
     fn abort(&self, home: &Path) -> io::Result<()>;

@@ -1,4 +1,4 @@
-//! Which files a configMap, secret, downwardAPI or projected volume holds. Pure.
+//! Computes the files of a configMap, secret, downwardAPI or projected volume, without I/O.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,17 @@ mod trust_bundle;
 /// One file of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct File {
-    /// Its bytes.
     pub content: Vec<u8>,
-    /// Its permissions.
+    /// The permission bits.
     pub mode: u32,
-    /// Its owner, unless that is root.
+    /// The owner's UID. `None` means root.
     pub user: Option<u32>,
 }
 
 /// Files by their path inside the volume.
 pub type Files = BTreeMap<String, File>;
 
-/// The files of a volume; none where the volume is not of these kinds.
+/// Returns the volume's files, or `None` for a volume of another type.
 pub fn files(
     volume: &Volume,
     pod: &Pod,
@@ -77,8 +76,8 @@ pub fn files(
             let text = objects.check(&Source::TrustBundles).and_then(|()| {
                 trust_bundle::certificates(s, &objects.trust_bundles).map_err(Cause::Field)
             });
-            let file = text.map(|it| File {
-                content: it.into_bytes(),
+            let file = text.map(|text| File {
+                content: text.into_bytes(),
                 mode,
                 user,
             });
@@ -107,14 +106,14 @@ impl Access {
         user: None,
     };
 
-    /// With what a volume or an item sets.
+    /// Overrides the mode and the owner where a volume or an item sets them.
     fn with(self, mode: Option<i32>, user: Option<i64>) -> Self {
         Self {
             mode: mode
-                .and_then(|it| u32::try_from(it).ok())
+                .and_then(|mode| u32::try_from(mode).ok())
                 .unwrap_or(self.mode)
                 & 0o777,
-            user: user.and_then(|it| u32::try_from(it).ok()).or(self.user),
+            user: user.and_then(|user| u32::try_from(user).ok()).or(self.user),
         }
     }
 }
@@ -144,7 +143,7 @@ fn config_map(
             .flatten()
             .map(|(k, v)| (k.as_str(), v.0.as_slice())),
     );
-    pick(&data, items, optional, mode, Cause::NoConfigKey)
+    select_items(&data, items, optional, mode, Cause::NoConfigKey)
 }
 
 fn secret(
@@ -165,7 +164,7 @@ fn secret(
         .flatten()
         .map(|(k, v)| (k.as_str(), v.0.as_slice()))
         .collect();
-    pick(&data, items, optional, mode, Cause::NoSecretKey)
+    select_items(&data, items, optional, mode, Cause::NoSecretKey)
 }
 
 fn absent(kind: &'static str, name: &str, optional: bool) -> Result<Files, Cause> {
@@ -178,7 +177,8 @@ fn absent(kind: &'static str, name: &str, optional: bool) -> Result<Files, Cause
     }
 }
 
-fn pick(
+/// Returns a file for each of `items`, or for each key of `data` if there are no items.
+fn select_items(
     data: &BTreeMap<&str, &[u8]>,
     items: Option<&[KeyToPath]>,
     optional: bool,
@@ -254,7 +254,7 @@ fn token(
         inside(&source.path)?,
         File {
             content: token.into_bytes(),
-            // The writer adds the group's right to read.
+            // With an `fsGroup`, `writer` makes the file readable by the group.
             mode: if user.is_some() || fs_group(pod).is_some() {
                 0o600
             } else {
@@ -273,23 +273,31 @@ pub(crate) fn fs_group(pod: &Pod) -> Option<u32> {
 /// The `runAsUser` of all containers, if they have the same. Upstream: `FsUserFrom`.
 fn common_user(pod: &Pod) -> Option<u32> {
     let spec = pod.spec.as_ref()?;
-    let of_pod = spec.security_context.as_ref().and_then(|it| it.run_as_user);
+    let pod_user = spec
+        .security_context
+        .as_ref()
+        .and_then(|context| context.run_as_user);
     let containers = spec
         .init_containers
         .iter()
         .flatten()
         .chain(&spec.containers);
-    let added = spec.ephemeral_containers.iter().flatten();
-    let contexts =
-        (containers.map(|it| &it.security_context)).chain(added.map(|it| &it.security_context));
-    let mut users = contexts.map(|it| it.as_ref().and_then(|it| it.run_as_user).or(of_pod));
+    let ephemeral = spec.ephemeral_containers.iter().flatten();
+    let contexts = (containers.map(|container| &container.security_context))
+        .chain(ephemeral.map(|container| &container.security_context));
+    let mut users = contexts.map(|context| {
+        context
+            .as_ref()
+            .and_then(|context| context.run_as_user)
+            .or(pod_user)
+    });
     let first = users.next()??;
     users
         .all(|user| user == Some(first))
         .then(|| first.try_into().ok())?
 }
 
-/// A path that stays inside its volume, in one spelling.
+/// Normalizes a relative path, and rejects one that could escape the volume.
 pub(crate) fn inside(path: &str) -> Result<String, Cause> {
     let parts: Vec<&str> = path
         .split('/')

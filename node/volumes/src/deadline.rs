@@ -1,8 +1,15 @@
 //! Threads for operations that a dead NFS server or a failing disk can block indefinitely.
 //!
-//! The daemon's thread pool is small and shared by all pods, so such an operation gets its own thread and its caller a deadline. The
-//! operation continues after the deadline. It runs once per path: a retry gets its result, or fails at once while it is still running.
-//! A thread ends only when its operation returns.
+//! The daemon's thread pool is small and shared by all pods, so such an operation gets its own
+//! thread, and its caller waits only until a deadline. The operation continues after the deadline,
+//! and at most one of each kind runs for a path. For example:
+//!
+//! ```text
+//! run(MountNfs, /a)   starts a thread, waits 10 s, and fails with Blocked
+//! run(MountNfs, /a)   fails with Blocked at once, since the thread is still running
+//!                     (the server returns, and the thread stores its result)
+//! run(MountNfs, /a)   returns that result
+//! ```
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,10 +23,10 @@ use nix::mount::{MntFlags, umount2};
 
 use crate::error::{Cause, io as failed};
 
-/// Threads for each kind of operation, so that one kind cannot starve another.
+/// The limit applies to each kind of operation, so that one kind cannot starve another.
 const MAX_THREADS: usize = 256;
 const WAIT: Duration = Duration::from_secs(10);
-/// Callers that may hold a pool thread for [`WAIT`]. Further callers get [`SHORT_WAIT`].
+/// How many callers may block a pool thread for [`WAIT`]. Further callers get [`SHORT_WAIT`].
 const MAX_WAITERS: usize = 8;
 const SHORT_WAIT: Duration = Duration::from_millis(250);
 /// A result that no retry has collected is dropped after this time.
@@ -35,16 +42,16 @@ pub enum Operation {
     /// Creates or deletes a shared volume.
     ShareDirectory,
     SubPath,
-    /// Of a CSI volume.
+    /// Applies `fsGroup` to a CSI volume.
     FsGroup,
     Unmount,
     Provision,
     Purge,
-    /// For a metrics request.
+    /// Measures a volume for a metrics request.
     Statistics,
     /// The periodic check of a mounted volume.
     Check,
-    /// The same for a provisioner's directory.
+    /// The periodic check of a provisioner's directory.
     FreeSpace,
 }
 
@@ -52,9 +59,10 @@ type Key = (Operation, PathBuf);
 
 enum State {
     Running,
-    /// Still running, for a pod whose directory, this one, has been removed.
+    /// Still running, although its pod's directory (the path) has been removed.
     Cancelled(PathBuf),
-    /// A mount that must not be repeated, because applying `fsGroup` can take long.
+    /// A finished mount. This state is kept so that retries do not apply `fsGroup` again, which can
+    /// be slow.
     Mounted,
     Done(Result<(), Cause>, Instant),
 }
@@ -81,23 +89,23 @@ fn start<T>(
         let why = format!("{MAX_THREADS} such operations are blocked on this node");
         return Err(io::Error::other(why));
     }
-    let own = key.clone();
+    let thread_key = key.clone();
     all.insert(key.clone(), State::Running);
     // On a simulated host the work runs in this thread, and takes the lock.
     drop(all);
     let started = caravel_host::spawn_detached("volume", move || {
         let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(work));
         let mut all = operations();
-        if let Some(State::Cancelled(top)) = all.get(&own) {
+        if let Some(State::Cancelled(top)) = all.get(&thread_key) {
             let top = top.clone();
             drop(all);
-            undo(&own.1, &top);
-            operations().remove(&own);
+            undo(&thread_key.1, &top);
+            operations().remove(&thread_key);
             return;
         }
         match result.ok().and_then(finish) {
-            Some(state) => all.insert(own, state),
-            None => all.remove(&own),
+            Some(state) => all.insert(thread_key, state),
+            None => all.remove(&thread_key),
         };
         FINISHED.notify_all();
     });
@@ -107,12 +115,13 @@ fn start<T>(
     started
 }
 
-/// Takes back a mount that was finished after its pod, and the directories that it created.
+/// Undoes a mount that completed after its pod was removed, and deletes the directories that it
+/// created, up to and including `top`.
 fn undo(target: &Path, top: &Path) {
     let _ = umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW);
     // A subPath can be a file.
     let _ = std::fs::remove_file(target);
-    for directory in target.ancestors().take_while(|it| it.starts_with(top)) {
+    for directory in target.ancestors().take_while(|path| path.starts_with(top)) {
         let _ = std::fs::remove_dir(directory);
     }
 }
@@ -133,8 +142,8 @@ pub(crate) fn run(
             (_, result) => Some(State::Done(result, Instant::now())),
         };
         start(all, &key, work, keep).map_err(failed("start an operation on", path))?;
-        let is_patient = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_WAITERS;
-        let wait = if is_patient { WAIT } else { SHORT_WAIT };
+        let may_wait_long = WAITERS.fetch_add(1, Ordering::Relaxed) < MAX_WAITERS;
+        let wait = if may_wait_long { WAIT } else { SHORT_WAIT };
         let waited = FINISHED.wait_timeout_while(operations(), wait, is_running);
         all = waited.unwrap_or_else(PoisonError::into_inner).0;
         WAITERS.fetch_sub(1, Ordering::Relaxed);
@@ -142,7 +151,8 @@ pub(crate) fn run(
     collect(&mut all, &key)
 }
 
-/// As [`run`], without waiting. Nothing is started while `limit` such operations run in the parent of `path`.
+/// Like [`run`], but never waits. It starts nothing while `limit` operations of this kind are
+/// running on siblings of `path`.
 pub(crate) fn poll(
     operation: Operation,
     path: &Path,
@@ -163,6 +173,7 @@ pub(crate) fn poll(
     collect(&mut all, &key)
 }
 
+/// Returns the operation's result, or [`Cause::Blocked`] if there is none yet.
 fn collect(all: &mut BTreeMap<Key, State>, key: &Key) -> Result<(), Cause> {
     match all.get(key) {
         Some(State::Mounted) => return Ok(()),

@@ -14,7 +14,7 @@ use crate::error::{Cause, io};
 use crate::mount_options;
 use crate::mounter::{FileSystem, Mounter};
 
-/// The first is the default.
+/// The supported file system types. The first is the default.
 const KINDS: [&str; 5] = ["ext4", "ext3", "ext2", "xfs", "btrfs"];
 const MUST_BE_ZERO: u64 = 1 << 20;
 
@@ -39,7 +39,8 @@ enum Step {
     Mount(&'static str),
 }
 
-/// Pods that share the device each mount it. The kernel gives them one instance of the file system.
+/// Mounts the device at `target`, after formatting it if it is blank. Pods that share the device
+/// each mount it, and the kernel gives them one instance of the file system.
 pub(crate) fn mount(
     device: &Device<'_>,
     target: &Path,
@@ -68,7 +69,8 @@ pub(crate) fn mount(
         flags,
         options: options.join(","),
     };
-    // A pod's read-only access is a property of its container's mount, so that a writer can share the file system.
+    // Try read-write first, so that a writing pod can share the file system. Read-only access is
+    // enforced by the container's own mount.
     let mut mounted = mounter.file_system(&what, target);
     if mounted.is_err() && device.read_only {
         what.flags |= MsFlags::MS_RDONLY;
@@ -139,8 +141,8 @@ fn execute(
     if output.status.success() || (code.is_some() && code == also_accepted) {
         return Ok(output);
     }
-    let said = String::from_utf8_lossy(&output.stderr);
-    let first = said.lines().next().unwrap_or_default();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let first = stderr.lines().next().unwrap_or_default();
     Err(failed(format!("{}: {first}", output.status)))
 }
 

@@ -1,4 +1,4 @@
-//! Facts about a Pod and its machine that containers may be told (the downward API). Pure.
+//! The downward API: the values of `fieldRef` and `resourceFieldRef`.
 //!
 //! Follows upstream's `pkg/fieldpath` and `pkg/api/v1/resource`.
 
@@ -6,7 +6,7 @@ use caravel_api::ObjectMetaExt;
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector, ResourceRequirements};
 
-/// What the Pod object itself does not (yet) say.
+/// The values that come from the node, because the Pod object does not have them, or not yet.
 #[derive(Debug, Clone, Default)]
 pub struct Facts {
     /// The node's name.
@@ -15,18 +15,18 @@ pub struct Facts {
     pub host_ips: Vec<String>,
     /// The pod's addresses.
     pub pod_ips: Vec<String>,
-    /// What the node offers to pods; stands in for a limit that is not set. Milli-CPUs.
+    /// The node's allocatable CPU in millicores. It is the default for a limit that is not set.
     pub allocatable_cpu_milli: i64,
-    /// The same of memory, in bytes.
+    /// The node's allocatable memory in bytes.
     pub allocatable_memory: i64,
-    /// The same of ephemeral storage, in bytes.
+    /// The node's allocatable ephemeral storage in bytes.
     pub allocatable_storage: i64,
 }
 
 /// The value of a `fieldRef`.
 ///
 /// # Errors
-/// A sentence, when there is no such field.
+/// The field path is not supported.
 pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, String> {
     let meta = &pod.metadata;
     let spec = pod.spec.as_ref();
@@ -67,26 +67,27 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, String> {
     })
 }
 
-/// A value as Go's `%q` writes it.
+/// Quotes a value like Go's `%q`.
 fn quoted(value: &str) -> String {
     format!("{value:?}")
 }
 
-/// The value of a `resourceFieldRef`. `own` is the container that asks; a volume must name one.
+/// The value of a `resourceFieldRef`. `current_container` is the default for `containerName`. A
+/// volume has no such default.
 ///
 /// # Errors
-/// A sentence, when there is no such container or resource.
+/// The container does not exist, or the resource is not supported.
 pub fn resource(
     pod: &Pod,
-    own: Option<&str>,
-    asked: &ResourceFieldSelector,
+    current_container: Option<&str>,
+    selector: &ResourceFieldSelector,
     facts: &Facts,
 ) -> Result<String, String> {
-    let name = asked
+    let name = selector
         .container_name
         .as_deref()
         .filter(|n| !n.is_empty())
-        .or(own)
+        .or(current_container)
         .unwrap_or_default();
     let spec = pod.spec.as_ref();
     let all = spec.iter().flat_map(|s| {
@@ -98,20 +99,20 @@ pub fn resource(
         .into_iter()
         .find(|c| c.name == name)
         .ok_or(format!("container {name} not found"))?;
-    let (kind, resource) = asked.resource.split_once('.').ok_or(format!(
+    let (kind, resource) = selector.resource.split_once('.').ok_or(format!(
         "unsupported container resource : {}",
-        asked.resource
+        selector.resource
     ))?;
-    let divisor = match asked.divisor.as_ref().map(|d| d.0.as_str()) {
+    let divisor = match selector.divisor.as_ref().map(|d| d.0.as_str()) {
         None | Some("" | "0") => "1",
         Some(other) => other,
     };
     let divisor = Quantity::parse(divisor).map_err(|e| e.to_string())?;
-    let of_pod = spec
+    let pod_resources = spec
         .and_then(|spec| spec.resources.as_ref())
         .filter(|_| kind == "limits");
     let found = amount(container.resources.as_ref(), kind, resource)
-        .or_else(|| amount(of_pod, kind, resource));
+        .or_else(|| amount(pod_resources, kind, resource));
     let limit = |fallback: i64| {
         found.as_ref().map_or(fallback, |q| {
             if resource == "cpu" {
@@ -121,7 +122,7 @@ pub fn resource(
             }
         })
     };
-    let up = |value: i64, by: i64| {
+    let divide_up = |value: i64, by: i64| {
         if by <= 0 {
             value
         } else {
@@ -130,24 +131,24 @@ pub fn resource(
     };
     match (kind, resource) {
         ("limits", "cpu") => {
-            Ok(up(limit(facts.allocatable_cpu_milli), divisor.milli()).to_string())
+            Ok(divide_up(limit(facts.allocatable_cpu_milli), divisor.milli()).to_string())
         }
-        ("requests", "cpu") => Ok(up(limit(0), divisor.milli()).to_string()),
+        ("requests", "cpu") => Ok(divide_up(limit(0), divisor.milli()).to_string()),
         ("limits", "memory") => {
-            Ok(up(limit(facts.allocatable_memory), divisor.value()).to_string())
+            Ok(divide_up(limit(facts.allocatable_memory), divisor.value()).to_string())
         }
         ("limits", "ephemeral-storage") => {
-            Ok(up(limit(facts.allocatable_storage), divisor.value()).to_string())
+            Ok(divide_up(limit(facts.allocatable_storage), divisor.value()).to_string())
         }
         ("requests", "memory" | "ephemeral-storage") => {
-            Ok(up(limit(0), divisor.value()).to_string())
+            Ok(divide_up(limit(0), divisor.value()).to_string())
         }
         ("requests" | "limits", r) if r.starts_with("hugepages-") => {
-            Ok(up(limit(0), divisor.value()).to_string())
+            Ok(divide_up(limit(0), divisor.value()).to_string())
         }
         _ => Err(format!(
             "unsupported container resource : {}",
-            asked.resource
+            selector.resource
         )),
     }
 }

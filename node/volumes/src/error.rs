@@ -1,19 +1,18 @@
-//! Why a volume is not there, in the words of upstream's `FailedMount` event.
+//! Errors of volume setup, worded like upstream's `FailedMount` event.
 
 use std::path::{Path, PathBuf};
 
-/// What went wrong with one volume. All of them are worth another try later.
+/// The failure of one volume. The caller should always retry later.
 #[derive(Debug, thiserror::Error)]
 #[error("{} : {cause}", self.step())]
 pub struct VolumeError {
     /// The volume's name in the Pod.
     pub volume: String,
-    /// What went wrong.
     pub cause: Cause,
 }
 
 impl VolumeError {
-    /// How far it came.
+    /// The prefix of the message, which names the step that failed.
     fn step(&self) -> String {
         let volume = &self.volume;
         match &self.cause {
@@ -25,15 +24,14 @@ impl VolumeError {
     }
 }
 
-/// What can go wrong with a volume.
+/// Why a volume operation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum Cause {
-    /// An object that the volume is made from is not there.
+    /// A ConfigMap or Secret that the volume refers to does not exist.
     #[error("{kind} \"{name}\" not found")]
     NotFound {
         /// `configmap` or `secret`.
         kind: &'static str,
-        /// Its name.
         name: String,
     },
     /// The request for an object failed, so it is unknown whether the object exists.
@@ -45,45 +43,41 @@ pub enum Cause {
     /// The Secret has no such key.
     #[error("references non-existent secret key: {0}")]
     NoSecretKey(String),
-    /// The path on the machine is not what the Pod says it is.
+    /// The path on the node does not match the hostPath `type`.
     #[error("hostPath type check failed: {path} is not {expected}")]
     HostPathType {
-        /// On the machine.
         path: String,
         /// `a directory`, `a file`, ...
         expected: &'static str,
     },
-    /// The claim gives no volume.
+    /// The PersistentVolumeClaim cannot be used.
     #[error("error processing PVC {claim}: {why}")]
     Claim {
-        /// With its namespace.
+        /// `namespace/name`
         claim: String,
-        /// What is wrong with it.
         why: String,
     },
-    /// The path of a local volume is not there.
+    /// A volume's path does not exist.
     #[error("path \"{0}\" does not exist")]
     NoPath(String),
     /// The NFS server cannot be reached.
     #[error("NFS server {server}: {source}")]
     Server {
-        /// As it was named.
+        /// The host name or address in the volume's spec.
         server: String,
-        /// What the system said.
         source: std::io::Error,
     },
     /// The program that mounts a shared file system is missing.
     #[error("{0} is not installed on this node")]
     NoClient(&'static str),
-    /// That program has failed.
+    /// The client program could not mount the shared file system.
     #[error("{program} could not mount: {reason}")]
     Client {
-        /// Its name.
         program: &'static str,
-        /// From its log.
+        /// The relevant line of the client's log.
         reason: String,
     },
-    /// A key of a shared class's Secret cannot be used.
+    /// The Secret of a shared file system's StorageClass lacks this key, or its value is invalid.
     #[error("{0} in the volume's Secret is missing or invalid")]
     Credential(&'static str),
     /// A block device cannot be formatted or mounted.
@@ -92,35 +86,33 @@ pub enum Cause {
     /// The operation has passed its deadline and continues in the background.
     #[error("timed out waiting for the volume's server or disk; the operation continues")]
     Blocked,
-    /// The kernel has no such file system.
+    /// The kernel does not support this file system type.
     #[error("this machine's kernel cannot mount {0}")]
     NoFileSystem(&'static str),
-    /// A kind of volume that this version cannot make.
+    /// This version does not support the volume type.
     #[error("volumes of kind {0} are not supported by this version of Caravel")]
     Unsupported(String),
-    /// A field that cannot be told.
+    /// A field of the Pod or the volume is invalid or cannot be resolved.
     #[error("{0}")]
     Field(String),
-    /// A token that could not be had.
+    /// The service account token could not be fetched.
     #[error("failed to fetch token: {0}")]
     Token(String),
-    /// A path inside the volume that leads out of it.
+    /// A path would escape the volume.
     #[error("invalid path {0:?}: must be relative and must not contain '..'")]
     BadPath(String),
-    /// The system refused.
+    /// A file system operation failed.
     #[error("{doing} {path}: {source}")]
     Io {
-        /// What was tried.
+        /// The operation, such as `open`.
         doing: &'static str,
-        /// On what.
         path: PathBuf,
-        /// What the system said.
         source: std::io::Error,
     },
 }
 
 impl Cause {
-    /// Names the volume that it happened to.
+    /// Attaches the name of the volume that failed.
     pub fn of(self, volume: &str) -> VolumeError {
         VolumeError {
             volume: volume.to_owned(),
@@ -129,7 +121,7 @@ impl Cause {
     }
 }
 
-/// Names the operation and the path of an I/O error.
+/// Returns a function for `map_err` that adds the operation and the path to an I/O error.
 pub(crate) fn io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Cause {
     let path = path.to_owned();
     move |source| Cause::Io {

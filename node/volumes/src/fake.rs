@@ -1,4 +1,4 @@
-//! A mount table in memory, over real directories. Its file systems have no quotas.
+//! A fake mounter: an in-memory mount table over real directories, without quotas.
 
 use std::collections::BTreeMap;
 use std::fs::File;

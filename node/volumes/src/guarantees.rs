@@ -1,4 +1,4 @@
-//! Compares a mount with what its user may expect of it, so that the node can warn of what is missing. Pure.
+//! Finds the mount options and file locks that a mount lacks, so that the node can warn about them.
 
 use nix::mount::MsFlags;
 
@@ -17,7 +17,8 @@ const PROTECTIONS: [(&str, MsFlags); 6] = [
 const NO_LOCKS: &str = "the server's file locks, so pods may not see each other's locks. \
     Use NFS 4, or run rpc.statd on this node and the lock manager on the server, and create the pod again";
 
-/// Describes what the mount lacks, in words that follow "is mounted without". `options` are the volume's `mountOptions`.
+/// Describes what the mount lacks, as a phrase that completes "is mounted without". `options` are
+/// the volume's `mountOptions`.
 pub fn missing_guarantees(mount: &MountEntry, options: &[String]) -> Option<String> {
     let (flags, rest) = mount_options::split(options);
     let ignored = PROTECTIONS

@@ -23,17 +23,18 @@ pub struct ContainerMount {
 pub enum MountState {
     /// No error is known.
     Readable,
-    /// Reading fails with this error number. The mount may recover, as when its servers return.
+    /// Reading fails with this errno. The mount may recover, for example when its servers return.
     Failing(i32),
-    /// Its client is dead, stale or replaced. Only a new mount helps.
+    /// The mount's client is dead, stale or replaced. Only a new mount can fix that.
     Lost,
 }
 
 #[derive(Debug)]
 pub struct Health {
-    /// The result of the node's own access.
+    /// The volume's capacity and usage, or the error of reading it from the node.
     pub space: io::Result<Space>,
-    /// The states of the containers' mounts, in their order. Those that were not checked are missing at the end.
+    /// The state of each container's mount, in the order given to [`check`]. The list is shorter if
+    /// the last mounts were not checked.
     pub mounts: Vec<MountState>,
 }
 
@@ -59,7 +60,8 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
         }
     };
     let states = mounts.iter().zip(&reading.places);
-    let states = states.map(|(mount, own)| state(reading.volume, *own, mount.is_sub_path));
+    let states =
+        states.map(|(mount, container)| state(reading.volume, *container, mount.is_sub_path));
     let space = reading.volume.error.map_or(reading.space, Err);
     Some(Health {
         space: space.map_err(io::Error::from_raw_os_error),
@@ -67,17 +69,21 @@ pub fn check(volume: &Path, mounts: &[ContainerMount], mounter: &dyn Mounter) ->
     })
 }
 
-fn state(volume: Access, own: Access, is_sub_path: bool) -> MountState {
-    let devices = volume.device.zip(own.device);
-    let is_other = devices.is_some_and(|(current, held)| current != held);
-    // An aborted NFS mount may work again, out of the reach of fencing. Any other file system that works is the container's own mount.
-    let is_disowned = own.is_stale() || is_other && own.is_nfs;
-    // A subPath can be another NFS export, and is stale by itself if its file was deleted.
-    let is_lost = is_other && own.error.is_some() || is_disowned && !is_sub_path;
+fn state(volume: Access, container: Access, is_sub_path: bool) -> MountState {
+    let devices = volume.device.zip(container.device);
+    let is_other_device = devices.is_some_and(|(current, held)| current != held);
+    // An aborted NFS mount may start to work again, and fencing could no longer abort it, so it
+    // counts as lost. Any other working file system is one that the container mounted itself.
+    let is_disowned = container.is_stale() || is_other_device && container.is_nfs;
+    // A subPath is exempt: it can be another NFS export, and it becomes stale when its file is
+    // deleted.
+    let is_lost = is_other_device && container.error.is_some() || is_disowned && !is_sub_path;
     if is_lost || volume.is_stale() {
         return MountState::Lost;
     }
-    own.error.map_or(MountState::Readable, MountState::Failing)
+    container
+        .error
+        .map_or(MountState::Readable, MountState::Failing)
 }
 
 #[cfg(test)]
@@ -96,7 +102,7 @@ mod tests {
             error: Some(error).filter(|error| *error != 0),
             is_nfs: device == NFS,
         };
-        for (case, volume, own, is_sub_path, expected) in [
+        for (case, volume, container, is_sub_path, expected) in [
             ("healthy", (1, 0), (1, 0), false, Readable),
             ("chroot", (1, 0), (0, 0), false, Readable),
             ("evicted", (1, ESHUTDOWN), (1, ESHUTDOWN), true, Lost),
@@ -125,8 +131,8 @@ mod tests {
             ),
         ] {
             let volume = access(volume.0, volume.1);
-            let own = access(own.0, own.1);
-            assert_eq!(state(volume, own, is_sub_path), expected, "{case}");
+            let container = access(container.0, container.1);
+            assert_eq!(state(volume, container, is_sub_path), expected, "{case}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Paths of the machine itself, checked or made as the Pod asks (upstream's hostPath types).
+//! hostPath volumes: checks or creates the path according to the volume's `type`.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, OpenOptionsExt};
@@ -8,7 +8,7 @@ use k8s_openapi::api::core::v1::HostPathVolumeSource;
 
 use crate::error::{Cause, io};
 
-/// The path, which is then there and of the kind asked for.
+/// Returns the path after making sure that it exists and has the requested type.
 pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
     let path = PathBuf::from(&source.path);
     let kind = source.type_.as_deref().unwrap_or("");
@@ -18,7 +18,7 @@ pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
     };
     let found = fs::metadata(&path).ok();
     match kind {
-        // No check; container engines make a directory of what is not there.
+        // An empty type has no check, but container runtimes create a missing path as a directory.
         "" | "DirectoryOrCreate" if found.is_none() => {
             DirBuilder::new()
                 .recursive(true)
@@ -57,12 +57,12 @@ pub(crate) fn prepare(source: &HostPathVolumeSource) -> Result<PathBuf, Cause> {
 }
 
 fn create_file(path: &Path) -> Result<(), Cause> {
-    let made = OpenOptions::new()
+    let created = OpenOptions::new()
         .create_new(true)
         .write(true)
         .mode(0o644)
         .open(path);
-    made.map(drop).map_err(io("create", path))
+    created.map(drop).map_err(io("create", path))
 }
 
 #[cfg(test)]

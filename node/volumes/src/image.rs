@@ -14,7 +14,8 @@ use crate::setup::create;
 
 const DIRECTORY: &str = "volumes/kubernetes.io~image";
 
-/// Where the volume is mounted, if it is. A pod keeps the image that it got first.
+/// Returns the mount point if the volume is already mounted. A pod keeps the image that it got
+/// first.
 pub fn mounted(pod_dir: &Path, volume: &str, mounter: &dyn Mounter) -> Option<PathBuf> {
     let target = pod_dir.join(DIRECTORY).join(volume);
     mounter
@@ -24,10 +25,10 @@ pub fn mounted(pod_dir: &Path, volume: &str, mounter: &dyn Mounter) -> Option<Pa
         .then_some(target)
 }
 
-/// Mounts `layers`, topmost first, and returns where.
+/// Mounts `layers`, which are listed topmost first, and returns the mount point.
 ///
 /// # Errors
-/// What the system said.
+/// A layer cannot be opened, or the mount fails.
 pub fn mount(
     pod_dir: &Path,
     volume: &str,
@@ -37,23 +38,23 @@ pub fn mount(
     let target = pod_dir.join(DIRECTORY).join(volume);
     create(&target)?;
     let list = target.with_extension("layers");
-    let lines = layers.iter().map(|it| format!("{}\n", it.display()));
+    let lines = layers.iter().map(|layer| format!("{}\n", layer.display()));
     fs::write(&list, lines.collect::<String>()).map_err(io("write", &list))?;
     // An overlay without an upper directory needs two lower ones, and none of them twice.
     let empty = ["empty-0", "empty-1"].map(|name| target.with_extension(name));
-    empty.iter().try_for_each(|it| create(it))?;
+    empty.iter().try_for_each(|directory| create(directory))?;
     let mut lower: Vec<&PathBuf> = Vec::new();
     for layer in layers.iter().chain(&empty) {
         if !lower.contains(&layer) {
             lower.push(layer);
         }
     }
-    // The options must fit in one page, which the layers' own paths would not.
+    // Mount options must fit in one page, so the layers are named by file descriptor, not by path.
     let open = |layer: &PathBuf| File::open(layer).map_err(io("open", layer));
     let lower: Vec<File> = lower.into_iter().map(open).collect::<Result<_, _>>()?;
     let names = lower
         .iter()
-        .map(|it| format!("/proc/self/fd/{}", it.as_raw_fd()));
+        .map(|layer| format!("/proc/self/fd/{}", layer.as_raw_fd()));
     let overlay = FileSystem {
         kind: "overlay",
         source: "overlay".into(),

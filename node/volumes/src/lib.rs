@@ -1,8 +1,11 @@
-//! What pods mount: from a Pod's volumes to directories on this machine.
+//! Sets up a Pod's volumes as directories on this node, and tears them down.
 //!
-//! `needs` says which objects a pod's volumes are made from, `content::files` what files they become (both
-//! pure); `setup` puts them there and returns where each volume lies; `teardown` removes them and never
-//! deletes through a mount. The kernel's mount table is an edge: `Mounter`, with a fake.
+//! 1. `needs` lists the API objects that the volumes refer to, which the caller fetches.
+//! 2. `content::files` computes the files of the volumes that project those objects.
+//! 3. `setup` writes and mounts the volumes, and returns their paths.
+//! 4. `teardown` unmounts and deletes them. It never deletes through a mount.
+//!
+//! The first two steps are pure. Mounts go through the `Mounter` trait, which has a fake for tests.
 
 mod clients;
 pub mod content;

@@ -15,7 +15,8 @@ use crate::error::{Cause, io};
 use crate::mounter::Mounter;
 use crate::ownership;
 
-/// Blocks for as long as the disk, `mkfs` and `fsGroup` take. `options` apply to a block device only.
+/// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. `options`
+/// apply to a block device only.
 pub(crate) fn mount(
     source: &LocalVolumeSource,
     options: &[String],

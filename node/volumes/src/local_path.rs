@@ -1,7 +1,15 @@
-//! Directories of the built-in provisioner: one for each volume, in `volumes` of the node's data directory or of a `nodePath`.
+//! The directories of the built-in local-path provisioner. Each volume has one in a *root*: the
+//! directory `volumes` in the node's data directory or in a `nodePath`.
 //!
-//! Made before the volume is known to the cluster and moved aside before it is forgotten; never made again where data is missed.
-//! Each is then deleted by itself, so that one that is huge, or cannot be deleted, holds up no other.
+//! A directory is created before its PersistentVolume, and is never created again if it goes
+//! missing. Deletion has two steps. [`retire`] moves the directory aside before the
+//! PersistentVolume is deleted. [`purge`] then deletes each directory separately, so that a huge or
+//! undeletable one delays no other.
+//!
+//! ```text
+//! volumes/pvc-1234          in use
+//! volumes/.going/pvc-5678   retired, and waiting to be purged
+//! ```
 
 pub mod moved;
 
@@ -13,25 +21,26 @@ use std::path::{Path, PathBuf};
 use crate::mounter::Mounter;
 use crate::quota;
 
-/// The name of every root of volumes.
+/// The last path component of every root.
 pub const DIRECTORY: &str = "volumes";
 /// Marks a root below a `nodePath` as the provisioner's. It is missing while the disk is not mounted.
 const MARKER: &str = ".local-path";
-/// What is being deleted is stored here: a large directory may take longer than the machine stays up.
-const GOING: &str = ".going";
+/// Holds the retired directories, so that a long deletion can resume after a reboot.
+const RETIRED: &str = ".going";
 
 /// A volume's directory.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Directory {
     pub path: PathBuf,
-    /// It has a project quota.
+    /// Whether a project quota limits its size.
     pub is_limited: bool,
 }
 
-/// The directory `name` below `root`, which anyone in a pod may write. Limited to `bytes` if the file system can do that.
+/// Creates the world-writable directory `name` in `root`, and limits it to `bytes` if the file
+/// system supports project quotas.
 ///
 /// # Errors
-/// A name that is no single part of a path, or what the system said.
+/// `name` is not a valid volume name, or a file system operation fails.
 pub fn make(
     root: &Path,
     name: &str,
@@ -64,10 +73,10 @@ fn create(directory: &Path) -> io::Result<()> {
     }
 }
 
-/// Prepares a root below a `nodePath`, which must exist.
+/// Creates and marks a root in a `nodePath`. The `nodePath` itself must exist.
 ///
 /// # Errors
-/// What the system said.
+/// The root or its marker cannot be created.
 pub fn mark(root: &Path) -> io::Result<()> {
     create(root)?;
     File::create(root.join(MARKER)).map(drop)
@@ -89,7 +98,8 @@ pub fn resize(root: &Path, name: &str, bytes: u64, mounter: &dyn Mounter) -> io:
     Ok(Directory { path, is_limited })
 }
 
-/// Moves it aside, for [`purge`]. One that is not there is no error. Returns the path that it had.
+/// Moves a volume's directory aside for [`purge`], and returns its former path. A missing directory
+/// is not an error.
 ///
 /// # Errors
 /// As [`make`].
@@ -99,20 +109,24 @@ pub fn retire(root: &Path, name: &str) -> io::Result<PathBuf> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(path),
         found => found?,
     };
-    let going = root.join(GOING);
-    let attempt =
-        || create(&going).and_then(|()| caravel_host::files::rename(&path, going.join(name)));
-    // A purge removes that directory when it is empty.
-    let has_lost_race = |it: &io::Result<()>| {
-        it.as_ref()
-            .is_err_and(|it| it.kind() == io::ErrorKind::NotFound)
+    let retired_dir = root.join(RETIRED);
+    let attempt = || {
+        create(&retired_dir)
+            .and_then(|()| caravel_host::files::rename(&path, retired_dir.join(name)))
+    };
+    // A concurrent purge removes the parent directory when it is empty, so the rename is retried.
+    let has_lost_race = |result: &io::Result<()>| {
+        result
+            .as_ref()
+            .is_err_and(|result| result.kind() == io::ErrorKind::NotFound)
     };
     let moved = (0..8)
         .map(|_| attempt())
-        .find(|it| !has_lost_race(it))
+        .find(|result| !has_lost_race(result))
         .unwrap_or_else(attempt);
     match moved.as_ref().map_err(io::Error::kind) {
-        // Deleting a volume is how a full disk gets space again.
+        // The disk is too full for a rename. Delete in place, since that is how it gets space
+        // again.
         Err(io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => delete(&path)?,
         _ => moved?,
     }
@@ -126,9 +140,9 @@ fn delete(path: &Path) -> io::Result<()> {
     caravel_tree::remove(path)
 }
 
-/// The names that are retired and not purged yet.
+/// Lists the volumes that are retired but not yet purged.
 pub fn retired(root: &Path) -> Vec<String> {
-    let entries = fs::read_dir(root.join(GOING))
+    let entries = fs::read_dir(root.join(RETIRED))
         .into_iter()
         .flatten()
         .flatten();
@@ -137,23 +151,23 @@ pub fn retired(root: &Path) -> Vec<String> {
         .collect()
 }
 
-/// Deletes a retired directory with all that is in it.
+/// Deletes a retired directory and its contents.
 ///
 /// # Errors
-/// As [`make`]; what was begun goes on with the next call.
+/// As [`make`]. The next call resumes the deletion.
 pub fn purge(root: &Path, name: &str) -> io::Result<()> {
-    delete(&place(&root.join(GOING), name)?)?;
-    let _ = fs::remove_dir(root.join(GOING));
+    delete(&place(&root.join(RETIRED), name)?)?;
+    let _ = fs::remove_dir(root.join(RETIRED));
     Ok(())
 }
 
 fn place(root: &Path, name: &str) -> io::Result<PathBuf> {
-    let good = name.starts_with("pvc-")
+    let is_valid = name.starts_with("pvc-")
         && name.len() <= 255
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    if good {
+    if is_valid {
         Ok(root.join(name))
     } else {
         Err(io::Error::new(
@@ -168,7 +182,8 @@ mod tests {
     use super::*;
 
     fn make(root: &Path, name: &str) -> io::Result<PathBuf> {
-        super::make(root, name, Some(1 << 20), &crate::KernelMounter).map(|it| it.path)
+        super::make(root, name, Some(1 << 20), &crate::KernelMounter)
+            .map(|directory| directory.path)
     }
 
     fn remove(root: &Path, name: &str) -> io::Result<PathBuf> {

@@ -2,7 +2,7 @@
 
 use nix::mount::MsFlags;
 
-/// Each with its flag, and whether it sets or clears it.
+/// Each option's name, its flag, and whether it sets (`true`) or clears the flag.
 const FLAGS: &[(&str, MsFlags, bool)] = &[
     ("ro", MsFlags::MS_RDONLY, true),
     ("rw", MsFlags::MS_RDONLY, false),
@@ -35,7 +35,9 @@ pub(crate) fn split(options: &[String]) -> (MsFlags, Vec<&str>) {
         if let Some((_, flag, on)) = FLAGS.iter().find(|(name, ..)| *name == option) {
             flags.set(*flag, *on);
         } else if !IGNORED.contains(&option)
-            && !IGNORED_PREFIXES.iter().any(|it| option.starts_with(it))
+            && !IGNORED_PREFIXES
+                .iter()
+                .any(|prefix| option.starts_with(prefix))
         {
             rest.push(option);
         }

@@ -1,4 +1,4 @@
-//! Describes mounts from the kernel's mount table, which never waits for a file system.
+//! Reads the kernel's mount table. Unlike `stat`, that never blocks on an unresponsive file system.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -66,8 +66,9 @@ pub(crate) fn all() -> io::Result<Vec<MountEntry>> {
         .collect())
 }
 
-/// The mount table has no symlinks, but the node's directories may be links to another disk. The last component is not looked up:
-/// it may be the mount point of a file system that does not respond.
+/// Resolves the symlinks in `path`, so that it can be compared with the mount table. The node's
+/// directories may be links to another disk. The last component is not resolved: it may be the
+/// mount point of a file system that does not respond.
 pub(crate) fn as_in_mount_table(path: &Path) -> PathBuf {
     let resolved = path.ancestors().skip(1).find_map(|above| {
         let rest = path.strip_prefix(above).ok()?;

@@ -1,4 +1,5 @@
-//! The kernel's mount table as far as volumes need it: an edge with a fake.
+//! The [`Mounter`] trait, which covers the mount operations of volumes, and its implementation on
+//! the kernel.
 
 use std::fs::File;
 use std::io;
@@ -21,15 +22,16 @@ pub type Work = Box<dyn FnOnce(&dyn Mounter) -> Result<(), Cause> + Send>;
 
 /// Mounts and unmounts. Both are idempotent.
 pub trait Mounter: Send + Sync {
-    /// A file system in memory at `target`, of at most `bytes` (none: half of the machine's memory).
+    /// Mounts a tmpfs of at most `bytes` at `target`. The default is half of the node's memory.
     fn tmpfs(&self, target: &Path, bytes: Option<u64>) -> io::Result<()>;
-    /// What `source` refers to, at `target` too.
+    /// Bind-mounts the open file or directory `source` at `target`.
     fn bind(&self, source: BorrowedFd<'_>, target: &Path) -> io::Result<()>;
-    /// A file system of another kind, with options in the kernel's words.
+    /// Mounts any other file system at `target`.
     fn file_system(&self, what: &FileSystem, target: &Path) -> io::Result<()>;
-    /// Everything mounted at or below `top`, deepest first. The paths begin with `top`, also if a symlink leads there.
+    /// Lists the mount points at or below `top`, deepest first. The paths begin with `top` even if
+    /// it contains a symlink.
     fn below(&self, top: &Path) -> io::Result<Vec<PathBuf>>;
-    /// Takes the topmost mount off `target`.
+    /// Unmounts the topmost mount at `target`.
     fn unmount(&self, target: &Path) -> io::Result<()>;
     /// Whether the directories that are created in `parent` can have project quotas.
     fn supports_quotas(&self, parent: &File) -> bool;
@@ -43,18 +45,19 @@ pub trait Mounter: Send + Sync {
         None
     }
 
-    /// As `unmount`, where releasing the file system may block.
+    /// Like `unmount`, for a file system whose release may block.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
         self.unmount(target)
     }
 
     /// Reads only the mount table, so it never waits for the file system.
     fn is_mounted(&self, target: &Path) -> io::Result<bool> {
-        Ok(self.below(target)?.iter().any(|it| it == target))
+        Ok(self.below(target)?.iter().any(|path| path == target))
     }
 }
 
-/// Whether a path belongs to a volume that is not the node's own memory or disk.
+/// Whether `path` belongs to a volume whose storage may block, which is any type but those in
+/// `OWN`.
 pub(crate) fn is_external(path: &Path) -> bool {
     const OWN: [&str; 5] = [
         "projected",
@@ -63,25 +66,27 @@ pub(crate) fn is_external(path: &Path) -> bool {
         "downward-api",
         "empty-dir",
     ];
-    let kind = path.parent().and_then(|it| it.file_name()?.to_str());
-    let kind = kind.and_then(|it| it.strip_prefix("kubernetes.io~"));
+    let kind = path
+        .parent()
+        .and_then(|parent| parent.file_name()?.to_str());
+    let kind = kind.and_then(|name| name.strip_prefix("kubernetes.io~"));
     !kind.is_some_and(|kind| OWN.contains(&kind))
 }
 
-/// What `mount(2)` is told of a file system.
+/// The arguments of `mount(2)`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileSystem {
-    /// `nfs4`
+    /// The type, such as `nfs`.
     pub kind: &'static str,
-    /// `server:/path`
+    /// The device or export, such as `server:/path`.
     pub source: String,
-    /// `noatime` and the like.
+    /// Generic options, such as `noatime`.
     pub flags: MsFlags,
-    /// What only this kind understands.
+    /// The comma-separated options that are specific to the type.
     pub options: String,
 }
 
-/// The calling process' mount namespace.
+/// Mounts in the calling process's mount namespace.
 #[derive(Debug, Default)]
 pub struct KernelMounter;
 
@@ -99,7 +104,8 @@ impl Mounter for KernelMounter {
     }
 
     fn tmpfs(&self, target: &Path, bytes: Option<u64>) -> io::Result<()> {
-        // Every pod has one, and the mount table grows with the pods. This path is the node's own, so it cannot block.
+        // Use `statx`, not the mount table: every pod has a tmpfs, and the table grows with the
+        // pods. The path is on the node's own disk, so this cannot block.
         let found = statx(CWD, target, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::empty())?;
         if found.stx_attributes.contains(StatxAttributes::MOUNT_ROOT) {
             return Ok(());
@@ -108,7 +114,8 @@ impl Mounter for KernelMounter {
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         let tmpfs =
             |options: &str| mount(Some("tmpfs"), target, Some("tmpfs"), flags, Some(options));
-        // Secrets must not reach a swap device. Linux has the option since 6.4, and logs each refusal before that.
+        // Secrets must not be swapped out. `noswap` exists since Linux 6.4. Older kernels log each
+        // rejection, so the first one is remembered.
         static LACKS_NOSWAP: AtomicBool = AtomicBool::new(false);
         if LACKS_NOSWAP.load(Ordering::Relaxed) {
             return Ok(tmpfs(&size)?);
@@ -181,8 +188,9 @@ impl Mounter for KernelMounter {
         deadline::run(operation, path, || work(&KernelMounter))
     }
 
-    /// In another process if possible. The last unmount flushes the file system and cannot be killed: a thread blocked there would keep
-    /// the daemon from exiting, and its ports and locks from the next daemon.
+    /// Unmounts in another process if possible. The last unmount flushes the file system and cannot
+    /// be killed. A thread blocked there would keep the daemon from exiting, and so from releasing
+    /// its ports and locks.
     fn unmount_external(&self, target: &Path) -> io::Result<()> {
         // Lazily, without resolving the path, and without a helper program.
         let umount = Command::new("umount")

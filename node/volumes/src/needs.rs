@@ -1,4 +1,4 @@
-//! Which objects a Pod's volumes and environment are made from. Pure: the daemon fetches them.
+//! Lists the API objects that a Pod's volumes and environment refer to. The caller fetches them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,12 +10,12 @@ use k8s_openapi::api::core::v1::{
 
 use crate::error::Cause;
 
-/// A token that a projected volume asks for.
+/// A service account token that a projected volume needs.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TokenRequest {
-    /// Whom it is for; empty: the API server.
+    /// An empty audience means the API server.
     pub audience: String,
-    /// How long it should last, in seconds.
+    /// The requested lifetime.
     pub expiration_seconds: i64,
 }
 
@@ -30,7 +30,7 @@ pub struct Needs {
     pub claims: BTreeSet<String>,
     /// Tokens of the Pod's service account.
     pub tokens: BTreeSet<TokenRequest>,
-    /// Whether it projects a ClusterTrustBundle.
+    /// Whether a volume projects a ClusterTrustBundle.
     pub trust_bundles: bool,
 }
 
@@ -54,18 +54,19 @@ pub struct Objects {
     pub secrets: BTreeMap<String, Arc<Secret>>,
     /// Claims by name, each with the volume that it is bound to.
     pub claims: BTreeMap<String, Claimed>,
-    /// Where CSI drivers have put volumes, by their names in the Pod.
+    /// The paths at which CSI drivers have published volumes, by volume name in the Pod.
     pub published: BTreeMap<String, std::path::PathBuf>,
-    /// Tokens, or why there is none.
+    /// Each token, or the error of requesting it.
     pub tokens: BTreeMap<TokenRequest, Result<String, String>>,
-    /// All that the cluster has.
+    /// All ClusterTrustBundles of the cluster.
     pub trust_bundles: Vec<k8s_openapi::api::certificates::v1::ClusterTrustBundle>,
     /// The error of each request that failed.
     pub failures: BTreeMap<Source, String>,
 }
 
 impl Objects {
-    /// Fails if `source` could not be fetched. That is never taken for absence, which would empty an optional volume.
+    /// Fails if `source` could not be fetched. Treating that as "not found" would empty an optional
+    /// volume.
     pub(crate) fn check(&self, source: &Source) -> Result<(), Cause> {
         match self.failures.get(source) {
             Some(error) => Err(Cause::Fetch(error.clone())),
@@ -77,13 +78,13 @@ impl Objects {
 /// A claim and its volume.
 #[derive(Debug, Clone)]
 pub struct Claimed {
-    /// As the Pod names it.
     pub claim: Arc<PersistentVolumeClaim>,
-    /// None where the claim has none yet.
+    /// `None` while the claim is unbound.
     pub volume: Option<Arc<PersistentVolume>>,
 }
 
-/// ConfigMaps and Secrets that the container's environment is made from.
+/// Returns the names of the ConfigMaps and of the Secrets that the container's environment refers
+/// to.
 pub fn env_needs(container: &Container) -> (BTreeSet<String>, BTreeSet<String>) {
     let (mut maps, mut secrets) = (BTreeSet::new(), BTreeSet::new());
     for source in container.env_from.iter().flatten() {
@@ -102,7 +103,7 @@ pub fn env_needs(container: &Container) -> (BTreeSet<String>, BTreeSet<String>) 
     (maps, secrets)
 }
 
-/// What this Pod's volumes need.
+/// Lists the objects and tokens that the Pod's volumes need.
 pub fn needs(pod: &Pod) -> Needs {
     let mut needs = Needs {
         claims: claims_of(pod).collect(),
@@ -135,7 +136,7 @@ pub fn needs(pod: &Pod) -> Needs {
     needs
 }
 
-/// The token that a projection asks for.
+/// Builds the token request for a `serviceAccountToken` projection.
 pub(crate) fn request(
     token: &k8s_openapi::api::core::v1::ServiceAccountTokenProjection,
 ) -> TokenRequest {

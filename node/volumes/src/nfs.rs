@@ -1,10 +1,12 @@
-//! NFS, mounted by the kernel alone: no helper program is needed on the machine.
+//! Mounts NFS with `mount(2)`, so that the node needs no `mount.nfs` helper.
 //!
-//! The server is pinged first, because a mount that waits for it cannot be cancelled. Without a version in the options the newest is
-//! taken that the server has, as `mount.nfs` does. A path that is already mounted is not touched: its server may be down.
+//! The server is pinged first, because a mount that waits for it cannot be cancelled. If the
+//! options name no version, the server's newest is negotiated, as `mount.nfs` does. A path that is
+//! already mounted is not accessed, since its server may be down.
 //!
-//! Version 3 needs two more daemons for file locks. Where `mount.nfs` would refuse to mount without them, the locks stay on this machine,
-//! and `guarantees` reports that.
+//! File locks in version 3 need `rpc.statd` on the node and the lock manager on the server. Without
+//! them `mount.nfs` would refuse to mount. Here the locks stay local to the node, and `guarantees`
+//! reports that.
 
 mod rpc;
 
@@ -39,8 +41,9 @@ pub(crate) fn mount(
         return Ok(());
     }
     std::fs::create_dir_all(target).map_err(failed("create", target))?;
-    let (source, options, own) = (source.clone(), options.to_vec(), target.to_owned());
-    let work = move |it: &dyn Mounter| mount_blocking(source, &options, &own, it);
+    let (source, options, owned_target) = (source.clone(), options.to_vec(), target.to_owned());
+    let work =
+        move |mounter: &dyn Mounter| mount_blocking(source, &options, &owned_target, mounter);
     mounter.with_deadline(Operation::MountNfs, target, Box::new(work))
 }
 
@@ -104,7 +107,7 @@ pub(crate) fn port(options: &[String]) -> u16 {
     given.filter(|port| *port != 0).unwrap_or(PORT)
 }
 
-/// The first of the server's addresses that answers.
+/// Returns the first of the server's addresses that responds to a ping.
 fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     for address in (server.trim_matches(['[', ']']), port).to_socket_addrs()? {
@@ -122,6 +125,7 @@ fn reach(server: &str, port: u16) -> io::Result<SocketAddr> {
     Err(last)
 }
 
+/// Whether a version 3 mount can use the server's file locks.
 fn can_lock(what: &FileSystem, server: SocketAddr) -> bool {
     let port_mapper = |host| SocketAddr::new(host, rpc::PORT_MAPPER_PORT);
     !shares_local_locks(what, &mount_table::all().unwrap_or_default())
@@ -129,7 +133,8 @@ fn can_lock(what: &FileSystem, server: SocketAddr) -> bool {
         && rpc::is_running(port_mapper(server.ip()), rpc::LOCK_MANAGER)
 }
 
-/// A node's mounts of one export see each other's local locks. A mount that used the server's locks would not see them.
+/// Whether the export is already mounted with `nolock`. A node's mounts of one export see each
+/// other's local locks, and a new mount that used the server's locks would not see them.
 fn shares_local_locks(what: &FileSystem, mounts: &[MountEntry]) -> bool {
     let is_same = |mount: &MountEntry| {
         mount.source.trim_end_matches('/') == what.source.trim_end_matches('/')
@@ -143,11 +148,12 @@ fn shares_local_locks(what: &FileSystem, mounts: &[MountEntry]) -> bool {
 #[derive(Debug, PartialEq)]
 struct Attempt {
     what: FileSystem,
-    /// It uses the locks of version 3 although the options do not ask for them. An attempt without them follows.
+    /// Whether the attempt turns on version 3 locking that the options did not request. If so, an
+    /// attempt with `nolock` follows.
     adds_locks: bool,
 }
 
-/// What to try, in this order.
+/// Lists the mounts to try, in order.
 fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) -> Vec<Attempt> {
     let (mut flags, mut rest) = mount_options::split(options);
     let mut version = None;
@@ -162,8 +168,12 @@ fn attempts(source: &NFSVolumeSource, options: &[String], server: SocketAddr) ->
     }
     let versions = match version {
         None => VERSIONS.to_vec(),
-        // The kernel takes a bare 4 for 4.0; `mount.nfs` negotiates the minor version.
-        Some("4") if !rest.iter().any(|it| it.starts_with("minorversion=")) => {
+        // The kernel reads a bare 4 as 4.0, whereas `mount.nfs` negotiates the minor version.
+        Some("4")
+            if !rest
+                .iter()
+                .any(|option| option.starts_with("minorversion=")) =>
+        {
             VERSIONS[..3].to_vec()
         }
         Some(version) => vec![version],

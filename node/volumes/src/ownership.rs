@@ -1,6 +1,7 @@
-//! Gives a volume to the Pod's group (`fsGroup`), file by file and never through a link.
+//! Applies a Pod's `fsGroup` to every file of a volume, without following symlinks.
 //!
-//! Follows `SetVolumeOwnership` of `pkg/volume`: the group may read and write, and what is made later is the group's too.
+//! Follows `SetVolumeOwnership` of `pkg/volume`: the group may read and write, and directories get
+//! the setgid bit so that new files inherit the group.
 
 use std::fs::File;
 use std::io;
@@ -13,15 +14,16 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// Gives the volume at `path` to the Pod's `fsGroup`, if it has one.
+/// Applies the Pod's `fsGroup`, if it has one, to the volume at `path`.
 ///
 /// # Errors
-/// A file whose owner or mode cannot be changed.
+/// The owner or mode of a file cannot be changed.
 pub fn apply_fs_group(path: &std::path::Path, pod: &Pod) -> io::Result<()> {
     give(&File::open(path)?, pod)
 }
 
-/// Does nothing for a Pod without a group, or where the top is the group's already and the Pod says that this is enough.
+/// Does nothing if the Pod has no `fsGroup`, or if its policy is `OnRootMismatch` and the volume's
+/// root already matches.
 pub(crate) fn give(volume: &File, pod: &Pod) -> io::Result<()> {
     let context = pod
         .spec
@@ -33,39 +35,42 @@ pub(crate) fn give(volume: &File, pod: &Pod) -> io::Result<()> {
     let Some(group) = group else {
         return Ok(());
     };
-    let top = fstat(volume)?;
-    let lazily = context.and_then(|context| context.fs_group_change_policy.as_deref())
+    let root = fstat(volume)?;
+    let on_root_mismatch = context.and_then(|context| context.fs_group_change_policy.as_deref())
         == Some("OnRootMismatch");
-    if lazily && is_given(&top, group) {
+    if on_root_mismatch && has_ownership(&root, group) {
         return Ok(());
     }
-    caravel_tree::walk(volume, |entry| give_entry(entry, group))?;
-    // The top comes last: it says that all below it is done.
-    change(volume, group)
+    caravel_tree::walk(volume, |entry| apply_to_entry(entry, group))?;
+    // The root is changed last, because `OnRootMismatch` takes it as proof that the rest is done.
+    set_ownership(volume, group)
 }
 
 /// The permissions that the group must have.
-fn wanted(stat: &Stat) -> u32 {
+fn required_mode(stat: &Stat) -> u32 {
     match FileType::from_raw_mode(stat.st_mode) {
         FileType::Directory => 0o2770,
         _ => 0o660,
     }
 }
 
-fn is_given(stat: &Stat, group: u32) -> bool {
-    stat.st_gid == group && stat.st_mode & wanted(stat) == wanted(stat)
+fn has_ownership(stat: &Stat, group: u32) -> bool {
+    stat.st_gid == group && stat.st_mode & required_mode(stat) == required_mode(stat)
 }
 
-fn change(file: impl AsFd, group: u32) -> io::Result<()> {
+fn set_ownership(file: impl AsFd, group: u32) -> io::Result<()> {
     let stat = fstat(&file)?;
-    if !is_given(&stat, group) {
+    if !has_ownership(&stat, group) {
         fchown(&file, None, Some(Gid::from_raw(group)))?;
-        fchmod(&file, Mode::from_raw_mode(stat.st_mode | wanted(&stat)))?;
+        fchmod(
+            &file,
+            Mode::from_raw_mode(stat.st_mode | required_mode(&stat)),
+        )?;
     }
     Ok(())
 }
 
-fn give_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
+fn apply_to_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
     if entry.is_mount() {
         return Ok(());
     }
@@ -73,7 +78,7 @@ fn give_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
         entry.file_type(),
         FileType::RegularFile | FileType::Directory
     ) {
-        // Links, sockets, devices: the owner changes, nothing is opened.
+        // For symlinks, sockets and devices, change only the group, without opening them.
         let id = Some(Gid::from_raw(group));
         let _ = chownat(
             entry.parent,
@@ -86,8 +91,8 @@ fn give_entry(entry: &Entry<'_>, group: u32) -> io::Result<()> {
     }
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     match openat(entry.parent, entry.name, flags, Mode::empty()) {
-        Ok(opened) => change(opened, group),
-        // The top would say that this file is done.
+        Ok(opened) => set_ownership(opened, group),
+        // Skipping the file would let the root mark the volume as done.
         Err(errno) if is_outage(errno) => Err(errno.into()),
         // Deleted or replaced meanwhile.
         Err(_) => Ok(()),
@@ -126,7 +131,7 @@ mod tests {
         )
         .unwrap();
         symlink("../outside", volume.join("link")).unwrap();
-        // One's own group is one that anybody may give.
+        // An unprivileged user may change a file's group to their own.
         let group = fs::metadata(dir.path()).unwrap().gid();
         let pod: Pod = serde_json::from_value(
             json!({"spec": {"containers": [], "securityContext": {"fsGroup": group}}}),

@@ -1,7 +1,7 @@
-//! Volumes that outlive the Pod: what its claims are bound to, put below the Pod's directory.
+//! Sets up the PersistentVolume that a Pod's claim is bound to.
 //!
-//! Follows `getPVCExtractPV` of `pkg/kubelet/volumemanager` and the plug-ins for hostPath, local and NFS volumes. Sources
-//! that need a plug-in of their own are refused by name.
+//! Follows `getPVCExtractPV` of `pkg/kubelet/volumemanager` and the plugins for hostPath, local and
+//! NFS volumes. Other in-tree sources are rejected with an error that names them.
 
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
@@ -15,7 +15,7 @@ use crate::mounter::Mounter;
 use crate::needs::{Claimed, Objects};
 use crate::{host_path, local, nfs};
 
-/// Puts the volume of the Pod's claim `name` in place and returns where it lies.
+/// Sets up the volume that is bound to the claim `name`, and returns its path on the node.
 pub(crate) fn setup(
     pod_dir: &Path,
     pod: &Pod,
@@ -24,7 +24,7 @@ pub(crate) fn setup(
     objects: &Objects,
     mounter: &dyn Mounter,
 ) -> Result<PathBuf, Cause> {
-    let (spec, named) = source(pod, volume, name, objects)?;
+    let (spec, pv_name) = source(pod, volume, name, objects)?;
     if spec.volume_mode.as_deref() == Some("Block") {
         let unsupported = || Cause::Unsupported("Block (spec.volumeMode)".into());
         let path = spec.local.ok_or_else(unsupported)?.path;
@@ -37,25 +37,26 @@ pub(crate) fn setup(
     if let Some(source) = &spec.host_path {
         return host_path::prepare(source);
     }
-    let place = |kind: &str| {
+    let mount_point = |kind: &str| {
         pod_dir
             .join("volumes")
             .join(format!("kubernetes.io~{kind}"))
-            .join(&named)
+            .join(&pv_name)
     };
     if let Some(source) = spec.local.clone() {
-        let target = place("local-volume");
+        let target = mount_point("local-volume");
         let claim = volume.persistent_volume_claim.as_ref();
         let read_only = claim.is_some_and(|claim| claim.read_only == Some(true));
-        let (pod, own) = (pod.clone(), target.clone());
+        let (pod, owned_target) = (pod.clone(), target.clone());
         let options = spec.mount_options.unwrap_or_default();
-        let work =
-            move |it: &dyn Mounter| local::mount(&source, &options, (&pod, read_only), &own, it);
+        let work = move |mounter: &dyn Mounter| {
+            local::mount(&source, &options, (&pod, read_only), &owned_target, mounter)
+        };
         mounter.with_deadline(Operation::MountLocal, &target, Box::new(work))?;
         return Ok(target);
     }
     if let Some(source) = &spec.nfs {
-        let target = place("nfs");
+        let target = mount_point("nfs");
         let options = spec.mount_options.as_deref().unwrap_or_default();
         nfs::mount(source, options, &target, mounter)?;
         return Ok(target);
@@ -63,10 +64,11 @@ pub(crate) fn setup(
     Err(Cause::Unsupported(kind_name(&spec).into()))
 }
 
-/// What the claim is bound to, with the volume's name; or why the Pod cannot have it.
+/// Returns the spec and the name of the PersistentVolume that the claim `name` is bound to.
 ///
 /// # Errors
-/// The claim is missing, unbound or another's, or the Pod uses it in the wrong mode.
+/// The claim is missing, unbound, being deleted or owned by another pod, or the Pod uses it in the
+/// wrong `volumeMode`.
 pub fn source(
     pod: &Pod,
     volume: &Volume,
@@ -130,7 +132,8 @@ pub fn source(
     Ok((spec, bound.metadata.name().to_owned()))
 }
 
-/// Whether a container wants the volume as a device, and whether one wants to mount it.
+/// Whether any container lists the volume in `volumeDevices`, and whether any lists it in
+/// `volumeMounts`.
 fn uses(pod: &Pod, volume: &str) -> (bool, bool) {
     let containers = pod.spec.iter().flat_map(|spec| {
         spec.containers
@@ -139,12 +142,14 @@ fn uses(pod: &Pod, volume: &str) -> (bool, bool) {
     });
     let mut devices = containers
         .clone()
-        .flat_map(|it| &it.volume_devices)
+        .flat_map(|container| &container.volume_devices)
         .flatten();
-    let mut mounts = containers.flat_map(|it| &it.volume_mounts).flatten();
+    let mut mounts = containers
+        .flat_map(|container| &container.volume_mounts)
+        .flatten();
     (
-        devices.any(|it| it.name == volume),
-        mounts.any(|it| it.name == volume),
+        devices.any(|device| device.name == volume),
+        mounts.any(|mount| mount.name == volume),
     )
 }
 
@@ -198,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claims_volume_is_put_in_place_or_refused_by_name() {
+    fn a_claims_volume_is_set_up_or_rejected_with_a_reason() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("data");
         std::fs::create_dir(&data).unwrap();

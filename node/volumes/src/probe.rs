@@ -1,7 +1,9 @@
 //! Reads a remote volume in another process, with a deadline.
 //!
-//! A request to a dead server or a hung FUSE client blocks its thread. In FUSE it cannot even be killed, so a thread of the daemon would
-//! keep the daemon from exiting. A probe that misses its deadline is sent SIGKILL, and no other reads that volume until it has exited.
+//! A request to a dead server or a hung FUSE client blocks its thread. With FUSE the thread cannot
+//! even be killed, so it would keep the daemon from exiting. The reading is therefore done by a
+//! child process, the *probe*. A probe that misses its deadline is sent SIGKILL, and no new probe
+//! starts on that volume until it has exited.
 
 mod process;
 
@@ -20,9 +22,10 @@ use crate::wait::wait;
 pub(crate) use process::{Access, Reading};
 pub use process::{COMMAND, main};
 
-/// A volume that takes longer counts as not responding.
+/// A volume that takes longer to read counts as unresponsive.
 pub const TIMEOUT: Duration = Duration::from_secs(15);
-/// The arguments must fit on a command line, and the result into a pipe.
+/// The most paths in one probe. They must fit on a command line, and the result into a pipe's
+/// buffer.
 const MAX_PLACES: usize = 128;
 
 /// The probes that were killed and are not reaped yet, with their volumes.
@@ -35,7 +38,7 @@ pub(crate) struct Place {
     pub path: PathBuf,
 }
 
-/// As [`space::of`], for any volume.
+/// Like [`space::of`], but reads a remote volume through a probe.
 ///
 /// # Errors
 /// The volume fails, or does not respond within [`TIMEOUT`].
@@ -46,14 +49,16 @@ pub fn space(volume: &Path, mounter: &dyn Mounter) -> io::Result<Space> {
     }
 }
 
-/// Returns `None` unless a remote file system is mounted at `volume`. Fails with `TimedOut` if that does not respond.
+/// Probes the volume and `places`. Returns `None` unless a remote file system is mounted at
+/// `volume`, and fails with `TimedOut` if it does not respond.
 pub(crate) fn read(
     volume: &Path,
     places: &[Place],
     timeout: Duration,
     mounter: &dyn Mounter,
 ) -> io::Result<Option<Reading>> {
-    // Most volumes are of this kind, and the mount table grows with the pods.
+    // Most volumes are local. Skip the mount table for them, since it grows with the number of
+    // pods.
     let is_local = volume
         .iter()
         .any(|name| name == "kubernetes.io~local-volume");

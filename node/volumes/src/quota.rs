@@ -92,7 +92,8 @@ fn fsxattr(file: &File, write: bool, attributes: &mut Attributes) -> Result<(), 
     Errno::result(result).map(drop)
 }
 
-/// Whether directories created in `parent` can be limited. One that is in a project itself keeps its administrator's limit.
+/// Whether directories created in `parent` can have a quota. They cannot if `parent` is already in
+/// a project, whose limit the administrator set.
 pub(crate) fn is_available(parent: &File) -> bool {
     let (mut status, mut attributes) = (Status::default(), Attributes::default());
     status.version[0] = 1;
@@ -102,17 +103,19 @@ pub(crate) fn is_available(parent: &File) -> bool {
         && attributes.project == 0
 }
 
+/// Returns the project ID that [`assign`] recorded for the directory.
 fn assigned(directory: &File) -> Option<u32> {
     let mut text = [0; 10];
     let length = fgetxattr(directory, ATTRIBUTE, &mut text).ok()?;
     std::str::from_utf8(&text[..length]).ok()?.parse().ok()
 }
 
-/// Puts an empty directory into its own project of `bytes`. Repeating it completes an interrupted call.
+/// Puts an empty directory into a new project that is limited to `bytes`. Repeating the call
+/// completes an interrupted one.
 pub(crate) fn assign(directory: &File, bytes: u64) -> io::Result<()> {
-    // An ID counts as used once it has a limit.
+    // An ID counts as used only once it has a limit, so allocations are serialized.
     static ALLOCATING: Mutex<()> = Mutex::new(());
-    let _turn = ALLOCATING.lock();
+    let _guard = ALLOCATING.lock();
     let id = assigned(directory).map_or_else(|| unused_id(directory), Ok)?;
     let text = id.to_string();
     fsetxattr(directory, ATTRIBUTE, text.as_bytes(), XattrFlags::empty())?;
@@ -145,17 +148,17 @@ fn unused_id(file: &File) -> io::Result<u32> {
     for attempt in 0..64 {
         let random = RandomState::new().hash_one(attempt) % u64::from(FIRST_ID);
         let id = FIRST_ID + u32::try_from(random).unwrap_or_default();
-        let mut it = Limits::default();
-        match quotactl(file, Request::Get(id, &mut it)) {
+        let mut limits = Limits::default();
+        match quotactl(file, Request::Get(id, &mut limits)) {
             // XFS has no record of an unused ID.
             Ok(()) | Err(Errno::ENOENT) => {}
             Err(errno) => return Err(errno.into()),
         }
         if [
-            it.blocks_hard,
-            it.blocks_soft,
-            it.inodes_hard,
-            it.inodes_used,
+            limits.blocks_hard,
+            limits.blocks_soft,
+            limits.inodes_hard,
+            limits.inodes_used,
         ] == [0; 4]
         {
             return Ok(id);
@@ -178,7 +181,10 @@ mod tests {
         }
         // As `getfattr --dump` prints it, since git stores no attributes.
         let dump = include_str!("../../../tests/upgrade/local-path/attributes");
-        let (name, value) = dump.lines().find_map(|it| it.split_once('=')).unwrap();
+        let (name, value) = dump
+            .lines()
+            .find_map(|limits| limits.split_once('='))
+            .unwrap();
         let volume = tempfile::tempdir().unwrap();
         let directory = File::open(volume.path()).unwrap();
         assert_eq!(assigned(&directory), None);

@@ -1,7 +1,7 @@
-//! Puts a Pod's volumes where its containers can mount them.
+//! Sets up a Pod's volumes so that its containers can mount them.
 //!
-//! Volumes lie where drivers and log collectors look for them:
-//! `<pod directory>/volumes/kubernetes.io~<kind>/<name>`.
+//! The paths are the kubelet's, which CSI drivers and log collectors expect: `<pod
+//! directory>/volumes/kubernetes.io~<kind>/<name>`.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, Permissions};
@@ -22,10 +22,11 @@ use crate::{nfs, persistent, writer};
 
 mod huge_pages;
 
-/// Sets up every volume of the Pod but images; doing it again changes nothing. Returns where each lies.
+/// Sets up all of the Pod's volumes except image volumes, and returns their paths by name. It is
+/// idempotent.
 ///
 /// # Errors
-/// The first volume that could not be set up, and why. Trying again later is right.
+/// Fails at the first volume that cannot be set up. The caller should retry later.
 pub fn setup(
     pod_dir: &Path,
     pod: &Pod,
@@ -37,20 +38,21 @@ pub fn setup(
     volumes(pod)
         .filter(|volume| volume.image.is_none())
         .map(|volume| {
-            let path = one(pod_dir, volume, pod, objects, facts, group, mounter)
+            let path = setup_volume(pod_dir, volume, pod, objects, facts, group, mounter)
                 .map_err(|c| c.of(&volume.name))?;
             Ok((volume.name.clone(), path))
         })
         .collect()
 }
 
-/// Updates each volume whose files come from API objects, and returns the errors of those that keep their last content.
+/// Updates each volume whose files come from API objects. A volume that fails keeps its content,
+/// and its error is returned.
 ///
 /// It skips a volume that is not set up. After a reboot, a Secret's directory exists without its tmpfs, and must stay empty.
 pub fn refresh(pod_dir: &Path, pod: &Pod, objects: &Objects, facts: &Facts) -> Vec<VolumeError> {
     let mut errors = Vec::new();
     for volume in volumes(pod) {
-        let dir = place(pod_dir, volume);
+        let dir = volume_dir(pod_dir, volume);
         if let Some(files) = files(volume, pod, objects, facts)
             && writer::is_written(&dir)
             && let Err(cause) = files.and_then(|files| writer::write(&dir, &files, fs_group(pod)))
@@ -65,7 +67,7 @@ fn volumes(pod: &Pod) -> impl Iterator<Item = &Volume> {
     pod.spec.iter().flat_map(|s| s.volumes.iter().flatten())
 }
 
-fn place(pod_dir: &Path, volume: &Volume) -> PathBuf {
+fn volume_dir(pod_dir: &Path, volume: &Volume) -> PathBuf {
     let kind = match volume {
         v if v.config_map.is_some() => "configmap",
         v if v.secret.is_some() => "secret",
@@ -80,7 +82,7 @@ fn place(pod_dir: &Path, volume: &Volume) -> PathBuf {
         .join(&volume.name)
 }
 
-fn one(
+fn setup_volume(
     pod_dir: &Path,
     volume: &Volume,
     pod: &Pod,
@@ -98,7 +100,7 @@ fn one(
     if let Some(claim) = claim_of(&pod.metadata, volume) {
         return persistent::setup(pod_dir, pod, volume, &claim, objects, mounter);
     }
-    let dir = place(pod_dir, volume);
+    let dir = volume_dir(pod_dir, volume);
     if let Some(source) = &volume.nfs {
         return nfs::mount(source, &[], &dir, mounter).map(|()| dir);
     }
@@ -108,10 +110,10 @@ fn one(
     let Some(files) = files(volume, pod, objects, facts) else {
         return Err(Cause::Unsupported(kind_name(volume)));
     };
-    // What is missing is told before anything is made.
+    // Report a missing object before creating anything.
     let files = files?;
     create(&dir)?;
-    // What is secret stays in memory.
+    // Secrets and tokens must not be written to disk.
     if volume.secret.is_some() || volume.projected.is_some() {
         mounter
             .tmpfs(&dir, Some(16 << 20))
@@ -142,21 +144,23 @@ fn empty_dir(
     if let Some(medium) = source.medium.as_deref().filter(unknown).filter(|_| fresh) {
         return Err(Cause::Field(format!("unknown storage medium {medium:?}")));
     }
-    // It is mounted already, or is the plain directory that an earlier release made of it.
-    let has_files = std::fs::read_dir(dir).is_ok_and(|mut it| it.next().is_some());
-    let huge = (source.medium.as_deref()).filter(|it| it.starts_with("HugePages") && !has_files);
+    // A directory with files is either mounted already, or was created as a plain directory by an
+    // earlier release.
+    let has_files = std::fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some());
+    let huge =
+        (source.medium.as_deref()).filter(|medium| medium.starts_with("HugePages") && !has_files);
     let page_size = huge.map(|medium| huge_pages::page_size(pod, medium));
     let page_size = page_size
-        .filter(|it| fresh || it.is_ok())
+        .filter(|size| fresh || size.is_ok())
         .transpose()
         .map_err(Cause::Field)?;
-    // After a reboot, what is mounted here is new although the directory is not.
+    // After a reboot the directory still exists, but the file system that is mounted on it is new.
     let mounts = page_size.is_some() || source.medium.as_deref() == Some("Memory");
     let is_new = fresh
         || mounts
             && !mounter
                 .below(dir)
-                .is_ok_and(|all| all.iter().any(|it| it == dir));
+                .is_ok_and(|all| all.iter().any(|path| path == dir));
     create(dir)?;
     if let Some(bytes) = page_size {
         let what = FileSystem {
@@ -179,10 +183,13 @@ fn empty_dir(
             .map_err(io("mount tmpfs on", dir))?;
     }
     if is_new {
-        // Anyone in the pod may write, as upstream has it; with a group, what is made inside belongs to it.
+        // As upstream, the directory is world-writable by default. With an `fsGroup`, the setgid
+        // bit makes new files inherit the group.
         let is_tmpfs = source.medium.as_deref() == Some("Memory");
         let default = if is_tmpfs { 0o1777 } else { 0o777 };
-        let mode = source.mode.map_or(default, |it| it.unsigned_abs() & 0o1777);
+        let mode = source
+            .mode
+            .map_or(default, |mode| mode.unsigned_abs() & 0o1777);
         let of_group = if group.is_some() { 0o2770 } else { 0 };
         fs::set_permissions(dir, Permissions::from_mode(mode | of_group))
             .map_err(io("set permissions of", dir))?;
@@ -193,7 +200,7 @@ fn empty_dir(
     Ok(())
 }
 
-/// The volume's source as a manifest names it.
+/// The name of the volume's source field in a manifest, such as `iscsi`.
 fn kind_name(volume: &Volume) -> String {
     let written = caravel_codec::to_value(volume);
     let mut fields = written
@@ -282,7 +289,7 @@ mod tests {
         .unwrap()
     }
 
-    /// The objects of that pod. Each has `text` as its value.
+    /// The objects that `pod_of_all_sources` refers to. Each has `text` as its value.
     fn objects_with(text: &str) -> Objects {
         let mut objects = Objects::default();
         for name in ["a", "b", "c"] {

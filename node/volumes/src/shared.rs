@@ -1,7 +1,17 @@
 //! Mounts a pod's volumes on NFS, CephFS and GlusterFS (ADR 91).
 //!
-//! Each pod has its own client for each volume, so that fencing can abort it. A client has a local directory, its `home`. The whole
-//! file system is mounted at `share` in it, and the volume's directory is bound to `mount`. Mounting never creates that directory.
+//! A *share* is a remote file system that holds one directory for each volume. A *client* is a FUSE
+//! process or a kernel NFS mount that is connected to it. Each pod has its own client for each
+//! volume, so that fencing can *abort* it, which discards its pending writes. A client's local
+//! directory is its *home*:
+//!
+//! ```text
+//! <pod directory>/volumes/caravel.io~shared-fs/<volume>/   the home
+//!     share/   the whole file system
+//!     mount/   the target: a bind mount of the volume's directory, for the containers
+//! ```
+//!
+//! Mounting never creates the volume's directory. Only the provisioner does, in [`directory`].
 
 mod cgroup;
 mod command;
@@ -40,7 +50,7 @@ const STALE_CHECK: Duration = Duration::from_secs(3);
 /// An NFS server that is starting may refuse good handles for a moment, and an abort discards the writes of every container.
 const STALE_RECHECK: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 5 });
 
-/// Where the pod's containers find the PersistentVolume.
+/// Returns the mount point that the pod's containers use for the PersistentVolume.
 pub fn target(pod_dir: &Path, volume: &str) -> PathBuf {
     pod_dir.join(HOMES).join(volume).join(TARGET)
 }
@@ -58,7 +68,8 @@ pub(crate) fn has_lost_client(path: &Path, mounter: &dyn Mounter) -> bool {
     is_target(path) && !mounter.clients().is_live(home(path))
 }
 
-/// Whether a container that mounts `target` gets the volume, unless the client is stale. Never waits for a server.
+/// Whether the volume is mounted at `target` with a live client. It does not detect a stale client,
+/// since it never waits for a server.
 pub fn is_usable(target: &Path, mounter: &dyn Mounter) -> bool {
     mounter.clients().is_live(home(target))
         && mounter.is_mounted(target).unwrap_or(false)
@@ -69,8 +80,8 @@ fn is_unlinked(target: &Path, mounter: &dyn Mounter) -> bool {
     mounter.entry(target).is_some_and(|mount| mount.is_unlinked)
 }
 
-/// Aborts a client that runs but that its server has disowned, so that [`mount`] replaces it. A client that does not respond is kept:
-/// it may have writes for a server that will return.
+/// Aborts a running client whose mount the server has invalidated, so that [`mount`] replaces it. A
+/// client that does not respond is kept: it may hold writes for a server that will return.
 ///
 /// # Errors
 /// The client is stale and could not be aborted.
@@ -120,7 +131,8 @@ pub fn mount(
         .map_err(failed("bind", target))
 }
 
-/// Blocks until the client has no writes left. Only then may another node have the volume.
+/// Unmounts the volume, and blocks until the client has flushed its writes. Only then may another
+/// node mount the volume.
 ///
 /// # Errors
 /// The client may still write; try again.
@@ -168,6 +180,7 @@ fn open_directory(root: &File, share: &Share, flags: OFlags) -> Result<OwnedFd, 
     })
 }
 
+/// Aborts the client and removes its home, without flushing.
 fn discard(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     mounter
         .clients()
@@ -176,6 +189,7 @@ fn discard(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     remove(home, mounter)
 }
 
+/// Unmounts the target, lets the client flush and exit, and removes its home.
 fn remove(home: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     detach(&home.join(TARGET), mounter)
         .and_then(|()| mounter.clients().disconnect(home))

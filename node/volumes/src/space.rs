@@ -1,4 +1,5 @@
-//! The size and the free space of the file system at a path. In a directory with a project quota, the kernel reports the quota's.
+//! The capacity and free space of the file system at a path. In a directory with a project quota,
+//! the kernel reports those of the quota.
 
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
@@ -6,11 +7,11 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
-/// Bytes, or inodes.
+/// Capacity and usage, in bytes or in inodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Amounts {
     pub total: u64,
-    /// To users other than root.
+    /// The amount that is available to unprivileged users.
     pub available: u64,
     pub used: u64,
 }
@@ -24,29 +25,30 @@ pub struct Space {
     pub read_only: bool,
 }
 
-/// Blocks while the file system does not respond, so a volume is measured with `probe::space`.
+/// Measures the file system that contains `directory`. This blocks while it does not respond, so
+/// use `probe::space` for a volume.
 ///
 /// # Errors
 /// The path does not exist, or is not a directory.
 pub fn of(directory: &Path) -> io::Result<Space> {
-    let it = rustix::fs::statvfs(directory)?;
+    let stat = rustix::fs::statvfs(directory)?;
     let found = directory.metadata()?;
     if !found.is_dir() {
         return Err(io::ErrorKind::NotADirectory.into());
     }
-    let bytes = |blocks: u64| blocks.saturating_mul(it.f_frsize);
+    let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
     Ok(Space {
         device: found.dev(),
         bytes: Amounts {
-            total: bytes(it.f_blocks),
-            available: bytes(it.f_bavail),
-            used: bytes(it.f_blocks.saturating_sub(it.f_bfree)),
+            total: bytes(stat.f_blocks),
+            available: bytes(stat.f_bavail),
+            used: bytes(stat.f_blocks.saturating_sub(stat.f_bfree)),
         },
         inodes: Amounts {
-            total: it.f_files,
-            available: it.f_ffree,
-            used: it.f_files.saturating_sub(it.f_ffree),
+            total: stat.f_files,
+            available: stat.f_ffree,
+            used: stat.f_files.saturating_sub(stat.f_ffree),
         },
-        read_only: it.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY),
+        read_only: stat.f_flag.contains(rustix::fs::StatVfsMountFlags::RDONLY),
     })
 }

@@ -1,8 +1,9 @@
-//! Mounting a part of a volume, without being led out of it.
+//! `subPath` mounts that cannot escape their volume.
 //!
-//! A container may put links into its volumes. The part is therefore opened by the kernel with every step
-//! confined to the volume, and what was opened (not what the name means later) is bound to a place of ours,
-//! as upstream's `subpath` package does.
+//! A container may create symlinks in its volumes. The subPath is therefore opened with
+//! `RESOLVE_BENEATH`, and the open file, not its name, is bind-mounted below the Pod's directory. A
+//! later change of a symlink then has no effect. Upstream's `subpath` package also binds the open
+//! file.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -20,11 +21,11 @@ use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
 use crate::probe::{self, Place};
 
-/// Binds `sub` of the volume at `volume` to a path below the Pod's directory and returns that path. A part
-/// that is not there is made as a directory. `index` tells a container's mounts apart.
+/// Bind-mounts the path `sub` of `volume` below the Pod's directory, and returns the mount point. A
+/// missing subPath is created as a directory. `index` distinguishes a container's mounts.
 ///
 /// # Errors
-/// A path that leads out of the volume, or what the system said.
+/// The path escapes the volume, or a file system operation fails.
 pub fn sub_path(
     pod_dir: &Path,
     volume_name: &str,
@@ -46,15 +47,15 @@ pub fn sub_path(
     if !is_external(volume) {
         return bind(volume, &sub, &target, mounter).map(|()| target);
     }
-    let (volume, own) = (volume.to_owned(), target.clone());
+    let (volume, owned_target) = (volume.to_owned(), target.clone());
     let work = move |mounter: &dyn Mounter| {
-        // Another process looks the path up first, because that may never return.
+        // Let a probe process resolve the path first, because that may block indefinitely.
         let part = Place {
             root: volume.clone(),
             path: PathBuf::from(&sub),
         };
         probe::read(&volume, &[part], probe::TIMEOUT, mounter).map_err(failed("read", &volume))?;
-        bind(&volume, &sub, &own, mounter)
+        bind(&volume, &sub, &owned_target, mounter)
     };
     mounter.with_deadline(Operation::SubPath, &target, Box::new(work))?;
     Ok(target)
@@ -63,7 +64,7 @@ pub fn sub_path(
 fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Result<(), Cause> {
     let part = match open_inside(volume, sub) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            make_inside(volume, sub).and_then(|()| open_inside(volume, sub))
+            create_inside(volume, sub).and_then(|()| open_inside(volume, sub))
         }
         other => other,
     }
@@ -72,7 +73,8 @@ fn bind(volume: &Path, sub: &str, target: &Path, mounter: &dyn Mounter) -> Resul
         .metadata()
         .map_err(failed("stat", volume))?
         .is_dir();
-    // The part that an earlier start bound may have been replaced since, as a ConfigMap's files are.
+    // Drop the mount of an earlier start. Its source may have been replaced, as a ConfigMap's files
+    // are.
     mounter.unmount(target).map_err(failed("unmount", target))?;
     if target.exists() && target.is_dir() != is_dir {
         caravel_tree::remove(target).map_err(failed("replace", target))?;
@@ -109,9 +111,9 @@ fn open_inside(volume: &Path, sub: &str) -> io::Result<OwnedFd> {
     Ok(owned)
 }
 
-/// Makes the missing directories one by one, each inside the last. They get the volume's own mode, so that whoever may write there
-/// may write in them.
-fn make_inside(volume: &Path, sub: &str) -> io::Result<()> {
+/// Creates the missing directories of `sub` one by one. They get the volume's mode, so that whoever
+/// may write to the volume may write to them.
+fn create_inside(volume: &Path, sub: &str) -> io::Result<()> {
     let mode = Mode::from_bits_truncate(fs::metadata(volume)?.mode());
     let mut so_far = String::new();
     for part in sub.split('/') {
@@ -121,7 +123,8 @@ fn make_inside(volume: &Path, sub: &str) -> io::Result<()> {
             open_inside(volume, &so_far)?
         };
         match mkdirat(Some(parent.as_raw_fd()), part, mode) {
-            // The umask took bits away. A container may have put a link in its place by now, which is not followed.
+            // Restore the bits that the umask cleared. A container may have replaced the directory
+            // with a symlink by now, which must not be followed.
             Ok(()) => {
                 let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
                 let made = Dir::openat(Some(parent.as_raw_fd()), part, flags, Mode::empty())?;
@@ -150,7 +153,7 @@ mod tests {
     fn new_directories_have_the_volumes_mode() {
         let volume = tempfile::tempdir().unwrap();
         fs::set_permissions(&volume, PermissionsExt::from_mode(0o2777)).unwrap();
-        make_inside(volume.path(), "a/b").unwrap();
+        create_inside(volume.path(), "a/b").unwrap();
         for made in ["a", "a/b"] {
             let mode = fs::metadata(volume.path().join(made)).unwrap().mode();
             assert_eq!(mode & 0o7777, 0o2777, "{made}");
@@ -158,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn a_part_stays_inside() {
+    fn a_sub_path_cannot_escape_its_volume() {
         let top = tempfile::tempdir().unwrap();
         let (pod, volume) = (top.path().join("pod"), top.path().join("v"));
         fs::create_dir_all(volume.join("dir")).unwrap();

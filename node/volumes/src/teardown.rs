@@ -1,5 +1,5 @@
-//! Takes a Pod's volumes away. Never deletes through a mount: everything is unmounted first, and while
-//! anything is still mounted nothing is deleted.
+//! Tears down a Pod's volumes. It never deletes through a mount: everything is unmounted first, and
+//! nothing is deleted while a mount remains.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,11 +8,11 @@ use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
 use crate::mounter::{Mounter, is_external};
 
-/// Unmounts everything below the Pod's directory, then deletes it. A directory that is not there is no error. Returns the
-/// mount points whose file systems have not finished their last writes.
+/// Unmounts everything below the Pod's directory, then deletes it. A missing directory is not an
+/// error. Returns the mount points whose file systems are still flushing.
 ///
 /// # Errors
-/// When something cannot be unmounted or deleted; trying again later is right.
+/// Something cannot be unmounted or deleted. The caller should retry later.
 pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf>> {
     let mut blocked = Vec::new();
     for mounted in mounter.below(pod_dir)? {
@@ -21,8 +21,8 @@ pub fn teardown(pod_dir: &Path, mounter: &dyn Mounter) -> io::Result<Vec<PathBuf
             continue;
         }
         let target = mounted.clone();
-        let work = move |it: &dyn Mounter| {
-            (it.unmount_external(&target)).map_err(failed("unmount", &target))
+        let work = move |mounter: &dyn Mounter| {
+            (mounter.unmount_external(&target)).map_err(failed("unmount", &target))
         };
         match mounter.with_deadline(Operation::Unmount, &mounted, Box::new(work)) {
             Ok(()) => {}

@@ -1,7 +1,13 @@
-//! Files of a volume, changed all at once.
+//! Replaces the files of a volume atomically, like upstream's AtomicWriter.
 //!
-//! As upstream's AtomicWriter: the files lie in a directory named after the time; `..data` is a link to it that is
-//! replaced by a rename; each top-level name is a link into `..data`. A reader sees the old files or the new ones.
+//! The files are written to a new directory, and the symlink `..data` is then replaced by a rename.
+//! A reader sees either the old files or the new ones.
+//!
+//! ```text
+//! ..2026_01_02_03_04_05.123456789/config.yaml
+//! ..data -> ..2026_01_02_03_04_05.123456789
+//! config.yaml -> ..data/config.yaml
+//! ```
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -23,7 +29,7 @@ pub(crate) fn is_written(dir: &Path) -> bool {
 pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
     let current = fs::read_link(dir.join(DATA)).ok();
     if let Some(current) = &current
-        && same(&dir.join(current), files)
+        && has_same_content(&dir.join(current), files)
     {
         return Ok(false);
     }
@@ -54,7 +60,7 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         // A directory here is the mount point of another volume.
         let covered = fs::symlink_metadata(&visible).is_ok_and(|meta| meta.is_dir());
         if !covered && fs::read_link(&visible).ok().as_deref() != Some(to.as_path()) {
-            // A mount point of a pod's file may lie here.
+            // The runtime may have left a file here as a mount point.
             let _ = fs::remove_file(&visible);
             symlink(&to, &visible).map_err(failed("link", &visible))?;
         }
@@ -88,7 +94,7 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
         .mode(file.mode)
         .open(target)?;
     out.write_all(&file.content)?;
-    // The mask of the process must not take bits away; a volume's group may read what its owner may.
+    // Set the mode explicitly, to override the umask. The `fsGroup` may read what the owner may.
     let mode = if group.is_some() {
         file.mode | ((file.mode & 0o400) >> 3)
     } else {
@@ -101,7 +107,8 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
     Ok(())
 }
 
-fn same(top: &Path, files: &Files) -> bool {
+/// Whether the directory `top` holds exactly the contents of `files`.
+fn has_same_content(top: &Path, files: &Files) -> bool {
     let mut pending = vec![top.to_owned()];
     while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(&dir).into_iter().flatten().flatten() {
@@ -109,7 +116,8 @@ fn same(top: &Path, files: &Files) -> bool {
                 return false;
             };
             let name = path.strip_prefix(top).ok().and_then(Path::to_str);
-            // The runtime makes a file without permissions to mount another volume's file on.
+            // The runtime creates an empty file with mode 0 as the mount point of another volume's
+            // file.
             let mount_point = meta.len() == 0 && meta.permissions().mode() & 0o777 == 0;
             if meta.is_dir() {
                 pending.push(path);
@@ -162,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn files_change_all_at_once() {
+    fn files_change_atomically() {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path();
         assert!(write(dir, &files(&[("a", "1"), ("sub/b", "2")]), None).unwrap());

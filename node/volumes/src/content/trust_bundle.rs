@@ -1,4 +1,4 @@
-//! The file of a `clusterTrustBundle` projection. Pure; follows `pkg/kubelet/clustertrustbundle`.
+//! Builds the file of a `clusterTrustBundle` projection. Follows `pkg/kubelet/clustertrustbundle`.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::ClusterTrustBundleProjection;
 const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 const END: &str = "-----END CERTIFICATE-----";
 
-/// Each certificate of the selected bundles once, without the comments around them.
+/// Returns the certificates of the selected bundles as PEM, without duplicates or comments.
 pub(super) fn certificates(
     source: &ClusterTrustBundleProjection,
     all: &[ClusterTrustBundle],
@@ -34,9 +34,12 @@ pub(super) fn certificates(
     }
     let blocks = selected
         .iter()
-        .flat_map(|it| it.spec.trust_bundle.split(BEGIN).skip(1));
-    let bodies =
-        blocks.filter_map(|it| Some(String::from_iter(it.split_once(END)?.0.split_whitespace())));
+        .flat_map(|bundle| bundle.spec.trust_bundle.split(BEGIN).skip(1));
+    let bodies = blocks.filter_map(|block| {
+        Some(String::from_iter(
+            block.split_once(END)?.0.split_whitespace(),
+        ))
+    });
     let mut text = String::new();
     for body in BTreeSet::from_iter(bodies) {
         let lines = Vec::from_iter(body.as_bytes().chunks(64).map(String::from_utf8_lossy));
@@ -84,8 +87,8 @@ mod tests {
             (json!({"signerName": "s"}), None),
         ] {
             let text = certificates(&serde_json::from_value(source.clone()).unwrap(), &all).ok();
-            let bodies =
-                text.map(|it| String::from_iter(it.lines().filter(|it| !it.starts_with('-'))));
+            let bodies = text
+                .map(|pem| String::from_iter(pem.lines().filter(|line| !line.starts_with('-'))));
             assert_eq!(bodies.as_deref(), expected, "{source}");
         }
     }

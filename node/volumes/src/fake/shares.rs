@@ -25,7 +25,7 @@ pub enum ShareState {
 pub(super) struct Shares {
     backing: PathBuf,
     is_reachable: bool,
-    /// The ID of each home's client, and its volume's directory.
+    /// The client's ID and the volume's directory, by the client's home directory.
     homes: BTreeMap<PathBuf, (u64, PathBuf)>,
     states: BTreeMap<u64, ShareState>,
 }
@@ -44,7 +44,7 @@ impl Shares {
 }
 
 impl FakeMounter {
-    /// Every share is the directory `backing`.
+    /// Creates a mounter whose shares are all backed by the directory `backing`.
     pub fn with_shares(backing: PathBuf) -> Self {
         let mounter = Self::default();
         mounter.shares().backing = backing;
@@ -52,7 +52,7 @@ impl FakeMounter {
         mounter
     }
 
-    /// Without its servers, a client can neither connect nor flush.
+    /// While the servers are unreachable, a client can neither connect nor flush.
     pub fn set_shares_reachable(&self, is_reachable: bool) {
         self.shares().is_reachable = is_reachable;
     }

@@ -9,10 +9,10 @@ use std::path::{Path, PathBuf};
 
 use super::{is_marked, place};
 
-/// The former paths of this root, one a line.
+/// A file that lists the root's former paths, one per line.
 const MOVED_FROM: &str = ".moved-from";
 
-/// The directory in `root` that was created at `path`, if it is no longer there.
+/// Returns the directory in `root` of a volume that was created at `path` and is no longer there.
 pub fn find(root: &Path, path: &Path) -> Option<PathBuf> {
     let moved = place(root, path.file_name()?.to_str()?).ok()?;
     (moved.is_dir() && is_missing(path)).then_some(moved)
@@ -21,12 +21,16 @@ pub fn find(root: &Path, path: &Path) -> Option<PathBuf> {
 /// The copy in `root` of a volume that is still at `path`. A link or a bind mount is not a copy.
 pub fn stale_copy(root: &Path, path: &Path) -> Option<PathBuf> {
     let copy = place(root, path.file_name()?.to_str()?).ok()?;
-    let inode = |path: &Path| fs::metadata(path).ok().map(|it| (it.dev(), it.ino()));
+    let inode = |path: &Path| {
+        fs::metadata(path)
+            .ok()
+            .map(|metadata| (metadata.dev(), metadata.ino()))
+    };
     (inode(&copy)? != inode(path)?).then_some(copy)
 }
 
-/// Whether the volume `name` of the root `former` now belongs to `root`. The move is recorded, so that a repeated deletion is not
-/// mistaken for one on a disk that is not mounted.
+/// Whether the volume `name` has moved from the root `former` to `root`. The move is recorded, so
+/// that a repeated deletion is not mistaken for one on a disk that is not mounted.
 ///
 /// # Errors
 /// An invalid name.

@@ -20,7 +20,7 @@ const ID: u32 = 1;
 const REPLY: u32 = 1;
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Succeeds on any reply. A server without this version refuses the call.
+/// Calls the NULL procedure. Any reply counts as success, even one that rejects this version.
 pub(super) fn ping(address: SocketAddr, program: Program, timeout: Duration) -> io::Result<()> {
     call::<3>(address, program, 0, &[], timeout).map(drop)
 }

@@ -1,4 +1,5 @@
-//! `caravel probe-volume VOLUME [ROOT PATH]...`: reads a volume and some places, and prints what it found. It may block for ever.
+//! The probe process, `caravel probe-volume VOLUME [ROOT PATH]...`. It reads the volume and each
+//! `PATH` inside its `ROOT`, and prints a [`Reading`] as JSON. It may block indefinitely.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,11 +15,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::space::{self, Space};
 
-/// The program's first argument.
+/// The name of the subcommand.
 pub const COMMAND: &str = "probe-volume";
 const REFERENCE: OFlags = OFlags::PATH.union(OFlags::CLOEXEC);
 
-/// What a probe has found. Errors are the system's numbers.
+/// The output of a probe. Errors are errno values.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Reading {
     pub volume: Access,
@@ -26,19 +27,20 @@ pub(crate) struct Reading {
     pub places: Vec<Access>,
 }
 
-/// The result of reading one path. Nothing is known of a path that does not exist.
+/// The result of reading one path. A path that does not exist has the default value.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Access {
-    /// The file system that is mounted there.
+    /// The device number, if the path is a mount point.
     pub device: Option<u64>,
     pub error: Option<i32>,
-    /// It is known only if the path could be read.
+    /// Always false if the path could not be read.
     pub is_nfs: bool,
 }
 
 impl Access {
-    /// Whether the server has positively disowned the mount: by a stale handle, a deleted directory, or Ceph's blocklist. A client
-    /// that merely lacks its servers returns other errors, and recovers with them.
+    /// Whether the server has invalidated the mount: by a stale handle, a deleted directory, or
+    /// Ceph's blocklist. A client that merely cannot reach its servers returns other errors, and
+    /// recovers when they return.
     pub fn is_stale(self) -> bool {
         let errno = self.error.map(Errno::from_raw_os_error);
         matches!(errno, Some(Errno::STALE | Errno::NOENT | Errno::SHUTDOWN))
@@ -46,7 +48,7 @@ impl Access {
 }
 
 /// # Errors
-/// The volume is not named, or the result cannot be printed.
+/// The `VOLUME` argument is missing, or the result cannot be printed.
 pub fn main(arguments: &[OsString]) -> io::Result<()> {
     let (volume, places) = arguments.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let reading = read(volume.as_ref(), places);
@@ -67,7 +69,7 @@ fn read(volume: &Path, places: &[OsString]) -> Reading {
     }
 }
 
-/// A tenant controls the links below `root`.
+/// Opens `path` without escaping `root`, since a container controls the symlinks below it.
 fn open_inside(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
     let root = open(root, REFERENCE, Mode::empty())?;
     let confined = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
@@ -77,12 +79,13 @@ fn open_inside(root: &Path, path: &Path) -> Result<OwnedFd, Errno> {
 fn access(opened: Result<OwnedFd, Errno>) -> Access {
     let mut device = None;
     let result = match opened {
-        Ok(file) => request(&file, &mut device),
+        Ok(file) => query_server(&file, &mut device),
         Err(errno @ (Errno::STALE | Errno::NOTCONN | Errno::SHUTDOWN)) => Err(errno),
         // A container may have exited, or changed its root directory.
         Err(_) => Ok(false),
     };
-    // An export that squashes root refuses the node what it allows a container.
+    // `EACCES` is not a failure: a `root_squash` export may deny the node what it allows a
+    // container.
     let error = result.err().filter(|errno| *errno != Errno::ACCESS);
     Access {
         device,
@@ -91,8 +94,9 @@ fn access(opened: Result<OwnedFd, Errno>) -> Access {
     }
 }
 
-/// Returns whether the file is on NFS. No directory is listed: on CephFS, that would take the caches of its files from other clients.
-fn request(file: &OwnedFd, device: &mut Option<u64>) -> Result<bool, Errno> {
+/// Forces a round trip to the server, and returns whether the file is on NFS. It lists no
+/// directory: on CephFS, that would invalidate other clients' caches of its files.
+fn query_server(file: &OwnedFd, device: &mut Option<u64>) -> Result<bool, Errno> {
     let stat = |sync| {
         statx(
             file,

@@ -5,14 +5,15 @@ use std::collections::BTreeSet;
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::core::v1::Pod;
 
-/// The bytes of a page for the medium `HugePages` or `HugePages-<size>`. The pod must request pages of that size.
+/// Returns the page size in bytes for the medium `HugePages` or `HugePages-<size>`. The pod must
+/// request pages of that size.
 pub(super) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
-    let bytes = |size: &str| Quantity::parse(size).ok().map(|it| it.value());
+    let bytes = |size: &str| Quantity::parse(size).ok().map(|quantity| quantity.value());
     let requests = pod.spec.iter().flat_map(caravel_pod::resources::requests);
     let sizes = requests.filter_map(|(name, _)| bytes(name.strip_prefix("hugepages-")?));
     let sizes = BTreeSet::from_iter(sizes);
     let found = match medium.strip_prefix("HugePages-") {
-        Some(size) => bytes(size).filter(|it| sizes.contains(it)),
+        Some(size) => bytes(size).filter(|size| sizes.contains(size)),
         None if sizes.len() > 1 => {
             return Err(format!(
                 "medium: {medium} can't be used if container requests multiple huge page sizes"

@@ -1,6 +1,8 @@
-//! Gives each FUSE client a cgroup of its own, and takes the daemon's OOM protection from it.
+//! Moves each FUSE client into its own cgroup, and resets the OOM score that it inherits from the
+//! daemon.
 //!
-//! The cgroup is not the pod's: a client must outlive its pod's processes to flush their writes. The link `client.cgroup` names it.
+//! The cgroup is not the pod's: a client must outlive its pod's processes to flush their writes.
+//! The symlink `client.cgroup` in the client's home records the cgroup's path.
 
 use std::fs;
 use std::io;
@@ -11,12 +13,12 @@ use caravel_runtime::cgroup::Hierarchy;
 
 const LINK: &str = "client.cgroup";
 
-/// Returns the cgroup that contains those of all clients.
+/// Returns the parent of all clients' cgroups.
 pub fn cgroup(cgroup_parent: &str) -> String {
     format!("{}/mounts", cgroup_parent.trim_end_matches('/'))
 }
 
-/// The process must not have started the client yet.
+/// Moves the launcher process `pid` into a new cgroup. It must not have started the client yet.
 pub(super) fn confine(pid: u32, home: &Path, cgroup_parent: &str) -> io::Result<()> {
     // The kernel then kills the pods that exceed their requests before an ordinary client, and a client that leaks before the daemon.
     let unprotected = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");
@@ -28,7 +30,7 @@ pub(super) fn confine(pid: u32, home: &Path, cgroup_parent: &str) -> io::Result<
     hierarchy.attach(&group, pid).and(unprotected)
 }
 
-/// The client must have exited. That of release 0.5.0 has no cgroup.
+/// Removes the cgroup of a client that has exited. A client started by release 0.5.0 has none.
 pub(super) fn remove(home: &Path) {
     if let Ok(group) = fs::read_link(home.join(LINK))
         && let Err(error) = Hierarchy::detect().remove(&group.to_string_lossy())

@@ -8,7 +8,7 @@ use super::Secret;
 use crate::error::Cause;
 use crate::mount_options;
 
-/// Without the mount point, which comes last.
+/// A client's command line, except for the mount point, which is appended last.
 pub(super) struct ClientCommand {
     pub program: &'static str,
     pub arguments: Vec<String>,
@@ -24,8 +24,9 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
         "--xlator-option=*-write-behind.flush-behind=off",
     ];
     let mut arguments = Vec::from(fixed.map(String::from));
-    // A connection that the client has closed is beyond an abort, so the kernel must drop its writes within fencing's margin.
-    // This also bounds a mount's wait for a dead brick.
+    // An abort cannot reset a connection that the client has already closed, so the kernel must
+    // drop its unsent writes within fencing's safety margin. This also bounds a mount's wait for a
+    // dead brick.
     if !options(share).any(|option| option.contains("tcp-user-timeout")) {
         arguments.push("--xlator-option=*-client-*.transport.tcp-user-timeout=5".into());
     }
@@ -43,7 +44,7 @@ pub(super) fn glusterfs(share: &Share, servers: &[String]) -> ClientCommand {
     }
 }
 
-/// Translates the options that `mount.glusterfs`, and therefore fstab, has under other names than the client.
+/// Translates the option names of `mount.glusterfs` and fstab into those of the `glusterfs` client.
 fn as_gluster_arguments(option: String) -> Vec<String> {
     let (name, value) = option.split_once('=').unwrap_or_default();
     let (name, values) = match name {
@@ -93,7 +94,7 @@ pub(super) fn ceph_fuse(share: &Share, secret: &Secret) -> Result<ClientCommand,
         format!("--client-mountpoint={}", share.path),
     ]);
     arguments.extend(options(share));
-    // Every user of the machine can read a command line.
+    // The key goes into the environment, since every user of the machine can read a command line.
     let key = format!("--key={}", value("userKey", is_base64)?);
     Ok(ClientCommand {
         program: "ceph-fuse",

@@ -1,4 +1,5 @@
-//! Creates and deletes volumes' directories for the provisioner. Each operation has a client of its own, and nobody waits for it.
+//! Creates and deletes volumes' directories on a share, for the provisioner. Each operation runs in
+//! the background with its own client, and the caller polls for the result.
 
 use std::fs::{self, File};
 use std::path::Path;
@@ -14,7 +15,9 @@ use crate::deadline::{self, Operation};
 use crate::error::{Cause, io as failed};
 use crate::mounter::Mounter;
 
-/// Below the kubelet's directory. It has a directory for each share and kind of change, and the homes are in those.
+/// The path, relative to the kubelet's directory, that holds the clients' homes as
+/// `<queue>/<volume>`. There is one queue for each share and kind of change, and each runs a
+/// limited number of clients.
 const QUEUES: &str = "plugins/caravel.io~shared-fs";
 const CLIENTS_PER_QUEUE: usize = 4;
 
@@ -24,7 +27,7 @@ pub enum Change {
     Delete,
 }
 
-/// Starts the change, or returns the result of the one that was started.
+/// Starts the change in the background, or returns its result if it has finished.
 ///
 /// # Errors
 /// [`Cause::Blocked`] until it has finished.
@@ -54,7 +57,8 @@ pub fn poll(
     )
 }
 
-/// Stops the clients of the changes that an earlier daemon left unfinished. The server repeats its requests.
+/// Stops the clients that a previous run of the daemon left behind. Nothing is lost, since the
+/// server repeats its requests.
 pub fn clean_up(kubelet_dir: &Path, mounter: &Arc<dyn Mounter>) {
     let entries = |path| {
         fs::read_dir(path)

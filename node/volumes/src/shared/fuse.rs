@@ -1,6 +1,7 @@
 //! Runs a FUSE client as a process that outlives the daemon.
 //!
-//! The client inherits a lock on its PID file. While that lock is held, the client is alive and the PID is its own.
+//! The client inherits a lock on its PID file. While that lock is held, the client is alive, so its
+//! PID cannot have been reused.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
@@ -20,14 +21,16 @@ const PID: &str = "client.pid";
 const LOG: &str = "client.log";
 const MAX_LOG: u64 = 1 << 20;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-const MOUNTS_WITHIN: Duration = Duration::from_secs(40);
-const FLUSHES_WITHIN: Duration = Duration::from_secs(10);
-pub(super) const ABORTS_WITHIN: Duration = Duration::from_secs(2);
-/// The shell waits until it is in its cgroup. It records the PID even if the daemon dies, and leaves the client for init to reap.
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(40);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The shell script that starts a client. It first waits for a line on stdin, which the daemon
+/// sends after moving it into its cgroup. It records the client's PID even if the daemon dies, and
+/// leaves the client for init to reap.
 const LAUNCHER: &str =
     r#"read -r go || exit; command -v "$0" >/dev/null || exit 127; "$0" "$@" 9>&1 >&2 & echo $!"#;
 
-/// Returns once the file system responds.
+/// Starts the client, and returns once the file system responds.
 pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) -> Result<(), Cause> {
     let program = client.program;
     let status = launch(client, home, cgroup_parent).map_err(failed("start a client in", home))?;
@@ -35,7 +38,7 @@ pub(super) fn start(client: &ClientCommand, home: &Path, cgroup_parent: &str) ->
         return Err(Cause::NoClient(program));
     }
     let root = home.join(ROOT);
-    let deadline = Instant::now() + MOUNTS_WITHIN;
+    let deadline = Instant::now() + MOUNT_TIMEOUT;
     let is_mounted = || KernelMounter.is_mounted(&root).unwrap_or(false);
     wait(deadline, || is_mounted() || !is_running(home));
     // GlusterFS mounts before it connects.
@@ -82,13 +85,14 @@ fn launch(
         tracing::warn!(%error, "a volume's client shares the daemon's cgroup or OOM score");
     }
     if let Some(mut input) = shell.stdin.take() {
-        // The shell's status tells of a failure.
+        // A failure shows in the shell's exit status.
         let _ = input.write_all(b"\n");
     }
     shell.wait()
 }
 
-/// The line that explains a failure, without the time and source location that would keep events from being merged.
+/// Extracts the reason for a failure from the client's log. It drops the timestamp and source
+/// location, which would keep repeated Events from being aggregated.
 pub(super) fn cause(log: &str) -> Option<String> {
     // Both clients print general advice after the line that rejects an option.
     let log = log.split("\nTry ").next()?;
@@ -98,7 +102,7 @@ pub(super) fn cause(log: &str) -> Option<String> {
     Some(message.trim().chars().take(300).collect())
 }
 
-/// Also true if that cannot be determined.
+/// Whether the client is running. Returns true if that cannot be determined.
 pub(super) fn is_running(home: &Path) -> bool {
     match File::open(home.join(PID)) {
         Ok(file) => file.try_lock_shared().is_err(),
@@ -108,7 +112,7 @@ pub(super) fn is_running(home: &Path) -> bool {
 
 /// An unmounted client exits when it has flushed its cache.
 pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
-    if wait(Instant::now() + FLUSHES_WITHIN, || !is_running(home)) {
+    if wait(Instant::now() + FLUSH_TIMEOUT, || !is_running(home)) {
         return Ok(());
     }
     Err(io::Error::other(
@@ -116,9 +120,9 @@ pub(super) fn wait_for_exit(home: &Path) -> io::Result<()> {
     ))
 }
 
-/// Without its client, the kernel fails every request on the mount and drops its dirty pages.
+/// Kills the client. The kernel then fails every request on the mount and drops its dirty pages.
 pub(super) fn abort(home: &Path) -> io::Result<()> {
-    let deadline = Instant::now() + ABORTS_WITHIN;
+    let deadline = Instant::now() + ABORT_TIMEOUT;
     let read_pid = || fs::read_to_string(home.join(PID)).ok()?.trim().parse().ok();
     wait(deadline, || !is_running(home) || read_pid().is_some());
     if let Some(pid) = read_pid().filter(|_| is_running(home)) {

@@ -1,4 +1,4 @@
-//! The real [`Clients`]: the kernel's for NFS, and FUSE programs for the others.
+//! The real [`Clients`]: the kernel's NFS client, and FUSE programs for CephFS and GlusterFS.
 
 use std::fs::{self, File};
 use std::io;
@@ -16,10 +16,11 @@ use crate::mount_options;
 use crate::mounter::{KernelMounter, Mounter as _};
 use crate::probe;
 
-/// This file exists from the end of a mount until an abort or an unmount begins.
+/// A marker file in the home. It exists from the completion of a mount until an abort or an
+/// unmount.
 const LIVE: &str = "live";
 const GLUSTERD_PORT: u16 = 24007;
-const CONNECTS_WITHIN: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Clients for KernelMounter {
     fn connect(
@@ -80,14 +81,14 @@ fn reachable_first(share: &Share) -> Vec<String> {
             .into_iter()
             .flatten();
         addresses
-            .any(|address| caravel_host::net::connect_blocking(address, CONNECTS_WITHIN).is_ok())
+            .any(|address| caravel_host::net::connect_blocking(address, CONNECT_TIMEOUT).is_ok())
     };
     let mut servers = share.servers.clone();
     servers.rotate_left(share.servers.iter().position(is_reachable).unwrap_or(0));
     servers
 }
 
-/// The volume's bind mount inherits them.
+/// Remounts `root` with the generic flags of `mountOptions`. The volume's bind mount inherits them.
 fn set_flags(share: &Share, root: &Path) -> io::Result<()> {
     let (flags, _) = mount_options::split(&share.options);
     let flags = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_NODEV;
@@ -100,7 +101,8 @@ fn set_flags(share: &Share, root: &Path) -> io::Result<()> {
     )?)
 }
 
-/// A FUSE client unmounts when it fails, which leaves an empty directory on the node's own disk.
+/// Opens `root`, and checks that it is still a mount point. A FUSE client unmounts when it fails,
+/// which leaves an empty directory on the node's own disk.
 fn open_mount(root: &Path) -> io::Result<File> {
     let opened = File::open(root)?;
     let found = statx(&opened, "", AtFlags::EMPTY_PATH, StatxFlags::empty())?;

@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::NFSVolumeSource;
 use nix::mount::{MntFlags, umount2};
 use rustix::fs::{Mode, OFlags, open};
 
-use super::fuse::ABORTS_WITHIN;
+use super::fuse::ABORT_TIMEOUT;
 use crate::error::{Cause, io as failed};
 use crate::mount_table::{self, MountEntry};
 use crate::mounter::KernelMounter;
@@ -29,7 +29,7 @@ pub(super) fn mount(share: &Share, root: &Path) -> Result<(), Cause> {
     crate::nfs::mount_blocking(source, &options, root, &KernelMounter)
 }
 
-/// `None` unless NFS is mounted at `root`.
+/// Returns the server's address, or `None` unless NFS is mounted at `root`.
 pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
     let mount = mount_table::find(root)?.filter(MountEntry::is_nfs);
     Ok(mount.and_then(|mount| {
@@ -40,7 +40,8 @@ pub(super) fn server(root: &Path) -> io::Result<Option<SocketAddr>> {
     }))
 }
 
-/// Waits for the last writes while the mount is still in the table, where an abort or the next daemon finds it.
+/// Flushes pending writes before the unmount. The mount is then still in the mount table, where an
+/// abort or a restarted daemon can find it.
 pub(super) fn flush(root: &Path) -> io::Result<()> {
     if server(root)?.is_none() || remount_read_only(root).status()?.success() {
         return Ok(());
@@ -48,18 +49,19 @@ pub(super) fn flush(root: &Path) -> io::Result<()> {
     Err(io::ErrorKind::ResourceBusy.into())
 }
 
-/// Flushes the dirty pages while it fails every request, and then resets the connection. Other mounts of the server reconnect.
+/// Discards the dirty pages by flushing them while forcing every request to fail, and then resets
+/// the connection. Other mounts of the same server reconnect.
 pub(super) fn abort(root: &Path) -> io::Result<()> {
     let Some(server) = server(root)? else {
         return Ok(());
     };
-    // A forced unmount of a busy mount only fails its requests.
+    // Keep the mount busy, so that a forced unmount only fails its requests and leaves it mounted.
     let _busy = open(root, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let mut remount = remount_read_only(root).spawn()?;
-    let is_clean = wait(Instant::now() + ABORTS_WITHIN, || {
+    let is_clean = wait(Instant::now() + ABORT_TIMEOUT, || {
         let status = remount.try_wait().ok().flatten();
         let _ = umount2(root, MntFlags::MNT_FORCE | MntFlags::UMOUNT_NOFOLLOW);
-        // It is refused until the killed processes have closed their files.
+        // The remount fails until the killed processes have closed their files.
         if status.is_some_and(|status| !status.success())
             && let Ok(again) = remount_read_only(root).spawn()
         {
@@ -85,7 +87,8 @@ fn lists_connections(server: SocketAddr, options: &str) -> io::Result<bool> {
     Ok(!output.stdout.is_empty())
 }
 
-/// It succeeds once no file is open for writing and no page is dirty, and otherwise needs no server. A process, since it can block for ever.
+/// The remount succeeds once no file is open for writing and no page is dirty, and needs the server
+/// only to flush. It runs as a process because it can block indefinitely.
 fn remount_read_only(root: &Path) -> Command {
     let mut command = Command::new("mount");
     command

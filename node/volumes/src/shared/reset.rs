@@ -14,7 +14,7 @@ use nix::unistd::Pid;
 /// The process is killed even if this fails.
 pub(super) fn kill(pid: i32) -> io::Result<()> {
     let send = |signal: Signal| signal::kill(Pid::from_raw(pid), signal);
-    // It must not open another connection meanwhile.
+    // Stop the process first, so that it cannot open another connection.
     let _ = send(Signal::SIGSTOP);
     let reset = reset_on_close(pid);
     let killed = send(Signal::SIGKILL).map_err(io::Error::from);
@@ -24,6 +24,7 @@ pub(super) fn kill(pid: i32) -> io::Result<()> {
     }
 }
 
+/// Sets `SO_LINGER` to zero on the process's sockets, so that closing them discards unsent data.
 fn reset_on_close(pid: i32) -> io::Result<()> {
     // SAFETY: the call takes no pointer, and returns a new descriptor.
     let process = unsafe { owned(libc::syscall(libc::SYS_pidfd_open, pid, 0)) }?;
