@@ -1,7 +1,8 @@
-//! Images from archives: OCI layouts and `docker save`, plain or compressed, singly or from a directory.
+//! Imports images from archives: OCI layouts and `docker save` output, plain or compressed.
 //!
-//! An archive is read once from front to end; each file goes into the blob store under the digest that it has, whatever
-//! its name claims, and documents are then followed by digest. Never writes outside the store.
+//! An archive is read once, sequentially. Each file is stored as a blob under its actual digest,
+//! whatever its name claims, and the manifests are then resolved by digest. Nothing is written
+//! outside the store.
 
 mod directory;
 mod layout;
@@ -41,7 +42,7 @@ pub enum ImportError {
 }
 
 impl ImageStore {
-    /// Adds every image of the archive at `path`. Any pod may use them.
+    /// Imports every image of the archive at `path`. Any pod may use them.
     pub async fn import(&self, path: &Path) -> Result<Vec<Image>, ImportError> {
         self.import_archive(path, true).await
     }
@@ -115,7 +116,8 @@ impl ImageStore {
         self.commit(manifest, names, lease).await
     }
 
-    /// Adds the images of every archive in `directory` that has changed since it was last imported; goes on after one that fails.
+    /// Imports each archive in `directory` that is new or has changed since its last import. One
+    /// archive's failure does not stop the others.
     pub async fn import_directory(&self, directory: &Path) -> Vec<Result<Vec<Image>, ImportError>> {
         let store = self.inner.clone();
         let directory = directory.to_owned();
@@ -135,14 +137,15 @@ impl ImageStore {
         results
     }
 
-    /// Identities of the images that came from archives in image directories which are still there. They are not to be
-    /// collected: nobody imports them again, and there may be no registry that has them.
+    /// Returns the IDs of the images whose archives are still in an image directory. They must not
+    /// be garbage collected: they would not be imported again, and no registry may have them.
     pub fn pinned(&self) -> std::collections::BTreeSet<String> {
         directory::pinned(self.inner.root())
     }
 }
 
-/// Stores every file of the archive as a blob. Returns name -> digest, with links followed.
+/// Stores every file of the archive as a blob. Returns the digests by file name, with links
+/// resolved.
 fn read(blobs: &Blobs, path: &Path) -> io::Result<BTreeMap<PathBuf, String>> {
     let content = decompressed(File::open(path)?, Window::Largest)?;
     let mut archive = Reader::new(BufReader::with_capacity(BUFFER, content));

@@ -1,6 +1,7 @@
-//! Blobs by digest: written to a temporary file while they are hashed, and visible only once the digest is right.
+//! Content-addressed blob storage. A blob is hashed while it is written to a temporary file, and is
+//! then renamed to its digest.
 //!
-//! Never replaces a blob and never reads one without its digest in the path.
+//! An existing blob is never replaced.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -63,20 +64,20 @@ impl Blobs {
         &self.ingest
     }
 
-    /// A small blob (a manifest, a configuration), checked again as it is read.
-    pub fn read(&self, digest: &str, most: u64) -> Result<Vec<u8>, BlobError> {
+    /// Reads a small blob, such as a manifest, and verifies its digest.
+    pub fn read(&self, digest: &str, max_bytes: u64) -> Result<Vec<u8>, BlobError> {
         let path = self.path(digest)?;
         let mut bytes = Vec::new();
         self.file(digest)?
-            .take(most + 1)
+            .take(max_bytes + 1)
             .read_to_end(&mut bytes)
             .map_err(|source| BlobError::Io {
                 operation: "read",
                 path,
                 source,
             })?;
-        if bytes.len() as u64 > most {
-            return Err(BlobError::TooLong(most));
+        if bytes.len() as u64 > max_bytes {
+            return Err(BlobError::TooLong(max_bytes));
         }
         let actual = digest_of(&bytes);
         if actual != digest {
@@ -115,15 +116,15 @@ impl Blobs {
         writer.finish()
     }
 
-    /// A writer that takes at most `most` bytes.
-    pub fn writer(&self, most: u64) -> Result<BlobWriter, BlobError> {
+    /// Returns a writer that accepts at most `max_bytes`.
+    pub fn writer(&self, max_bytes: u64) -> Result<BlobWriter, BlobError> {
         let file = NamedTempFile::new_in(&self.ingest).map_err(|source| self.failed(source))?;
         Ok(BlobWriter {
             blobs: self.clone(),
             file,
             hash: Sha256::new(),
-            left: most,
-            most,
+            left: max_bytes,
+            max_bytes,
         })
     }
 
@@ -151,7 +152,7 @@ pub(crate) struct BlobWriter {
     file: NamedTempFile,
     hash: Sha256,
     left: u64,
-    most: u64,
+    max_bytes: u64,
 }
 
 impl BlobWriter {
@@ -181,7 +182,7 @@ impl BlobWriter {
 impl Write for BlobWriter {
     fn write(&mut self, buffer: &[u8]) -> io::Result<usize> {
         if buffer.len() as u64 > self.left {
-            return Err(io::Error::other(BlobError::TooLong(self.most)));
+            return Err(io::Error::other(BlobError::TooLong(self.max_bytes)));
         }
         crate::space::check(self.file.as_file())?;
         let written = self.file.write(buffer)?;
@@ -199,7 +200,7 @@ pub(crate) fn digest_of(bytes: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(bytes)))
 }
 
-/// Hashes what passes through.
+/// A reader that computes the SHA-256 digest of what is read.
 pub(crate) struct Hashing<R> {
     inner: R,
     hash: Sha256,

@@ -1,7 +1,9 @@
-//! Deletes what no image needs: layers without a name that leads to them, and the leftovers of pulls and imports.
+//! Garbage collection: deletes unreferenced layers and blobs, and the leftovers of pulls and
+//! imports.
 //!
-//! Never touches a layer that a container stands on, whatever became of the image it came from, nor what a pull
-//! has leased, nor anything during an import. Which images lose their names is decided by the node's agent.
+//! It never deletes a layer that a container uses, even if its image is gone, nor a file that a
+//! pull has leased. It does nothing during an import. The node agent decides which image references
+//! to remove.
 
 use std::collections::BTreeSet;
 use std::fs::{self, DirEntry};
@@ -17,11 +19,12 @@ use crate::mutex::lock;
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::STAGED;
 
-/// How long an interrupted pull can be resumed. A pod retries every 5 minutes at the latest.
+/// How long the files of an interrupted pull are kept for resuming. A pod retries within 5 minutes.
 const RESUMABLE: Duration = Duration::from_secs(3600);
 
 impl ImageStore {
-    /// Deletes everything that belongs to no image with a name; the layer directories `in_use` stay. Bytes freed.
+    /// Deletes everything that belongs to no referenced image, except the layer directories
+    /// `in_use`. Returns the bytes freed.
     pub fn gc(&self, in_use: &BTreeSet<PathBuf>) -> Result<u64, StoreError> {
         Ok(self.try_gc(in_use)?.unwrap_or(0))
     }
@@ -31,18 +34,20 @@ impl ImageStore {
         self.collect(Some(in_use))
     }
 
-    /// Deletes abandoned downloads, half-unpacked layers and the blobs of unpacked ones, but no complete layer. Bytes freed.
+    /// Deletes abandoned downloads, partly unpacked layers and the blobs of unpacked ones, but no
+    /// complete layer. Returns the bytes freed.
     pub fn collect_leftovers(&self) -> Result<u64, StoreError> {
         Ok(self.collect(None)?.unwrap_or(0))
     }
 
     fn collect(&self, in_use: Option<&BTreeSet<PathBuf>>) -> Result<Option<u64>, StoreError> {
         let store = &self.inner;
-        // An archive is being imported just now: next time.
-        let Some(_alone) = store.lock(USERS, FlockOperation::NonBlockingLockExclusive)? else {
+        // If the lock is taken, for example by an import, skip this collection.
+        let Some(_exclusive) = store.lock(USERS, FlockOperation::NonBlockingLockExclusive)? else {
             return Ok(None);
         };
-        // Before the index is read: a pull names its image before it ends its lease.
+        // Check the leases before reading the index. A pull adds its image to the index before it
+        // releases its lease, so its files are always covered by one of the two.
         let lease = store.lease()?;
         let unleased = |directory: &Path| -> Vec<DirEntry> {
             entries(directory)
@@ -89,10 +94,10 @@ impl ImageStore {
         for digest in digests.iter().filter(|digest| !blobs.contains(*digest)) {
             garbage.push(store.blobs.path(digest)?);
         }
-        let is_pressed = in_use.is_some();
+        let is_full_gc = in_use.is_some();
         for entry in downloads {
             let is_temporary = entry.file_name().as_encoded_bytes().starts_with(b".");
-            if is_pressed || is_temporary || is_abandoned(&entry) {
+            if is_full_gc || is_temporary || is_abandoned(&entry) {
                 garbage.push(entry.path());
             }
         }
@@ -100,7 +105,7 @@ impl ImageStore {
             let name = entry.file_name().to_string_lossy().into_owned();
             let is_leftover =
                 name.starts_with('.') && (!name.starts_with(&*STAGED) || is_abandoned(&entry));
-            if is_leftover || is_pressed && !layers.contains(&entry.path()) {
+            if is_leftover || is_full_gc && !layers.contains(&entry.path()) {
                 garbage.push(entry.path());
             }
         }
@@ -119,20 +124,21 @@ fn entries(directory: &Path) -> impl Iterator<Item = DirEntry> {
     fs::read_dir(directory).into_iter().flatten().flatten()
 }
 
-/// Also if it is dated far in the future, after the clock was set back.
+/// Whether the entry is too old to be resumed, or is dated as far in the future because the clock
+/// was set back.
 fn is_abandoned(entry: &DirEntry) -> bool {
     let modified = entry.metadata().and_then(|metadata| metadata.modified());
     modified.is_ok_and(|time| clock::distance(time, clock::kernel()) > RESUMABLE)
 }
 
-/// Bytes freed.
+/// Deletes a file or a directory, and returns the bytes freed.
 fn delete(path: PathBuf) -> Result<u64, StoreError> {
     let deleted = path.symlink_metadata().and_then(|metadata| {
         if !metadata.is_dir() {
             return fs::remove_file(&path).map(|()| metadata.size());
         }
         let bytes = caravel_tree::usage(&path).bytes;
-        // A half-deleted layer must not keep the name of a complete one.
+        // Rename first, so that a partly deleted layer is never mistaken for a complete one.
         let doomed = tempfile::Builder::new()
             .prefix(".delete-")
             .tempdir_in(path.parent().unwrap_or(&path));
@@ -142,7 +148,7 @@ fn delete(path: PathBuf) -> Result<u64, StoreError> {
             .filter(|doomed| caravel_host::files::rename(&path, doomed).is_ok());
         caravel_tree::remove(doomed.as_ref().unwrap_or(&path)).map(|()| bytes)
     });
-    // A pull that has just ended may have removed it.
+    // A pull that has just finished may have removed it.
     if deleted.is_err() && !path.exists() {
         return Ok(0);
     }

@@ -1,4 +1,5 @@
-//! Decompresses gzip and zstd, told apart by their first bytes: media types and file names are often wrong.
+//! Decompresses gzip and zstd. The format is detected from the first bytes, since media types and
+//! file names are often wrong.
 
 use std::io::{self, BufRead, BufReader, Read};
 
@@ -6,7 +7,7 @@ use zstd::zstd_safe::{get_error_name, zstd_sys::ZSTD_ErrorCode};
 
 pub(crate) const BUFFER: usize = 256 << 10;
 
-/// The memory that a zstd stream may ask for.
+/// The largest zstd window that is accepted, as a power of two. It bounds the decoder's memory.
 #[derive(Clone, Copy)]
 pub(crate) enum Window {
     /// 8 MiB, which suffices up to level 19.
@@ -32,7 +33,8 @@ pub(crate) fn decompressed<'a>(
     })
 }
 
-/// The zstd crate reports errors only as text, so this asks the library for the text of the code.
+/// Whether `error` means that the window limit is too small. The zstd crate reports errors only as
+/// text, so this compares with the library's own text for that code.
 pub(crate) fn needs_larger_window(error: &io::Error) -> bool {
     let code = ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge as usize;
     error

@@ -22,10 +22,10 @@ pub enum ConfigError {
 
 pub(crate) type Check = fn(&str) -> Result<(), String>;
 
-/// What a part of the file may hold. Null is allowed anywhere.
+/// The schema of a part of the file. Null is allowed anywhere.
 pub(crate) enum Shape {
     Fields(&'static [(&'static str, Shape)]),
-    /// Any keys that pass the check.
+    /// A mapping with any keys that pass the check.
     Map(Check, &'static Shape),
     List(&'static Shape),
     Text(Check),
@@ -70,7 +70,8 @@ impl<'de, T: Schema> Deserialize<'de> for Problems<T> {
     }
 }
 
-/// Yields the problems below one node. The YAML reader adds the position to an error, and can go on with the next entry.
+/// Collects the problems below one YAML node. The YAML reader adds the position to each error, and
+/// can continue with the next entry.
 struct Walk<'a>(&'a Shape);
 
 impl<'de> DeserializeSeed<'de> for Walk<'_> {
@@ -146,7 +147,7 @@ fn under(step: &str, problem: &str) -> String {
     )
 }
 
-/// Yields a key of a mapping with the shape of its value.
+/// Reads a key of a mapping, and returns it with the shape of its value.
 struct Key<'a>(&'a Shape);
 
 impl<'de> DeserializeSeed<'de> for Key<'_> {

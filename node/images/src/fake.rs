@@ -35,7 +35,8 @@ impl FakeImages {
     /// The size of every image, in bytes.
     pub const IMAGE_SIZE: u64 = 50 << 20;
 
-    /// `is_available` gets the normalized name, such as `docker.io/library/web:1`, when a pull has taken `pull_time`.
+    /// A pull takes `pull_time`, and then succeeds if `is_available` accepts the normalized name,
+    /// such as `docker.io/library/web:1`.
     pub fn new(
         pull_time: Duration,
         is_available: impl Fn(&str) -> bool + Send + Sync + 'static,
@@ -166,7 +167,7 @@ impl Images for FakeImages {
             if image.references.contains(&name) {
                 existed = true;
                 image.references.retain(|other| *other != name);
-                // Digest references do not outlast the last tag.
+                // Removing the last tag also removes the digest references.
                 if image.references.iter().all(|other| other.contains('@')) {
                     image.references.clear();
                 }

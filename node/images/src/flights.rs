@@ -1,4 +1,4 @@
-//! Shares one pull among all who ask for the same image with the same credentials at the same time.
+//! Deduplicates concurrent pulls of the same image with the same credentials ("single flight").
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -10,7 +10,7 @@ use crate::image::Image;
 use crate::mutex::lock;
 use crate::sharing::Origin;
 
-/// The kubelet's word for why a container waits for its image.
+/// The kubelet's `reason` for a container that is waiting for its image.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reason {
     InvalidImageName,
@@ -36,13 +36,13 @@ pub struct PullError {
 #[derive(Clone, Debug)]
 pub struct Pulled {
     pub image: Image,
-    /// Of the layers that this pull downloaded.
+    /// Where the layers that this pull downloaded came from.
     pub origins: BTreeSet<Origin>,
     /// The peer that resolved the tag, if no registry did.
     pub resolved_by: Option<String>,
 }
 
-/// The image, the credentials, and whether peers may stand in for the registry.
+/// The image, the credentials, and whether peers may replace the registry.
 type Key = (String, Vec<Credential>, bool);
 type Outcome = Result<Pulled, PullError>;
 
@@ -50,7 +50,8 @@ type Outcome = Result<Pulled, PullError>;
 pub(crate) struct Flights(Mutex<BTreeMap<Key, Weak<OnceCell<Outcome>>>>);
 
 impl Flights {
-    /// If the caller that runs `pull` is dropped, the next one takes over.
+    /// Runs `pull`, or waits for the result of a running pull with the same key. If the caller that
+    /// runs it is dropped, a waiting caller runs its own.
     pub async fn join(&self, key: Key, pull: impl Future<Output = Outcome>) -> Outcome {
         let cell = self.cell(key);
         cell.get_or_init(|| pull).await.clone()

@@ -1,17 +1,17 @@
-//! What a container needs to know of an image: its defaults and the directories of its layers.
+//! What a container needs from an image: its default settings and the directories of its layers.
 //!
-//! Plain data; reads nothing.
+//! These types are plain data, without I/O.
 
 use std::path::PathBuf;
 
-/// An image that is complete on this machine.
+/// An image that is fully present on this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Image {
-    /// Digest of the image's configuration, `sha256:...`: the image's identity, as `status.imageID` shows it.
+    /// The image ID: the digest of its configuration, as `status.imageID` shows it.
     pub id: String,
-    /// Every name and digest reference under which it is known, normalised.
+    /// All of its tags and digest references, normalized.
     pub references: Vec<String>,
-    /// Bytes of its manifest and its compressed layers.
+    /// The size in bytes of its manifest and its compressed layers.
     pub size: u64,
     pub config: ImageConfig,
     /// Unpacked layers, topmost first: the `lowerdir` list of an overlay.
@@ -25,7 +25,7 @@ pub struct ImageConfig {
     pub cmd: Vec<String>,
     /// `NAME=value`, in the image's order.
     pub env: Vec<String>,
-    /// As written: empty, `uid`, `user`, `uid:gid`, `user:group`.
+    /// As the image specifies it: empty, `uid`, `user`, `uid:gid` or `user:group`.
     pub user: String,
     pub working_dir: String,
     pub volumes: Vec<PathBuf>,

@@ -15,7 +15,8 @@ use crate::store::{ImageStore, StoreError};
 /// An [`ImageStore`] or its fake. The synchronous methods block on the disk.
 #[async_trait]
 pub trait Images: Send + Sync {
-    /// Pulls an image for a pod of `namespace`, even if it is present. Namespaces take turns at unpacking layers.
+    /// Pulls an image for a pod of `namespace`, even if it is present. Unpacking is scheduled
+    /// fairly between namespaces.
     async fn pull_for(
         &self,
         namespace: &str,

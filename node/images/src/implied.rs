@@ -1,7 +1,15 @@
-//! Directories that a layer needs and has no entry for: `tmp/file` without `tmp/`.
+//! Restores the attributes of *implied* directories: those that a layer's tar needs but has no
+//! entry for, such as `tmp/` in a layer that lists only `tmp/file`.
 //!
-//! containerd copies their mode, owner and attributes from the lower layers (`mkparent`). Here a layer is shared by images with
-//! different lower layers, so such an image gets one more layer on top, which holds only these directories.
+//! containerd copies their mode, owner and extended attributes from the lower layers (`mkparent`).
+//! Here an unpacked layer is shared by images with different lower layers, so it cannot hold those
+//! attributes. Such an image gets an extra top layer, which contains only these directories:
+//!
+//! ```text
+//! extra layer   tmp/ (1777)             restores the mode
+//! layer 2       tmp/ (0755, implied)    would hide the mode of layer 1
+//! layer 1       tmp/ (1777)
+//! ```
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -15,17 +23,19 @@ use rustix::io::Errno;
 
 use crate::rooted;
 
-/// The attribute that marks such a directory when it is unpacked.
+/// The extended attribute that marks an implied directory during unpacking.
 pub(crate) const IMPLIED: &str = "trusted.caravel.implied";
-/// Replaces it if an entry for the directory follows after all. Only the extended attributes are then inherited.
+/// Replaces `IMPLIED` if the directory's own entry comes later in the tar. Only the extended
+/// attributes are then inherited.
 pub(crate) const LISTED_LATE: &str = "trusted.caravel.listed-late";
 pub(crate) const OPAQUE: &str = "trusted.overlay.opaque";
 
-/// Longer paths, joined to the layer's own, might not fit into `PATH_MAX`. Such directories stay as they were unpacked.
+/// Directories with longer paths are not restored: joined to the layer's path, they might exceed
+/// `PATH_MAX`.
 const LONGEST_PATH: usize = 3072;
-/// So do deeper ones, since the cost of a directory grows with its depth.
+/// Deeper directories are not restored, since the cost of a directory grows with its depth.
 const MAX_DEPTH: usize = 128;
-/// And all after this many lookups of a name in a layer, for one image.
+/// Restoring an image stops after this many lookups of a name in a layer.
 const MAX_LOOKUPS: usize = 20_000_000;
 const SET_GROUP_ID: u32 = 0o2000;
 
@@ -67,7 +77,8 @@ impl Attributes {
     }
 }
 
-/// Fills the empty directory `top` for `layers`, lowest first. False if they need no such layer. An error of `proceed` ends the work.
+/// Builds the extra layer in the empty directory `top`, and returns whether it is needed. `layers`
+/// are listed lowest first. An error from `proceed` cancels the work.
 pub(crate) fn restore(
     layers: &[PathBuf],
     top: &Path,
@@ -101,7 +112,8 @@ pub(crate) fn restore(
                 );
                 break 'layers;
             }
-            // overlayfs lists the whiteouts of a directory that only one layer has.
+            // overlayfs shows the whiteouts of a directory that exists in only one layer. A copy in
+            // the extra layer hides them.
             let is_alone = || {
                 !layers[..level]
                     .iter()
@@ -121,7 +133,8 @@ pub(crate) fn restore(
     Ok(is_needed)
 }
 
-/// Creates the visible directory `path` and its ancestors in `top`, each as its topmost layer intends it.
+/// Creates the directory `path` and its ancestors in `top`, each with the [`intended`] attributes
+/// of the topmost layer that has it.
 fn create(layers: &[PathBuf], path: &Path, top: &Path) -> io::Result<()> {
     let mut ancestor = PathBuf::new();
     for name in path {
@@ -144,7 +157,8 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
     let (level, lowest) = sources.pop().ok_or(io::ErrorKind::NotFound)?;
     let directory = layers[level].join(&lowest);
     let mut attributes = Attributes::of(&directory)?;
-    // A new directory takes the group of a set-group-ID parent, whose own attributes may come from below.
+    // A new directory takes the group of a set-group-ID parent, which may itself inherit its
+    // attributes from a lower layer.
     if has(&directory, IMPLIED)
         && let Some(parent) = lowest.parent()
         && let Some((level, parent)) = self::sources(&layers[..=level], parent).pop()
@@ -165,7 +179,8 @@ fn intended(layers: &[PathBuf], path: &Path) -> io::Result<Attributes> {
     Ok(attributes)
 }
 
-/// The directory `path` of the last layer, then each that the one before copies from, as levels and paths.
+/// Returns the chain of inheritance as (layer index, path): first the directory `path` of the last
+/// layer, then the one that it inherits from, and so on.
 fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
     let mut sources: Vec<(usize, PathBuf)> = Vec::new();
     for (level, layer) in layers.iter().enumerate().rev() {
@@ -188,7 +203,7 @@ fn sources(layers: &[PathBuf], path: &Path) -> Vec<(usize, PathBuf)> {
     sources
 }
 
-/// One system call, unless there is a symlink on the way.
+/// Resolves the symlinks in `path` within `layer`. If there are none, it takes a single lookup.
 fn resolve(layer: &Path, path: &Path) -> io::Result<PathBuf> {
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     match openat2(

@@ -1,4 +1,9 @@
-//! `index.json`: the names of images, and who may use the private ones. Pure. See docs/adr/031-*.
+//! The store's `index.json`: the references of images, and who may use the private ones. See
+//! docs/adr/031-*.
+//!
+//! An image is *private* if it was pulled with a pod's credentials. A pod may use it only with a
+//! *proof* that a pull has recorded, such as `secret:<uid>`. Any other image is *open* to all pods.
+//! A *shared* image may also be sent to any other node.
 //!
 //! Follows the kubelet's pull records (pkg/kubelet/images/pullmanager), with its default policy `NeverVerifyPreloadedImages`.
 
@@ -6,17 +11,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-/// For each private image. The oldest are dropped, and their holders ask the registry again.
+/// The most proofs that are kept for an image. The oldest are dropped, and their pods must contact
+/// the registry again.
 const MAX_PROOFS: usize = 200;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Index {
-    /// Normalised reference -> manifest digest.
+    /// Manifest digests by normalized reference.
     pub references: BTreeMap<String, String>,
-    /// `REPOSITORY@MANIFEST` -> proofs of the credentials that pulled it. Any pod may use an image that has no entry.
+    /// The proofs of the credentials that pulled each private image, by `REPOSITORY@MANIFEST`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     private: BTreeMap<String, Vec<String>>,
-    /// `REPOSITORY@MANIFEST` of the images that any node may have. See docs/adr/065-*.
+    /// The shared images, as `REPOSITORY@MANIFEST`. See docs/adr/065-*.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     shared: BTreeSet<String>,
     /// Tags that only a peer has resolved. They are not offered to other nodes.
@@ -25,7 +31,8 @@ pub(crate) struct Index {
 }
 
 impl Index {
-    /// `references` are of one repository, unless `proofs` is empty, which opens the image to every pod.
+    /// Points `references` at `manifest`. Empty `proofs` open the image to every pod. Otherwise,
+    /// all `references` must be of one repository.
     pub fn add(&mut self, manifest: &str, references: &[String], proofs: &[String]) {
         for reference in references {
             let key = key(reference, manifest);
@@ -73,7 +80,8 @@ impl Index {
         known.is_none_or(|known| proofs.iter().any(|proof| known.contains(proof)))
     }
 
-    /// The digest references of an image go with its last tag. Whether there was such a reference.
+    /// Removes a reference, and returns whether it existed. Removing an image's last tag also
+    /// removes its digest references.
     pub fn remove(&mut self, reference: &str) -> bool {
         let Some(manifest) = self.references.remove(reference) else {
             return false;
@@ -131,7 +139,8 @@ mod tests {
 
     #[test]
     fn a_private_image_needs_a_proof_that_pulled_it() {
-        // (references, proofs) of each pull or import; the proofs of a pod that names r:1/a:1; whether it may
+        // Each row: the references and proofs of each pull or import, the proofs of a pod that uses
+        // r:1/a:1, and whether it is allowed.
         for (added, proofs, expected) in [
             (&[("r:1/a:1 r:1/a@d", "ann")][..], "", false),
             (&[("r:1/a:1", "ann")], "bob", false),
@@ -174,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_bounded_and_end_with_their_image() {
+    fn proofs_are_bounded_and_removed_with_their_image() {
         let mut index = Index::default();
         for number in 0..=MAX_PROOFS {
             index.add("m", &strings("r/a:1 r/a@d"), &[number.to_string()]);

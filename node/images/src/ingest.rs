@@ -1,6 +1,7 @@
-//! A download in progress: a file in `ingest/` that the next attempt continues, also in another process.
+//! A partial download: a file in `ingest/` that the next attempt resumes, even in another process.
 //!
-//! Its name depends on the repository, so one that sends wrong bytes, or none, does not affect the same layer from another.
+//! The file's name depends on the repository, so a repository that sends wrong bytes, or stalls,
+//! does not affect a download of the same layer from another.
 
 use std::fs::{self, File, TryLockError};
 use std::io::{self, BufRead, BufReader, Seek, Write};
@@ -14,7 +15,7 @@ use crate::manifest::Descriptor;
 
 pub(crate) struct Ingest {
     path: PathBuf,
-    /// Locked.
+    /// Exclusively locked while this value exists.
     file: File,
     hash: Sha256,
     length: u64,
@@ -27,7 +28,8 @@ pub(crate) fn path(directory: &Path, repository: &str, digest: &str) -> PathBuf 
 }
 
 impl Ingest {
-    /// `None` while another pull has it.
+    /// Opens and locks the download, and hashes what it already contains. Returns `None` while
+    /// another pull holds the lock.
     pub fn open(path: &Path, blob: &Descriptor) -> io::Result<Option<Self>> {
         let file = File::options()
             .read(true)
@@ -37,7 +39,7 @@ impl Ingest {
             .mode(0o600)
             .open(path)?;
         match file.try_lock() {
-            // Its last holder may have deleted it in between.
+            // The previous holder may have deleted the file between the open and the lock.
             Ok(()) if file.metadata()?.nlink() > 0 => {}
             Ok(()) | Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => return Err(error),
@@ -85,7 +87,7 @@ impl Ingest {
         self.file.rewind()
     }
 
-    /// One that cannot be deleted is collected later.
+    /// If this fails, garbage collection deletes the file later.
     pub fn delete(self) {
         let _ = fs::remove_file(&self.path);
     }

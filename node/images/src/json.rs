@@ -10,7 +10,7 @@ use serde::de::{
 use serde_json::Error;
 use serde_json::value::RawValue;
 
-/// Of one array or object. Parsed, an item takes many times its size as text.
+/// The most items in one array or object. A parsed item takes many times the memory of its text.
 const MAX_ITEMS: usize = 1 << 14;
 
 pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> {
@@ -20,7 +20,7 @@ pub(crate) fn from_slice<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Error> 
     })
 }
 
-/// Unparsed text: fields that nobody asks for take no memory.
+/// A JSON value that is parsed lazily, so that unused fields take no memory.
 struct Lenient<'de>(&'de RawValue);
 
 impl<'de> Lenient<'de> {
@@ -28,7 +28,7 @@ impl<'de> Lenient<'de> {
         Ok(serde_json::from_str::<Option<T>>(self.0.get())?.unwrap_or_default())
     }
 
-    /// Fails for an array or object with too many items, without holding any.
+    /// Fails for an array or object with too many items. It counts them without storing them.
     fn bounded(self) -> Result<Self, Error> {
         if self.0.get().len() > MAX_ITEMS && self.0.deserialize_any(Count)? > MAX_ITEMS {
             return Err(Error::custom(format!(

@@ -1,8 +1,8 @@
-//! Unpacks one layer's tar stream into a directory that overlayfs takes as a lower directory.
+//! Unpacks a layer's tar stream into an overlayfs lower directory.
 //!
-//! The files are those that containerd's overlay snapshotter creates (pkg/archive/tar.go), except for what is unsafe, which is left
-//! out: most devices, and attributes that steer overlayfs. Nothing is ever created or changed outside the layer's root.
-//! Format: OCI image-spec, layer.md.
+//! The result matches containerd's overlay snapshotter (pkg/archive/tar.go), except that unsafe
+//! items are omitted: most devices, and the extended attributes that control overlayfs. Nothing is
+//! ever created or changed outside the layer's root. Format: OCI image-spec, layer.md.
 
 mod content;
 mod root;
@@ -22,12 +22,12 @@ use crate::rooted::clean;
 use crate::tarball::{Header, Kind, Reader};
 use root::{Root, file_type, mark, set_mtime};
 
-/// What one layer may cost.
+/// Limits on the size of one layer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Entries of the archive, and the directories that they imply.
+    /// The number of entries, including implied directories.
     pub entries: u64,
-    /// Bytes of the archive, compressed or not.
+    /// The size of the archive. It applies both before and after decompression.
     pub bytes: u64,
 }
 
@@ -55,10 +55,11 @@ pub enum LayerError {
     Create { path: PathBuf, source: io::Error },
 }
 
-/// What a tar-split record needs to know.
+/// What unpacking reports to the writer of a tar-split record.
 #[derive(Clone, Copy)]
 pub(crate) enum Event<'a> {
-    /// The next `size` bytes of the stream are the whole content of the file `path`, which has no symlinks.
+    /// The next `size` bytes of the stream are the whole content of the file at `path`, a path
+    /// without symlinks.
     Content { path: &'a Path, size: u64 },
     /// An entry has replaced an earlier one.
     Replaced,
@@ -79,7 +80,7 @@ pub(crate) fn unpack_observed(
 ) -> Result<(), LayerError> {
     let mut tar = tar.take(limits.bytes.saturating_add(1));
     let unpacked = entries(&mut Reader::new(&mut tar), root, limits, observer);
-    // What follows the end marker still counts for the layer's digest.
+    // Read past the end marker, since trailing bytes are part of the layer's digest.
     let drained =
         unpacked.and_then(|()| io::copy(&mut tar, &mut io::sink()).map_err(LayerError::Read));
     if tar.limit() == 0 {
@@ -179,7 +180,8 @@ impl Unpacker<'_> {
         })
     }
 
-    /// False if the link is left out: its target is outside the layer.
+    /// Creates a hard link. Returns false if it is skipped because its target is itself or outside
+    /// the layer.
     fn hard_link(&self, at: BorrowedFd<'_>, path: &Path, header: &Header) -> io::Result<bool> {
         let written = Path::new(OsStr::from_bytes(&header.link));
         let (Some(directory), Some(target_name)) = (written.parent(), written.file_name()) else {
@@ -205,7 +207,7 @@ impl Unpacker<'_> {
     }
 }
 
-/// Reports what the entry `name` is about to do.
+/// Reports the entry `name` to the observer, before it is unpacked.
 fn observe(observer: &dyn Fn(Event<'_>), parent: &root::Directory, name: &OsStr, header: &Header) {
     let hidden = name.as_bytes().strip_prefix(b".wh.").map(OsStr::from_bytes);
     let keeps_directory = hidden.is_some() || header.kind == Kind::Directory;
@@ -230,7 +232,7 @@ fn whiteout(at: BorrowedFd<'_>, hidden: &[u8]) -> io::Result<()> {
         // Invalid names, and the bookkeeping of aufs.
         b"" | b"." | b".." | [b'.', b'w', b'h', b'.', ..] => Ok(()),
         _ => match file_type(at, name) {
-            // It hides only what the lower layers have there.
+            // A directory of this same layer stays, and hides the lower layers' contents.
             Some(FileType::Directory) => mark(at, name, OPAQUE),
             existing => {
                 if existing.is_some() {
@@ -286,7 +288,8 @@ fn create(
     Ok(())
 }
 
-/// The owner comes first, since changing it clears set-ID bits and capabilities. The mode follows the ACL, whose mask it sets.
+/// Sets the owner, extended attributes, mode and mtime. The owner comes first, since changing it
+/// clears set-ID bits and capabilities. The mode comes after the ACL, whose mask it sets.
 fn set_metadata(
     at: BorrowedFd<'_>,
     name: &OsStr,

@@ -1,8 +1,17 @@
-//! Keeps a collection, also one in another process, away from the files of an image that is being added.
+//! Leases protect the files of an image that is being added from garbage collection, even in
+//! another process.
 //!
-//! A pull may wait for its registry without end, so it pins only its own files. A pin is a lock on the byte of `users.lock` whose
-//! offset is the start of the digest in the file's name: it needs no disk space and ends with its process. Pins are added only under
-//! a `flock` of the whole file, which is independent of such locks and which a collection holds exclusively.
+//! A pull may wait for its registry indefinitely, so it must not block collection as a whole. It
+//! *pins* only its own files. A pin is a lock on one byte of `users.lock`, at the offset given by
+//! the first digits of the digest in the file's name. It needs no disk space, and is released when
+//! its process exits.
+//!
+//! ```text
+//! layers/3fa9...   is pinned by a read lock on byte 0x3fa9... (15 hex digits)
+//! ```
+//!
+//! Pins are added under a shared `flock` of the whole file, which is independent of byte locks. A
+//! collection holds that `flock` exclusively.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +26,7 @@ use rustix::fs::FlockOperation;
 use crate::store::{Inner, StoreError};
 
 pub(crate) const USERS: &str = "users.lock";
-/// overlayfs mounts no more.
+/// overlayfs cannot mount more layers.
 const MAX_LAYERS: usize = 500;
 
 #[derive(Clone)]
@@ -27,7 +36,7 @@ pub(crate) struct Lease {
 }
 
 impl Inner {
-    /// Covers nothing until something is pinned.
+    /// Returns an empty lease, which protects nothing until something is pinned.
     pub(crate) fn lease(&self) -> Result<Lease, StoreError> {
         let path = self.root().join(USERS);
         let pins = File::options()
@@ -46,7 +55,8 @@ impl Inner {
         })
     }
 
-    /// Holds off every collection: only for local work.
+    /// Returns a lease that blocks all garbage collection. Never hold it while waiting for the
+    /// network.
     pub(crate) fn lease_all(&self) -> Result<Lease, StoreError> {
         let whole_store = self.lock(USERS, FlockOperation::LockShared)?;
         Ok(Lease {
@@ -89,7 +99,7 @@ impl Inner {
 }
 
 impl Lease {
-    /// Whether another lease has pinned `path`. True if that cannot be told.
+    /// Whether another lease has pinned `path`. Returns true if that cannot be determined.
     pub fn is_pinned_by_others(&self, path: &Path) -> bool {
         range(path, libc::F_WRLCK).is_some_and(|mut range| {
             fcntl(self.pins.as_raw_fd(), FcntlArg::F_OFD_GETLK(&mut range)).is_err()

@@ -1,5 +1,10 @@
-//! Container images on one machine: pulls from registries and peers, import of archives, and layers that are unpacked once and shared by
-//! every container as overlay lower directories. See docs/operate/images.md.
+//! The node's image store. It pulls images from registries and peers, and imports archives. Each
+//! layer is unpacked once, and containers share it as an overlay lower directory. See
+//! docs/operate/images.md.
+//!
+//! A *blob* is a file that is stored under its digest. A *document* is an image index, a manifest
+//! or a configuration. A *diff ID* (`diff` in the code) is the digest of a layer's uncompressed
+//! tar. A *peer* is another node of the cluster.
 //!
 //! Accepts what containerd and the kubelet accept, but trusts no archive, registry or peer: every blob is verified against its digest,
 //! and every layer is unpacked beneath one directory with limits on entries and bytes.

@@ -1,10 +1,12 @@
-//! The documents of an image, as far as containers need them: index, manifest, configuration; OCI's and docker's.
+//! An image's index, manifest and configuration in the OCI and Docker formats, reduced to the
+//! fields that containers need.
 //!
-//! Formats: OCI image-spec (image-index.md, manifest.md, config.md), docker image manifest v2 schema 2. Read them with `json`.
+//! Formats: OCI image-spec (image-index.md, manifest.md, config.md), and Docker image manifest v2
+//! schema 2. Parse them with `crate::json`, which is as lenient as Go.
 
 use serde::{Deserialize, Serialize};
 
-/// Longest manifest, index or configuration that is read.
+/// The size limit for a manifest, an index or a configuration.
 pub(crate) const MAX_DOCUMENT: u64 = 8 << 20;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -32,7 +34,7 @@ pub(crate) struct Platform {
     pub variant: String,
 }
 
-/// A manifest or an index: which of the two its fields say.
+/// A manifest (which has `config`) or an index (which has `manifests`).
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Document {
@@ -85,7 +87,8 @@ pub(crate) struct DockerImage {
 }
 
 impl Document {
-    /// Each layer with the digest of its uncompressed content, lowest first. `None` if `config` has another number of layers.
+    /// Pairs each layer with its diff ID, lowest first. Returns `None` if `config` has a different
+    /// number of layers.
     pub fn layers<'a>(&'a self, config: &'a Config) -> Option<Vec<(&'a Descriptor, &'a str)>> {
         let diffs = &config.rootfs.diff_ids;
         let mut layers = Vec::from_iter(&self.layers);

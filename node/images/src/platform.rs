@@ -1,17 +1,17 @@
 //! Selects the manifest for this machine from an index, as containerd does (core/images/image.go, `Manifest`).
 //!
-//! Only an index selects: a lone manifest is used whatever its configuration says, since it may be mislabelled, hold only data,
-//! or run under binfmt_misc.
+//! The platform is checked only for the entries of an index. A lone manifest is used whatever its
+//! configuration says, since it may be mislabelled, hold only data, or run under binfmt_misc.
 
 use crate::json;
 use crate::manifest::{Descriptor, Document, Platform};
 
-/// Documents that are read for one image. Indexes may nest.
+/// The most documents that are read for one image. Indexes may nest.
 const MAX_DOCUMENTS: usize = 32;
-/// What is kept of a digest. Longer ones are invalid.
+/// Digests from an index are truncated to this length, which no valid digest reaches.
 const MAX_DIGEST: usize = 200;
 
-/// Verified documents by digest, from a registry or an archive.
+/// A source of verified documents by digest, such as a registry or an archive.
 pub(crate) trait Documents: Sync {
     type Error: From<SelectError>;
 
@@ -35,12 +35,12 @@ pub enum SelectError {
     },
 }
 
-/// The digest and content of the manifest that `top` leads to.
+/// Follows the document `top` to the manifest for this machine, and returns its digest and content.
 pub(crate) async fn select<D: Documents>(
     documents: &D,
     top: &str,
 ) -> Result<(String, Document), D::Error> {
-    // With whether the platform has to be read from the configuration.
+    // Each item is a digest, and whether its platform must be read from its configuration.
     let mut pending = vec![(top.to_owned(), false)];
     for _ in 0..MAX_DOCUMENTS {
         let Some((digest, is_unlabelled)) = pending.pop() else {
@@ -109,7 +109,7 @@ fn normalized(architecture: &str) -> &str {
     }
 }
 
-/// Also if the platform is not stated.
+/// Whether the platform can run on this machine. An unspecified platform can.
 pub(crate) fn runs_here(platform: &Platform) -> bool {
     platform.architecture.is_empty() || rank(platform).is_some()
 }
@@ -129,9 +129,9 @@ fn rank_on(machine: &str, platform: &Platform) -> Option<u8> {
         normalized(&architecture),
         platform.variant.trim_start_matches(['v', 'V']),
     ) {
-        (own, other, "" | "1" | "8" | "8.0") if own == other => Some(0),
+        (host, other, "" | "1" | "8" | "8.0") if host == other => Some(0),
         // It may need instructions that this CPU lacks.
-        (own, other, _) if own == other => Some(1),
+        (host, other, _) if host == other => Some(1),
         ("amd64", "386", _) | ("arm64", "arm", "" | "7" | "8") => Some(2),
         ("arm64", "arm", _) => Some(3),
         _ => None,

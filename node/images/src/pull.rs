@@ -1,7 +1,9 @@
-//! Pulls an image from a registry: mirrors in order, every byte verified, nothing visible before the whole image is there.
+//! Pulls an image from a registry or its mirrors, in order. Every byte is verified, and the image
+//! becomes visible only when it is complete.
 //!
-//! A tag is checked with HEAD, which registries do not count against their limits. What the store has from one repository is no
-//! answer for another: a registry that merely names the digest of a private image does not get it.
+//! A tag is checked with HEAD, which does not count against a registry's rate limit. Content that
+//! was pulled from one repository never satisfies a pull from another: a registry cannot gain
+//! access to a private image merely by naming its digest.
 
 mod download;
 mod failure;
@@ -36,15 +38,16 @@ use peers::{Patience, Swarm};
 #[derive(Clone)]
 pub enum PeerUse {
     Nothing,
-    /// The layers of an image that the registry has described.
+    /// Only layers. The manifest must come from the registry.
     Layers(Arc<dyn Peers>),
-    /// Also a whole shared image, if the pull from the registry fails.
+    /// Layers, and also a whole shared image if the pull from the registry fails.
     Images(Arc<dyn Peers>),
 }
 
 impl ImageStore {
-    /// Pulls `reference`, also if it is already here: the tag may have moved, and the credentials are checked.
-    /// They are tried in order, then the login of `registries.yaml`, or none.
+    /// Pulls `reference` even if it is present, since the tag may have moved and the credentials
+    /// must be checked. The credentials are tried in order, followed by the login of
+    /// `registries.yaml` or anonymous access.
     pub async fn pull(
         &self,
         reference: &str,
@@ -54,7 +57,7 @@ impl ImageStore {
         Ok(pulled.await?.image)
     }
 
-    /// As [`Self::pull`], with the help of peers.
+    /// As [`Self::pull`], but may also download from peers.
     pub async fn pull_with(
         &self,
         reference: &str,
@@ -202,9 +205,11 @@ struct Pull<'a> {
     repository: Repository,
     lease: &'a Lease,
     peers: Option<&'a Arc<dyn Peers>>,
-    /// The digest that any endpoint has resolved the reference to. No peer may contradict it.
+    /// The digest to which a registry endpoint has resolved the reference. Peers may not contradict
+    /// it.
     stated: &'a Mutex<Option<String>>,
-    /// Manifests are kept in `ingest/` until the pull succeeds: fetching them at each retry would use up Docker Hub's limit.
+    /// The documents that are cached in `ingest/` until the pull succeeds. Fetching them on each
+    /// retry would use up Docker Hub's rate limit.
     documents: Mutex<Vec<PathBuf>>,
 }
 
@@ -217,7 +222,7 @@ impl Pull<'_> {
             (top, None) => {
                 let manifest = self.fetch_documents(&top).await?;
                 if top != manifest && self.repository.is_anonymous() {
-                    index = self.kept(&top).await?;
+                    index = self.cached_document(&top).await?;
                 }
                 let wanted = Reference {
                     digest: Some(top.clone()),
@@ -276,7 +281,8 @@ impl Pull<'_> {
         })
     }
 
-    /// The digest that the reference has now, and that of its manifest for this machine if the store has the image.
+    /// Returns the reference's current digest and, if the store has that image, the digest of its
+    /// manifest for this machine.
     async fn resolve(&self) -> Result<(String, Option<String>), Failure> {
         let wanted = self
             .name
@@ -293,8 +299,8 @@ impl Pull<'_> {
                 .is_none_or(|wanted| *wanted == digest)
         {
             *lock(self.stated) = Some(digest.clone());
-            let manifest = self.known(&digest).await?;
-            if manifest.is_some() || self.kept(&digest).await?.is_some() {
+            let manifest = self.stored_manifest(&digest).await?;
+            if manifest.is_some() || self.cached_document(&digest).await?.is_some() {
                 return Ok((digest, manifest));
             }
         }
@@ -306,14 +312,16 @@ impl Pull<'_> {
             .unwrap_or_else(|| digest_of(&bytes));
         download::verify(&digest, digest_of(&bytes))?;
         *lock(self.stated) = Some(digest.clone());
-        let manifest = self.known(&digest).await?;
+        let manifest = self.stored_manifest(&digest).await?;
         if manifest.is_none() {
-            self.keep(&digest, bytes).await?;
+            self.cache_document(&digest, bytes).await?;
         }
         Ok((digest, manifest))
     }
 
-    async fn known(&self, digest: &str) -> Result<Option<String>, Failure> {
+    /// If the store has this repository's image `digest`, pins it and returns its manifest's
+    /// digest.
+    async fn stored_manifest(&self, digest: &str) -> Result<Option<String>, Failure> {
         let store = self.store.clone();
         let lease = self.lease.clone();
         let reference = self.name.at(digest);
@@ -345,7 +353,7 @@ impl Pull<'_> {
         Ok(spawn_blocking(move || store.pin(&lease, &path).map(|()| path)).await?)
     }
 
-    async fn kept(&self, digest: &str) -> Result<Option<Vec<u8>>, Failure> {
+    async fn cached_document(&self, digest: &str) -> Result<Option<Vec<u8>>, Failure> {
         let path = self.document_path(digest).await?;
         let digest = digest.to_owned();
         let read = move || {
@@ -356,8 +364,8 @@ impl Pull<'_> {
         Ok(spawn_blocking(read).await)
     }
 
-    /// Verifies `bytes`.
-    async fn keep(&self, digest: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
+    /// Verifies `bytes` against `digest`, and caches them in `ingest/`.
+    async fn cache_document(&self, digest: &str, bytes: Vec<u8>) -> Result<Vec<u8>, Failure> {
         let path = self.document_path(digest).await?;
         let expected = digest.to_owned();
         spawn_blocking(move || {
@@ -379,10 +387,10 @@ impl Documents for Pull<'_> {
 
     async fn manifest(&self, digest: &str) -> Result<Vec<u8>, Failure> {
         self.store.inner.blobs.path(digest)?;
-        match self.kept(digest).await? {
+        match self.cached_document(digest).await? {
             Some(bytes) => Ok(bytes),
             None => {
-                self.keep(digest, self.repository.manifest(digest).await?)
+                self.cache_document(digest, self.repository.manifest(digest).await?)
                     .await
             }
         }
@@ -390,10 +398,10 @@ impl Documents for Pull<'_> {
 
     async fn config(&self, blob: &Descriptor) -> Result<Vec<u8>, Failure> {
         self.store.inner.blobs.path(&blob.digest)?;
-        match self.kept(&blob.digest).await? {
+        match self.cached_document(&blob.digest).await? {
             Some(bytes) => Ok(bytes),
             None => {
-                self.keep(&blob.digest, self.repository.config(&blob.digest).await?)
+                self.cache_document(&blob.digest, self.repository.config(&blob.digest).await?)
                     .await
             }
         }

@@ -1,4 +1,4 @@
-//! `registries.yaml`: the endpoints to try for a registry, with their trust and credentials.
+//! `registries.yaml`: the endpoints to try for a registry, with their TLS settings and credentials.
 //!
 //! The format and its meaning are k3s's (pkg/agent/containerd/config.go). Plain HTTP needs an endpoint with `http://`, except on loopback.
 
@@ -16,14 +16,14 @@ const HUB: &str = "registry-1.docker.io";
 #[derive(Clone, Debug, Default)]
 pub struct Registries(File);
 
-/// Where a pull is tried.
+/// A URL from which to pull, with its TLS settings and login.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     pub host: String,
     plain_http: bool,
-    /// Where the registry's API begins: `/v2`.
+    /// The path of the registry's API, usually `/v2`.
     path: String,
-    /// It is another host than the image's registry.
+    /// Whether the host differs from the image's registry.
     pub is_mirror: bool,
     rewrite: BTreeMap<String, String>,
     pub tls: TlsFiles,
@@ -39,7 +39,7 @@ pub(crate) struct TlsFiles {
 }
 
 impl Registries {
-    /// The file's content, or nothing where there is no such file.
+    /// Loads the file. A missing file is an empty configuration.
     pub fn load(path: &Path) -> Result<Self, ConfigError> {
         match config_file::load(path) {
             Err(ConfigError::Read { source, .. })
@@ -51,7 +51,7 @@ impl Registries {
         }
     }
 
-    /// The certificates and keys that it names, and that do not exist.
+    /// Lists the configured certificate and key files that do not exist.
     pub fn missing_files(&self) -> Vec<PathBuf> {
         let files = self.0.configs.values().filter_map(tls_files);
         let paths = files.flat_map(|files| files.ca.into_iter().chain(files.identity));
@@ -72,7 +72,7 @@ impl Registries {
                     rewrite: mirror.rewrite.clone(),
                     ..self.endpoint(registry, &address.host)
                 };
-                endpoints.extend(readings(&address, &base));
+                endpoints.extend(interpretations(&address, &base));
             }
         }
         let own = self.endpoint(registry, registry);
@@ -86,7 +86,7 @@ impl Registries {
             endpoints.push(own);
             return endpoints;
         }
-        // As with containerd, a registry on this machine may speak either, with any certificate.
+        // As with containerd, a registry on loopback may use HTTP, or HTTPS with any certificate.
         let tls = TlsFiles {
             skip_verify: true,
             ..TlsFiles::default()
@@ -121,15 +121,16 @@ impl Registries {
     }
 }
 
-/// What a mirror's address may mean, the likeliest first.
-fn readings(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
+/// Returns the endpoints that a mirror's address may mean, likeliest first. Its scheme and path may
+/// be ambiguous.
+fn interpretations(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
     let schemes = match address.plain_http {
         Some(plain_http) => vec![plain_http],
         None if !prefers_http(&address.host) => vec![false],
         None if base.tls == TlsFiles::default() => vec![true, false],
         None => vec![false, true],
     };
-    // k3s takes a path as it is, and release 0.3 added /v2 to it.
+    // k3s uses a path unchanged, whereas release 0.3 appended /v2, so both are tried.
     let has_version = address.path.split('/').any(|part| part == "v2");
     let mut paths = Vec::from_iter((!has_version).then(|| format!("{}/v2", address.path)));
     paths.extend((!address.path.is_empty()).then(|| address.path.clone()));
@@ -157,7 +158,8 @@ fn tls_files(config: &RegistryConfig) -> Option<TlsFiles> {
     })
 }
 
-/// The entries for `host`, its own spelling first; if there is none, that for `*`.
+/// Returns the entries for `host`, exact match first, then aliases. If there is none, returns the
+/// entry for `*`.
 fn entries<'a, T>(section: &'a BTreeMap<String, T>, host: &str) -> Vec<&'a T> {
     let is_alias = |key: &str| {
         Address::parse(key).is_ok_and(|address| canonical(&address.host) == canonical(host))
@@ -206,7 +208,7 @@ impl Endpoint {
         format!("{scheme}://{}{}", self.host, self.path)
     }
 
-    /// The name that a repository has here: the first rewrite that matches applies.
+    /// Returns the repository's name on this endpoint, after the first rewrite rule that matches.
     pub fn repository(&self, name: &str) -> String {
         let rewritten = self.rewrite.iter().find_map(|(pattern, to)| {
             let pattern = regex::Regex::new(pattern)

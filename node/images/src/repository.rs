@@ -1,7 +1,9 @@
-//! One repository on one endpoint: the pull half of the OCI distribution specification. Digests are checked by the caller.
+//! A client for one repository on one endpoint: the pull half of the OCI distribution
+//! specification. The caller verifies digests.
 //!
-//! The challenge of each request is answered, since a registry may be open at `/v2/` and closed at a repository, and a token
-//! may expire during a pull. A login goes only to the endpoint and to the token service that the endpoint names.
+//! Any request may receive an authentication challenge, since a registry may be open at `/v2/` and
+//! closed at a repository, and a token may expire during a pull. A login is sent only to the
+//! endpoint and to the token service that the endpoint names.
 
 mod response;
 mod token;
@@ -24,7 +26,7 @@ use token::Challenge;
 
 const MANIFESTS: &str = "application/vnd.oci.image.manifest.v1+json, application/vnd.oci.image.index.v1+json, \
     application/vnd.docker.distribution.manifest.v2+json, application/vnd.docker.distribution.manifest.list.v2+json, */*";
-/// Of a layer's own URLs.
+/// How many of a descriptor's external `urls` are tried.
 const MAX_URLS: usize = 4;
 
 #[derive(Clone)]
@@ -44,7 +46,7 @@ pub(crate) struct Repository {
     login: Option<Login>,
     has_sent_login: AtomicBool,
     has_client_certificate: bool,
-    /// The endpoint's.
+    /// The endpoint's host.
     pub host: String,
     authorization: Mutex<Authorization>,
 }
@@ -75,13 +77,14 @@ impl Repository {
         self.has_sent_login.load(Ordering::Relaxed)
     }
 
-    /// Whether it has been served without any credential so far.
+    /// Whether all requests so far were made without a login or a client certificate.
     pub fn is_anonymous(&self) -> bool {
         !self.has_sent_login() && !self.has_client_certificate
     }
 
-    /// The digest that the registry states for a manifest. `None` if only GET will tell: not all registries take HEAD, its
-    /// response has no room for an error message, and a success without a digest may be a sign-in page.
+    /// Returns the digest that the registry reports for a manifest, or `None` if the caller must
+    /// use GET. Not all registries support HEAD, its response cannot carry an error message, and a
+    /// success without a digest may be a sign-in page.
     pub async fn head(&self, reference: &str) -> Result<Option<String>, RegistryError> {
         let url = self.url_of("manifests", reference);
         let response = self
@@ -125,7 +128,7 @@ impl Repository {
         }
     }
 
-    /// The blob from `offset` on.
+    /// Starts to download the blob from `offset`.
     pub async fn blob(&self, blob: &Descriptor, offset: u64) -> Result<Body, RegistryError> {
         let range = |request: RequestBuilder| match offset {
             0 => request,
@@ -174,7 +177,8 @@ impl Repository {
         if refusal.status() != StatusCode::UNAUTHORIZED {
             return Ok(refusal);
         }
-        // A registry that only redirects to another one, as many projects' own domains do, is served anonymously there.
+        // Many projects' own domains only redirect to another registry. Authenticate there
+        // anonymously, without this endpoint's login.
         let target = refusal.url().clone();
         let is_own = target.origin() == self.url.origin();
         let login = self.login.as_ref().filter(|_| is_own);

@@ -6,10 +6,10 @@ use std::path::{Component, Path, PathBuf};
 
 use rustix::io::Errno;
 
-/// Components that one path may have, those of its symlinks included. This also ends a loop.
+/// The most components in a path, including those of its symlinks. This also breaks symlink loops.
 const MAX_STEPS: usize = 4096;
 
-/// Without `.`, `..` and a leading `/`, by the text alone.
+/// Removes `.`, `..` and a leading `/` lexically, without resolving symlinks.
 pub(crate) fn clean(path: &Path) -> PathBuf {
     let mut cleaned = PathBuf::new();
     for component in path.components() {
@@ -22,7 +22,8 @@ pub(crate) fn clean(path: &Path) -> PathBuf {
     cleaned
 }
 
-/// The relative path that `written` leads to, free of symlinks. It need not exist. `read_link` is given such paths only.
+/// Resolves `written` to a relative path without symlinks, which need not exist. `read_link` is
+/// called only with paths whose parent is already resolved.
 pub(crate) fn resolve(
     written: &Path,
     read_link: impl Fn(&Path) -> io::Result<PathBuf>,

@@ -1,4 +1,5 @@
-//! A directory that is removed when dropped. Through symlinks a layer can nest directories to any depth.
+//! A directory that is removed when dropped. It uses `caravel_tree`, because symlinks let a layer
+//! nest directories to any depth.
 
 use std::path::PathBuf;
 

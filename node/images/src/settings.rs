@@ -1,4 +1,4 @@
-//! The settings of an image store that last as long as its process.
+//! The settings of an image store that cannot change while it is open.
 
 use std::path::PathBuf;
 
@@ -8,7 +8,7 @@ use crate::layer::Limits;
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
     pub limits: Limits,
-    /// A registry that has mirrors is not tried itself.
+    /// If set, a registry that has mirrors is never contacted itself.
     pub disable_default_endpoint: bool,
     pub providers: Providers,
     /// Candidates for the node-wide Docker configuration. The first that can be read is used.

@@ -1,6 +1,15 @@
-//! The protocol by which nodes get images from each other, and the edge to its transport. See docs/adr/065-*.
+//! The protocol by which nodes get images from each other, and the [`Peers`] trait for its
+//! transport. See docs/adr/065-*.
 //!
-//! `serve` is the sending side, and `pull::peers` the receiving one.
+//! `serve` is the sending side, and `pull::peers` the receiving one. A pull without a registry
+//! sends these requests:
+//!
+//! ```text
+//! Resolve    tag        -> the image ID and the manifest's digest
+//! Document   digest     -> the manifest, then the configuration
+//! Inventory  tickets    -> those of the layers that the peer can send
+//! Layer      ticket     -> the layer
+//! ```
 
 mod serve;
 
@@ -15,11 +24,11 @@ use crate::reference::Reference;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum PeerRequest {
-    /// The response is an `Offer`.
+    /// Resolves a tag. The response is an `Offer`.
     Resolve { tag: String },
-    /// An index, a manifest or a configuration of a shared image.
+    /// Fetches an index, a manifest or a configuration of a shared image.
     Document { repository: String, digest: String },
-    /// The response lists those of the tickets that the peer would send a layer for.
+    /// The response lists the tickets whose layers the peer can send.
     Inventory {
         repository: String,
         tickets: Vec<String>,
@@ -33,12 +42,15 @@ pub enum PeerRequest {
 pub(crate) struct Offer {
     pub id: String,
     pub platform: Platform,
-    /// Absent if the image is not shared. The offer can still contradict others.
+    /// The manifest's digest, or `None` if the image is not shared. Such an offer can still
+    /// contradict others.
     pub manifest: Option<String>,
 }
 
-/// Names a layer in the requests of `node`. It proves that the node knows the diff ID, which only the image's configuration tells.
-/// The peers that are asked do not learn the diff ID, and cannot use the ticket under their own names.
+/// Returns the *ticket* by which `node` requests a layer: a hash of the node's name and the diff
+/// ID. It proves that the node knows the diff ID, which only the image's configuration reveals. A
+/// peer that receives a ticket does not learn the diff ID, and cannot reuse the ticket under its
+/// own name.
 pub(crate) fn ticket(node: &str, diff: &str) -> String {
     digest_of(format!("caravel layer ticket\n{node}\n{diff}").as_bytes())
 }
@@ -46,9 +58,9 @@ pub(crate) fn ticket(node: &str, diff: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
     pub name: String,
-    /// Whether it is believed about the image that a tag names.
+    /// Whether it is trusted to resolve a tag to an image.
     pub may_resolve_tags: bool,
-    /// It is tried last, and only if no registry has the image.
+    /// Such a peer is tried last, and only if the pull from the registry has failed.
     pub has_failed_recently: bool,
 }
 
@@ -73,7 +85,8 @@ pub enum PeerError {
 }
 
 impl PeerError {
-    /// A metric's label, unless this is an ordinary response.
+    /// The metric label of an error that counts against the peer, or `None` for an ordinary
+    /// response.
     pub fn fault(&self) -> Option<&'static str> {
         match self {
             Self::Absent | Self::Busy | Self::Refused => None,
@@ -99,7 +112,7 @@ pub type PeerBody = BoxStream<'static, Result<Vec<u8>, PeerError>>;
 pub trait Peers: Send + Sync {
     /// The name that peers authenticate this node as.
     fn own_name(&self) -> &str;
-    /// The few peers to ask for `image`. May block.
+    /// Selects a few peers that may have `image`. May block.
     fn candidates(&self, image: &Reference) -> Vec<Peer>;
     fn request<'a>(
         &'a self,

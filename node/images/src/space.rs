@@ -7,7 +7,8 @@ const RESERVED_PERCENT: u64 = 2;
 const MAX_RESERVED: u64 = 1 << 30;
 const MAX_RESERVED_INODES: u64 = 1 << 16;
 
-/// Fails with `StorageFull` if the file system of `file` is down to its reserve of bytes or inodes.
+/// Fails with `StorageFull` if the file system of `file` has less than its reserve of free bytes or
+/// inodes.
 pub(crate) fn check(file: impl AsFd) -> io::Result<()> {
     let disk = rustix::fs::fstatvfs(file)?;
     let bytes = |blocks: u64| blocks.saturating_mul(disk.f_frsize);

@@ -1,8 +1,17 @@
-//! The images of one machine: references, blobs and unpacked layers under one directory.
+//! The node's image store, which is one directory:
 //!
-//! Several processes may use the directory at once (the node daemon and `caravel image import`): the index is a small
-//! file, replaced atomically under a lock and read again when it changed. A layer directory exists only complete.
-//! Never deletes a layer of an image that somebody names in use.
+//! ```text
+//! index.json          references, and who may use private images
+//! blobs/sha256/HEX    manifests and configurations
+//! layers/HEX          unpacked layers, by diff ID
+//! ingest/             partial downloads
+//! tar-split/HEX       records from which a layer's tar is rebuilt for peers
+//! ```
+//!
+//! Several processes may use it at once (the node daemon and `caravel image import`). The index is
+//! replaced atomically under a lock, and is read again when it has changed. A layer directory gets
+//! its final name only when it is complete. A layer that the caller reports as in use is never
+//! deleted.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -27,7 +36,7 @@ use crate::reference::{InvalidReference, Reference, is_digest};
 use crate::registries::Registries;
 use crate::settings::Settings;
 
-/// Layers that one process unpacks at a time, at most.
+/// The most layers that one process unpacks at a time.
 const MAX_UNPACKS: usize = 4;
 /// An empty file, present while the node shares images.
 const SHARING: &str = "sharing";
@@ -66,7 +75,7 @@ pub enum StoreError {
 #[derive(Clone)]
 pub struct ImageStore {
     pub(crate) inner: Arc<Inner>,
-    /// Whose turns this handle's layers take: see [`Self::for_namespace`].
+    /// The namespace to which this handle's unpacking is charged: see [`Self::for_namespace`].
     pub(crate) namespace: Arc<str>,
 }
 
@@ -77,7 +86,7 @@ pub(crate) struct Inner {
     pub(crate) settings: Settings,
     pub(crate) flights: Flights,
     pub(crate) cache: Mutex<Cache>,
-    /// A permit is held only for local work, never while a registry is awaited.
+    /// Limits concurrent unpacking. A permit is never held while waiting for a registry.
     pub(crate) unpacks: FairSemaphore<Arc<str>>,
 }
 
@@ -89,7 +98,7 @@ pub(crate) struct Cache {
 }
 
 impl ImageStore {
-    /// Opens the store of the node whose data directory is `data_dir`: the daemon's and `caravel image`'s is the same one.
+    /// Opens the store in the node's data directory, which the daemon and `caravel image` share.
     pub fn of_node(
         data_dir: &Path,
         registries: Registries,
@@ -98,7 +107,8 @@ impl ImageStore {
         Self::open(&data_dir.join("image-store"), registries, settings)
     }
 
-    /// The same store, for the pulls of one namespace's pods. Namespaces take turns at unpacking layers.
+    /// Returns a handle for the pulls of one namespace's pods. Unpacking is scheduled fairly
+    /// between namespaces.
     #[must_use]
     pub fn for_namespace(&self, namespace: &str) -> Self {
         Self {
@@ -116,8 +126,8 @@ impl ImageStore {
         *lock(&self.inner.registries) = Arc::new(registries);
     }
 
-    /// Whether images that are added from now on are prepared for peers. It is stored, since `caravel image` does not read the
-    /// node's configuration. Blocks.
+    /// Sets whether images that are added from now on are prepared for peers. The setting is stored
+    /// on disk, since `caravel image` does not read the node's configuration. Blocks.
     pub fn set_sharing(&self, is_on: bool) -> Result<(), StoreError> {
         let path = self.inner.root.join(SHARING);
         let changed = match (self.inner.is_sharing(), is_on) {
@@ -132,12 +142,12 @@ impl ImageStore {
         })
     }
 
-    /// Blocks.
+    /// Whether new images are prepared for peers. Blocks.
     pub fn is_sharing(&self) -> bool {
         self.inner.is_sharing()
     }
 
-    /// Opens, or creates, the store in `root`. Reads disks: not for async threads.
+    /// Opens or creates the store in `root`. Blocks.
     pub fn open(
         root: &Path,
         registries: Registries,
@@ -166,8 +176,8 @@ impl ImageStore {
         })
     }
 
-    /// The image under `reference` (a name, a name with digest, or an image's id), if it is complete on this machine.
-    /// Checks no credentials: see [`Self::get_for`].
+    /// Finds an image by name, digest reference or ID. It checks no credentials: see
+    /// [`Self::get_for`].
     pub fn get(&self, reference: &str) -> Result<Option<Image>, StoreError> {
         self.find(reference, |_, _, _| true)
     }
@@ -202,7 +212,7 @@ impl ImageStore {
             return Ok(None);
         }
         let name = Reference::parse(reference)?;
-        // Earlier releases stored an archive's NAME:TAG@DIGEST as it was.
+        // Earlier releases stored an archive's NAME:TAG@DIGEST without normalizing it.
         let keys = name
             .digest
             .iter()
@@ -227,7 +237,8 @@ impl ImageStore {
         Ok(self.inner.blobs.read(&image.id, MAX_DOCUMENT)?)
     }
 
-    /// Every image, by identity, with the references of all its manifests. One that cannot be read is left out, with a warning.
+    /// Lists the images by ID, each with the references of all its manifests. An unreadable image
+    /// is skipped with a warning.
     pub fn list(&self) -> Result<Vec<Image>, StoreError> {
         let index = self.inner.index()?;
         let mut images = BTreeMap::<String, Image>::new();
@@ -243,7 +254,8 @@ impl ImageStore {
         Ok(images.into_values().collect())
     }
 
-    /// As [`Self::list`], without the tags that only a peer has resolved. Other nodes would ask for those in vain.
+    /// As [`Self::list`], without the tags that only a peer has resolved, since those are not
+    /// offered to other nodes.
     pub fn list_for_status(&self) -> Result<Vec<Image>, StoreError> {
         let (index, mut images) = (self.inner.index()?, self.list()?);
         for image in &mut images {
@@ -252,7 +264,8 @@ impl ImageStore {
         Ok(images)
     }
 
-    /// Forgets one reference; an image without any is deleted by the next `gc`. Whether there was one.
+    /// Removes one reference, and returns whether it existed. The next `gc` deletes an image that
+    /// has none left.
     pub fn remove(&self, reference: &str) -> Result<bool, StoreError> {
         let name = if is_digest(reference) {
             reference.to_owned()
@@ -278,7 +291,7 @@ impl Inner {
         self.root.join("tar-split")
     }
 
-    /// The record with which the layer `diff` can be sent to a peer.
+    /// The path of the tar-split record that is needed to send the layer `diff` to a peer.
     pub(crate) fn tar_split(&self, diff: &str) -> Result<PathBuf, StoreError> {
         let layer = self.layer(diff)?;
         Ok(self
@@ -346,9 +359,10 @@ impl Inner {
         Ok(cache.index.clone())
     }
 
+    /// Modifies the index under its lock, and writes it if it changed.
     pub(crate) fn change(&self, change: impl FnOnce(&mut Index)) -> Result<(), StoreError> {
-        let _alone = self.lock("index.lock", FlockOperation::LockExclusive)?;
-        // Another process may have written a file of the same length within one tick of the clock.
+        let _lock = self.lock("index.lock", FlockOperation::LockExclusive)?;
+        // Bypass the cache: another process may have written a file with the same length and mtime.
         lock(&self.cache).read_at = None;
         let mut index = self.index()?;
         let before = index.clone();
@@ -404,7 +418,7 @@ impl Inner {
             return Ok(image.clone());
         }
         let (document, config) = self.documents(digest)?;
-        // See `implied`.
+        // The extra top layer of `implied`, if there is one, is named after the manifest.
         let mut layers = Vec::from_iter(Some(self.layer(digest)?).filter(|top| top.exists()));
         for diff in config.rootfs.diff_ids.iter().rev() {
             let path = self.layer(diff)?;

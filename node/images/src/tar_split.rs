@@ -1,7 +1,12 @@
 //! Reproduces a layer's tar stream, byte for byte, from its unpacked files and a record of everything else. See docs/adr/065-*.
 //!
-//! The idea is that of github.com/vbatts/tar-split. A record is a zstd stream of `MAGIC` and segments. A segment is a type, a 32-bit
-//! length and that many bytes: either bytes of the tar stream, or a file's path, which its 64-bit size follows. Numbers are big-endian.
+//! The idea is that of github.com/vbatts/tar-split. A *record* is a zstd stream of `MAGIC` followed
+//! by segments of two types. Numbers are big-endian.
+//!
+//! ```text
+//! 'L' length:u32 bytes            literal bytes of the tar, such as headers and padding
+//! 'F' length:u32 path size:u64    the content of this unpacked file
+//! ```
 
 use std::cell::RefCell;
 use std::ffi::OsStr;
@@ -17,16 +22,16 @@ use crate::layer::Event;
 const MAGIC: &[u8; 20] = b"caravel tar-split 1\n";
 const LITERAL: u8 = b'L';
 const FILE: u8 = b'F';
-/// Literal bytes that are collected for one segment.
+/// How many literal bytes are buffered for one segment.
 const SEGMENT: usize = 64 << 10;
 const MAX_SEGMENT: u32 = 1 << 20;
 
 /// Writes a record.
 pub(crate) struct Splitter {
-    /// The first failure stays here, since the layer is unpacked all the same.
+    /// Holds the first write error until `finish`, since it must not stop the unpacking.
     output: io::Result<zstd::Encoder<'static, File>>,
     literal: Vec<u8>,
-    /// Bytes of the current file that are still to pass.
+    /// The remaining bytes of the current file's content, which are not recorded.
     content: u64,
     has_lost_content: bool,
 }
@@ -97,7 +102,7 @@ impl Splitter {
     }
 }
 
-/// Shows a splitter the bytes that are consumed.
+/// A reader that passes the bytes that are consumed to a [`Splitter`].
 pub(crate) struct Tee<'a, R> {
     pub input: R,
     pub splitter: &'a RefCell<Splitter>,
@@ -127,7 +132,8 @@ impl<R: BufRead> Read for Tee<'_, R> {
     }
 }
 
-/// Reading yields the tar stream. The caller checks its digest.
+/// A reader that rebuilds the tar stream from a record and the unpacked layer. The caller checks
+/// its digest.
 pub(crate) struct Assembler {
     record: zstd::Decoder<'static, BufReader<File>>,
     root: File,
@@ -170,7 +176,7 @@ impl Assembler {
         Ok(Some(content.take(size)))
     }
 
-    /// Without a new access time, so that sending a layer writes nothing.
+    /// Opens a file of the layer with `O_NOATIME`, so that sending a layer writes nothing to disk.
     fn file(&self, path: &OsStr) -> io::Result<File> {
         let flags = OFlags::RDONLY | OFlags::CLOEXEC | OFlags::NONBLOCK | OFlags::NOATIME;
         let direct = ResolveFlags::BENEATH | ResolveFlags::NO_SYMLINKS;

@@ -13,7 +13,8 @@ use header::{BLOCK, Block, MAX_METADATA, invalid};
 pub(crate) use header::{Extent, Header, Kind};
 use pax::Records;
 
-/// Reading yields the stored bytes of the current entry.
+/// Iterates over the entries of a tar. Its `Read` implementation returns the current entry's stored
+/// bytes.
 pub(crate) struct Reader<R> {
     input: R,
     unread: u64,
@@ -29,7 +30,8 @@ impl<R: BufRead> Reader<R> {
         }
     }
 
-    /// Skips the rest of the current entry. The end marker and the last entry's padding may be missing.
+    /// Skips the rest of the current entry, and reads the next header. The end marker and the last
+    /// entry's padding may be missing.
     pub fn next_header(&mut self) -> io::Result<Option<Header>> {
         let mut records = Records::default();
         let mut long_name = Vec::new();

@@ -1,4 +1,4 @@
-//! Archives in, images out; and those that must be refused.
+//! Imports of valid archives, and of those that must be rejected.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -140,7 +140,7 @@ async fn docker_archives_and_layouts_are_imported() {
     let pinned = format!("other:3@sha256:{}", sha(&manifest));
     assert_eq!(case.store.get(&pinned).unwrap().as_ref(), Some(other));
 
-    // A second process sees it; a collection takes only what nobody names.
+    // A second process sees the image, and garbage collection deletes only what is unreferenced.
     let again = ImageStore::open(
         &case.dir.path().join("store"),
         Registries::default(),
@@ -157,7 +157,7 @@ async fn docker_archives_and_layouts_are_imported() {
             .exists()
     );
     assert!(case.store.remove("other:2").unwrap());
-    // A container stands on it: the layer stays though no image has it any more.
+    // A layer that a container uses is kept, even when no image has it.
     let standing = image.layers.iter().cloned().collect();
     let freed = case.store.gc(&standing).unwrap();
     assert!(freed > 0 && image.layers[0].join("bin/sh").exists());
@@ -193,7 +193,7 @@ async fn images_of_a_directory_are_pinned_while_it_has_them() {
 }
 
 #[tokio::test]
-async fn what_lies_is_refused() {
+async fn archives_that_misstate_their_content_are_rejected() {
     let case = case();
     let layer = tar_of(&[("bin/sh", b"#!")]);
     for (name, bytes, says) in [

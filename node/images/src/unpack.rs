@@ -1,7 +1,14 @@
-//! Turns verified blobs into layer directories, and those into an image of the store. See docs/adr/032-*.
+//! Unpacks verified blobs into layer directories, and commits those as an image. See
+//! docs/adr/032-*.
 //!
-//! A layer is first staged under a name that holds the boot's ID. One `syncfs` for the whole image precedes the final names, so a
-//! layer under its final name is complete also after a power cut, and a staged one outlives a killed process.
+//! An unpacked layer is *staged* under a name that contains the boot ID. The commit calls `syncfs`
+//! once for the whole image, and then renames its layers. A layer with its final name is therefore
+//! complete even after a power cut. A staged layer is reused after a killed process, but not after
+//! a reboot.
+//!
+//! ```text
+//! .unpack-XXXX-<diff>/root  ->  .staged-<boot ID>-<diff>  ->  <diff>
+//! ```
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -37,19 +44,20 @@ pub(crate) static STAGED: LazyLock<String> = LazyLock::new(|| {
     format!(".staged-{}-", boot.trim())
 });
 
-/// Only one layer at a time may take up to 512 MiB.
+/// Held while a layer is unpacked with the largest zstd window, so that only one at a time can use
+/// 512 MiB.
 static LARGEST_WINDOW: Mutex<()> = Mutex::new(());
 
-/// What an image is added under.
+/// The references and access rules with which an image is added to the index.
 pub(crate) struct Names {
     pub references: Vec<String>,
-    /// Of the credentials that pulled it; none if any pod may use it.
+    /// The proofs of the credentials that pulled the image. Empty if any pod may use it.
     pub proofs: Vec<String>,
-    /// Whether a reference that the store has already is moved to it.
+    /// Whether a reference that already names another image is moved to this one.
     pub moves_existing: bool,
-    /// Whether any node may have it: no credential was needed to get it.
+    /// Whether the image may be sent to any node, because no credential was needed to get it.
     pub is_shared: bool,
-    /// Whether its tag has only a peer's word.
+    /// Whether the tag was resolved only by a peer.
     pub is_peer_tag: bool,
 }
 
@@ -97,7 +105,7 @@ impl ImageStore {
                     source: LayerError::Read(source) | LayerError::Create { source, .. },
                     ..
                 }) if needs_larger_window(&source) => {
-                    let _alone = lock(&LARGEST_WINDOW);
+                    let _guard = lock(&LARGEST_WINDOW);
                     job.run(Window::Largest)
                 }
                 result => result,
@@ -106,8 +114,8 @@ impl ImageStore {
         .await
     }
 
-    /// Makes the image of `manifest`, whose layers are all staged or present, usable under `names`. The work stops when the
-    /// future is dropped.
+    /// Adds the image `manifest` to the index under `names`. All its layers must be staged or
+    /// present. The work stops when the future is dropped.
     pub(crate) async fn commit(
         &self,
         manifest: String,
@@ -157,14 +165,15 @@ impl ImageStore {
 }
 
 impl Inner {
-    /// Staged or final.
+    /// Whether the layer is present, either staged or under its final name.
     pub(crate) fn has_layer(&self, diff: &str) -> Result<bool, StoreError> {
         let path = self.layer(diff)?;
-        // In this order, since another process may rename it in between.
+        // Check the staged name first, since another process may rename it between the two checks.
         Ok(staged(&path).exists() || path.exists())
     }
 
-    /// Whether the repository of `references` has this image open under any manifest: `docker save` loses the registry's.
+    /// Whether any pod may already use an image with the same ID from the repository of
+    /// `references`. IDs are compared because `docker save` loses the registry's manifest.
     fn is_open(&self, manifest: &str, references: &[String]) -> Result<bool, StoreError> {
         let id = |manifest: &str| Some(self.documents(manifest).ok()?.0.config?.digest);
         let wanted = id(manifest);
@@ -176,7 +185,8 @@ impl Inner {
         Ok(wanted.is_some() && open.any(|other| id(other) == wanted))
     }
 
-    /// Its name ends with `digest`, so a lease on that covers it.
+    /// Creates a temporary directory for unpacking. Its name ends with `digest`, so that a lease on
+    /// the digest covers it.
     fn scratch(&self, digest: &str) -> io::Result<(Scratch, PathBuf)> {
         let suffix = format!("-{}", digest.trim_start_matches("sha256:"));
         let work = tempfile::Builder::new()
@@ -218,6 +228,7 @@ impl Inner {
     }
 }
 
+/// Fails if the future that started this blocking work has been dropped.
 fn check_caller(caller: &Weak<()>) -> io::Result<()> {
     if caller.strong_count() == 0 {
         return Err(io::Error::other("cancelled"));
@@ -296,7 +307,7 @@ impl Job {
             if let Err(error) = save() {
                 tracing::warn!(layer = self.diff, %error, "layer cannot be sent to peers");
             }
-            // It was unpacked only for its record.
+            // The layer was already present, and was unpacked again only to write its record.
             if store.has_layer(&self.diff)? {
                 return Ok(());
             }
@@ -313,7 +324,8 @@ impl Job {
         })
     }
 
-    /// The rare layer that replaces its own files gets a record with its whole content.
+    /// Completes the tar-split record. If the layer replaced some of its own files, the record is
+    /// rewritten to hold the whole tar.
     fn finish(
         &self,
         splitter: Splitter,
@@ -335,7 +347,7 @@ impl Job {
     }
 }
 
-/// Fails when nobody waits for the layer any more, or before it fills the disk.
+/// A reader that fails when the unpacking is cancelled or the disk is nearly full.
 struct Guarded<'a, R> {
     content: R,
     root: &'a Path,

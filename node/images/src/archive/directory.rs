@@ -6,22 +6,24 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 
 const IMPORTED: &str = "imported.json";
-/// Raise it when an import records more than before: every archive is then imported once more.
+/// Increment this when an import starts to record more data. Every archive is then imported again.
 const GENERATION: u32 = 2;
 const SHARED: &str = " shared";
 
 #[derive(Serialize, Deserialize)]
 struct Imported {
     mark: String,
-    /// IDs of its images.
+    /// The IDs of the archive's images.
     images: Vec<String>,
 }
 
 pub(super) struct Archive {
     pub path: PathBuf,
-    /// Its length and modification time.
+    /// Identifies this import: the file's length and modification time, `GENERATION`, and whether
+    /// sharing is on.
     mark: String,
-    /// By an earlier generation, and unchanged since. Its tags may have moved on to newer images.
+    /// The same file was imported before, by an earlier generation or without sharing. Its tags may
+    /// since have moved to newer images, and must not be moved back.
     pub was_imported: bool,
 }
 
@@ -30,7 +32,8 @@ fn imported(root: &Path) -> BTreeMap<PathBuf, Imported> {
     serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
-/// The archives in `directory` that are new or have changed, by name. With `is_sharing`, also those that were imported without it.
+/// Lists the archives in `directory` that are new or have changed, sorted by name. If `is_sharing`,
+/// it includes those that were imported while sharing was off.
 pub(super) fn changed(root: &Path, directory: &Path, is_sharing: bool) -> Vec<Archive> {
     let known = imported(root);
     let entries = std::fs::read_dir(directory).into_iter().flatten().flatten();

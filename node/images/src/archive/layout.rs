@@ -120,7 +120,7 @@ fn oci(blobs: &Blobs, digest: &str, archive: &Path) -> Result<Images, LayoutErro
     let mut images = Vec::new();
     let mut taken = BTreeSet::new();
     let mut entries = platform::candidates(&index.manifests);
-    // A name that only an image for another platform has is imported all the same.
+    // An entry for another platform is still imported if no better entry has its name.
     entries.extend(
         index
             .manifests
@@ -157,7 +157,8 @@ impl Documents for Blobs {
     }
 }
 
-/// `ref.name` may be a tag alone: then the archive's file name is the repository.
+/// Returns the image name from an entry's annotations. If `ref.name` is only a tag, the archive's
+/// file name serves as the repository.
 fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
     let annotations = entry.annotations.as_ref()?;
     if let Some(name) = annotations.get("io.containerd.image.name") {
@@ -175,7 +176,8 @@ fn name(entry: &Descriptor, archive: &Path) -> Option<String> {
     Some(format!("{repository}:{name}"))
 }
 
-/// `NAME:TAG`, and `NAME@DIGEST` for the digest in the name and for the actual one, as k3s adds it.
+/// Returns `NAME:TAG`, and `NAME@DIGEST` both for a digest in `name` and for the `actual` one, as
+/// k3s does.
 fn references(name: &str, actual: Option<&String>) -> Result<Vec<String>, InvalidReference> {
     let name = Reference::parse(name)?;
     let tagged = name.tag.iter().map(|tag| format!("{}:{tag}", name.name()));

@@ -12,10 +12,10 @@ use sha2::{Digest, Sha256};
 use crate::json;
 use crate::reference::Reference;
 
-/// Logins that are tried for one image.
+/// The most logins that are tried for one image.
 const MAX_LOGINS: usize = 32;
 
-/// Without a username, the password is an OAuth2 refresh token.
+/// A username and a password. If the username is empty, the password is an OAuth2 refresh token.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Login {
     pub username: String,
@@ -29,7 +29,8 @@ impl fmt::Debug for Login {
 }
 
 impl Login {
-    /// From base64 of `USERNAME:PASSWORD`, which may be wrapped, and may lack its padding.
+    /// Decodes the base64 of `USERNAME:PASSWORD`, which may contain line breaks and lack its
+    /// padding.
     pub fn decode(auth: &str) -> Option<Self> {
         let lenient = GeneralPurposeConfig::new()
             .with_decode_padding_mode(DecodePaddingMode::Indifferent)
@@ -49,13 +50,13 @@ impl Login {
 /// Who a login belongs to, which decides who may use the images that it pulls.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Owner {
-    /// Every pod of the node.
+    /// The node itself, and so every pod on it.
     Node,
-    /// By its UID.
+    /// An image pull Secret, by UID.
     Secret(String),
-    /// By its UID.
+    /// A ServiceAccount, by UID.
     ServiceAccount(String),
-    /// A CRI client. It stands for the pods that have the same login.
+    /// A CRI client. Its images may be used by the pods that have the same login.
     Caller,
 }
 
@@ -82,7 +83,10 @@ impl Credential {
         Login::decode(auth).map(|login| Self::of_caller(&login.username, &login.password))
     }
 
-    /// What a pull records, and a later pod must share one of: the same Secret, whose content may be rotated, or the same login.
+    /// Returns the *proofs* that a pull with this credential records in the index. A later pod may
+    /// use the image if it has one of them: the same Secret (even if rotated), the same
+    /// ServiceAccount, or the same login. The node's credentials have none, so their images are
+    /// open to all pods.
     pub(crate) fn proofs(&self) -> Vec<String> {
         let login = || {
             let Login { username, password } = &self.login;
@@ -100,7 +104,7 @@ impl Credential {
 
 #[derive(Debug, thiserror::Error)]
 pub enum KeyringError {
-    /// serde's own message may quote a password.
+    /// The message omits serde's, which may quote a password.
     #[error("it is not a valid Docker configuration")]
     Json(#[source] serde_json::Error),
     #[error("the auth of {0:.100} is not base64 of USERNAME:PASSWORD")]
@@ -126,7 +130,8 @@ struct ConfigJson {
 pub struct Keyring(BTreeMap<String, Vec<Credential>>);
 
 impl Keyring {
-    /// Adds a `config.json`. After an error in one entry, the others are still added.
+    /// Adds the logins of a `config.json`. An invalid entry is an error, but the others are still
+    /// added.
     pub fn add_config_json(&mut self, bytes: &[u8], owner: &Owner) -> Result<(), KeyringError> {
         self.add(
             json::from_slice::<ConfigJson>(bytes)
@@ -141,7 +146,7 @@ impl Keyring {
         self.add(json::from_slice(bytes).map_err(KeyringError::Json)?, owner)
     }
 
-    /// The first of `files` that can be read. Not for async threads.
+    /// Loads the first of `files` that can be read and parsed. Blocks.
     pub fn of_node(files: &[PathBuf]) -> Self {
         let mut keyring = Self::default();
         for path in files {
@@ -183,7 +188,8 @@ impl Keyring {
             if decoded.is_none() && !auth.is_empty() {
                 result = Err(KeyringError::Auth(key.clone()));
             }
-            // The kubelet takes only `auth` if both are there, and release 0.3 took only the other.
+            // Try both forms: the kubelet prefers `auth`, and release 0.3 preferred `username` and
+            // `password`.
             let plain = Some(Login { username, password })
                 .filter(|login| !login.password.is_empty() || decoded.is_none());
             let logins = decoded
@@ -202,7 +208,7 @@ impl Keyring {
         result
     }
 
-    /// The most specific location first.
+    /// Returns the credentials for `image`, most specific location first.
     pub fn lookup(&self, image: &Reference) -> Vec<Credential> {
         let name = image.name();
         let found = self.select(|location, _| matches(location, &name));
@@ -235,7 +241,7 @@ impl Keyring {
     }
 }
 
-/// Without the scheme, and without the API version that old clients wrote before the path.
+/// Strips the scheme from a key, and the API version that old clients wrote before the path.
 fn location(key: &str) -> String {
     let bare = key
         .strip_prefix("https://")
@@ -254,7 +260,8 @@ fn split(location: &str) -> (&str, &str) {
     location.split_at(location.find('/').unwrap_or(location.len()))
 }
 
-/// Each label of the pattern's host is a glob, the ports are equal, and the pattern's path is a prefix.
+/// Whether `image` matches: each label of the pattern's host is a glob, the ports must be equal,
+/// and the pattern's path must be a prefix.
 pub(super) fn matches(pattern: &str, image: &str) -> bool {
     fn without_port(host: &str) -> (&str, &str) {
         host.rsplit_once(':')

@@ -32,9 +32,10 @@ pub struct Providers(Arc<[Provider]>);
 pub struct Provider {
     config: ProviderConfig,
     program: PathBuf,
-    /// By image, registry or nothing, and by the service account.
+    /// Responses with their expiry, by scope (an image, a registry, or empty for all) and service
+    /// account.
     cache: Mutex<BTreeMap<(String, String), (Instant, Keyring)>>,
-    /// Pods that start together share one run.
+    /// Serializes runs of the plugin, so that pods that start together share one response.
     running: tokio::sync::Mutex<()>,
 }
 
@@ -54,7 +55,7 @@ pub enum ProviderError {
     Timeout,
     #[error("it failed ({status}): {stderr:.500}")]
     Failed { status: ExitStatus, stderr: String },
-    /// Never quotes the output, which holds passwords.
+    /// The message never quotes the output, which contains passwords.
     #[error("its response is not valid: {0}")]
     Response(&'static str),
 }
@@ -70,7 +71,8 @@ struct Response {
 }
 
 impl Providers {
-    /// `config` is a file or a directory; `bin_dir` holds a program for each provider, by its name.
+    /// Loads the providers from `config`, a file or a directory. Each provider's program is the
+    /// file of its name in `bin_dir`.
     pub fn load(config: &Path, bin_dir: &Path) -> Result<Self, ConfigError> {
         let providers = provider_config::load(config, bin_dir)?
             .into_iter()
@@ -105,7 +107,8 @@ impl fmt::Debug for Providers {
 }
 
 impl TokenAttributes {
-    /// Those of a service account's annotations that the plugin gets. `None` if a required one is missing: then it is not run.
+    /// Selects the service account's annotations that are passed to the plugin. Returns `None` if a
+    /// required one is missing, in which case the plugin is not run.
     pub fn annotations(&self, all: &BTreeMap<String, String>) -> Option<BTreeMap<String, String>> {
         let pair = |key: &String| Some((key.clone(), all.get(key)?.clone()));
         let required = self
@@ -142,7 +145,7 @@ impl Provider {
             return Ok(Vec::new());
         }
         let is_per_token = attributes.is_some_and(|token| token.cache_type == "Token");
-        let holder = account.map_or_else(String::new, |account| {
+        let account_key = account.map_or_else(String::new, |account| {
             format!(
                 "{:?}",
                 (
@@ -152,12 +155,12 @@ impl Provider {
                 )
             )
         });
-        if let Some(cached) = self.cached(image, &holder) {
+        if let Some(cached) = self.cached(image, &account_key) {
             return Ok(cached);
         }
         let fetch = async {
-            let _alone = self.running.lock().await;
-            if let Some(cached) = self.cached(image, &holder) {
+            let _guard = self.running.lock().await;
+            if let Some(cached) = self.cached(image, &account_key) {
                 return Ok(cached);
             }
             let response = self.run(image, account).await?;
@@ -176,29 +179,29 @@ impl Provider {
             let owner = account.map_or(Owner::Node, |account| {
                 Owner::ServiceAccount(account.uid.clone())
             });
-            self.accept(response, image, holder, &owner)
+            self.accept_response(response, image, account_key, &owner)
         };
         tokio::time::timeout(TIMEOUT, fetch)
             .await
             .unwrap_or(Err(ProviderError::Timeout))
     }
 
-    fn cached(&self, image: &Reference, holder: &str) -> Option<Vec<Credential>> {
+    fn cached(&self, image: &Reference, account_key: &str) -> Option<Vec<Credential>> {
         let mut cache = lock(&self.cache);
         let now = Instant::now();
         cache.retain(|_, (expires, _)| *expires > now);
         let scopes = [image.name(), image.registry.clone(), String::new()];
         let (_, keyring) = scopes
             .into_iter()
-            .find_map(|scope| cache.get(&(scope, holder.to_owned())))?;
+            .find_map(|scope| cache.get(&(scope, account_key.to_owned())))?;
         Some(keyring.lookup(image))
     }
 
-    fn accept(
+    fn accept_response(
         &self,
         response: Response,
         image: &Reference,
-        holder: String,
+        account_key: String,
         owner: &Owner,
     ) -> Result<Vec<Credential>, ProviderError> {
         if response.api_version != self.config.api_version
@@ -230,12 +233,12 @@ impl Provider {
             .map_err(|_| ProviderError::Response("an auth is not base64"))?;
         let credentials = keyring.lookup(image);
         let mut cache = lock(&self.cache);
-        // A negative duration comes from a password that is about to expire.
+        // A negative duration means that the password is about to expire, so it is not cached.
         if let Ok(lifetime) = lifetime
             && cache.len() < MAX_CACHED
         {
             cache.insert(
-                (scope, holder),
+                (scope, account_key),
                 (Instant::now() + lifetime.min(MAX_CACHE_DURATION), keyring),
             );
         }

@@ -36,7 +36,7 @@ pub(super) struct Variable {
     pub value: String,
 }
 
-/// Asks for a token of the pod's service account to be passed to the plugin.
+/// Makes the plugin receive a token of the pod's service account.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
 pub struct TokenAttributes {
@@ -91,7 +91,7 @@ fn version(text: &str, group: &str) -> Result<(), String> {
     }
 }
 
-/// As Go writes it: `12h0m0s`.
+/// Parses a Go duration such as `12h0m0s`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
     let signed = if text == "0" { "0s" } else { text }
         .parse::<jiff::SignedDuration>()

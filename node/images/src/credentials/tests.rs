@@ -117,7 +117,8 @@ fn locations_select_logins() {
     }
 }
 
-/// A provider whose username is the number of its runs, and which saves its last request. The program is the shell.
+/// A provider, written in shell, that returns its run count as the username and saves its last
+/// request.
 fn provider(response: &str, more: &str) -> (tempfile::TempDir, Providers) {
     let directory = tempfile::tempdir().unwrap();
     let script = format!(
@@ -148,7 +149,7 @@ async fn provided(providers: &Providers, image: &str, account: Option<&Account>)
 }
 
 #[tokio::test]
-async fn responses_are_cached_as_they_say() {
+async fn responses_are_cached_by_their_key_type_and_duration() {
     for (response, expected) in [
         (r#""cacheKeyType": "Image""#, "1:p 1:p 2:p 3:p"),
         (

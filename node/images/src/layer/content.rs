@@ -6,7 +6,7 @@ use std::os::unix::fs::FileExt;
 
 use crate::tarball::{Extent, Header};
 
-/// The shortest hole.
+/// Its length is the shortest run of zeros that becomes a hole.
 static ZEROS: [u8; 32 << 10] = [0; 32 << 10];
 /// From this size on, a file's write-back starts at once, and overlaps with unpacking instead of delaying the final sync.
 const WRITE_BACK: u64 = 256 << 10;
@@ -39,7 +39,8 @@ pub(super) fn write(content: &mut impl BufRead, header: &Header, file: &File) ->
         file.set_len(header.size)?;
     }
     if written_to >= WRITE_BACK {
-        // Dirty pages are queued for writing and stay cached. It is only advice.
+        // This queues the dirty pages for writing, and they stay cached. It is only a hint, so
+        // errors are ignored.
         let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
     }
     Ok(())

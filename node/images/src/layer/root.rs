@@ -23,19 +23,21 @@ const DEFAULT_MODE: Mode = Mode::from_raw_mode(0o755);
 pub(super) struct Root {
     path: PathBuf,
     fd: OwnedFd,
-    /// Most entries have the same parent as the one before.
+    /// The current parent directory. It is cached because most entries have the same parent as the
+    /// one before.
     current: Option<Rc<Directory>>,
-    /// How the archive wrote the current directory's path, as long as that still leads to it.
+    /// The path of `current` as the archive spells it. It is cleared when it may resolve
+    /// differently.
     written: Option<PathBuf>,
-    /// Directories that were created without an entry, and are not counted yet.
+    /// The number of implied directories that were created since the caller last took this count.
     pub implied: u64,
 }
 
 pub(super) struct Directory {
-    /// From the root, without symlinks.
+    /// Relative to the root, without symlinks.
     pub path: PathBuf,
     fd: OwnedFd,
-    /// Restored after entries were created in it.
+    /// The original mtime, which is restored after entries were created in the directory.
     mtime: (i64, u32),
 }
 
@@ -71,7 +73,8 @@ impl Directory {
             if is_whiteout {
                 mark(self.fd(), name, OPAQUE)?;
             } else {
-                // Only root may set it. Without it the directory keeps the default mode.
+                // Only root may set this attribute. Without it the directory keeps the default
+                // mode.
                 let _ = mark(self.fd(), name, IMPLIED);
             }
             self.restore_mtime()?;
@@ -108,7 +111,8 @@ impl Root {
         })
     }
 
-    /// `written` is clean.
+    /// Opens the parent directory `written`, and creates it if necessary. The path must come from
+    /// `rooted::clean`.
     pub fn enter(&mut self, written: &Path) -> io::Result<Rc<Directory>> {
         if let Some(current) = &self.current
             && self.written.as_deref() == Some(written)
@@ -131,11 +135,12 @@ impl Root {
         Ok(self.current.insert(Rc::new(directory)).clone())
     }
 
-    /// Call when an entry is removed or a symlink created.
+    /// Drops the cached resolution. Call it whenever an entry is removed or a symlink created.
     pub fn invalidate(&mut self) {
         self.written = None;
     }
 
+    /// Restores the mtime of the current directory, and closes it.
     pub fn leave(&mut self) -> io::Result<()> {
         self.current
             .take()

@@ -1,4 +1,4 @@
-//! Layers become the files that containerd makes of them, and nothing outside their root changes.
+//! Layers unpack to the same files as with containerd, and nothing outside their root changes.
 
 use std::io::Read;
 use std::os::unix::fs::{FileTypeExt, MetadataExt, PermissionsExt};
@@ -94,7 +94,7 @@ fn unpacked(items: &[Item]) -> (tempfile::TempDir, Result<(), LayerError>) {
 }
 
 #[test]
-fn good_layers_keep_what_they_say() {
+fn valid_layers_are_unpacked_faithfully() {
     if caravel_support::skip::without_root() {
         return;
     }
@@ -137,7 +137,7 @@ fn good_layers_keep_what_they_say() {
 }
 
 #[test]
-fn whiteouts_become_overlays_own() {
+fn whiteouts_become_overlayfs_whiteouts() {
     if caravel_support::skip::without_root() {
         return;
     }

@@ -1,5 +1,5 @@
-//! Downloads layers, from peers or else from the registry, and unpacks them. A registry's transfer goes on
-//! as long as each new connection brings more of it.
+//! Downloads layers, from peers or else from the registry, and unpacks them. An interrupted
+//! transfer from a registry is resumed for as long as each new connection makes progress.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,9 +21,9 @@ use crate::sharing::{Origin, Peers};
 use crate::store::{ImageStore, StoreError};
 use crate::unpack::PARALLEL_LAYERS;
 
-/// Bytes that are collected for one write.
+/// How many bytes are buffered for one write.
 const BATCH: usize = 512 << 10;
-/// How often to look whether another pull has finished the same layer.
+/// How often to check whether another pull has finished the same layer.
 const POLL: Duration = Duration::from_millis(50);
 
 pub(super) fn verify(expected: &str, actual: String) -> Result<(), BlobError> {
@@ -40,13 +40,14 @@ pub(super) struct Source<'a> {
     pub store: &'a ImageStore,
     pub registry: Option<&'a Repository>,
     pub peers: Option<&'a dyn Peers>,
-    /// Of the repository, whichever mirror serves it.
+    /// The repository's original name, even if a mirror serves it.
     pub name: String,
     pub lease: &'a Lease,
 }
 
 impl Source<'_> {
-    /// Stages the missing layers of a stored manifest.
+    /// Downloads and stages the missing layers of a stored manifest, and returns where they came
+    /// from.
     pub async fn layers(
         &self,
         manifest: &str,
@@ -90,7 +91,8 @@ impl Source<'_> {
         };
         if let Some(inventories) = inventories {
             let sender = inventories.layer(&blob, &diff, self.lease).await?;
-            // What a registry has sent so far stays for the next attempt.
+            // A partial download from a registry is kept for the next attempt, unless a peer sent
+            // the layer.
             if sender.is_some() || self.registry.is_none() && ingest.length() == 0 {
                 spawn_blocking(move || ingest.delete()).await;
                 let sender = sender.ok_or_else(|| inventories.missing(&diff))?;
@@ -103,7 +105,8 @@ impl Source<'_> {
         let registry = self.registry.ok_or(BlobError::Missing(diff.clone()))?;
         let ingest = self.download(registry, ingest, &blob).await?;
         let unpacked = self.store.unpack(path, blob.digest, diff, self.lease).await;
-        // After any other failure the download stays, so that a retry does not repeat it.
+        // Delete the download after success, or to free a full disk. After any other failure it is
+        // kept, so that a retry need not repeat it.
         if unpacked.as_ref().err().is_none_or(is_disk_full) {
             spawn_blocking(move || ingest.delete()).await;
         }
@@ -111,7 +114,8 @@ impl Source<'_> {
         Ok(Some(Origin::Registry(registry.host.clone())))
     }
 
-    /// Waits for another pull of the same layer. `None` if the store has it.
+    /// Locks the layer's download, and waits while another pull has it. Returns `None` if the store
+    /// has the layer.
     async fn claim(
         &self,
         path: &std::path::Path,
@@ -198,7 +202,7 @@ impl Source<'_> {
         Ok(ingest)
     }
 
-    /// A failure deletes the download, which frees its space.
+    /// Runs `work` on a blocking thread. If it fails, the download is deleted to free its space.
     async fn on_disk(
         &self,
         mut ingest: Ingest,

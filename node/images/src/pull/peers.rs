@@ -1,6 +1,9 @@
-//! Downloads layers from other nodes. A peer is never believed: a layer is unpacked only after it has matched its diff ID.
+//! Downloads layers from other nodes. Peers are not trusted: a layer is unpacked only after it has
+//! matched its diff ID.
 //!
-//! A peer that fails is not asked again during the pull.
+//! Each candidate peer is first queried for its *inventory*: which of the image's layers it can
+//! send. Requests name layers by *ticket*, as `sharing::ticket` explains. A peer that fails is not
+//! used again during the pull.
 
 #[cfg(test)]
 mod tests;
@@ -25,13 +28,13 @@ use crate::reference::Reference;
 use crate::sharing::{Peer, PeerError, PeerRequest, Peers, ticket};
 use crate::store::ImageStore;
 
-/// For a whole response that is not a layer.
+/// The timeout for a whole response, other than a layer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Of an offer or an inventory.
+/// The size limit for an offer or an inventory.
 const MAX_JSON: u64 = 64 << 10;
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What is demanded of peers.
+/// How slow peers may be. The limits are more generous if there is no registry to fall back on.
 #[derive(Clone, Copy)]
 pub(super) struct Patience {
     /// Bytes that must arrive in each `transfer::WINDOW`.
@@ -41,7 +44,7 @@ pub(super) struct Patience {
     /// How long a layer waits for a peer's inventory.
     inventory: Duration,
     /// Whether peers that failed in earlier pulls are tried.
-    forgives: bool,
+    retries_failed: bool,
 }
 
 impl Patience {
@@ -49,13 +52,13 @@ impl Patience {
         min_bytes: 4 << 20,
         busy: Duration::from_secs(5),
         inventory: Duration::from_secs(10),
-        forgives: false,
+        retries_failed: false,
     };
     pub const WITHOUT_REGISTRY: Self = Self {
         min_bytes: 128 << 10,
         busy: Duration::from_secs(120),
         inventory: RESPONSE_TIMEOUT,
-        forgives: true,
+        retries_failed: true,
     };
 }
 
@@ -69,7 +72,8 @@ pub(super) struct Swarm<'a> {
     failures: Mutex<BTreeMap<String, PeerError>>,
 }
 
-/// Which of an image's layers each candidate has. A candidate is asked once, when a layer is missing.
+/// Which of an image's layers each candidate has. A candidate is queried at most once, and only if
+/// a layer is missing.
 pub(super) struct Inventories<'a> {
     swarm: &'a Swarm<'a>,
     request: PeerRequest,
@@ -86,7 +90,7 @@ impl<'a> Swarm<'a> {
         let directory = peers.clone();
         let name = image.clone();
         let mut candidates = spawn_blocking(move || directory.candidates(&name)).await;
-        candidates.retain(|peer| patience.forgives || !peer.has_failed_recently);
+        candidates.retain(|peer| patience.retries_failed || !peer.has_failed_recently);
         Self {
             store,
             peers: &**peers,
@@ -109,6 +113,7 @@ impl<'a> Swarm<'a> {
         }
     }
 
+    /// Records a peer's error, and reports its first fault to [`Peers::failed`].
     pub fn note(&self, peer: &str, error: PeerError) {
         if error == PeerError::Absent {
             return;
@@ -125,7 +130,7 @@ impl<'a> Swarm<'a> {
             .is_some_and(|error| error.fault().is_some())
     }
 
-    /// `problem`, followed by each peer's error.
+    /// Returns an error that consists of `problem` and each peer's error.
     pub fn failure(&self, problem: &str) -> Failure {
         let mut text = problem.to_owned();
         for (peer, error) in lock(&self.failures).iter() {
@@ -134,7 +139,8 @@ impl<'a> Swarm<'a> {
         Failure::Peers(text)
     }
 
-    /// A whole response of at most `limit` bytes.
+    /// Fetches a whole response of at most `limit` bytes. On failure, records the error and returns
+    /// `None`.
     pub async fn fetch(&self, peer: &str, request: &PeerRequest, limit: u64) -> Option<Vec<u8>> {
         if self.has_failed(peer) {
             return None;
@@ -202,7 +208,8 @@ impl Inventories<'_> {
         }
     }
 
-    /// The first to respond among the peers that have the layer, which favours near and idle ones.
+    /// Returns the first peer to respond that it has the layer, which favours near and idle peers.
+    /// Those that failed recently come last.
     async fn holder(&self, ticket: &str, tried: &BTreeSet<&str>) -> Option<&str> {
         let swarm = self.swarm;
         for has_failed_recently in [false, true] {

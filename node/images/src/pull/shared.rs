@@ -1,7 +1,8 @@
 //! Pulls a shared image from peers alone, after every registry endpoint has failed.
 //!
-//! A digest, be it the pod's or one that a registry stated, verifies everything. A tag without one is taken only if all the peers
-//! that have it agree, and never replaces a tag of this node. Nor is it offered to other nodes.
+//! If the pod or a registry has given a digest, everything is verified against it. A tag without a
+//! digest is accepted only if all the trusted peers that have it agree. Such a tag never replaces
+//! one of this node, and is not offered to other nodes.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ const ABSENT: &str =
 const ONLY_SOURCES: &str =
     "; only nodes with the label node-restriction.kubernetes.io/image-source are queried for a tag";
 
-/// `stated`: the digest that a registry has resolved the tag to.
+/// `stated` is the digest to which a registry resolved the tag before it failed, if any.
 pub(super) async fn pull(
     store: &ImageStore,
     peers: &Arc<dyn Peers>,
@@ -97,7 +98,7 @@ fn foreign(subject: &str, platform: &Platform) -> String {
     )
 }
 
-/// The image ID that all offers for this machine's platform name.
+/// Returns the image ID on which all offers for this machine's platform agree.
 fn agreed_id(offers: &[(&str, Offer)]) -> Result<String, String> {
     let (own, other): (Vec<_>, Vec<_>) = offers
         .iter()
@@ -118,12 +119,13 @@ fn agreed_id(offers: &[(&str, Offer)]) -> Result<String, String> {
 }
 
 impl Swarm<'_> {
-    /// A peer, and its manifest of the image that the tag names.
+    /// Resolves a tag through the peers. Returns a peer's name and the digest of its manifest.
     async fn resolve(&self, name: &Reference) -> Result<(String, String), Failure> {
         let store = self.store.clone();
         let tag = name.to_string();
         let request = PeerRequest::Resolve { tag: tag.clone() };
-        // Then it is private here, and the pod is not told.
+        // If this node has the tag, the image is private here. The error must not reveal that to
+        // the pod.
         if spawn_blocking(move || store.get(&tag)).await?.is_some() {
             return Err(self.failure(ABSENT));
         }

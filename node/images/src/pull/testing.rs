@@ -60,7 +60,7 @@ impl Content {
         descriptor
     }
 
-    /// The last one is tagged 1.
+    /// Adds a manifest, and points the tag `1` at it.
     fn manifest(&mut self, document: Value) -> Value {
         self.0.insert("1".into(), document.to_string().into());
         self.put(document.to_string().into())
@@ -74,7 +74,7 @@ impl Content {
         self.manifest(json!({"schemaVersion": 2, "config": config, "layers": [layer]}))
     }
 
-    /// Of descriptors with their platforms.
+    /// Adds an index of these descriptors with their platforms.
     pub fn index(&mut self, entries: &[(&Value, Value)]) -> Value {
         let entries = entries.iter().map(|(entry, platform)| json!({"digest": entry["digest"], "size": entry["size"], "platform": platform}));
         self.manifest(json!({"schemaVersion": 2, "manifests": Vec::from_iter(entries)}))
@@ -108,7 +108,8 @@ pub(super) struct Registry {
 }
 
 impl Registry {
-    /// `change` gets each request with the honest reply, which ignores ranges.
+    /// `change` receives each request with the correct reply, which ignores ranges, and returns the
+    /// reply to send.
     pub async fn start(
         content: Content,
         change: impl Fn(&Request, Reply) -> Reply + Send + 'static,
@@ -170,7 +171,7 @@ impl Registry {
     }
 }
 
-/// It never tries a registry beyond its mirrors.
+/// Opens a store that contacts only the configured mirrors.
 pub(super) fn open(root: &std::path::Path, registries: &str) -> ImageStore {
     let settings = Settings {
         disable_default_endpoint: true,

@@ -1,4 +1,4 @@
-//! Pulls from registries, honest and otherwise.
+//! Pulls from honest and misbehaving registries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -188,7 +188,8 @@ async fn indexes_of_any_form_select_this_machine() {
     }
 }
 
-/// Wants the token that its service gives to a request with `proof`.
+/// A registry that requires a token, which its token service issues to a request that contains
+/// `proof`.
 async fn with_tokens(proof: &'static str) -> Registry {
     Registry::start(content().0, move |request, reply| {
         let challenge = format!(
@@ -307,7 +308,7 @@ async fn a_private_image_needs_a_login_that_could_pull_it() {
             .contains("401")
     );
 
-    // It knows the digest, which every Node's status shows, and nothing else.
+    // This registry knows only the digest, which every Node's status shows.
     let header = format!("docker-content-digest: {digest}\r\n");
     let pretender = Registry::start(Content::default(), move |_, _| {
         Reply::new(200, &header, "{}")
@@ -367,7 +368,7 @@ async fn what_a_registry_gets_wrong_is_refused() {
 #[tokio::test]
 async fn a_silent_registry_holds_up_nobody_else() {
     let (_directory, store) = Registry::start(content().0, |_, reply| reply).await.store();
-    // Accepts and never answers.
+    // Accepts connections and never responds.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let name = format!("{}/app:1", silent.local_addr().unwrap());
     tokio::select! {
@@ -386,7 +387,7 @@ fn behind_login(request: &Request, reply: Reply) -> Reply {
 }
 
 #[tokio::test]
-async fn the_login_stays_behind_after_any_number_of_redirects() {
+async fn the_login_is_not_forwarded_after_any_number_of_redirects() {
     let storage = Registry::start(content().0, |request, reply| {
         match request.target().strip_prefix("/hop") {
             Some(rest) => Reply::new(307, &format!("location: {rest}\r\n"), ""),

@@ -1,4 +1,4 @@
-//! The keys of `registries.yaml`.
+//! The schema of `registries.yaml`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +13,7 @@ use crate::credentials::Login;
 pub(super) struct File {
     pub mirrors: BTreeMap<String, Mirror>,
     pub configs: BTreeMap<String, RegistryConfig>,
-    /// The older place for logins.
+    /// Logins in the older format.
     pub auths: BTreeMap<String, Auth>,
 }
 
@@ -22,7 +22,7 @@ pub(super) struct File {
 pub(super) struct Mirror {
     #[serde(alias = "endpoints")]
     pub endpoint: Vec<String>,
-    /// Regular expression -> replacement, for the names of repositories on these endpoints.
+    /// Replacements by regular expression, which rewrite repository names on these endpoints.
     pub rewrite: BTreeMap<String, String>,
 }
 
@@ -91,7 +91,7 @@ fn check_auth(auth: &str) -> Result<(), String> {
 }
 
 fn check_pattern(pattern: &str) -> Result<(), String> {
-    // The error draws the pattern on several lines, and gives its cause on the last.
+    // The regex error spans several lines, and only the last one gives the cause.
     let cause = |error: regex::Error| {
         error
             .to_string()
@@ -106,7 +106,7 @@ fn check_pattern(pattern: &str) -> Result<(), String> {
 }
 
 impl Auth {
-    /// In containerd's order of precedence.
+    /// Returns the login, with containerd's precedence among the fields.
     pub fn login(&self) -> Option<Login> {
         let password = match (&*self.username, &*self.identity_token) {
             ("", "") if self.auth.is_empty() && !self.password.is_empty() => &self.password,

@@ -13,7 +13,8 @@ use crate::json;
 use crate::manifest::MAX_DOCUMENT;
 use crate::registries::TlsFiles;
 
-/// A slow transfer still reaches the disk this often, so that little is lost if the process is killed.
+/// The longest time that received bytes are buffered, so that a slow transfer loses little if the
+/// process is killed.
 const FLUSH: Duration = Duration::from_millis(500);
 /// For the body of a manifest, a configuration or a token.
 const DOCUMENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,7 +55,7 @@ fn explain(error: &reqwest::Error) -> String {
 }
 
 impl From<reqwest::Error> for RegistryError {
-    /// The URL of a redirect may be signed, and the error ends up in events.
+    /// Strips the URL's query: a redirect's URL may be signed, and the error appears in Events.
     fn from(mut error: reqwest::Error) -> Self {
         if let Some(url) = error.url_mut() {
             url.set_query(None);
@@ -70,7 +71,7 @@ impl RegistryError {
     }
 }
 
-/// Reads files: not for async threads.
+/// Builds an HTTP client. Blocks to read the TLS files.
 pub(super) fn client(files: &TlsFiles) -> Result<Client, RegistryError> {
     let read = |path: &PathBuf| {
         std::fs::read(path).map_err(|source| RegistryError::File {
@@ -134,7 +135,7 @@ pub(super) async fn document(response: Response) -> Result<Vec<u8>, RegistryErro
 
 pub(crate) struct Body {
     response: Response,
-    /// Bytes that the caller has already: a registry that knows no ranges begins again.
+    /// Leading bytes to discard. A registry that ignores `Range` sends the blob from the start.
     skip: u64,
 }
 
@@ -158,7 +159,8 @@ impl Body {
         Ok(Self { response, skip })
     }
 
-    /// Appends until `into` has `enough`, or for a moment after the first bytes. False at the end. Bytes stay in `into` after an error.
+    /// Appends to `into` until it has `enough` bytes, or until `FLUSH` has passed and some have
+    /// arrived. Returns false at the end of the body. After an error, `into` keeps what was read.
     pub async fn read(&mut self, into: &mut Vec<u8>, enough: usize) -> Result<bool, RegistryError> {
         let before = into.len();
         let deadline = tokio::time::Instant::now() + FLUSH;

@@ -1,4 +1,5 @@
-//! Answers a Bearer challenge: Docker's token authentication by GET, or its OAuth2 form by POST.
+//! Fetches a token for a Bearer challenge: by GET in Docker's token authentication, or by POST in
+//! its OAuth2 form.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ pub(super) struct Challenge {
     realm: String,
     service: Option<String>,
     scope: Option<String>,
-    /// The challenge came over HTTPS.
+    /// Whether the challenge was received over HTTPS.
     is_secure: bool,
 }
 
@@ -92,7 +93,8 @@ impl Challenge {
             _ => caravel_http::send(get).await?,
         };
         let response = match login {
-            // The service may know only one of the two forms. If both fail, the first has the better message.
+            // The service may support only one of the two forms. If both fail, the first has the
+            // better message.
             Some(login) if matches!(response.status().as_u16(), 400 | 401 | 404 | 405) => {
                 let other = if login.username.is_empty() {
                     caravel_http::send(get).await?

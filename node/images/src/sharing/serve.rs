@@ -1,7 +1,8 @@
 //! Responds to a peer's requests from the store.
 //!
-//! The documents of an image are sent only if it is shared: imported, or pulled without any credential. A layer of another image is
-//! sent only for a ticket, and only within that image's repository.
+//! An image's documents are sent only if it is shared: imported, or pulled without any credential.
+//! A layer is sent only for a valid ticket. If its image is not shared, the request must also name
+//! that image's repository.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +25,8 @@ const COMPRESSION_LEVEL: i32 = 1;
 type Response = Option<Box<dyn Read + Send>>;
 
 impl ImageStore {
-    /// The response to the authenticated node `peer`, or `None` if there is nothing that it may have. Blocks, as reading the response does.
+    /// Returns the response to the authenticated node `peer`, or `None` if the item is missing or
+    /// the peer may not have it. This call blocks, and so does reading the response.
     pub fn respond(&self, peer: &str, request: &PeerRequest) -> Result<Response, StoreError> {
         let store = &self.inner;
         match request {
@@ -90,7 +92,8 @@ impl Inner {
         }
     }
 
-    /// Ticket -> diff ID, of the layers that `peer` may have for an image of `repository`.
+    /// Returns the diff IDs, by ticket, of the layers that `peer` may download for an image of
+    /// `repository`.
     fn layers_for(
         &self,
         peer: &str,
@@ -135,14 +138,15 @@ impl Inner {
     }
 }
 
-/// A layer that turns out to be damaged on this disk is not offered again.
+/// Streams a layer's tar while verifying it. A layer that turns out to be damaged on disk is not
+/// offered again.
 struct Upload {
     tar: Assembler,
-    /// Until the end of the stream.
+    /// Becomes `None` at the end of the stream.
     hash: Option<Sha256>,
     diff: String,
     record: PathBuf,
-    /// Keeps garbage collection away from the layer.
+    /// Protects the layer from garbage collection.
     _lease: Lease,
 }
 

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 
 pub(super) const BLOCK: usize = 512;
-/// Longest pax header, GNU long name or sparse map.
+/// The size limit for a pax header, a GNU long name or a sparse map.
 pub(super) const MAX_METADATA: u64 = 1 << 20;
 const CHECKSUM: Range<usize> = 148..156;
 
@@ -36,14 +36,14 @@ pub(crate) struct Header {
     pub mode: u32,
     pub uid: i64,
     pub gid: i64,
-    /// Of the file, holes included.
+    /// The file's size, including holes.
     pub size: u64,
     /// Seconds and nanoseconds.
     pub mtime: (i64, u32),
     /// Major and minor number.
     pub device: (i64, i64),
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Of a sparse file: in order, and within `size`.
+    /// The stored ranges of a sparse file, sorted and within `size`.
     pub extents: Option<Vec<Extent>>,
 }
 
@@ -106,7 +106,7 @@ impl Block {
         !has_times && text(&self.0[345..500]).is_ascii()
     }
 
-    /// Old Sun tars summed signed bytes.
+    /// Accepts a sum of unsigned bytes, or of signed bytes as old Sun tars wrote it.
     fn verify_checksum(&self) -> io::Result<()> {
         let mut block = self.0;
         block[CHECKSUM].fill(b' ');
@@ -119,12 +119,12 @@ impl Block {
     }
 }
 
-/// Up to the first NUL.
+/// Returns the field up to its first NUL.
 pub(super) fn text(field: &[u8]) -> &[u8] {
     field.split(|byte| *byte == 0).next().unwrap_or_default()
 }
 
-/// Octal, padded with spaces or NULs, or base 256 if the first bit is set.
+/// Parses a numeric field: octal padded with spaces or NULs, or base 256 if the first bit is set.
 fn number(field: &[u8]) -> io::Result<i64> {
     if field[0] & 0x80 != 0 {
         let first = i128::from((field[0] << 1) as i8 >> 1);

@@ -35,7 +35,7 @@ impl Records {
             .map(|(key, value)| (key.as_slice(), value.as_slice()))
     }
 
-    /// The last record with this key, unless it is empty.
+    /// Returns the value of the last record with this key, unless it is empty.
     pub fn get(&self, key: &str) -> Option<&[u8]> {
         let (_, value) = self.iter().rfind(|(other, _)| *other == key.as_bytes())?;
         Some(value).filter(|value| !value.is_empty())

@@ -8,12 +8,13 @@ use super::pax::{Records, decimal};
 pub(super) struct Map {
     name: Option<Vec<u8>>,
     size: u64,
-    /// Offsets and lengths in turn.
+    /// Alternating offsets and lengths.
     numbers: Vec<u64>,
 }
 
 impl Map {
-    /// `stored`: the bytes of content that follow in the archive.
+    /// Validates the map and applies it to `header`. `stored` is the number of content bytes that
+    /// follow in the archive.
     pub fn apply(self, stored: u64, header: &mut Header) -> io::Result<()> {
         let inconsistent = || invalid("a sparse map does not fit its file");
         let mut extents = Vec::new();
@@ -40,7 +41,8 @@ impl Map {
     }
 }
 
-/// The header has room for four extents. Further blocks follow it, outside the entry's size.
+/// Reads a map in GNU's own format. The header has room for four extents. Further blocks follow it,
+/// and do not count toward the entry's size.
 pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map> {
     let mut numbers = Vec::new();
     let mut table = block.0[386..483].to_vec();
@@ -91,7 +93,8 @@ pub(super) fn pax_map(records: &Records, content: &mut impl Read) -> io::Result<
     }))
 }
 
-/// Version 1.0: the content starts with whole blocks of lines, the first of which counts the extents.
+/// Reads a map of version 1.0, which precedes the content: decimal lines padded to whole blocks.
+/// The first line is the number of extents.
 fn leading_map(content: &mut impl Read) -> io::Result<Vec<u64>> {
     let mut numbers: Vec<u64> = Vec::new();
     let mut line = Vec::new();

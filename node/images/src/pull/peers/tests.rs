@@ -1,4 +1,4 @@
-//! Pulls from peers, honest and otherwise. The peers are stores in this process.
+//! Pulls from honest and misbehaving peers, which are stores in this process.
 
 use std::io::Read;
 use std::path::Path;
@@ -223,7 +223,7 @@ async fn a_bad_peer_is_named_and_the_next_one_is_used() {
 }
 
 #[tokio::test]
-async fn a_tag_needs_the_agreement_of_the_peers_that_are_believed() {
+async fn a_tag_needs_the_agreement_of_the_trusted_peers() {
     let good = Node::importing(architecture(), &layer("hello")).await;
     let evil = Node::importing(architecture(), &layer("evil")).await;
     let foreign = Node::importing("s390x", &layer("foreign")).await;

@@ -1,4 +1,5 @@
-//! One layer from one peer, within limits on its size and speed. It is not resumed, and nothing of a failed transfer is kept.
+//! Downloads one layer from one peer, with limits on its size and slowness. A failed transfer is
+//! discarded, not resumed.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -18,12 +19,13 @@ use crate::manifest::Descriptor;
 use crate::pull::failure::Failure;
 use crate::sharing::{PeerError, PeerRequest};
 
-/// Bytes that are collected for one write.
+/// How many bytes are buffered for one write.
 const BATCH: usize = 512 << 10;
-/// See [`super::Patience`].
+/// The period in which a peer must send the `min_bytes` of [`super::Patience`].
 const WINDOW: Duration = Duration::from_secs(30);
 
-/// A manifest states only the size of the registry's compressed form. A peer compresses faster and so less well.
+/// The most bytes that a peer may send. The manifest has only the size of the registry's blob, and
+/// a peer compresses faster and so less well.
 fn max_compressed(blob: &Descriptor) -> u64 {
     blob.size.saturating_mul(4).saturating_add(1 << 20)
 }
@@ -33,7 +35,8 @@ fn max_uncompressed(blob: &Descriptor) -> u64 {
     blob.size.saturating_mul(1032).saturating_add(1 << 30)
 }
 
-/// Stages the layer. The inner error is the peer's, the outer one this machine's or the image's.
+/// Downloads and stages the layer. The inner error is the peer's fault. The outer one is this
+/// machine's or the image's.
 pub(super) async fn layer(
     swarm: &Swarm<'_>,
     peer: &str,
@@ -122,11 +125,13 @@ async fn append(file: &File, bytes: Vec<u8>) -> io::Result<()> {
     spawn_blocking(move || crate::space::check(&file).and_then(|()| file.write_all(&bytes))).await
 }
 
-/// Decompresses as unpacking will, so whatever fails there is not the peer's doing.
+/// Checks the download against its diff ID. It decompresses as unpacking will, so a later failure
+/// is not the peer's fault.
 fn verify(path: &Path, diff: &str, max: u64) -> io::Result<Result<(), PeerError>> {
     let content = decompressed(File::open(path)?, Window::Usual)?;
     let mut tar = Hashing::new(content.take(max.saturating_add(1)));
-    // Errors become Events, and a diff ID is the proof of access to a private layer.
+    // The message omits the diff ID: errors become Events, and a diff ID grants access to a private
+    // layer.
     let damaged = |why: &str| Err(PeerError::Damaged(format!("a layer {why}")));
     Ok(match io::copy(&mut tar, &mut io::sink()) {
         Err(error) => damaged(&format!("cannot be decompressed: {error}")),
