@@ -1,4 +1,5 @@
-//! Chooses the few nodes to ask for an image, from the Nodes that every node watches anyway. Pure.
+//! Selects a few peers that are likely to have an image, from the Node objects that every node
+//! already watches.
 //!
 //! `status.images` is only a hint: it lags, lists the largest images only, and its node may lie.
 
@@ -15,12 +16,13 @@ use k8s_openapi::api::core::v1::Node;
 const TAG_SOURCE: &str = "node-restriction.kubernetes.io/image-source";
 
 const MAX_CANDIDATES: usize = 12;
-/// Of the candidates, those that are chosen for their label alone.
+/// The most candidates that are selected only because they have the `TAG_SOURCE` label.
 const MAX_TAG_SOURCES: usize = 4;
-/// A node lists no more, so a full list may lack the image.
+/// `status.images` has at most this many entries, so a full list may omit the image.
 const MAX_LISTED: usize = 50;
 
-/// The likeliest holders first.
+/// What a Node's `status.images` suggests. The variants sort from most to least likely to have the
+/// image.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Hint {
     ListsImage,
@@ -29,7 +31,7 @@ enum Hint {
     Nothing,
 }
 
-/// `separators` follow the repository in the names that count.
+/// A listed name counts as the same repository if one of `separators` follows `repository` in it.
 fn hint(node: &Node, names: &[String], repository: &str, separators: &[char]) -> Hint {
     let images = node
         .status
@@ -66,10 +68,11 @@ fn participates(node: &Node) -> bool {
     value.is_some_and(|value| value == "true") && caravel_net::node::is_alive(node)
 }
 
-/// Equally likely nodes keep the order of `nodes`, which the caller shuffles.
+/// Returns the peers to try, in order. Equally likely nodes keep the order of `nodes`, which the
+/// caller shuffles.
 pub(super) fn select(
     nodes: &[Arc<Node>],
-    own: &str,
+    own_name: &str,
     image: &Reference,
     failed: &BTreeSet<String>,
 ) -> Vec<Peer> {
@@ -82,8 +85,9 @@ pub(super) fn select(
     let names = Vec::from_iter(tagged.chain([wanted]));
     let trusts_all = !nodes.iter().any(|node| is_tag_source(node));
     let mut others: Vec<&Node> = nodes.iter().map(|node| &**node).collect();
-    others.retain(|node| name(node) != own && participates(node));
-    // Copies are listed by digest and resolve no tag, so they must not crowd out the node that can.
+    others.retain(|node| name(node) != own_name && participates(node));
+    // A node that got a tag from a peer lists only its digest and cannot resolve the tag. It must
+    // not displace the nodes that can.
     let separators: &[char] = if image.digest.is_some() {
         &[':', '@']
     } else {
@@ -105,7 +109,8 @@ pub(super) fn select(
     chosen.into_iter().take(MAX_CANDIDATES).map(peer).collect()
 }
 
-/// Where the node's kubelet API may be, in order of preference. The last is its pod bridge, which the pod network reaches behind NAT.
+/// Returns the possible addresses of the node's kubelet API, in order of preference. The last is
+/// its pod bridge, which the pod network can reach even behind NAT.
 pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
     let endpoints = node
         .status
@@ -125,7 +130,8 @@ pub(super) fn addresses(node: &Node) -> Vec<SocketAddr> {
     routable.filter_map(with_port).collect()
 }
 
-/// A node writes its own addresses, and must not direct others to their own services.
+/// A node reports its own addresses, and must not be able to point other nodes at their local
+/// services.
 fn is_routable(address: IpAddr) -> bool {
     let address = address.to_canonical();
     let is_link_local = match address {
@@ -141,7 +147,7 @@ mod tests {
 
     use super::*;
 
-    /// The name determines its properties.
+    /// Builds a Node whose properties are derived from its name.
     fn node(name: &str) -> Arc<Node> {
         let images = match name {
             "image" | "me" | "off" | "dead" => vec!["r.test/app:1"],

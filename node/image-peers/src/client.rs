@@ -75,7 +75,7 @@ impl Client {
         let request = Request::post(PATH).header(header::HOST, peer).body(body);
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
         let (mut sender, connection) = handshake.await.map_err(broken)?;
-        // Its errors also reach the response and the body.
+        // Connection errors can be dropped, since the response and the body report them too.
         let mut connection = connection.map(drop).fuse().boxed();
         let response = sender.send_request(request.map_err(broken)?);
         let response = driving(&mut connection, response).await.map_err(broken)?;
@@ -101,7 +101,8 @@ impl Client {
         Ok(futures::stream::unfold((connection, chunks), next).boxed())
     }
 
-    /// The first address at which the handshake succeeds. A private address may belong to another machine here.
+    /// Races the addresses, and returns the first connection whose TLS handshake succeeds. A
+    /// private address may belong to a different machine on this node's network.
     async fn connect(
         &self,
         peer: &str,

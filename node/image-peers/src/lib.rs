@@ -1,4 +1,5 @@
-//! The embedded registry: this node's connections to the peers that it gets images from, and its limits as a peer of others.
+//! The embedded registry, through which nodes get images from each other. This crate selects the
+//! peers, connects to them, and limits this node's own uploads.
 //!
 //! The protocol and all verification are in `caravel_images`. See docs/operate/images.md and docs/adr/065-*.
 
@@ -31,14 +32,14 @@ pub use setting::SettingSync;
 
 /// How long a peer that has failed is avoided.
 const AVOID: Duration = Duration::from_secs(300);
-/// The limit on concurrent lookups in the store for peers.
+/// The limit on concurrent store lookups for peers' requests.
 const LOOKUPS: usize = 2;
 
 pub struct ImagePeers {
     name: String,
     nodes: Store<Node>,
     credentials: caravel_client::Config,
-    /// This node's own configuration enables it.
+    /// Whether this node's own configuration enables the registry, whatever the servers' setting.
     is_always_on: bool,
     is_on: AtomicBool,
     /// When each peer last failed.
@@ -81,7 +82,8 @@ impl ImagePeers {
         self.is_on.store(is_on, Ordering::Relaxed);
     }
 
-    /// A certificate outlives its Node, so every request and every part of a response is checked.
+    /// Whether the Node exists. A certificate stays valid after its Node is deleted, so this is
+    /// checked for every request and every chunk of a response.
     pub fn is_member(&self, node: &str) -> bool {
         self.nodes.get(&ObjectRef::new(node)).is_some()
     }
@@ -98,7 +100,8 @@ impl ImagePeers {
     }
 }
 
-/// A failure is only logged: a node must run on a full disk too. Blocks.
+/// Records the setting in the image store. A failure is only logged, since a node must run even on
+/// a full disk. Blocks.
 pub fn store_setting(images: &ImageStore, is_on: bool) {
     if let Err(error) = images.set_sharing(is_on) {
         tracing::warn!(%error, "the change of embedded-registry does not apply to new images");

@@ -1,4 +1,5 @@
-//! Limits the layers that a node sends at a time, in all and to each peer. A request over a limit is refused, and goes elsewhere.
+//! Limits concurrent layer uploads, in total and to each peer. A request over a limit is rejected,
+//! so that the peer tries another node.
 
 use std::sync::Arc;
 
@@ -8,7 +9,7 @@ const MAX_UPLOADS: usize = 8;
 /// As many as one pull downloads at a time.
 const MAX_FOR_ONE_PEER: usize = 4;
 
-/// The receiver of each running upload.
+/// The running uploads, each represented by the name of its receiver.
 #[derive(Default)]
 pub struct Uploads(Arc<Mutex<Vec<String>>>);
 
@@ -20,8 +21,8 @@ pub struct Permit {
 impl Uploads {
     pub fn admit(&self, peer: &str) -> Option<Permit> {
         let mut receivers = self.0.lock();
-        let own = receivers.iter().filter(|other| *other == peer).count();
-        if receivers.len() >= MAX_UPLOADS || own >= MAX_FOR_ONE_PEER {
+        let to_peer = receivers.iter().filter(|other| *other == peer).count();
+        if receivers.len() >= MAX_UPLOADS || to_peer >= MAX_FOR_ONE_PEER {
             return None;
         }
         receivers.push(peer.to_owned());
