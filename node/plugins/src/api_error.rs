@@ -1,4 +1,4 @@
-//! A failed API request, in the form that events show.
+//! The error of an API request, formatted for Events.
 
 use caravel_node_state::api::message;
 

@@ -1,4 +1,4 @@
-//! Replaces the `:authority` of every request on a connection.
+//! Replaces the `:authority` header of every request on a gRPC connection with `localhost`.
 //!
 //! Go's gRPC clients send the socket's path there, plain or percent-encoded. Go's servers accept that; the `h2` crate resets the stream.
 
@@ -14,8 +14,9 @@ use tokio::net::UnixStream;
 use tonic::transport::server::Connected;
 
 const PREFACE: usize = 24;
-const HEAD: usize = 9;
-/// HTTP/2's default, which the server does not raise. Also the limit of one request's headers.
+const FRAME_HEADER: usize = 9;
+/// HTTP/2's default frame size, which the server does not raise. It also limits one request's
+/// headers.
 const MAX_FRAME: usize = 16_384;
 const HEADERS: u8 = 1;
 const CONTINUATION: u8 = 9;
@@ -24,7 +25,7 @@ const END_HEADERS: u8 = 0x4;
 const PADDED: u8 = 0x8;
 const PRIORITY: u8 = 0x20;
 
-/// The client's side of a connection, frame by frame. Pure.
+/// Rewrites the bytes that the client sends, frame by frame, without I/O.
 struct Rewriter {
     input: BytesMut,
     output: BytesMut,
@@ -47,20 +48,21 @@ impl Rewriter {
         }
     }
 
-    /// `None` if the client has broken the protocol.
+    /// Consumes `bytes`, and appends the complete frames to `output`. Returns `None` on a protocol
+    /// error.
     fn feed(&mut self, bytes: &[u8]) -> Option<()> {
         self.input.put(bytes);
         if !self.past_preface && self.input.len() >= PREFACE {
             self.output.put(self.input.split_to(PREFACE));
             self.past_preface = true;
         }
-        while self.past_preface && self.input.len() >= HEAD {
+        while self.past_preface && self.input.len() >= FRAME_HEADER {
             let length = usize::try_from((&self.input[..3]).get_uint(3)).ok();
             let length = length.filter(|length| *length <= MAX_FRAME)?;
-            if self.input.len() < HEAD + length {
+            if self.input.len() < FRAME_HEADER + length {
                 break;
             }
-            let frame = self.input.split_to(HEAD + length);
+            let frame = self.input.split_to(FRAME_HEADER + length);
             match frame[3] {
                 HEADERS | CONTINUATION => self.headers(&frame)?,
                 _ => self.output.put(frame),
@@ -70,7 +72,7 @@ impl Rewriter {
     }
 
     fn headers(&mut self, frame: &[u8]) -> Option<()> {
-        let (flags, mut fragment) = (frame[4], &frame[HEAD..]);
+        let (flags, mut fragment) = (frame[4], &frame[FRAME_HEADER..]);
         if frame[3] == HEADERS {
             self.block = (Vec::new(), flags);
             if flags & PADDED != 0 {
@@ -86,7 +88,8 @@ impl Rewriter {
         if flags & END_HEADERS == 0 {
             return Some(());
         }
-        // As literals without indexing, so that the server needs no table.
+        // Encode the headers as HPACK literals without indexing, so that the server needs no
+        // dynamic table.
         let mut block = Vec::new();
         let decoded = self.decoder.decode_with_cb(&self.block.0, |name, value| {
             if block.len() <= MAX_FRAME {
@@ -102,7 +105,7 @@ impl Rewriter {
         self.output.put_uint(block.len() as u64, 3);
         self.output
             .put_slice(&[HEADERS, END_HEADERS | self.block.1 & END_STREAM]);
-        self.output.put(&frame[5..HEAD]);
+        self.output.put(&frame[5..FRAME_HEADER]);
         self.output.put(&block[..]);
         Some(())
     }
@@ -201,7 +204,7 @@ mod tests {
     #[test]
     fn a_broken_frame_ends_the_connection() {
         for bad in [
-            vec![0xff; HEAD],
+            vec![0xff; FRAME_HEADER],
             frame(HEADERS, PADDED, &[9]),
             frame(HEADERS, END_HEADERS, &[0xff]),
         ] {

@@ -1,7 +1,16 @@
 //! CSI volumes on this node. Follows `pkg/volume/csi` and the kubelet's volume manager.
 //!
-//! Whatever a driver is asked to set up is recorded first, and removed from the record only after the driver has torn it down (ADR 25). Operations on
-//! one volume are serialized.
+//! The node keeps a *record* (`csi.json`) with one `Use` for each pod and volume. Each step is
+//! recorded before the driver is called, and removed from the record only after the driver has
+//! undone it (ADR 25). A crash therefore never leaves a mount that the node does not know.
+//! Operations on one volume are serialized.
+//!
+//! ```text
+//! record attached    list the volume in volumesInUse, and wait for the attachment
+//! record staged      NodeStageVolume
+//! record published   NodePublishVolume
+//! record ready_in    containers may start
+//! ```
 
 mod attachment;
 mod client;
@@ -43,16 +52,17 @@ pub struct Csi {
     pods: Pods,
     health: watch::Sender<Health>,
     mounter: Arc<dyn Mounter>,
-    /// The last driver of a name is used: during an update, two pods of a driver may be registered.
+    /// The registered drivers. If several have the same name, as during a rolling update, the last
+    /// is used.
     drivers: watch::Sender<Vec<Arc<Driver>>>,
     uses: Arc<Record<Uses>>,
-    /// Each volume has a lock.
+    /// One lock for each volume.
     locks: Locks,
     writing_node_info: Arc<Mutex<()>>,
     writing_in_use: Arc<Mutex<()>>,
 }
 
-/// The keys are the pod's UID and the target path.
+/// The uses by pod UID, then by target path.
 type Uses = BTreeMap<String, BTreeMap<PathBuf, Use>>;
 
 /// One pod's use of one volume.
@@ -61,19 +71,20 @@ type Uses = BTreeMap<String, BTreeMap<PathBuf, Use>>;
 struct Use {
     driver: String,
     handle: String,
-    /// Its names in the pod.
+    /// The volume's names in the pod's spec.
     names: Vec<String>,
     /// Whether it is listed in the Node's `volumesInUse`.
     attached: bool,
-    /// Where it may be staged.
+    /// The staging path, if the volume may have been staged.
     staged: Option<PathBuf>,
-    /// Whether it may be published.
+    /// Whether the volume may have been published.
     published: bool,
-    /// The boot in which it became ready for containers.
+    /// The ID of the boot in which the volume became ready for containers.
     ready_in: Option<String>,
-    /// Whether its target was a mount point then.
+    /// Whether the target was a mount point when the volume became ready.
     mounted: bool,
-    /// The bytes that it had when this node mounted or last expanded it. Release 0.5.0 records none.
+    /// The volume's size in bytes when this node mounted or last expanded it. Release 0.5.0 did not
+    /// record it.
     #[serde(skip_serializing_if = "Option::is_none")]
     size: Option<i64>,
 }

@@ -1,6 +1,7 @@
 //! The device plugins' devices, and their allocation to containers. Follows `pkg/kubelet/cm/devicemanager`.
 //!
-//! A container gets its devices when it first starts, so after a reboot it waits for its plugin instead of failing its pod.
+//! Devices are allocated when a container first starts, not at pod admission. After a reboot, a
+//! container therefore waits for its plugin instead of failing its pod.
 
 mod allocate;
 pub(crate) mod cdi;
@@ -65,7 +66,8 @@ struct Device {
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct State {
-    /// Resources that a plugin has registered. A container that requests one does not start without devices.
+    /// The resources that plugins have registered. A container that requests one cannot start until
+    /// it has its devices.
     resources: BTreeSet<String>,
     allocations: Vec<Allocation>,
 }
@@ -78,11 +80,12 @@ struct Allocation {
     container: String,
     resource: String,
     ids: BTreeSet<String>,
-    /// The container is an init container and no sidecar, so the pod's later containers may reuse these devices.
+    /// Whether the container is an init container other than a sidecar. The pod's later containers
+    /// may then reuse these devices.
     reusable: bool,
     /// The plugin requires `PreStartContainer` before every start.
     pre_start: bool,
-    /// The boot in which the plugin returned the edits.
+    /// The ID of the boot in which the plugin returned `edits`.
     boot: String,
     edits: Edits,
 }
@@ -106,7 +109,7 @@ impl Devices {
         })
     }
 
-    /// Watches the capacity and the allocatable count of each resource.
+    /// Subscribes to `[capacity, allocatable]` of each resource.
     pub fn counts(&self) -> watch::Receiver<BTreeMap<String, [usize; 2]>> {
         self.counts.subscribe()
     }
@@ -122,13 +125,13 @@ impl Devices {
         }
     }
 
-    /// Whether a device plugin counts this resource, now or before the daemon started.
+    /// Whether a device plugin has registered this resource, even before the daemon restarted.
     pub fn manages(&self, resource: &str) -> bool {
         let is_counted = self.counts.borrow().contains_key(resource);
         is_counted || self.state.lock().resources.contains(resource)
     }
 
-    /// `allocatedResourcesStatus` of a pod's containers, by their names.
+    /// Returns the `allocatedResourcesStatus` of a pod's containers, by container name.
     pub fn health(&self, uid: &str) -> BTreeMap<String, Vec<ResourceStatus>> {
         let allocations: Vec<_> = {
             let state = self.state.lock();
@@ -170,7 +173,9 @@ impl Devices {
         let mut resources = self.resources.lock();
         let result = change(&mut resources);
         let count = |resource: &Resource| [resource.devices.len(), resource.healthy().count()];
-        let counts = resources.iter().map(|(name, it)| (name.clone(), count(it)));
+        let counts = resources
+            .iter()
+            .map(|(name, resource)| (name.clone(), count(resource)));
         let counts = BTreeMap::from_iter(counts);
         self.counts
             .send_if_modified(|old| std::mem::replace(old, counts.clone()) != counts);

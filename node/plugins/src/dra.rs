@@ -32,10 +32,11 @@ pub struct Dra {
     settings: Arc<Settings>,
     api: Api,
     events: Events,
-    /// The last driver of a name that listens is used: during an update, two pods of a driver may be registered.
+    /// The registered drivers. If several have the same name, as during a rolling update, the last
+    /// one that is listening is used.
     drivers: watch::Sender<Vec<Arc<Driver>>>,
     claims: Arc<Record<Claims>>,
-    /// Each claim has a lock.
+    /// One lock for each claim.
     locks: Locks,
 }
 
@@ -47,20 +48,20 @@ type Claims = BTreeMap<String, Claim>;
 struct Claim {
     namespace: String,
     name: String,
-    /// UIDs of the pods that use it here.
+    /// The UIDs of the pods that use the claim on this node.
     pods: BTreeSet<String>,
-    /// Every driver that may have prepared something, with the devices that it named.
+    /// Every driver that may have prepared something, with the devices that it returned.
     drivers: BTreeMap<String, Vec<Device>>,
-    /// `driver/pool/device` of the allocation that is prepared.
+    /// The allocated devices that are prepared, as `driver/pool/device`.
     allocation: BTreeSet<String>,
-    /// The boot in which all of them had prepared it.
+    /// The ID of the boot in which all drivers prepared the claim.
     prepared_in: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Device {
-    /// Empty if it serves every request of the claim.
+    /// The claim's requests that the device serves. Empty means all of them.
     requests: Vec<String>,
     pool: String,
     name: String,
@@ -124,7 +125,7 @@ fn container_claims(
 }
 
 impl Device {
-    /// An empty request is the whole claim.
+    /// Whether the device serves one of `requests`. An empty name stands for the whole claim.
     fn serves(&self, requests: &[String]) -> bool {
         let is_for = |wanted: &String| wanted.is_empty() || self.requests.contains(wanted);
         self.requests.is_empty() || requests.iter().any(is_for)

@@ -14,7 +14,7 @@ impl Locks {
     pub async fn lock(&self, name: &str) -> OwnedMutexGuard<()> {
         let lock = {
             let mut all = self.0.lock();
-            all.retain(|_, it| it.strong_count() > 0);
+            all.retain(|_, lock| lock.strong_count() > 0);
             let lock = all.get(name).and_then(Weak::upgrade).unwrap_or_default();
             all.insert(name.to_owned(), Arc::downgrade(&lock));
             lock

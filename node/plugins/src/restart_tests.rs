@@ -28,7 +28,7 @@ const POLL: Duration = Duration::from_millis(10);
 
 type Reply<T> = Result<Response<T>, Status>;
 
-/// Its clients never get a response.
+/// An API server that never responds.
 struct NoServer;
 
 #[tonic::async_trait]
@@ -44,7 +44,7 @@ impl Connector for NoServer {
     }
 }
 
-/// It has one healthy device.
+/// A device plugin with one healthy device.
 struct Plugin;
 
 #[tonic::async_trait]

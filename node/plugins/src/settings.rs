@@ -1,4 +1,4 @@
-//! The node's identity and directories, as far as plugins need them.
+//! The node's identity and directories that plugins need.
 
 use std::path::PathBuf;
 

@@ -16,13 +16,13 @@ use crate::authority::AuthorityRewriter;
 /// A plugin's message is truncated to this many characters, to fit into an event.
 const MAX_MESSAGE: usize = 900;
 
-/// Connects at the first call, and again after the plugin has restarted.
+/// Returns a channel that connects at the first call, and reconnects after the plugin restarts.
 pub(crate) fn channel(path: &Path) -> Result<Channel, tonic::transport::Error> {
     let endpoint = Endpoint::from_shared(format!("unix://{}", path.display()));
     Ok(endpoint?.connect_lazy())
 }
 
-/// A failed call, worded as Go's gRPC words it.
+/// A failed call, formatted like the errors of Go's gRPC.
 #[derive(Debug, thiserror::Error)]
 #[error("rpc error: code = {:?} desc = {}", .0.code(), truncate(.0.message()))]
 pub struct RpcError(#[from] Status);
@@ -32,7 +32,8 @@ impl RpcError {
         self.0.code()
     }
 
-    /// False if the operation may have happened, or may still be under way.
+    /// Whether the operation has definitely failed. Otherwise it may have succeeded, or may still
+    /// be running.
     pub(crate) fn is_final(&self) -> bool {
         use Code::{Aborted, Cancelled, DeadlineExceeded, ResourceExhausted, Unavailable};
         let transient = [

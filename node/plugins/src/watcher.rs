@@ -24,13 +24,14 @@ use crate::registration::RegistrationError;
 use crate::settings::Settings;
 use crate::socket::{call, channel};
 
-const SCAN: Duration = Duration::from_secs(1);
-const CALL: Duration = Duration::from_secs(5);
+const SCAN_PERIOD: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
 const MAX_ENTRIES: usize = 256;
 const MAX_DEPTH: usize = 3;
 
-/// A socket's path, inode and modification time: a plugin that restarts creates a new socket at the same path.
+/// A socket's path, inode and modification time. The path alone is not enough, since a restarted
+/// plugin creates a new socket there.
 type Socket = (PathBuf, u64, i64, i64);
 
 #[derive(Clone)]
@@ -66,7 +67,7 @@ impl PluginWatcher {
                 known.entry(socket).or_insert_with(|| running.spawn(task));
             }
             drop(round);
-            tokio::time::sleep(SCAN).await;
+            tokio::time::sleep(SCAN_PERIOD).await;
         }
     }
 }
@@ -92,7 +93,7 @@ fn scan(directory: &Path, depth: usize, found: &mut Vec<Socket>) {
 }
 
 async fn register_with_retries((watcher, socket): (Arc<PluginWatcher>, PathBuf)) {
-    let mut backoff = Backoff::new(SCAN, MAX_BACKOFF);
+    let mut backoff = Backoff::new(SCAN_PERIOD, MAX_BACKOFF);
     loop {
         match register(&watcher, &socket).await {
             Ok(registered) => {
@@ -107,13 +108,13 @@ async fn register_with_retries((watcher, socket): (Arc<PluginWatcher>, PathBuf))
     }
 }
 
-/// The plugin is registered until the future ends or is dropped.
+/// Registers the plugin. It stays registered until the returned future completes or is dropped.
 async fn register<'a>(
     watcher: &'a PluginWatcher,
     socket: &Path,
 ) -> Result<BoxFuture<'a, ()>, RegistrationError> {
     let mut client = RegistrationClient::new(channel(socket)?);
-    let info = call(CALL, Empty {}, |request| client.get_info(request)).await?;
+    let info = call(CALL_TIMEOUT, Empty {}, |request| client.get_info(request)).await?;
     let accepted = accept(watcher, socket, &info).await;
     let error = accepted
         .as_ref()
@@ -130,7 +131,7 @@ async fn register<'a>(
     }
     let registered = accepted.is_ok();
     let outcome = Outcome { registered, error };
-    let notified = call(CALL, outcome, |request| {
+    let notified = call(CALL_TIMEOUT, outcome, |request| {
         client.notify_registration_status(request)
     })
     .await;
@@ -139,6 +140,7 @@ async fn register<'a>(
     Ok(accepted)
 }
 
+/// Returns a future that never completes, and keeps `registered` alive until it is dropped.
 fn hold<'a>(registered: impl Send + 'a) -> BoxFuture<'a, ()> {
     let forever = std::future::pending::<()>();
     forever.map(move |()| drop(registered)).boxed()

@@ -1,5 +1,7 @@
-//! The node's half of attaching: it lists a volume in `volumesInUse` before it mounts it, and mounts only what the same Node object
-//! lists as attached. The controller removes a volume from that list before it detaches it, so neither overtakes the other.
+//! The node's part of attaching a volume. The node lists the volume in `volumesInUse` first, and
+//! mounts it only if the same version of the Node also lists it in `volumesAttached`. The
+//! controller removes a volume from `volumesAttached` before it detaches it, so a mount cannot race
+//! with a detach.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +22,8 @@ use super::{Csi, Use};
 const FIRST_POLL: Duration = Duration::from_millis(50);
 const MAX_POLL: Duration = Duration::from_secs(2);
 const MAX_CONFLICTS: usize = 8;
-/// On a Node: the version that a report replaced, if it changed nothing else.
+/// An annotation that forces a change to the Node when `volumesInUse` is unchanged. Its value is
+/// the `resourceVersion` that the write replaced.
 const CONFIRMED: &str = "caravel.io/volumes-confirmed";
 
 pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
@@ -44,7 +47,9 @@ pub(super) async fn report_in_use(csi: &Csi) -> Result<Node, CsiError> {
     }
 }
 
-/// A release that timed out may still arrive. Its precondition must fail then, so a report of shared volumes in use always changes the Node.
+/// Builds the patch for `volumesInUse`. An earlier patch that released a volume may have timed out
+/// and still arrive. Its `resourceVersion` precondition must fail then, so a patch that lists
+/// shared volumes always changes the Node.
 fn report(node: &Node, in_use: &BTreeSet<String>) -> Value {
     let version = &node.metadata.resource_version;
     let mut patch =
@@ -70,7 +75,7 @@ pub(super) async fn repair_in_use(csi: &Csi, node: &Node) {
     }
 }
 
-/// Waits until the recorded volume is attached, or its pod is deleted.
+/// Waits until the volume is attached. Fails on a timeout, on shutdown, or if the pod is deleted.
 pub(super) async fn wait(csi: &Csi, uid: &str, used: &Use) -> Result<(), CsiError> {
     let name = used.unique_name();
     let deadline = Instant::now() + TIMEOUT;

@@ -13,8 +13,8 @@ use super::{Csi, node_info};
 use crate::registration::{RegistrationError, check_driver_name};
 use crate::socket::{call, channel};
 
-/// After a restart of the daemon or the driver, registration takes a moment.
-const REGISTRATION: Duration = Duration::from_secs(5);
+/// How long to wait for a driver to register, which takes a moment after it or the daemon restarts.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
 
 /// Deregisters the driver when dropped.
 pub(crate) struct Registered<'a>(&'a Csi, Arc<Driver>);
@@ -60,7 +60,11 @@ pub(crate) async fn register<'a>(
 pub(super) async fn find(csi: &Csi, name: &str) -> Result<Arc<Driver>, CsiError> {
     let named = |all: &Vec<Arc<Driver>>| all.iter().rfind(|driver| driver.name == name).cloned();
     let mut drivers = csi.drivers.subscribe();
-    let _ = tokio::time::timeout(REGISTRATION, drivers.wait_for(|all| named(all).is_some())).await;
+    let _ = tokio::time::timeout(
+        REGISTRATION_WAIT,
+        drivers.wait_for(|all| named(all).is_some()),
+    )
+    .await;
     let found = named(&drivers.borrow());
     found.ok_or_else(|| CsiError::NotRegistered(name.to_owned()))
 }

@@ -1,4 +1,5 @@
-//! The node's step of expanding a volume, after the driver's resizer has done its own. Follows `operationexecutor/node_expander.go`.
+//! The node's step of expanding a volume, which follows the step of the driver's resizer. Follows
+//! `operationexecutor/node_expander.go`.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +28,7 @@ const ERROR: &str = "NodeResizeError";
 const PENDING: &str = "FileSystemResizePending";
 const RESIZE_CONDITIONS: [&str; 4] = ["Resizing", PENDING, ERROR, "ControllerResizeError"];
 
-/// The size that the claim waits for.
+/// Returns the size to expand to, if the claim is waiting for the node's step.
 fn pending(claimed: &Claimed) -> Option<&Text> {
     let (status, volume) = (claimed.claim.status.as_ref()?, claimed.volume.as_ref()?);
     let size = volume.spec.as_ref()?.capacity.as_ref()?.get(STORAGE)?;
@@ -66,7 +67,7 @@ fn is_use_of(used: &Use, volume: &Volume) -> bool {
     used.driver == volume.source.driver && used.handle == volume.source.volume_handle
 }
 
-/// The size that the volume has on this node, for all its pods.
+/// The size that this node has recorded for the volume, across all its pods.
 pub(super) fn applied_size(csi: &Csi, volume: &Volume) -> Option<i64> {
     let uses = csi.uses.lock();
     let all = uses.values().flat_map(BTreeMap::values);
@@ -80,11 +81,12 @@ async fn record_size(csi: &Csi, volume: &Volume, size: i64) {
             used.size = Some(size);
         }
     }
-    // If this fails, the next daemon repeats the call, which drivers allow.
+    // If saving fails, a restarted daemon repeats the expansion, which drivers allow.
     let _ = csi.uses.save().await;
 }
 
-/// The caller holds the volume's lock. A failure is an event: the volume is usable at its old size.
+/// Expands the volume if its claim is waiting for that. The caller holds the volume's lock. A
+/// failure only emits an Event, since the volume is usable at its old size.
 pub(super) async fn if_pending(
     csi: &Csi,
     pod: &Pod,
@@ -119,7 +121,8 @@ pub(super) async fn if_pending(
         };
         let stage = match failure.code() {
             Code::InvalidArgument | Code::OutOfRange | Code::NotFound => "NodeResizeInfeasible",
-            // The user has asked for another size since, which the resizer takes up only after this.
+            // The user has since requested another size, and the resizer acts on it only once this
+            // resize is marked infeasible.
             _ if requested(&claim).is_some_and(|wanted| wanted != bytes(size)) => {
                 "NodeResizeInfeasible"
             }
@@ -132,10 +135,10 @@ pub(super) async fn if_pending(
         Err(failure.into())
     };
     let result = expanded.await.map(drop);
-    announce(csi, pod, volume, result);
+    emit_event(csi, pod, volume, result);
 }
 
-fn announce(csi: &Csi, pod: &Pod, volume: &Volume, result: Result<(), CsiError>) {
+fn emit_event(csi: &Csi, pod: &Pod, volume: &Volume, result: Result<(), CsiError>) {
     let (name, node) = (&volume.name, &csi.settings.node_name);
     let (kind, reason, message) = match result {
         Ok(()) => (
@@ -154,7 +157,8 @@ fn announce(csi: &Csi, pod: &Pod, volume: &Volume, result: Result<(), CsiError>)
     csi.events.pod(pod, kind, reason, message);
 }
 
-/// The size to which another node has expanded the volume, unless this node has `applied` it.
+/// Returns the claim's capacity if another node has expanded the volume beyond the size `applied`
+/// here.
 fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
     let claim = &volume.claimed.as_ref()?.claim;
     let is_shared = volume
@@ -166,7 +170,8 @@ fn missed_size(volume: &Volume, applied: Option<i64>) -> Option<i64> {
     capacity(volume).filter(|size| is_shared && !is_exempt && applied < Some(*size))
 }
 
-/// A volume that several nodes have mounted is expanded on each, although the first one finishes the claim. The caller holds its lock.
+/// Catches up with an expansion on another node. Every node that mounts the volume must expand it,
+/// although the first one already marks the claim as resized. The caller holds the volume's lock.
 pub(super) async fn follow_other_node(
     csi: &Csi,
     pod: &Pod,
@@ -186,7 +191,8 @@ pub(super) async fn follow_other_node(
             client.node_expand_volume(request)
         })
         .await;
-        // As the kubelet, the node does not ask a driver again that cannot expand this volume while it is mounted.
+        // Like the kubelet, do not retry if the driver cannot expand this volume while it is
+        // mounted.
         let is_settled = result.as_ref().err().is_none_or(|failure| {
             matches!(
                 failure.code(),
@@ -199,9 +205,9 @@ pub(super) async fn follow_other_node(
         Ok(result.map(drop)?)
     };
     let result = expanded.await;
-    // Without a recorded size, the call was a precaution.
+    // Without a recorded size, the call was only a precaution, and its success needs no Event.
     if applied.is_some() || result.is_err() {
-        announce(csi, pod, volume, result);
+        emit_event(csi, pod, volume, result);
     }
 }
 
@@ -225,7 +231,8 @@ async fn message(
     })
 }
 
-/// Fails if the claim has changed since it was read. With a `capacity`, the resize is over.
+/// Updates the claim's resize status, and fails if the claim has changed since it was read. Passing
+/// a `capacity` marks the resize as complete.
 async fn report(
     csi: &Csi,
     claim: &Claim,

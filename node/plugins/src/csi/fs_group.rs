@@ -9,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use super::volume::Volume;
 use super::{Csi, request};
 
-/// This runs outside the shared thread pool: the volume's server may be dead.
+/// Runs on its own thread, not in the shared pool, because the volume's server may be dead.
 pub(super) async fn apply(
     csi: &Csi,
     pod: &Pod,
@@ -34,7 +34,8 @@ pub(super) async fn apply(
     applied
 }
 
-/// A file system that refuses the change, such as an export that squashes root, will refuse it again.
+/// Whether a retry may succeed. A file system that denies the change, such as a `root_squash`
+/// export, will deny it again.
 pub(super) fn is_retryable(kind: ErrorKind) -> bool {
     !matches!(kind, PermissionDenied | ReadOnlyFilesystem | Unsupported)
 }

@@ -18,9 +18,9 @@ use super::{Use, expand, request, volume};
 use crate::claims;
 use crate::socket::call;
 
-/// A node may not watch claims, so it reads them this often.
+/// How often claims are polled. A node is not allowed to watch them.
 const PERIOD: Duration = Duration::from_secs(15);
-/// Every so many rounds, usage is read and volumes are republished.
+/// Usage is read, and volumes are republished, once in this many rounds.
 const SLOW_EVERY: u32 = 4;
 /// A round is skipped if the volume's lock is not free within this time.
 const LOCK_WAIT: Duration = Duration::from_secs(1);

@@ -23,11 +23,12 @@ use crate::registration::RegistrationError;
 use crate::socket::call;
 
 const NODE_IDS: &str = "csi.volume.kubernetes.io/nodeid";
-/// After the daemon's start, drivers have this long to register again before they are removed.
+/// After the daemon starts, drivers have this long to register again before they are removed from
+/// the CSINode.
 const SETTLE: Duration = Duration::from_secs(10);
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// Fails if the driver's topology contradicts the node's labels.
+/// Publishes a newly registered driver. Fails if its topology contradicts the node's labels.
 pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationError> {
     let nodes = caravel_client::Api::<Node>::all(csi.api.client());
     let node = csi.api.request(nodes.get(&csi.settings.node_name)).await;
@@ -49,7 +50,8 @@ pub(super) async fn add(csi: &Csi, driver: &Driver) -> Result<(), RegistrationEr
 }
 
 impl Csi {
-    /// Reconciles the CSINode and the Node's `volumesInUse`. It needs a real server.
+    /// Returns the component that reconciles the CSINode and the Node's `volumesInUse`. It needs a
+    /// real API server.
     pub fn node_info_component(&self, nodes: Store<Node>) -> Component {
         Component::restarting("csi-node", (self.clone(), nodes), run).auxiliary()
     }
@@ -83,7 +85,7 @@ async fn run((csi, nodes): (Csi, Store<Node>)) {
     }
 }
 
-/// Asks the drivers with `nodeAllocatableUpdatePeriodSeconds` for their limit again.
+/// Refreshes the volume limit of each driver that sets `nodeAllocatableUpdatePeriodSeconds`.
 async fn refresh_limits(csi: &Csi, due: &mut BTreeMap<String, Instant>) {
     let drivers = csi.drivers.borrow().clone();
     due.retain(|name, at| {
@@ -125,7 +127,8 @@ fn entries(csi: &Csi) -> BTreeMap<String, CSINodeDriver> {
     csi.drivers.borrow().iter().map(entry).collect()
 }
 
-/// With `only_add`, drivers that are not registered stay listed.
+/// Writes the CSINode and the Node's labels and annotation. With `only_add`, it keeps the entries
+/// of drivers that are not registered.
 async fn write(csi: &Csi, node: &Node, only_add: bool) -> kube::Result<()> {
     let _guard = csi.writing_node_info.lock().await;
     let (api, name, params) = (&csi.api, &csi.settings.node_name, PostParams::default());

@@ -19,7 +19,8 @@ use super::{Use, attachment, expand, fs_group, request, shared};
 use crate::socket::call;
 
 impl Csi {
-    /// Returns each volume's path by its name in the pod. A volume that is ready needs neither its driver nor its claim again.
+    /// Stages and publishes the pod's CSI volumes, and returns their paths by name. A volume that
+    /// is already ready needs neither its driver nor its claim.
     pub async fn publish(
         &self,
         pod: &Pod,
@@ -39,7 +40,8 @@ impl Csi {
                 return Err(CsiError::NameCollision(volume.name.clone()));
             }
         }
-        // No call is cancelled: that would release its volume's lock while the driver still works.
+        // Wait for all calls even if one fails. Cancelling a call would release its volume's lock
+        // while the driver is still working.
         let results = futures::future::join_all(
             missing
                 .iter()
@@ -59,7 +61,8 @@ impl Csi {
     }
 }
 
-/// Mounts can vanish without a reboot, and a container would then write to the node's own disk.
+/// Whether the volume is ready and still mounted. Mounts can vanish without a reboot, and a
+/// container would then write to the node's own disk.
 fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
     if used.driver == DRIVER {
         return csi.is_ready(used) && shared::is_usable(csi, target);
@@ -67,12 +70,13 @@ fn is_usable(csi: &Csi, target: &Path, used: &Use) -> bool {
     csi.is_ready(used) && (!used.mounted || is_mounted(target))
 }
 
-/// Also true if the mount table cannot be read.
+/// Whether anything is mounted at or below `path`. Returns true if the mount table cannot be read.
 fn is_mounted(path: &Path) -> bool {
     !caravel_host::blocking(|| KernelMounter.below(path)).is_ok_and(|mounts| mounts.is_empty())
 }
 
-/// The error names the step as the kubelet does.
+/// Attaches, stages and publishes one volume. An error names the failed step in the kubelet's
+/// words.
 async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let during =
         |operation: &'static str| move |error: CsiError| error.during(operation, &volume.name);
@@ -111,7 +115,8 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
         ..Use::default()
     };
     let name = used.unique_name();
-    // Another pod's clean-up may have handed its staging over to this use, so the record is read under the lock.
+    // Read the record only under the lock: another pod's teardown may have handed its staging path
+    // over to this use.
     let recorded = || csi.uses_of(uid).remove(&target);
     if used.attached {
         let guard = csi.locks.lock(&name).await;
@@ -144,7 +149,7 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     progress.publish(volume, message).await.map_err(set_up)?;
     let policy = spec.fs_group_policy.as_deref();
     if volume.gets_group(&features, policy) {
-        // The pod starts anyway: NFS servers that squash root refuse this.
+        // The pod starts even if this fails, as it does on NFS servers that squash root.
         let _ = fs_group::apply(csi, pod, volume, &target).await;
     }
     progress.used.mounted = is_mounted(&target);
@@ -155,7 +160,8 @@ async fn set_up_volume(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf,
     Ok(target)
 }
 
-/// A step is recorded before its call, and rolled back only if the driver has returned a final error and mounted nothing.
+/// Runs and records the steps of one volume's setup. A step is recorded before its call, and rolled
+/// back only if the driver has returned a final error and mounted nothing.
 struct Progress<'a> {
     csi: &'a Csi,
     driver: &'a Driver,
@@ -253,7 +259,7 @@ async fn create(path: PathBuf) -> Result<(), CsiError> {
     let mut builder = std::fs::DirBuilder::new();
     builder.recursive(true).mode(0o750);
     spawn_blocking(move || match builder.create(&path) {
-        // A broken mount is the driver's to repair.
+        // The path may be a broken mount, which the driver must repair.
         Err(source) if source.kind() != std::io::ErrorKind::AlreadyExists => {
             Err(CsiError::CreateDirectory { path, source })
         }

@@ -1,4 +1,5 @@
-//! Builds the requests to a driver from the API: its CSIDriver, secrets, tokens and the pod's identity.
+//! Builds the requests to a driver from its CSIDriver object, Secrets, tokens and the pod's
+//! identity.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +18,7 @@ use super::{Csi, Use, attachment};
 
 const PREFIX: &str = "csi.storage.k8s.io/";
 
-/// Returns the defaults for a driver without a CSIDriver.
+/// Fetches the CSIDriver's spec, or returns the defaults if there is none.
 pub(super) async fn driver_spec(csi: &Csi, name: &str) -> Result<CSIDriverSpec, CsiError> {
     let drivers = caravel_client::Api::<CSIDriver>::all(csi.api.client());
     match csi.api.request(drivers.get(name)).await {

@@ -13,7 +13,7 @@ use super::error::CsiError;
 use super::volume::Volume;
 use super::{Csi, Use, attachment, fs_group, request};
 
-/// Each mount can have a process, whose memory counts against no pod.
+/// Limits on mounts, since each can have a client process whose memory is charged to no pod.
 const MAX_PER_POD: usize = 16;
 const MAX_PER_NODE: usize = 256;
 const TIMEOUT: Duration = Duration::from_secs(45);
@@ -42,7 +42,8 @@ pub(super) fn is_usable(csi: &Csi, target: &Path) -> bool {
 
 pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<PathBuf, CsiError> {
     let claimed = volume.claimed.as_ref();
-    // Otherwise a pod's author could choose the server and the directory.
+    // Require a PersistentVolume. With an inline volume, a pod's author could choose any server and
+    // directory.
     let spec = claimed.and_then(|claimed| claimed.volume.as_ref()?.spec.as_ref());
     let spec = spec.ok_or(CsiError::InlineShare)?;
     let mut share = Share::of_volume(spec)?;
@@ -52,7 +53,7 @@ pub(super) async fn set_up(csi: &Csi, pod: &Pod, volume: &Volume) -> Result<Path
     let uid = pod.metadata.uid();
     let pod_dir = csi.settings.kubelet_dir.join("pods").join(uid);
     let target = shared::target(&pod_dir, &volume.name);
-    // Containers that start at the same time all find the mount broken.
+    // Containers that start together all find the mount broken, and only one must repair it.
     let _guard = csi.locks.lock(&target.to_string_lossy()).await;
     let recorded = csi.uses_of(uid).remove(&target);
     if recorded.is_some_and(|used| csi.is_ready(&used)) && is_usable(csi, &target) {
@@ -94,7 +95,8 @@ pub(super) async fn tear_down(csi: &Csi, target: &Path) -> Result<(), CsiError> 
     run(csi, target, shared::unmount).await
 }
 
-/// The client of a pod that is being replaced on this node may still have writes queued.
+/// Waits for the pods that this one replaces on this node to unmount the volume, since their
+/// clients may still have writes queued.
 async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), CsiError> {
     for _ in 0..POLLS {
         let mut users = csi.uses.lock().clone();
@@ -117,7 +119,8 @@ async fn wait_for_predecessors(csi: &Csi, pod: &Pod, used: &Use) -> Result<(), C
     Err(CsiError::Predecessor)
 }
 
-/// After a forced deletion, only the name shows it.
+/// Whether `pod` may be replacing `other`. After a forced deletion, the only sign is that their
+/// names are equal.
 fn is_predecessor(other: &Pod, pod: &Pod) -> bool {
     other.metadata.deletion_timestamp.is_some()
         || caravel_pod::status::is_terminal(other)
@@ -135,7 +138,8 @@ fn check_limits(csi: &Csi, uid: &str, target: &Path) -> Result<(), CsiError> {
     Ok(())
 }
 
-/// Runs `work` on its own thread. Until it returns, also after the timeout, other work on `target` fails.
+/// Runs `work` on its own thread. Other work on `target` fails until it returns, even after the
+/// timeout.
 async fn run(
     csi: &Csi,
     target: &Path,

@@ -28,7 +28,7 @@ impl Csi {
         if uses.is_empty() {
             return Ok(());
         }
-        // A subPath would keep its volume's device busy.
+        // Unmount the subPaths first, since they would keep their volume's device busy.
         let directory = self
             .settings
             .kubelet_dir
@@ -50,7 +50,9 @@ impl Csi {
         });
         let results = futures::future::join_all(each).await;
         if uses.values().any(|used| used.attached) {
-            // The `csi-node` component repairs a failure. But if the node dies first, only its pod lets fencing free a shared volume.
+            // The `csi-node` component would repair a failed report later. For a shared volume,
+            // retry here: if the node died first, fencing could free the volume only while its pod
+            // still exists.
             while attachment::report_in_use(self).await.is_err()
                 && uses.values().any(|used| used.driver == DRIVER)
                 && !self.health.borrow().is_shutting_down()
@@ -92,7 +94,7 @@ async fn tear_down_volume(
         shared::tear_down(csi, target).await?;
     } else {
         remove(target.to_owned()).await?;
-        // The pod's directory is deleted next, with whatever is in it.
+        // Fail if files remain, because the pod's directory is deleted next with all its contents.
         if tokio::fs::symlink_metadata(target).await.is_ok() {
             return Err(CsiError::TargetNotEmpty(target.to_owned()));
         }
@@ -108,7 +110,8 @@ async fn tear_down_volume(
         })
         .await;
         if unstaged.as_ref().is_err_and(RpcError::is_final) {
-            // Some drivers count each publish, also the one after a reboot, and refuse to unstage until as many have been undone.
+            // Some drivers count publishes, including the repeated one after a reboot, and refuse
+            // to unstage until each has been unpublished.
             let _ = call(TIMEOUT, location(target), |request| {
                 client.node_unpublish_volume(request)
             })
@@ -127,7 +130,8 @@ async fn tear_down_volume(
     Ok(())
 }
 
-/// Leaves the unstaging to the volume's other users, if it has any.
+/// Hands the staging path over to the volume's other uses, so that the last one unstages it.
+/// Returns whether there was one.
 fn hand_over(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
     let mut found = false;
     for (uid, uses) in csi.uses.lock().iter_mut() {
@@ -145,7 +149,8 @@ fn hand_over(csi: &Csi, own: (&str, &Path), used: &Use) -> bool {
     found
 }
 
-/// Removes an empty mount point, and its parent if that is the volume's own and empty.
+/// Removes an empty mount point. It also removes the parent if that is empty and specific to the
+/// volume.
 pub(super) async fn remove(path: PathBuf) -> Result<(), CsiError> {
     spawn_blocking(move || {
         let mounts = KernelMounter.below(&path).map_err(CsiError::Unmount)?;

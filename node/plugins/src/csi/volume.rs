@@ -1,4 +1,4 @@
-//! A pod's CSI volumes, persistent or inline, and their paths, which are the kubelet's. Pure.
+//! A pod's CSI volumes, persistent or inline, and their paths, which are the same as the kubelet's.
 
 use std::path::{Path, PathBuf};
 
@@ -16,7 +16,7 @@ const PLUGIN: &str = "plugins/kubernetes.io/csi";
 pub(super) struct Volume {
     /// The name of the PersistentVolume, or of the inline volume in its pod.
     pub name: String,
-    /// A pod may name one claim several times.
+    /// The volume's names in the pod's spec. A pod may use one claim under several names.
     pub names: Vec<String>,
     pub source: CSIPersistentVolumeSource,
     /// `None` for an inline volume.
@@ -114,7 +114,7 @@ impl Volume {
         })
     }
 
-    /// `group` is the pod's `fsGroup`.
+    /// Returns the CSI `VolumeCapability`. `group` is the pod's `fsGroup`.
     pub fn access(&self, features: &[Feature], group: Option<i64>) -> Access {
         let counts_writers = features.contains(&Feature::MultiWriter);
         let mode = match self.access_modes.first().map(String::as_str) {

@@ -19,7 +19,8 @@ use crate::socket::call;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Devices {
-    /// Returns the edits of the container's device plugins and DRA drivers. It keeps its devices until its pod terminates.
+    /// Allocates the container's devices, and returns the edits from its device plugins and DRA
+    /// drivers. The container keeps the devices until its pod terminates.
     pub async fn allocate(&self, pod: &Pod, container: &Container) -> Result<Edits, DeviceError> {
         let mut edits = Edits::default();
         for (resource, amount) in limited(container.resources.as_ref()) {
@@ -47,7 +48,8 @@ impl Devices {
             .flat_map(|claim| claim.devices)
             .flat_map(|device| device.cdi);
         edits.cdi.extend(cdi.map(|device| device.name));
-        // Missing sources are created, as in containerd. If this fails, the start of the container says why.
+        // Create missing mount sources, as containerd does. If that fails, starting the container
+        // reports the error.
         for mount in edits.mounts.iter().filter(|mount| !mount.source.exists()) {
             let _ = std::fs::create_dir_all(&mount.source);
         }
@@ -153,7 +155,8 @@ impl Allocation {
     }
 }
 
-/// The healthy devices that a container takes first, because it or an init container of its pod had them, and the free ones.
+/// Splits the healthy devices into those to take first, because this container or an init container
+/// of its pod had them, and the free ones.
 fn candidates(
     pod: &str,
     old: Option<&Allocation>,

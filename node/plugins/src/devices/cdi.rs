@@ -1,4 +1,4 @@
-//! Looks devices up in the files of the Container Device Interface.
+//! Resolves devices from the spec files of the Container Device Interface (CDI).
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -86,7 +86,8 @@ struct Entry {
     timeout: Option<i64>,
 }
 
-/// Adds what the devices in `edits.cdi` need. A file that cannot be read matters only if a device is missing.
+/// Replaces the names in `edits.cdi` with those devices' edits. An unreadable spec file is reported
+/// only if a device is not found.
 pub(super) fn resolve(mut edits: Edits, directories: &[&str]) -> Result<Edits, CdiError> {
     let mut missing = BTreeSet::from_iter(std::mem::take(&mut edits.cdi));
     let mut invalid = None;

@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Edits {
-    /// The container's own variables win over these.
+    /// Variables from device plugins. The container's own variables override them.
     pub(super) env: BTreeMap<String, String>,
     pub(super) mounts: Vec<Mount>,
     pub(super) devices: Vec<Device>,
     /// Names of CDI devices. They are resolved at each start, since their files change with the driver.
     pub(super) cdi: Vec<String>,
-    /// These come from CDI, and win over the container's.
+    /// Variables from CDI. They override the container's.
     #[serde(skip)]
     pub(super) forced_env: BTreeMap<String, String>,
     #[serde(skip)]
@@ -58,7 +58,8 @@ impl Edits {
         self.cdi.extend(other.cdi);
     }
 
-    /// `is_own` selects the variables that the pod sets, as opposed to its image. The first mount or device at a path stays.
+    /// Applies the edits to `spec`. `is_own` tells whether the pod, not its image, sets a variable.
+    /// If several mounts or devices have the same path, the first one wins.
     pub fn apply(self, spec: &mut ContainerSpec, is_own: impl Fn(&str) -> bool) {
         let env = self.env.into_iter().filter(|(name, _)| !is_own(name));
         for (name, value) in env.chain(self.forced_env) {

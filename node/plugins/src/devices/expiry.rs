@@ -8,7 +8,8 @@ use tokio::time::Instant;
 
 use super::{Devices, Resource};
 
-/// After the daemon's start, plugins have this long to register again before their resources are reported as gone.
+/// After the daemon starts, plugins have this long to register again before their resources are
+/// reported as gone. It is also the period of the check.
 const SETTLE: Duration = Duration::from_secs(30);
 /// A resource keeps its capacity this long without its plugin, as in the kubelet.
 const GRACE: Duration = Duration::from_secs(300);
@@ -36,7 +37,7 @@ async fn run(devices: Devices) {
                     .plugin
                     .as_ref()
                     .is_err_and(|at| at.elapsed() > GRACE);
-                // Zero is reported for one round first.
+                // Report a capacity of zero for one round before removing the resource.
                 has_expired
                     && std::mem::take(&mut resource.devices).is_empty()
                     && !is_requested(&devices, name)

@@ -60,7 +60,8 @@ pub(crate) async fn connect(
 }
 
 fn check(resource: &str, versions: &[String]) -> Result<(), RegistrationError> {
-    // As for the API, where a quota names the resource with this prefix.
+    // Use the API's rule for extended resource names: a quota must be able to name the resource
+    // with the prefix `requests.`.
     let is_extended = resource.contains('/')
         && !resource.contains("kubernetes.io/")
         && !resource.starts_with("requests.")
@@ -86,7 +87,7 @@ pub(crate) async fn watch(devices: &Devices, plugin: Plugin) {
     }
 }
 
-/// Marks the plugin as gone when dropped.
+/// Marks the plugin as disconnected when dropped.
 struct Subscription<'a>(&'a Devices, Arc<Plugin>);
 
 impl Subscription<'_> {

@@ -1,4 +1,5 @@
-//! The socket on which exporters such as DCGM's learn which container has which device.
+//! The kubelet's PodResources API, through which exporters such as DCGM's learn which container has
+//! which device.
 
 use caravel_api::ObjectMetaExt;
 use caravel_kubelet::pod_resources::devices::{NumaNode, Topology};

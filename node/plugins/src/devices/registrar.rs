@@ -19,7 +19,8 @@ use crate::socket::{self, ServeError};
 const DIRECTORY: &str = "device-plugins";
 
 impl Devices {
-    /// Accepts registrations, and watches the plugins' devices. Each start makes the plugins register again.
+    /// Accepts registrations, and watches the plugins' devices. Every start of the component makes
+    /// the plugins register again.
     pub fn registration_component(&self) -> Component {
         Component::restarting("device-plugins", self.clone(), run).auxiliary()
     }
@@ -45,7 +46,8 @@ async fn run(devices: Devices) -> Result<(), ServeError> {
     }
 }
 
-/// A plugin registers again when its own socket or the node's is removed.
+/// Removes the old sockets. A plugin notices that its own socket or the kubelet's is gone, and
+/// registers again.
 fn remove_sockets(directory: &Path) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().flatten() {
         if entry.file_type().is_ok_and(|kind| kind.is_socket()) {

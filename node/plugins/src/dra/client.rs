@@ -51,7 +51,7 @@ impl Driver {
         call_for_claim!(self, node_unprepare_resources, claim).map(drop)
     }
 
-    /// A driver that was killed leaves its sockets behind.
+    /// Whether the driver accepts connections. A killed driver leaves its socket files behind.
     pub async fn is_listening(&self) -> bool {
         tokio::net::UnixStream::connect(&self.endpoint)
             .await

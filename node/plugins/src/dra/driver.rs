@@ -18,11 +18,11 @@ use super::error::DraError;
 use crate::registration::{RegistrationError, check_driver_name};
 use crate::socket::channel;
 
-/// After a restart of the daemon or the driver, registration takes a moment.
-const REGISTRATION: Duration = Duration::from_secs(5);
+/// How long to wait for a driver to register, which takes a moment after it or the daemon restarts.
+const REGISTRATION_WAIT: Duration = Duration::from_secs(5);
 /// A driver that is back within this time keeps its slices, as in the kubelet.
 const GRACE: Duration = Duration::from_secs(30);
-const CHECK: Duration = Duration::from_secs(3);
+const CHECK_PERIOD: Duration = Duration::from_secs(3);
 
 /// Deregisters the driver when dropped.
 pub(crate) struct Registered<'a>(&'a Dra, Arc<Driver>);
@@ -60,7 +60,7 @@ pub(crate) fn register<'a>(
 pub(super) async fn find(dra: &Dra, name: &str) -> Result<Arc<Driver>, DraError> {
     let mut drivers = dra.drivers.subscribe();
     let registered = drivers.wait_for(|all| all.iter().any(|driver| driver.name == name));
-    let _ = tokio::time::timeout(REGISTRATION, registered).await;
+    let _ = tokio::time::timeout(REGISTRATION_WAIT, registered).await;
     let mut named = drivers.borrow().clone();
     named.retain(|driver| driver.name == name);
     for driver in named.iter().rev() {
@@ -72,7 +72,8 @@ pub(super) async fn find(dra: &Dra, name: &str) -> Result<Arc<Driver>, DraError>
 }
 
 impl Dra {
-    /// Deletes the ResourceSlices of drivers that have stopped. It needs a real server.
+    /// Returns the component that deletes the ResourceSlices of stopped drivers. It needs a real
+    /// API server.
     pub fn slice_cleanup_component(&self) -> Component {
         Component::restarting(
             "resource-slice-cleanup",
@@ -113,7 +114,7 @@ async fn delete_orphaned_slices(dra: Dra) {
             }
         }
         drop(round);
-        let _ = tokio::time::timeout(CHECK, drivers.changed()).await;
+        let _ = tokio::time::timeout(CHECK_PERIOD, drivers.changed()).await;
     }
 }
 

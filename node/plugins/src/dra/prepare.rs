@@ -110,7 +110,7 @@ async fn prepare_claim(dra: &Dra, pod: &Pod, claim: &ResourceClaim) -> Result<()
         ..Claim::default()
     });
     let (names, allocation) = allocated(claim);
-    // The last pod was deleted by force, and the claim has been allocated again.
+    // This happens if the previous pod was force-deleted and the claim was allocated again.
     if !record.pods.is_empty() && record.allocation != allocation {
         return Err(DraError::Reallocated(record.name));
     }
@@ -118,7 +118,8 @@ async fn prepare_claim(dra: &Dra, pod: &Pod, claim: &ResourceClaim) -> Result<()
     record.pods.extend(pod.metadata.uid.clone());
     let is_prepared = record.prepared_in.as_ref() == Some(&dra.settings.boot_id);
     if !is_prepared {
-        // A driver that is absent has nothing to unprepare, so it is not recorded and does not hold up the pod's deletion.
+        // Find every driver before recording any. An absent driver has nothing to unprepare, and
+        // must not block the pod's deletion.
         let mut drivers = Vec::new();
         for name in names {
             drivers.push(driver::find(dra, &name).await?);

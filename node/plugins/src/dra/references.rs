@@ -8,7 +8,8 @@ use k8s_openapi::api::core::v1::{
 
 use super::error::DraError;
 
-/// The claim's name. None if the control plane has decided that the pod needs none.
+/// Returns the name of the entry's ResourceClaim, or `None` if the control plane has decided that
+/// the pod needs none.
 fn name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
@@ -29,7 +30,8 @@ fn entries(pod: &Pod) -> impl Iterator<Item = &PodResourceClaim> {
         .flatten()
 }
 
-/// The claim that the scheduler made for requests such as `example.com/gpu: 1`, with the requests that it covers.
+/// The claim that the scheduler created for extended resources such as `example.com/gpu: 1`, with
+/// the requests that it covers.
 fn extended(pod: &Pod) -> Option<(&str, &[ContainerExtendedResourceRequest])> {
     let status = pod
         .status
@@ -57,7 +59,8 @@ pub(super) fn of_pod(pod: &Pod) -> Result<BTreeMap<&str, bool>, DraError> {
     Ok(all)
 }
 
-/// Returns the claims by name, with the requests that the container uses. An empty one is the whole claim.
+/// Returns the claims by name, with the requests that the container uses. An empty request name
+/// stands for the whole claim.
 pub(super) fn of_container(
     pod: &Pod,
     container: &Container,
