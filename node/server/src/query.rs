@@ -1,4 +1,4 @@
-//! Parses a request's query string, in which names may repeat. Pure.
+//! Parses a request's query string, in which names may repeat.
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value for {name}: {value:?}")]
@@ -35,7 +35,7 @@ impl Query {
             .collect()
     }
 
-    /// True for `1` and `true`, as Go reads them.
+    /// Whether the parameter is true according to Go's `strconv.ParseBool`.
     pub fn flag(&self, name: &str) -> bool {
         matches!(
             self.text(name),

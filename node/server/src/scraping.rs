@@ -1,7 +1,9 @@
-//! Collects the custom metrics of this node's pods, and their rises of load, for the leader.
+//! Collects the custom metrics of this node's pods for the leader, and reports sudden rises in
+//! their load.
 //!
-//! Nothing is collected unless a server requests it; none does if a Prometheus is the source of the cluster's metrics.
-//! `caravel_scrape` selects the targets, parses their responses and stores the samples.
+//! Nothing is collected unless a server requests it, which none does if the cluster's metrics come
+//! from Prometheus. `caravel_scrape` selects the targets, parses their responses and stores the
+//! samples.
 
 mod cpu;
 mod fetch;

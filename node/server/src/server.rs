@@ -1,4 +1,4 @@
-//! Assembles the server from its settings and sources, and offers its components.
+//! Builds the server from its settings and data sources, and provides its supervised components.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ pub struct Settings {
 
 /// The parts of the node that the server reads.
 pub struct Sources {
-    /// Reviews tokens and access.
+    /// The client for TokenReviews and SubjectAccessReviews.
     pub api: Api,
     pub pods: Pods,
     pub runtime: Arc<dyn Runtime>,
@@ -63,7 +63,7 @@ pub struct Sources {
 pub struct Server(Arc<State>);
 
 impl Server {
-    /// Opens no socket and starts no task.
+    /// Creates the server, without opening a socket or starting a task.
     ///
     /// # Errors
     /// A metric cannot be registered.
@@ -103,7 +103,8 @@ impl Server {
         )
     }
 
-    /// Finishes deleting the local volumes that an earlier daemon retired, and stops the clients that it left on shared file systems.
+    /// Cleans up after a restart of the daemon: finishes deleting retired local volumes, and stops
+    /// the provisioner's leftover clients of shared file systems.
     pub fn volume_purge(&self) -> Component {
         let purge = |state: Arc<State>| async move {
             caravel_host::blocking(|| {
@@ -116,7 +117,7 @@ impl Server {
             .auxiliary()
     }
 
-    /// Resumes the pods that an earlier daemon's backup left paused.
+    /// Resumes the pods that a backup left paused when the daemon last stopped.
     pub fn pause_recovery(&self) -> Component {
         Component::restarting("pause-recovery", self.0.clone(), volume_jobs::recover).finite()
     }
@@ -133,7 +134,7 @@ impl Server {
         Component::restarting("pod-scraper", scraper, Scraper::run).auxiliary()
     }
 
-    /// Reports rises of load to the leader between its scrapes. An offline node does not run it.
+    /// Reports rises in load to the leader between its scrapes. An offline node does not run it.
     pub fn load_watcher(&self) -> Component {
         let watcher = LoadWatcher {
             pods: self.0.pods.clone(),

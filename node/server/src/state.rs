@@ -35,7 +35,8 @@ pub(crate) struct State {
     pub rates: Rates,
     pub walks: Walks,
     pub volume_jobs: caravel_node_backup::Jobs,
-    /// One request measures claims at a time, because a second would skip the volumes that the first is measuring.
+    /// Serializes the measuring of claims, because a second request would skip the volumes that the
+    /// first is measuring.
     pub measuring_claims: tokio::sync::Mutex<()>,
 }
 
@@ -49,6 +50,7 @@ pub struct NodePaths {
     /// Holds the Ingress proxy's sockets.
     pub run: PathBuf,
     pub cgroup_parent: String,
-    /// The eviction threshold of the data directory's file system, from its capacity. Both are in bytes.
+    /// Maps the capacity of the data directory's file system to its eviction threshold, both in
+    /// bytes.
     pub disk_reserve: Arc<dyn Fn(u64) -> u64 + Send + Sync>,
 }

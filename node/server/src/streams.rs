@@ -1,4 +1,5 @@
-//! The endpoints that upgrade their connection. Each session is a task that ends when either side closes.
+//! The endpoints that upgrade their connection. Each session is a task that exits when either side
+//! closes.
 
 pub mod commands;
 pub(crate) mod connect;

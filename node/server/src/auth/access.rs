@@ -1,5 +1,6 @@
-//! Has the API server review the other callers, with TokenReview and SubjectAccessReview.
-//! Results are not cached, because such callers (metrics scrapers) are few.
+//! Delegates authentication and authorization to the API server, with TokenReview and
+//! SubjectAccessReview. Results are not cached, because few callers need them (mostly metrics
+//! scrapers).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
-//! Maps a request to its RBAC attributes: a verb and subresources of the Node, one of which must be allowed. Pure.
-//! Upstream: `pkg/kubelet/server/auth.go` GetRequestAttributes.
+//! Maps a request to its RBAC attributes: a verb, and subresources of the Node, of which at least
+//! one must be allowed. Upstream: GetRequestAttributes in `pkg/kubelet/server/auth.go`.
 
 use http::{HeaderMap, Method, header};
 
@@ -26,7 +26,8 @@ const SUBRESOURCES: &[(&str, &[&str])] = &[
 
 pub(crate) fn of(node: &str, method: &Method, path: &str, headers: &HeaderMap) -> Attributes {
     let verb = match *method {
-        // A WebSocket starts a command with a GET, which must not count as a read.
+        // A WebSocket upgrade is a GET but can run a command, so it must not be authorized as a
+        // read.
         _ if headers.contains_key(header::UPGRADE) => "create",
         Method::POST | Method::CONNECT => "create",
         Method::PUT => "update",

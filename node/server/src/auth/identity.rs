@@ -1,4 +1,5 @@
-//! Reads the caller from a certificate that TLS has verified, or finds its bearer token. Pure.
+//! Extracts the caller's identity from a verified client certificate, or its bearer token from the
+//! headers.
 
 use std::collections::BTreeMap;
 
@@ -34,7 +35,8 @@ impl Caller {
         })
     }
 
-    /// Whether this is the API server, which has authorized its own client, or a member of `system:masters`.
+    /// Whether the caller needs no authorization: it is the API server, which has already
+    /// authorized its own client, or a member of `system:masters`.
     pub(crate) fn is_api_server(&self) -> bool {
         self.name == "system:kube-apiserver"
             || self.groups.iter().any(|group| group == "system:masters")
@@ -52,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_the_api_server() {
+    fn the_api_server_and_masters_need_no_authorization() {
         let caller = |name: &str, groups: &[&str]| Caller {
             name: name.into(),
             groups: groups.iter().map(|g| (*g).into()).collect(),

@@ -34,7 +34,7 @@ pub(crate) enum ListenError {
     },
 }
 
-/// Returns only if it cannot start.
+/// Listens and serves connections. Returns only if it cannot start.
 pub(crate) async fn run(
     address: SocketAddr,
     certificates: Certificates,

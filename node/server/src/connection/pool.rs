@@ -1,7 +1,9 @@
-//! The pool of connections to the node's API, with a share for each holder (`docs/project/pools.md`).
+//! Limits the connections to the kubelet API, and shares them fairly between *holders*
+//! (`docs/project/pools.md`).
 //!
-//! A connection counts for its address until a request is authorized, and then for its user. The API server opens one for each request
-//! that it forwards, so those count for the namespace of their pod.
+//! A connection is charged to its IP address until a request is authorized, and then to its user.
+//! The API server opens a connection for each request that it forwards, so those for logs and
+//! streams are charged to the namespace of their pod.
 
 use std::net::IpAddr;
 
@@ -19,7 +21,7 @@ pub(crate) enum Holder {
 }
 
 impl Holder {
-    /// The holder that an authorized request counts for.
+    /// The holder to which an authorized request is charged.
     pub fn of(user: &str, path: &[&str]) -> Self {
         match path {
             [
@@ -34,7 +36,7 @@ impl Holder {
 
 pub(super) struct Connections(Pool<Holder>);
 
-/// One connection's part of the pool.
+/// One connection's place in the pool.
 pub(crate) struct Slot {
     pool: Pool<Holder>,
     /// Cancelled when the connection is evicted from the pool.
@@ -47,7 +49,8 @@ impl Connections {
         Self(Pool::new(MAX_CONNECTIONS))
     }
 
-    /// An address may stand for many pods, so over its share it loses its oldest connection instead of being refused.
+    /// Admits a new connection. Many pods may share an address, so an address over its share loses
+    /// its oldest connection instead of being refused.
     pub fn admit(&self, address: IpAddr) -> Result<Slot, OverShare> {
         let holder = Holder::Address(address);
         let end = CancellationToken::new();
@@ -70,6 +73,8 @@ impl Slot {
         }
     }
 
+    /// Charges the connection to `holder` from now on. It is closed if that holder is over its
+    /// share.
     pub fn pass_to(&self, holder: Holder) {
         let mut held = self.held.lock();
         if held.0 != holder {

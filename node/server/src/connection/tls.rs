@@ -1,4 +1,5 @@
-//! The server's TLS: its own certificate, and client certificates of the cluster's CA where a client has one.
+//! The server's TLS configuration. A client certificate is optional, and is verified against the
+//! cluster's CA.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! `/containerLogs`: a container's log, from the file that its shim writes.
-//! Messages follow `pkg/kubelet/kubelet_pods.go` validateContainerLogStatus.
+//! `/containerLogs`: serves a container's log from the file that its shim writes. Error messages
+//! follow validateContainerLogStatus in `pkg/kubelet/kubelet_pods.go`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -159,7 +159,8 @@ fn log_file<'a>(
     })
 }
 
-/// `previous` means the run in `lastState`. While a container waits to restart, that is its newest run.
+/// Whether `lastState` describes the container's newest run, as it does while the container waits
+/// to restart. `previous=true` always means the run in `lastState`.
 fn newest_run_is_last_state(status: &ContainerStatus) -> bool {
     let last = (status.last_state.as_ref()).and_then(|state| state.terminated.as_ref());
     status.container_id.is_some() && last.is_some_and(|run| run.container_id == status.container_id)

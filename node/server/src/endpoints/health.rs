@@ -13,12 +13,12 @@ use parking_lot::Mutex;
 use crate::message::{Body, json, not_found, respond, text};
 use crate::query::Query;
 
-/// The name of the component that does the work of the kubelet's sync loop.
+/// The name of the component that corresponds to the kubelet's sync loop.
 pub const SYNC_LOOP: &str = "pods";
 
 pub(crate) struct HealthChecks {
     statuses: Statuses,
-    /// The results that clients have received, by the name of the check.
+    /// How often each check was reported as passed and as failed, by check name.
     counts: Mutex<BTreeMap<String, Counts>>,
 }
 
@@ -70,7 +70,7 @@ impl HealthChecks {
         }
     }
 
-    /// `/healthz` lists the checks if one fails, or with `verbose`.
+    /// Serves `/healthz`. The response lists the checks if one fails, or with `verbose`.
     pub fn all(&self, query: &Query) -> Response<Body> {
         let mut excluded = BTreeSet::from_iter(query.all("exclude"));
         let mut lines = String::new();
@@ -107,7 +107,7 @@ impl HealthChecks {
         }
     }
 
-    /// `/healthz/NAME` gives the reason for a failure.
+    /// Serves `/healthz/NAME`, which includes the reason for a failure.
     pub fn single(&self, name: &str) -> Response<Body> {
         let Some(check) = self.evaluate().into_iter().find(|check| check.name == name) else {
             return not_found();

@@ -1,6 +1,8 @@
-//! Serves images to other nodes. Only a node's own certificate is accepted, while its Node exists: no token, and no administrator.
+//! Serves images to other nodes. The caller must present the client certificate of an existing
+//! Node. Tokens and administrators are rejected.
 //!
-//! Each upload has a task, which ends with the content, when the peer disconnects or stops reading, or when its Node is deleted.
+//! Each upload runs in a task, which exits when everything is sent, when the peer disconnects or
+//! stops reading, or when its Node is deleted.
 
 use std::io::{self, Read};
 use std::sync::Arc;
@@ -21,12 +23,12 @@ use crate::auth::identity::Caller;
 use crate::connection::pool::{Holder, Slot};
 use crate::message::{Body, RequestBody, text};
 
-/// An inventory of 500 layers fits.
+/// Large enough for an inventory of 500 layers.
 const MAX_REQUEST: usize = 64 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK: u64 = 64 << 10;
-/// A peer that takes longer for one chunk loses its connection.
-const STALL: Duration = Duration::from_secs(30);
+/// A peer that takes longer to read one chunk is disconnected.
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Reader = Box<dyn Read + Send>;
 
@@ -69,11 +71,11 @@ async fn respond(
         permit = Some(admitted.ok_or((StatusCode::TOO_MANY_REQUESTS, "too many uploads"))?);
     }
 
-    let turn = peers.lookups.acquire(&peer.to_owned()).await;
+    let lookup_permit = peers.lookups.acquire(&peer.to_owned()).await;
     let images = peers.images.clone();
     let name = peer.to_owned();
     let lookup = move || {
-        let _turn = turn;
+        let _lookup_permit = lookup_permit;
         images.respond(&name, &request)
     };
     let found = spawn_blocking(lookup).await.map_err(|error| {
@@ -86,7 +88,8 @@ async fn respond(
     let peers = peers.clone();
     let peer = peer.to_owned();
     let end = slot.end.clone();
-    // A task, because the body is not polled while the peer does not read.
+    // Send from a separate task, because hyper does not poll the body while the peer is not
+    // reading.
     caravel_host::spawn(async move {
         let sent = send(content, &sender, || peers.is_member(&peer)).await;
         drop(permit);
@@ -105,7 +108,7 @@ async fn read(request: Request<RequestBody>) -> Option<PeerRequest> {
     serde_json::from_slice(&body.to_bytes()).ok()
 }
 
-/// Holds no thread while it waits for the peer.
+/// Streams `content` to the peer, without holding a thread while it waits for the peer.
 async fn send(
     mut content: Reader,
     sender: &mpsc::Sender<Bytes>,
@@ -123,7 +126,7 @@ async fn send(
         if length == 0 {
             return Ok(());
         }
-        let sent = sender.send_timeout(chunk.into(), STALL).await;
+        let sent = sender.send_timeout(chunk.into(), STALL_TIMEOUT).await;
         sent.map_err(io::Error::other)?;
         METRICS.bytes.with_label_values(&["sent"]).inc_by(length);
     }

@@ -27,7 +27,7 @@ pub struct Introspection {
 }
 
 impl Introspection {
-    /// Shows how WireGuard reaches each other node.
+    /// Serves the state of the WireGuard tunnel to each other node.
     pub(crate) fn wireguard(&self) -> Response<Body> {
         match std::fs::read(&self.wireguard_status) {
             Ok(bytes) if self.wireguard_config.exists() => {
@@ -81,7 +81,8 @@ impl Introspection {
     }
 }
 
-/// The start of the JSON form, if the client asks for it as `application/json;g=config.k8s.io;v=VERSION;as=KIND`.
+/// Returns the type and metadata of the JSON form, if the client accepts
+/// `application/json;g=config.k8s.io;v=VERSION;as=KIND`.
 fn structured(headers: &HeaderMap, kind: &str) -> Option<Value> {
     let accepted = headers.get(header::ACCEPT)?.to_str().ok()?;
     accepted.split(',').find_map(|range| {

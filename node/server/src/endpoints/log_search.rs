@@ -1,6 +1,8 @@
-//! `/searchLogs/NAMESPACE`: searches the logs of a namespace's running and deleted pods (ADR 68). Not upstream's.
+//! `/searchLogs/NAMESPACE`: searches the logs of a namespace's running and deleted pods (ADR 68).
+//! The kubelet has no such endpoint.
 //!
-//! All searches share one thread, in slices that go to the namespaces in turn. A search whose connection closes gets no further slice.
+//! All searches share one thread, which namespaces get in turn for a time slice. A search whose
+//! connection closes gets no further slice.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,10 +36,12 @@ enum SearchError {
 
 pub(crate) struct LogSearch {
     logs: Arc<KeptLogs>,
-    /// Both limits are shared fairly among namespaces.
+    /// Limits concurrent searches. This pool and `thread` are both shared fairly between
+    /// namespaces.
     searches: Pool<String>,
     thread: FairSemaphore<String>,
-    /// How much longer than its slice the last turn took, since a slice cannot end within a line. The next turn gets as much more.
+    /// How far the last turn overran its slice, which cannot stop in the middle of a line. The next
+    /// slice is longer by the same amount.
     overrun: Arc<Mutex<Duration>>,
 }
 
@@ -95,7 +99,7 @@ impl LogSearch {
         (self.in_turn(&namespace, move |_| encode(search)).await).map_err(SearchError::Encode)
     }
 
-    /// `work` receives the deadline of its slice.
+    /// Waits for the namespace's turn, and runs `work` with the deadline of its slice.
     async fn in_turn<T: Send + 'static>(
         &self,
         namespace: &String,
@@ -103,7 +107,7 @@ impl LogSearch {
     ) -> T {
         let permit = self.thread.acquire(namespace).await;
         let overrun = self.overrun.clone();
-        // The work holds the permit, since it goes on if this future is dropped.
+        // The closure owns the permit, since it keeps running if this future is dropped.
         spawn_blocking(move || {
             let _permit = permit;
             let end = std::time::Instant::now() + LONGEST_SLICE.min(SLICE + *overrun.lock());

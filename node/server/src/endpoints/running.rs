@@ -25,7 +25,7 @@ pub(crate) fn register_identity(registry: &Registry, node: &str) -> Result<(), M
     Ok(())
 }
 
-/// `expiry` is in Unix seconds.
+/// Registers a gauge of the time until a certificate expires. `expiry` is in Unix seconds.
 pub(crate) fn register_certificate(
     registry: &Registry,
     kind: &str,
@@ -62,7 +62,7 @@ pub(crate) fn pod_list(pods: &Pods) -> Value {
     json!({"kind": "PodList", "apiVersion": "v1", "metadata": {}, "items": items})
 }
 
-/// The pods that have not terminated, and their volumes.
+/// Builds the metrics of the pods that have not terminated, and of their volumes.
 fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>> {
     let gauge =
         |name: &str, help: &str, labels: &[&str]| IntGaugeVec::new(Opts::new(name, help), labels);

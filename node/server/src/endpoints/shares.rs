@@ -1,4 +1,5 @@
-//! Creates or deletes a volume's directory on a shared file system for a server, which repeats its request while the status is 202.
+//! `/shares`: creates or deletes a volume's directory on a shared file system. The work is
+//! asynchronous: the calling server repeats its request while the status is 202.
 
 use caravel_pod::shared_fs::{DirectoryRequest, is_name};
 use caravel_volumes::Cause;

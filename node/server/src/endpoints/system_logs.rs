@@ -1,6 +1,7 @@
 //! `/logs/`: the files below the machine's `/var/log`, as the kubelet serves them.
 //!
-//! A pod with that directory as a `hostPath` can plant links in it, so the kernel resolves every path beneath it.
+//! A pod that mounts that directory as a `hostPath` can plant symlinks in it, so every path is
+//! opened with `RESOLVE_BENEATH`.
 
 use std::fmt::Write as _;
 use std::fs::File;

@@ -1,4 +1,5 @@
-//! `/upgrade/NODE/CALL`: the calls of `caravel upgrade apply`, which a server passes on for an administrator (ADR 57).
+//! `/upgrade/NODE/CALL`: the requests of `caravel upgrade apply`, which a server forwards on behalf
+//! of an administrator (ADR 57).
 //!
 //! Permission for `nodes/proxy` is not enough, either here or through a server.
 
@@ -46,6 +47,8 @@ pub(crate) async fn serve(
     }
 }
 
+/// Returns the user on whose behalf a server calls, or `None` unless the caller is in
+/// `system:masters` and names one.
 pub(crate) fn administrator(caller: &Caller, headers: &HeaderMap) -> Option<String> {
     let user = headers.get(ON_BEHALF_OF)?;
     let is_master = caller.groups.iter().any(|group| group == "system:masters");

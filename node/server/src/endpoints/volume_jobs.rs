@@ -1,6 +1,7 @@
 //! `/volumeJobs`: runs a backup, a restore or a step of a move for the leader (ADR 92). Permission for `nodes/proxy` is not enough.
 //!
-//! Each job has a thread, and a task that feeds it the request's archive. Both are cancelled when the response is dropped.
+//! Each job runs on a thread, and a task feeds it the archive in the request's body. Both are
+//! cancelled when the response is dropped.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -28,7 +29,7 @@ use crate::message::{Body, RequestBody, text};
 use crate::state::State;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
-/// The reports also tell the leader that this node is alive.
+/// How often progress is reported. The reports also tell the leader that this node is alive.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 
 struct CancelOnDrop(Arc<Control>);
@@ -53,7 +54,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Resumes the pods that an earlier daemon left paused.
+/// Resumes the pods that were left paused when the daemon last stopped.
 pub(crate) async fn recover(state: Arc<State>) {
     caravel_host::blocking(|| state.volume_jobs.recover(&node(&state)));
 }
@@ -125,7 +126,7 @@ async fn start(
     Ok(reports.boxed())
 }
 
-/// A cancelled job has no result, so the leader repeats it.
+/// Starts the job's thread. A cancelled job reports no result, so the leader retries it.
 fn spawn(
     state: &Arc<State>,
     job: Job,
@@ -151,7 +152,8 @@ fn spawn(
     Ok((guard, result))
 }
 
-/// A leader of 0.5.0 does not expect checks, and gets only the reports that it can parse.
+/// Builds the final reports of a job. A leader of release 0.5.0 does not know about backup checks,
+/// and gets only the reports that it can parse.
 fn last_reports(result: Result<Outcome, JobError>, expects_checks: bool) -> Vec<Report> {
     match result {
         Ok(Outcome::Current { backup, .. }) if !expects_checks => {

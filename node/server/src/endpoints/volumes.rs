@@ -1,6 +1,7 @@
-//! Creates, resizes and deletes the directories of the built-in provisioner's volumes for a server. The response is the path.
+//! `/volumes/NAME`: creates, resizes or deletes a directory of the local-path provisioner for a
+//! server. The response's body is the directory's path.
 //!
-//! Each purge has a thread, which ends when it has tried to delete each of its volumes once.
+//! Data is deleted on a separate thread, which exits after one attempt at each of its volumes.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use crate::query::Query;
 use crate::state::State;
 
 /// How long a request waits for the data to be deleted. A larger volume is deleted in the background.
-const PURGE: Duration = Duration::from_secs(3);
+const PURGE_WAIT: Duration = Duration::from_secs(3);
 const DISK_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Debug, thiserror::Error)]
@@ -54,10 +55,10 @@ pub(crate) async fn serve(
     };
     let parent = root.path.clone();
     let path = parent.join(name);
-    let own = (method.clone(), name.to_owned(), state.paths.volumes.clone());
+    let captured = (method.clone(), name.to_owned(), state.paths.volumes.clone());
     let mounter = state.mounter.clone();
     let work = detached(Operation::Provision, &path, move || {
-        let (method, name, default) = own;
+        let (method, name, default) = captured;
         let is_moved = !root.is_default
             && method != Method::PUT
             && local_path::moved::belongs_to(&default, &root.path, &name)?;
@@ -75,9 +76,10 @@ pub(crate) async fn serve(
     match done.unwrap_or_else(|| Err(io::Error::other("the disk does not respond"))) {
         Ok((parent, directory)) => {
             if method == Method::DELETE {
-                let _ = timeout(PURGE, purge(parent, vec![name.to_owned()])).await;
+                let _ = timeout(PURGE_WAIT, purge(parent, vec![name.to_owned()])).await;
             }
-            // The server knows a moved volume by its former path.
+            // Respond with the requested path even for a moved volume, since the server knows only
+            // that one.
             let mut response = text(StatusCode::OK, &path.to_string_lossy());
             let enforced = HeaderValue::from_static(if directory.is_limited {
                 "true"
@@ -98,13 +100,14 @@ pub(crate) async fn serve(
     }
 }
 
-/// Deletes the volumes that an earlier daemon retired and did not finish deleting.
+/// Finishes deleting the volumes that were retired before the daemon restarted.
 pub(crate) async fn purge_retired(root: PathBuf) {
     let names = caravel_host::blocking(|| local_path::retired(&root));
     let _ = purge(root, names).await;
 }
 
-/// Deletes retired volumes, and resolves when it has. The daemon's exit does not wait for its thread: the next daemon continues.
+/// Deletes retired volumes on a thread, and returns a receiver that resolves when it is done. The
+/// daemon does not wait for the thread when it exits, and resumes the deletion at its next start.
 fn purge(root: PathBuf, names: Vec<String>) -> oneshot::Receiver<()> {
     let (done, ended) = oneshot::channel();
     let work = move || {
@@ -154,7 +157,8 @@ fn apply(
     })
 }
 
-/// Refuses a request for another node, or for a path that no volume can have. Servers of release 0.2 name neither.
+/// Finds the root that a request refers to. Rejects a request for another node, or for a path that
+/// no volume can have. Servers of release 0.2 send neither `node` nor `path`.
 fn root(node: &str, default: &Path, name: &str, query: &Query) -> Result<Root, LocationError> {
     let given = |name| query.text(name).filter(|value| !value.is_empty());
     if let Some(other) = given("node").filter(|other| *other != node) {

@@ -1,6 +1,9 @@
-//! Samples the CPU of the pods that the leader names, and reports a sharp rise before the next scrape (ADR 62).
+//! Samples the CPU usage of the pods that the leader selects, and reports a sharp rise without
+//! waiting for the next scrape (ADR 62).
 //!
-//! A sample is one read of the pod's cgroup. Containers are read only after a rise.
+//! Each tick reads only the pod's cgroup. When the detector sees a rise, a *measurement* reads the
+//! containers' counters twice, `MEASURED_TICKS` apart. The rise is reported if the usage over that
+//! window is still above the threshold.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,10 +18,10 @@ use tokio::time::{Instant, sleep};
 
 use super::reports::Reports;
 
-/// The least rise that is reported, in cores.
+/// The smallest rise that is reported, in cores.
 const MARGIN: f64 = 0.02;
 
-/// A pod's CPU counter in nanoseconds.
+/// A reading of a pod's cumulative CPU time, in nanoseconds.
 #[derive(Clone, Copy)]
 struct Sample(Instant, u64);
 
@@ -37,12 +40,12 @@ struct Watched {
 
 struct Measurement {
     start: Sample,
-    /// Above this, the rise has lasted.
+    /// In cores. The rise is reported only if the usage during the measurement exceeds it.
     threshold: f64,
     containers: BTreeMap<String, u64>,
 }
 
-/// Never returns.
+/// Samples the selected pods at every tick. Never returns.
 pub(super) async fn watch(
     pods: &Pods,
     runtime: &dyn Runtime,

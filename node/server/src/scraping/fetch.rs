@@ -42,7 +42,8 @@ pub(super) enum FetchError {
 pub(super) struct Fetched {
     pub content_type: Option<String>,
     pub body: Bytes,
-    /// The response has a length or is chunked, so it cannot have been truncated unnoticed.
+    /// Whether the response has a length or is chunked, so that a truncation would have been
+    /// noticed.
     pub is_complete: bool,
 }
 
@@ -132,7 +133,8 @@ async fn read_response(
     }))
 }
 
-/// Resolves a redirect to a path. One to another server is refused, so that a pod cannot direct its node's requests.
+/// Resolves a redirect to a path. A redirect to another server is rejected, so that a pod cannot
+/// make its node send requests elsewhere.
 fn redirect(target: &Target, from: &str, location: &str) -> Result<String, FetchError> {
     let refused = || FetchError::Redirect(location.to_owned());
     let uri: Uri = location.parse().map_err(|_| refused())?;
@@ -143,7 +145,7 @@ fn redirect(target: &Target, from: &str, location: &str) -> Result<String, Fetch
         };
         other.as_str() == target.authority() && uri.scheme_str() == Some(scheme)
     });
-    // Two slashes begin the name of a host.
+    // A location that starts with two slashes names a host.
     if !same || location.starts_with("//") {
         return Err(refused());
     }

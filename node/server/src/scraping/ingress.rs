@@ -11,7 +11,8 @@ use caravel_scrape::{INGRESS_PREFIX, Recorded, Series};
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncReadExt as _;
 
-/// The proxy is sampled for each scrape, unless the last sample is this young; and after this long without a scrape.
+/// A request for series samples the proxy again unless the last sample is younger than `FRESH`.
+/// Without such a request, it is sampled every `PERIOD`.
 pub(super) const FRESH: Duration = Duration::from_secs(10);
 pub(super) const PERIOD: Duration = Duration::from_secs(17);
 /// The prefix of the key under which a namespace's samples are stored.
@@ -27,7 +28,8 @@ const CODES: [&str; 5] = ["1xx", "2xx", "3xx", "4xx", "5xx"];
 
 pub(crate) struct Proxy(PathBuf);
 
-/// The label that names the Ingress or the route. A route of another namespace gets a label of its own.
+/// Returns the label that names the Ingress or the route. A route in another namespace uses a
+/// separate `remote_` label.
 fn origin(counters: &Traffic) -> (&'static str, String) {
     match &counters.route {
         None => ("ingress", counters.ingress.clone()),
@@ -40,7 +42,8 @@ fn origin(counters: &Traffic) -> (&'static str, String) {
     }
 }
 
-/// The name without its prefix, the labels and the value. Every class has a series from the start, so that no increase is missed.
+/// Returns each series as its name (without the prefix), labels and value. Every status class has a
+/// series even while it is zero, so that its first increase is not missed.
 fn series<'a>(
     counters: &'a Traffic,
     (label, origin): &'a (&str, String),
@@ -86,12 +89,13 @@ impl Proxy {
         Self(run_dir.to_owned())
     }
 
-    /// Empty while no proxy runs.
+    /// Reads the proxy's counters. The list is empty if no proxy is running.
     pub(super) async fn traffic(&self) -> Vec<Traffic> {
         self.read(SOCKET, TIMEOUT).await.unwrap_or_default()
     }
 
-    /// Waits for the proxy's next report. `None` while no proxy runs, or one of an earlier release.
+    /// Waits for the proxy's next load report. Returns `None` if no proxy is running, or if it is
+    /// too old to send one.
     pub(super) async fn load(&self) -> Option<Load> {
         self.read(LOAD_SOCKET, LOAD_PERIOD + TIMEOUT).await
     }
@@ -109,7 +113,8 @@ impl Proxy {
         tokio::time::timeout(timeout, read).await.ok().flatten()
     }
 
-    /// The label values are names of objects, which need no escaping.
+    /// Formats the counters for Prometheus. The label values are object names, which need no
+    /// escaping.
     pub async fn metrics(&self) -> String {
         let (traffic, mut text) = (self.traffic().await, String::new());
         let kinds = [

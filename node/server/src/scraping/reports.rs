@@ -1,4 +1,5 @@
-//! The changes of load that wait for the leader's long poll (ADR 62). Nothing is watched while no leader polls.
+//! Buffers changes in load until the leader's long poll collects them (ADR 62). Load is not watched
+//! while no leader polls.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,7 +9,7 @@ use caravel_scrape::changes::{Changes, LONGEST_POLL, MAX_ITEMS, Poll};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-/// Watching stops this long after the last poll began, which outlasts a change of leader.
+/// Load is watched for this long after the last poll began, which is longer than a leader election.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -21,7 +22,8 @@ pub(crate) struct Reports {
 struct Pending {
     changes: Changes,
     has_changes: bool,
-    /// The number of the newest poll. An older one may be that of a leader that has died.
+    /// The sequence number of the newest poll. Only that one gets the changes, since an older one
+    /// may belong to a dead leader.
     poll: u64,
 }
 
@@ -37,25 +39,25 @@ impl Reports {
             until: Some(Instant::now() + IDLE_TIMEOUT),
             pods: Arc::new(poll.pods.into_iter().take(MAX_ITEMS).collect()),
         });
-        let mut own = 0;
+        let mut this_poll = 0;
         self.pending.send_modify(|pending| {
             pending.poll += 1;
             pending.has_changes |= poll.is_first;
-            own = pending.poll;
+            this_poll = pending.poll;
         });
         let mut pending = self.pending.subscribe();
         let news = async {
             _ = pending
-                .wait_for(|pending| pending.has_changes || pending.poll != own)
+                .wait_for(|pending| pending.has_changes || pending.poll != this_poll)
                 .await
         };
         let wait = Duration::from_secs(poll.wait_seconds.into());
         _ = timeout(wait.min(LONGEST_POLL), news).await;
         let mut changes = Changes::default();
         self.pending.send_if_modified(|pending| {
-            if pending.poll == own {
+            if pending.poll == this_poll {
                 changes = std::mem::take(&mut pending.changes);
-                // A new leader gets these again.
+                // Keep the current state, so that a new leader gets it too.
                 pending.changes.in_use.clone_from(&changes.in_use);
                 pending.changes.busy.clone_from(&changes.busy);
                 pending.has_changes = false;
@@ -65,7 +67,8 @@ impl Reports {
         changes
     }
 
-    /// Ends the leader's poll, unless nothing is left to report.
+    /// Applies `change` to the pending changes, and completes the leader's poll if there is
+    /// anything to report.
     pub fn add(&self, change: impl FnOnce(&mut Changes)) {
         self.pending.send_modify(|pending| {
             // The leader also needs to learn that the last pod has become idle.
@@ -76,7 +79,8 @@ impl Reports {
         });
     }
 
-    /// Waits until a leader polls, and with `needs_pods` until it names any. Returns the UIDs of those.
+    /// Waits until a leader is polling and, if `needs_pods`, has selected some pods. Returns the
+    /// UIDs of the selected pods.
     pub async fn wanted(&self, needs_pods: bool) -> Arc<BTreeSet<String>> {
         let is_wanted = |interest: &Interest| {
             interest.until > Some(Instant::now()) && !(needs_pods && interest.pods.is_empty())
@@ -103,7 +107,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn news_go_to_the_newest_poll_at_once_and_a_new_leader_learns_what_is_in_use() {
+    async fn changes_go_to_the_newest_poll_and_a_new_leader_learns_what_is_in_use() {
         let (reports, start) = (Reports::default(), Instant::now());
         let news = async {
             reports.add(|changes| changes.in_use.push(ServiceInUse::default()));
@@ -125,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn busy_pods_are_repeated_and_their_end_is_news() {
+    async fn busy_pods_are_reported_repeatedly_and_once_more_when_idle() {
         let (reports, start) = (Reports::default(), Instant::now());
         reports.add(|changes| changes.busy.push("192.0.2.1".to_owned()));
         for is_first in [false, true] {

@@ -1,4 +1,4 @@
-//! Decides when each target is scraped next, and when its failures are reported as an event. Pure.
+//! Decides when each target is scraped next, and when its failures are reported as an Event.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use tokio::time::Instant;
 const PERIOD: Duration = Duration::from_secs(15);
 /// One namespace's share of the node's eight concurrent scrapes, so that its slow pods do not starve the others.
 const MAX_PER_NAMESPACE: usize = 6;
-/// The part of that share for failing targets.
+/// How many of a namespace's concurrent scrapes may be of failing targets.
 const MAX_FAILING_PER_NAMESPACE: usize = 4;
 /// The consecutive failures after which a target counts as failing. A pod that has just started may fail once.
 const FAILURE_THRESHOLD: u32 = 2;
@@ -28,8 +28,9 @@ struct Entry {
 }
 
 impl Schedule {
-    /// Returns at most `limit` targets that are due, of `pods` with their namespaces. The namespace with the fewest running
-    /// scrapes goes first, then the target that is most overdue. They count as running until [`Self::done`].
+    /// Returns at most `limit` targets that are due. `pods` lists all targets with their
+    /// namespaces. The namespace with the fewest running scrapes goes first, then the most overdue
+    /// target. The returned targets count as running until [`Self::done`].
     pub fn due<'a>(
         &mut self,
         pods: impl Iterator<Item = (&'a String, &'a str)>,
@@ -105,7 +106,7 @@ impl Schedule {
 mod tests {
     use super::*;
 
-    fn in_one(pods: &[String]) -> impl Iterator<Item = (&String, &str)> {
+    fn in_one_namespace(pods: &[String]) -> impl Iterator<Item = (&String, &str)> {
         pods.iter().map(|pod| (pod, "one"))
     }
 
@@ -113,10 +114,13 @@ mod tests {
     fn slow_pods_of_one_namespace_leave_room() {
         let (mut schedule, now) = (Schedule::default(), Instant::now());
         let slow: Vec<String> = (0..50).map(|at| at.to_string()).collect();
-        assert_eq!(schedule.due(in_one(&slow), 8, now).len(), MAX_PER_NAMESPACE);
+        assert_eq!(
+            schedule.due(in_one_namespace(&slow), 8, now).len(),
+            MAX_PER_NAMESPACE
+        );
         let other = "other".to_owned();
         assert_eq!(
-            schedule.due(in_one(&slow).chain([(&other, "two")]), 2, now),
+            schedule.due(in_one_namespace(&slow).chain([(&other, "two")]), 2, now),
             ["other"]
         );
     }
@@ -127,18 +131,18 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let pods = ["a", "b", "c"].map(String::from);
-        assert_eq!(schedule.due(in_one(&pods), 2, at(0)), ["a", "b"]);
-        assert_eq!(schedule.due(in_one(&pods), 2, at(1)), ["c"]);
+        assert_eq!(schedule.due(in_one_namespace(&pods), 2, at(0)), ["a", "b"]);
+        assert_eq!(schedule.due(in_one_namespace(&pods), 2, at(1)), ["c"]);
         assert!(!schedule.done("a", true, at(1)) && !schedule.done("b", false, at(5)));
         // `c` is still being scraped.
-        assert_eq!(schedule.due(in_one(&pods), 9, at(14)), [""; 0]);
-        assert_eq!(schedule.due(in_one(&pods), 9, at(15)), ["a", "b"]);
+        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(14)), [""; 0]);
+        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(15)), ["a", "b"]);
         // The second consecutive failure is reported, and `b` keeps its interval.
         assert!(!schedule.done("a", true, at(16)) && schedule.done("b", false, at(20)));
-        assert_eq!(schedule.due(in_one(&pods), 9, at(30)), ["a", "b"]);
+        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(30)), ["a", "b"]);
         assert!(!schedule.done("b", false, at(35)), "reported a moment ago");
         // A target that is removed and added again is due at once.
-        schedule.due(in_one(&pods[..1]), 9, at(86));
-        assert_eq!(schedule.due(in_one(&pods), 9, at(87)), ["b", "c"]);
+        schedule.due(in_one_namespace(&pods[..1]), 9, at(86));
+        assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(87)), ["b", "c"]);
     }
 }

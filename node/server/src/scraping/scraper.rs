@@ -26,7 +26,7 @@ use super::schedule::Schedule;
 const MAX_CONCURRENT: usize = 8;
 /// How often the schedule is checked for targets that are due.
 const TICK: Duration = Duration::from_secs(1);
-/// Parsing needs no such limit, because the size of a response bounds it.
+/// The time limit for relabeling. Parsing needs none, because the size of a response bounds it.
 const RELABEL_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SERIES_PER_TARGET: usize = 10_000;
 

@@ -1,4 +1,8 @@
-//! Passes the Ingress proxy's reports on to the leader, and measures the traffic that has risen (ADR 62).
+//! Forwards the Ingress proxy's load reports to the leader, and measures the traffic of the
+//! Services whose load has risen (ADR 62).
+//!
+//! A *measurement* is two samples of a namespace's counters, `MEASURED_TICKS` apart. It gives the
+//! leader a current rate without waiting for the next scrape.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -14,29 +18,32 @@ use tokio::time::{Instant, sleep};
 use super::ingress::Proxy;
 use super::reports::Reports;
 
-/// The delays between two reports of the proxy, and between two attempts while none runs.
+/// `PAUSE` is the delay between two reads of the proxy's report, and `RETRY` the delay while no
+/// proxy is running.
 const PAUSE: Duration = Duration::from_millis(5);
 const RETRY: Duration = Duration::from_secs(1);
-/// The time from a namespace's measurement to its next sample. This bounds its samples, and a shorter rate would be noise.
+/// The minimum time from a namespace's measurement to its next sample. It bounds the number of
+/// samples, and a rate over a shorter time would be noise.
 const MIN_INTERVAL: Duration = Duration::from_secs(4);
 
+/// The Services whose load has risen and that wait for a measurement.
 #[derive(Default)]
 pub(crate) struct Rises {
     services: Mutex<BTreeSet<ObjectName>>,
     arrived: Notify,
-    /// When the last measurement of each namespace began, while that matters.
+    /// When each recently measured namespace's last measurement began.
     measured: Mutex<BTreeMap<String, Instant>>,
 }
 
 impl Rises {
-    /// Whether a namespace was measured a moment ago.
+    /// Whether the namespace is being measured, or was within `MIN_INTERVAL`.
     pub fn is_recent(&self, namespace: &str) -> bool {
         let measured = self.measured.lock();
         let end = |began: &Instant| *began + TICK * MEASURED_TICKS + MIN_INTERVAL;
         measured.get(namespace).map(end) > Some(Instant::now())
     }
 
-    /// Never returns.
+    /// Forwards the proxy's reports, and queues the Services whose load has risen. Never returns.
     pub async fn follow(&self, proxy: &Proxy, reports: &Reports) {
         loop {
             reports.wanted(false).await;
@@ -65,7 +72,7 @@ impl Rises {
         }
     }
 
-    /// Never returns. `record` adds a sample to the series of its namespaces.
+    /// Measures the queued Services, and passes each sample to `record`. Never returns.
     pub async fn measure(&self, proxy: &Proxy, reports: &Reports, record: impl Fn(Vec<Traffic>)) {
         loop {
             if self.services.lock().is_empty() {
@@ -106,7 +113,7 @@ impl Rises {
     }
 }
 
-/// The objects that an autoscaler can name to get this traffic.
+/// The objects through which an autoscaler can refer to this traffic.
 fn objects(traffic: &Traffic) -> [Object; 2] {
     let route = match &traffic.route {
         Some(route) if route.is_grpc => ("GRPCRoute", &route.name.name),

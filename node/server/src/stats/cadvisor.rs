@@ -1,6 +1,7 @@
 //! `/metrics/cadvisor`: the counters of containers, pods, the cgroups above them and the machine, with cAdvisor's names and labels.
 //!
-//! `id` is the cgroup's path. As upstream, only a container's series have `container`, `image` and `name`; sums must select by them.
+//! The label `id` is the cgroup's path. As upstream, only a container's series have the labels
+//! `container`, `image` and `name`, so a sum must filter on them to avoid counting twice.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -95,7 +96,7 @@ impl<'a> Exposition<'a> {
         self.samples.entry(name).or_default().push_str(&line);
     }
 
-    /// `name` without its prefix `container_`.
+    /// Adds a sample of the metric `container_<name>` for the selected cgroup.
     fn put(&mut self, name: &str, value: impl Display) {
         self.put_with(name, "", value);
     }
@@ -104,6 +105,7 @@ impl<'a> Exposition<'a> {
         self.sample(format!("container_{name}"), more, value);
     }
 
+    /// Sets the labels of the samples that are added next.
     fn select(&mut self, id: &str, pod: Option<&PodStats>, [container, image, name]: [&str; 3]) {
         let own = labels(&[
             ("container", container),
@@ -178,7 +180,7 @@ impl<'a> Exposition<'a> {
             .filter_map(|cpu| field(cpu, "physical id").zip(field(cpu, "core id")));
         let cores = BTreeSet::from_iter(cores);
         let sockets = BTreeSet::from_iter(cores.iter().map(|(socket, _)| socket));
-        // ARM lists no topology there.
+        // On ARM, `/proc/cpuinfo` has no topology.
         let physical = if cores.is_empty() {
             cpus
         } else {
@@ -207,7 +209,8 @@ impl<'a> Exposition<'a> {
         {
             self.put("start_time_seconds", started.0.as_second());
         }
-        // Dashboards select `image!=""`, which elsewhere is that of the pause container.
+        // Dashboards filter network series by `image!=""`. With the kubelet, that is the pause
+        // container's image.
         self.select(&pod.stats.cgroup, Some(pod), ["", "sandbox", &pod.view.uid]);
         self.network(&pod.network);
         for container in &pod.containers {

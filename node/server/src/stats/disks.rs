@@ -46,7 +46,7 @@ pub(crate) fn whole(space: &Space) -> VolumeUsage {
         .map(|amounts| Some([amounts.total, amounts.available, amounts.used]))
 }
 
-/// The usage of a tree, with the totals of its file system.
+/// Combines the usage of a directory tree with the capacity and free space of its file system.
 pub(crate) fn part(space: &Space, used: Written) -> VolumeUsage {
     [(space.bytes, used.bytes), (space.inodes, used.inodes)]
         .map(|(amounts, used)| Some([amounts.total, amounts.available, used]))
@@ -69,7 +69,7 @@ pub(crate) async fn writable_layer(state: &State, id: &str, deadline: Instant) -
     state.walks.size(id, deadline, walk).await
 }
 
-/// The logs of all attempts of a container.
+/// Measures the logs of all runs of a container.
 pub(crate) async fn logs(
     state: &State,
     view: &PodView,
@@ -84,7 +84,7 @@ pub(crate) async fn logs(
     .await
 }
 
-/// `kubelet_container_log_filesystem_used_bytes`
+/// Formats the metric `kubelet_container_log_filesystem_used_bytes`.
 pub(crate) async fn log_metrics(state: &State) -> String {
     const NAME: &str = "kubelet_container_log_filesystem_used_bytes";
     state.walks.prune();
@@ -114,12 +114,13 @@ pub(crate) async fn log_metrics(state: &State) -> String {
 pub(crate) struct VolumeStats {
     pub name: String,
     pub claim: Option<String>,
-    /// It counts as the pod's ephemeral storage.
+    /// Whether the volume counts toward the pod's ephemeral storage.
     pub is_ephemeral: bool,
     pub usage: VolumeUsage,
 }
 
-/// `claims` holds the measured claims, by path. A `hostPath` or inline NFS volume has no statistics, as upstream.
+/// Measures the pod's volumes. `claims` holds the usage of claims, by path. As upstream, a
+/// `hostPath` or inline NFS volume has no statistics.
 pub(crate) async fn volumes(
     state: &State,
     view: &PodView,

@@ -15,9 +15,9 @@ pub struct NetworkStats {
     pub transmit_dropped: u64,
 }
 
-/// A privileged pod can create any number.
+/// A limit is needed because a privileged pod can create any number of interfaces.
 const MAX_INTERFACES: usize = 64;
-/// Name prefixes of the interfaces that are left out: loopback aside, the node's ends of containers' links.
+/// The name prefixes of the node's ends of container links. They are omitted, as is loopback.
 const IGNORED: [&str; 3] = ["cv", "veth", "docker"];
 
 /// The counters by interface name.

@@ -30,12 +30,12 @@ pub(crate) struct NodeStats {
     pub root: GroupStats,
     /// The daemon with its shims, unless it runs in the root cgroup.
     pub daemon: Option<GroupStats>,
-    /// All pods, then the classes Burstable and BestEffort.
+    /// The cgroup of all pods, followed by those of the QoS classes Burstable and BestEffort.
     pub classes: [GroupStats; 3],
     pub network: Interfaces,
     pub node_fs: Option<FileSystem>,
     pub image_fs: Option<FileSystem>,
-    /// By `MAJOR:MINOR`: the name, and the counters of `/proc/diskstats`.
+    /// Each disk's name and its counters from `/proc/diskstats`, by `MAJOR:MINOR`.
     pub disks: BTreeMap<String, (String, Vec<u64>)>,
 }
 
@@ -93,7 +93,7 @@ fn value(text: &str, key: &str) -> u64 {
     found.unwrap_or(0)
 }
 
-/// The threads of the machine, and their limit.
+/// The number of threads on the machine, and its limit.
 fn tasks() -> (u64, Option<u64>) {
     let limits = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let limit = limits
@@ -108,7 +108,8 @@ fn tasks() -> (u64, Option<u64>) {
     (count.unwrap_or(0), limit)
 }
 
-/// From `/proc`: in version 2, the root cgroup has no counters for memory.
+/// Builds the root cgroup's statistics from `/proc`, since in cgroup v2 the root has no memory
+/// counters.
 fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) -> GroupStats {
     let (memory, events, times) = (
         text("/proc/meminfo"),
@@ -168,7 +169,7 @@ fn root(machine: &MachineStats, disks: &BTreeMap<String, (String, Vec<u64>)>) ->
     }
 }
 
-/// The devices that have been used, each with at least 11 counters.
+/// Parses `/proc/diskstats`. It keeps the devices that have done I/O and have at least 11 counters.
 fn disks(diskstats: &str) -> BTreeMap<String, (String, Vec<u64>)> {
     let disk = |line: &str| {
         let mut words = line.split_whitespace();
@@ -181,7 +182,8 @@ fn disks(diskstats: &str) -> BTreeMap<String, (String, Vec<u64>)> {
     diskstats.lines().filter_map(disk).collect()
 }
 
-/// The memory controller's path in version 1, or else the only one.
+/// Finds the daemon's cgroup: the memory controller's path in cgroup v1, or else the v2 path.
+/// Returns `None` for the root.
 fn own_group(cgroups: &str) -> Option<&str> {
     let path_of = |controller: &str| {
         cgroups.lines().find_map(|line| {

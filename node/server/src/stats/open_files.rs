@@ -9,11 +9,11 @@ const MAX_DESCRIPTORS: usize = 20_000;
 pub(crate) struct OpenFiles {
     pub descriptors: u64,
     pub sockets: u64,
-    /// The soft limit of the first process.
+    /// The first process's soft limit on open files.
     pub limit: Option<u64>,
 }
 
-/// Blocks.
+/// Counts the descriptors of `processes`. Blocks.
 pub(crate) fn of(processes: &[i32]) -> OpenFiles {
     let limits = processes
         .first()

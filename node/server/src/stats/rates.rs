@@ -19,7 +19,7 @@ struct Sample {
 }
 
 impl Rates {
-    /// Forgets the other pods and containers.
+    /// Drops the samples of pods and containers that are not in `known`.
     pub fn retain(&self, known: &BTreeSet<&str>) {
         let mut samples = self.0.lock();
         samples.retain(|id, _| id.is_empty() || id.starts_with('/') || known.contains(id.as_str()));
@@ -30,6 +30,7 @@ impl Rates {
         self.0.lock().get(id)?.rate
     }
 
+    /// Adds a sample of the counter `id`, and updates its rate.
     pub fn rate(&self, id: &str, cpu_nanos: u64, now: Instant) {
         let mut samples = self.0.lock();
         let last = samples.get(id).copied();
@@ -65,7 +66,7 @@ mod tests {
             (0, 1, None),
             (1, 2, None),
             (10, 3, Some(200_000_000)),
-            // Too soon after the last: noise.
+            // Too soon after the last sample, so the rate is repeated.
             (11, 9, Some(200_000_000)),
             (20, 3, Some(0)),
             // The counter was reset.

@@ -1,5 +1,6 @@
-//! `/metrics/resource`: CPU and memory usage for the gatherer of `metrics.k8s.io` and for Prometheus, under upstream's names
-//! (`pkg/kubelet/metrics/collectors`). Each sample carries the time it was read at: rates depend on it.
+//! `/metrics/resource`: CPU and memory usage for the `metrics.k8s.io` API and for Prometheus, under
+//! upstream's names (`pkg/kubelet/metrics/collectors`). Each sample has the timestamp at which it
+//! was read, since rates depend on it.
 
 use std::fmt::{Display, Write};
 

@@ -8,7 +8,7 @@ use prost::Message;
 use crate::message::{Body, RequestBody, respond, text};
 use crate::state::State;
 
-/// Two thousand metric names and a file of rules fit.
+/// Large enough for two thousand metric names and a rules file.
 const MAX_REQUEST: usize = 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -26,7 +26,7 @@ pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Respo
     })
 }
 
-/// `/metrics/changes`, a long poll.
+/// `/metrics/changes`: the leader's long poll for changes in load.
 pub(crate) async fn changes(state: &State, request: Request<RequestBody>) -> Response<Body> {
     encode(match decode(request).await {
         Ok(poll) => Ok(state.recorder.reports.poll(poll).await),

@@ -1,6 +1,7 @@
-//! `/stats/summary`: what the node, each pod and each container use, in the kubelet's shape (`k8s.io/kubelet/pkg/apis/stats/v1alpha1`).
+//! `/stats/summary`: the resource usage of the node, each pod and each container, in the kubelet's
+//! format (`k8s.io/kubelet/pkg/apis/stats/v1alpha1`).
 //!
-//! An unknown value is built as null, and left out at the end.
+//! Unknown values are built as nulls, which `prune` removes at the end.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -182,7 +183,8 @@ impl Summary<'_> {
         object
     }
 
-    /// What every cgroup has. `id` names its CPU rate, which is absent until there are two samples.
+    /// Builds the fields that all cgroups have. `id` is the key of its CPU rate, which is absent
+    /// until there are two samples.
     fn group(&self, id: &str, stats: &Stats, details: &Details, at: Timestamp) -> Value {
         let time = time(at);
         json!({
@@ -222,7 +224,8 @@ fn psi(pressure: Pressure) -> Value {
     json!({"some": data(pressure.some), "full": data(pressure.full)})
 }
 
-/// The counters of the interface `main`, or else of the first, are repeated at the top.
+/// Builds the network statistics. As upstream, the top-level fields repeat one interface: `main`,
+/// or else the first.
 fn network(interfaces: &Interfaces, main: &str, at: Timestamp) -> Value {
     let interface = |(name, counters): (&String, &NetworkStats)| {
         json!({

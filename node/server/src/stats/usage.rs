@@ -25,7 +25,7 @@ pub(crate) struct PodStats {
     pub stats: Stats,
     pub details: Details,
     pub containers: Vec<ContainerStats>,
-    /// Empty on the machine's own network.
+    /// Empty for a pod with `hostNetwork`.
     pub network: Interfaces,
 }
 
@@ -39,16 +39,17 @@ pub(crate) struct ContainerStats {
     pub stats: Stats,
     pub details: Details,
     pub files: OpenFiles,
-    /// `None` until it has been measured.
+    /// The size of the writable layer, or `None` until it has been measured.
     pub written: Option<Written>,
 }
 
 /// Which statistics are collected.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StatsScope {
-    /// Only `stats`, which is requested every few seconds.
+    /// Only the cheap `stats` counters, which are requested every few seconds.
     Counters,
-    /// All fields, and only of the pods that have a cgroup. Waits for walks of writable layers until this time.
+    /// All fields, for the pods that have a cgroup. The value is the deadline for measuring
+    /// writable layers.
     Everything(tokio::time::Instant),
 }
 
@@ -90,7 +91,7 @@ pub(crate) async fn pods(state: &State, scope: StatsScope) -> Vec<PodStats> {
     .await
 }
 
-/// Blocks.
+/// Reads the cgroup details, open files and network counters of a pod. Blocks.
 fn read_details(hierarchy: &Hierarchy, pod: &mut PodStats) {
     pod.details = details::read(hierarchy, &pod.stats.cgroup);
     for container in &mut pod.containers {

@@ -1,4 +1,4 @@
-//! `kubelet_volume_stats_*`: how full the file system of each claim in use is.
+//! `kubelet_volume_stats_*`: the capacity and usage of each PersistentVolumeClaim that a pod uses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -34,7 +34,8 @@ pub(crate) async fn metrics(state: &State) -> String {
     render(&Vec::from_iter(BTreeMap::from_iter(seen)))
 }
 
-/// By path, for every pod that uses a claim. A volume that does not respond in time is left out.
+/// Measures the claims of all pods, by mount path. A volume that does not respond in time is
+/// omitted.
 pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
     let _guard = state.measuring_claims.lock().await;
     let pods = &state.pods;
@@ -53,7 +54,8 @@ pub(crate) async fn of_claims(state: &State) -> BTreeMap<PathBuf, VolumeUsage> {
         .collect()
 }
 
-/// Paths by the labels of their claims. Several pods may use one.
+/// Lists each claim's metric labels with its mount path. A claim appears once for each pod that
+/// uses it.
 fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
     let mut found = Vec::new();
     for view in pods.list().into_iter().filter(|view| !view.cleaned) {
@@ -75,7 +77,7 @@ fn claims(pods: &Pods) -> Vec<(String, PathBuf)> {
     found
 }
 
-/// `None` for a block device.
+/// Returns `None` for a block device, and for a volume that does not respond.
 async fn measure(path: PathBuf) -> Option<VolumeUsage> {
     let measured = detached(Operation::Statistics, &path.clone(), move || {
         probe::space(&path, &KernelMounter)

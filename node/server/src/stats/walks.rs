@@ -1,6 +1,7 @@
-//! Caches the sizes of directory trees. A tenant decides how long a walk takes, so no request waits for one to the end.
+//! Caches the sizes of directory trees. A *walk* measures one tree. A pod can make that take
+//! arbitrarily long, so a request waits only until a deadline, and then uses the last known size.
 //!
-//! Each walk has a task, which outlives the request and ends with the walk.
+//! Each walk runs in its own task, which may outlive the request.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tokio::time::Instant;
 
 /// How long one request waits for all of its walks.
 pub(crate) const MAX_WAIT: Duration = Duration::from_secs(2);
-/// A tree is walked at most this often, and for at most one part in `SHARE` of the time.
+/// A tree is walked at most once in this period, and for at most 1/`SHARE` of the time.
 const PERIOD: Duration = Duration::from_secs(10);
 const SHARE: u32 = 50;
 const TTL: Duration = Duration::from_secs(600);
@@ -35,7 +36,7 @@ impl Default for Walks {
 
 struct Entry {
     size: Option<Written>,
-    /// `None` during a walk.
+    /// When the next walk is due, or `None` during a walk.
     due: Option<Instant>,
     requested: Instant,
 }

@@ -1,6 +1,8 @@
-//! `/exec` and `/attach`: a process in a container, or a container's own, joined to a client's streams.
+//! `/exec` and `/attach`: connects a client's streams to a new process in a container, or to the
+//! container's main process.
 //!
-//! A session's task ends when the process exits or the client disconnects. The task for terminal sizes ends with the session.
+//! A session's task runs until the process exits or the client disconnects. The task that forwards
+//! terminal sizes exits with it.
 
 use std::sync::Arc;
 
@@ -16,7 +18,7 @@ use crate::query::Query;
 use crate::state::State;
 
 /// How long a command waits for the initial size of the client's terminal.
-const FIRST_SIZE: std::time::Duration = std::time::Duration::from_millis(100);
+const FIRST_SIZE_WAIT: std::time::Duration = std::time::Duration::from_millis(100);
 
 type ContainerPath<'a> = (&'a str, &'a str, &'a str);
 
@@ -120,7 +122,7 @@ fn open(
     upgrade(state.runtime.clone(), id, options, work, request, ())
 }
 
-/// Accepts the client's protocol and starts the session, which keeps `held` until it is over.
+/// Negotiates the streaming protocol and starts the session, which drops `held` when it finishes.
 pub fn upgrade<B>(
     runtime: Arc<dyn Runtime>,
     id: String,
@@ -146,7 +148,7 @@ pub fn upgrade<B>(
         let attach = matches!(work, Work::Attach { .. });
         let (session, prefix) = match work {
             Work::Exec(mut spec) => {
-                if let Some(size) = remote.first_size(FIRST_SIZE).await {
+                if let Some(size) = remote.first_size(FIRST_SIZE_WAIT).await {
                     spec.size = Some(Size {
                         width: size.width,
                         height: size.height,

@@ -1,6 +1,6 @@
 //! `CONNECT address:port`: a TCP connection to a pod of this node, for servers that have no route to pods.
 //!
-//! Each connection has a task, which ends when both sides have closed it, or at the first error.
+//! Each connection has a task, which exits when both sides have closed it, or at the first error.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use hyper_util::rt::TokioIo;
 use crate::message::{Body, RequestBody, text};
 use crate::state::State;
 
-const DIAL: Duration = Duration::from_secs(5);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Response<Body> {
     let address = request
@@ -38,11 +38,12 @@ pub(crate) async fn serve(state: &State, request: Request<RequestBody>) -> Respo
             &format!("dial tcp {address}: {reason}"),
         )
     };
-    let mut pod = match tokio::time::timeout(DIAL, caravel_host::net::connect(address)).await {
-        Ok(Ok(pod)) => pod,
-        Ok(Err(error)) => return failed(&go_message(&error)),
-        Err(_) => return failed("i/o timeout"),
-    };
+    let mut pod =
+        match tokio::time::timeout(DIAL_TIMEOUT, caravel_host::net::connect(address)).await {
+            Ok(Ok(pod)) => pod,
+            Ok(Err(error)) => return failed(&go_message(&error)),
+            Err(_) => return failed("i/o timeout"),
+        };
     let _ = pod.set_nodelay(true);
     caravel_host::spawn(async move {
         if let Ok(client) = hyper::upgrade::on(request).await {

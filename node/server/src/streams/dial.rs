@@ -1,6 +1,6 @@
 //! Connects to a loopback port inside a pod's network namespace.
 //!
-//! Each attempt has a thread, which ends when it has connected, failed or timed out.
+//! Each attempt runs on its own thread, which exits when it has connected, failed or timed out.
 
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -29,7 +29,8 @@ pub(super) enum DialError {
     Io(#[from] io::Error),
 }
 
-/// Uses the machine's own namespace without `netns`. It starts a thread, because a worker must never change its namespace.
+/// Connects to `port` in `netns`, or in the host's namespace if that is `None`. It uses a new
+/// thread, because a Tokio worker must never change its namespace.
 pub(super) async fn loopback(netns: Option<PathBuf>, port: u16) -> Result<TcpStream, DialError> {
     let (sender, receiver) = oneshot::channel();
     caravel_host::spawn_thread("port-forward", move || {

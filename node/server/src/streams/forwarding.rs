@@ -1,6 +1,7 @@
-//! `/portForward`: a client's connections to ports of a pod, dialled inside its network namespace.
+//! `/portForward`: forwards a client's connections to a pod's ports, by dialling inside its network
+//! namespace.
 //!
-//! Each session has a task, which ends with the client's connection.
+//! Each session has a task, which exits when the client's connection closes.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -35,7 +36,8 @@ pub(crate) async fn serve(
     upgrade(view.netns.clone(), name, &query.all("port"), request, ())
 }
 
-/// Accepts the client's protocol and starts the session, which keeps `held` until it is over. `name` is for errors.
+/// Negotiates the streaming protocol and starts the session, which drops `held` when it finishes.
+/// `name` identifies the pod in errors.
 pub fn upgrade<B>(
     netns: Option<PathBuf>,
     name: String,
