@@ -1,4 +1,4 @@
-//! The edge that stops pods at their deadlines, whether or not the daemon runs.
+//! The [`Enforcer`], which stops pods at their deadlines even if the daemon is dead or frozen.
 
 #[cfg(feature = "test-hooks")]
 pub(crate) mod fake;
@@ -25,14 +25,15 @@ pub enum EnforcerError {
 
 #[async_trait::async_trait]
 pub trait Enforcer: Send + Sync {
-    /// Makes sure that deadlines are enforced. Returns the watchdog's timeout, or zero without one.
+    /// Starts the enforcement unless it is running. Returns the watchdog's timeout, or zero without
+    /// a watchdog.
     async fn ensure(&self) -> Result<Duration, EnforcerError>;
 
-    /// Describes a guarantee that the armed watchdog lacks.
+    /// Returns a warning if the armed watchdog lacks a guarantee.
     fn warning(&self) -> Option<String> {
         None
     }
 
-    /// Ends the enforcement, and disarms the watchdog.
+    /// Stops the enforcement, and disarms the watchdog.
     fn dismiss(&self);
 }

@@ -1,7 +1,17 @@
-//! The pods under this node's lease, shared by their actors and the Lease's renewer.
+//! The fenced pods of this node. Each pod's *actor* (the task that runs its containers) reads its
+//! [`Permit`] here, and the Lease's renewer extends the deadlines.
 //!
-//! A pod gets a deadline and a record on disk before any renewal lists it, and keeps both until it has released its volumes or a
-//! renewal has unlisted it. So no reboot, stale cache or lost response lets a listed pod run without a deadline.
+//! A pod gets a deadline and a record on disk before any renewal lists it. It keeps both until it
+//! has released its volumes, or a renewal has unlisted it. No reboot, stale cache or lost response
+//! can therefore let a listed pod run without a deadline.
+//!
+//! ```text
+//! the pod opts in                               Unconfirmed
+//! a renewal lists it, and a read finds it       Granted
+//! its deadline passes without a renewal         Expired
+//! an enforcer has killed it                     Stopped
+//! a renewal succeeds, and a read finds it       Granted
+//! ```
 
 mod renewal;
 #[cfg(test)]
@@ -22,16 +32,17 @@ use tokio::sync::{Notify, watch};
 use crate::settings::Settings;
 pub use renewal::Renewal;
 
-/// In the node's data directory. It has a file for each pod, named by its UID, that contains `NAMESPACE/NAME`.
+/// A directory in the node's data directory. Each pod has a file there, named by its UID, that
+/// contains `NAMESPACE/NAME`.
 const DIRECTORY: &str = "fencing";
 
-/// A pod's right to run.
+/// Whether a pod may run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Permit {
     #[default]
     NotFenced,
     Granted,
-    /// Containers that run may go on, and no other starts.
+    /// Running containers may continue, but none may start.
     Unconfirmed,
     /// An enforcer is stopping the pod. Unmounting its volumes now would flush their writes.
     Expired,
@@ -46,9 +57,9 @@ impl Permit {
 
 struct Entry {
     name: ObjectName,
-    /// False once the annotation is removed.
+    /// False once the pod's fencing annotation is removed.
     is_wanted: bool,
-    /// A read in this term has shown that the pod is still this node's.
+    /// Whether a consistent read after a renewal has shown that the pod still belongs to this node.
     is_confirmed: bool,
     actor: Actor,
 }
@@ -58,7 +69,7 @@ struct Entry {
 enum Actor {
     Absent,
     Active,
-    /// It has seen the pod stopped, and no start from before is under way.
+    /// The actor has seen that the pod is stopped, and has no earlier container start in flight.
     Waiting,
 }
 
@@ -67,13 +78,13 @@ pub struct Ledger {
     records: PathBuf,
     deadlines: Deadlines,
     entries: Mutex<BTreeMap<String, Entry>>,
-    /// Sent after each attempt to renew, with the reason if it failed.
+    /// Updated after each renewal attempt, with the error if it failed.
     attempts: watch::Sender<Option<String>>,
     urgent: Notify,
 }
 
 impl Ledger {
-    /// Blocks. A pod from before a reboot has expired.
+    /// Loads the records. A pod that was recorded before a reboot counts as expired. Blocks.
     pub fn open(settings: Settings, data_dir: &Path, run_dir: &Path) -> io::Result<Self> {
         let records = data_dir.join(DIRECTORY);
         let deadlines = Deadlines::new(run_dir);
@@ -114,12 +125,13 @@ impl Ledger {
         &self.settings
     }
 
-    /// Changes whenever a [`Permit`] may have. The value says why the last renewal failed.
+    /// Subscribes to renewal attempts, after each of which a [`Permit`] may have changed. The value
+    /// is the last attempt's error.
     pub fn attempts(&self) -> watch::Receiver<Option<String>> {
         self.attempts.subscribe()
     }
 
-    /// Follows the annotation of a pod that is not terminating.
+    /// Adds or updates a pod according to its fencing annotation. The pod must not be terminating.
     pub fn follow(&self, pod: &Pod) -> io::Result<()> {
         let uid = pod.metadata.uid();
         let name = || ObjectName::new(pod.metadata.namespace(), pod.metadata.name());
@@ -130,7 +142,7 @@ impl Ledger {
             return Ok(());
         }
         if is_wanted {
-            // Not under the lock: a slow disk must not delay renewals.
+            // Write outside the lock, since a slow disk must not delay renewals.
             caravel_host::blocking(|| self.record(uid, &name()))?;
             self.entries
                 .lock()
@@ -148,7 +160,8 @@ impl Ledger {
             .inspect_err(|_| _ = self.deadlines.remove(uid))
     }
 
-    /// `runs` says whether the pod's actor knows of a container that runs or starts.
+    /// Returns the pod's permit. `runs` is whether its actor knows of a running or starting
+    /// container.
     pub fn permit(&self, uid: &str, runs: bool) -> Permit {
         let mut entries = self.entries.lock();
         let Some(entry) = entries.get_mut(uid) else {
@@ -168,12 +181,12 @@ impl Ledger {
         permit
     }
 
-    /// Takes a pod out of the lease.
+    /// Stops fencing a pod, and deletes its record and its deadline.
     pub fn release(&self, uid: &str) -> io::Result<()> {
         if !self.entries.lock().contains_key(uid) {
             return Ok(());
         }
-        // Not under the lock: a slow disk must not delay renewals.
+        // Delete outside the lock, since a slow disk must not delay renewals.
         if let Err(error) = caravel_host::blocking(|| files::remove(&self.records.join(uid)))
             && error.kind() != ErrorKind::NotFound
         {
@@ -185,7 +198,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// A deadline that somebody has deleted expires.
+    /// Returns the pod's term. If its deadline file was deleted, the pod counts as expired.
     fn term(&self, uid: &str) -> Term {
         self.deadlines.term(uid).unwrap_or_else(|| {
             _ = self.deadlines.set(uid, Duration::ZERO);

@@ -1,16 +1,17 @@
-//! A node's fencing settings, and the times that follow from them.
+//! A node's fencing settings, and the durations that are derived from them.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// An enforcer notices a deadline within this time.
+/// Deadlines are set this much before the lease expires, so that an enforcer notices them in time.
 const LEAD: Duration = Duration::from_millis(500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Debug)]
 pub struct Settings {
     pub lease: Duration,
-    /// For killing processes and aborting mounts. It is also the timeout that the watchdog is asked for.
+    /// The time allowed for killing processes and aborting mounts. It is also the timeout that is
+    /// requested from the watchdog.
     pub margin: Duration,
     pub watchdog: Option<PathBuf>,
 }
@@ -31,8 +32,9 @@ impl Settings {
         self.lease / 8
     }
 
-    /// A request's timeout, after so many failures in a row. The first one leaves a dead server, and later ones wait for a slow one.
-    /// With no time `left`, only the node's heartbeat is at stake, and it gets its usual patience.
+    /// The timeout of a renewal after `failures` consecutive failures. The first is short, to move
+    /// on from a dead server, and later ones allow for a slow server. If no time is `left` on any
+    /// deadline, only the node's heartbeat is at stake, and the usual timeout applies.
     pub fn timeout(&self, failures: u32, left: Duration) -> Duration {
         if left.is_zero() {
             return MAX_TIMEOUT;
@@ -44,7 +46,8 @@ impl Settings {
         sent_after + self.lease.saturating_sub(LEAD)
     }
 
-    /// The seconds that the leader must wait. `left` is the longest running term, which may be from a daemon with a longer lease.
+    /// The seconds that the leader must wait. `left` is the longest remaining term, which may have
+    /// been granted with a longer lease before a restart.
     pub(crate) fn wait(&self, left: Duration, watchdog: Duration) -> u32 {
         let wait = self.lease.max(left + LEAD) + self.margin + watchdog;
         u32::try_from(wait.as_millis().div_ceil(1000)).unwrap_or(u32::MAX)

@@ -1,4 +1,5 @@
-//! An enforcer for the fake runtime. It has no task: its owner calls it. `deploy/caravel/tests/runtime_suite.rs` holds it to the real one.
+//! An enforcer for the fake runtime. It runs no task, so its owner must call `enforce`.
+//! `deploy/caravel/tests/runtime_suite.rs` runs the same tests on it and on the real one.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,4 +1,5 @@
-//! Keeps two enforcer processes running, so that either can die, freeze or be upgraded. The first one feeds the watchdog.
+//! Keeps two enforcer processes running, so that deadlines are still enforced while one is dead,
+//! frozen or being upgraded. Only the first feeds the watchdog.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -12,12 +13,12 @@ use super::{Enforcer, EnforcerError};
 use crate::settings::Settings;
 
 /// A process that has written no status for this long is replaced.
-const SILENCE: Duration = Duration::from_secs(2);
-const START: Duration = Duration::from_secs(3);
-const EXIT: Duration = Duration::from_millis(500);
+const MAX_SILENCE: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(3);
+const EXIT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub struct Pair {
-    /// It must dispatch [`COMMAND`].
+    /// The executable to run. It must handle the subcommand [`COMMAND`].
     pub program: PathBuf,
     pub node: Node,
     pub settings: Settings,
@@ -27,8 +28,10 @@ pub struct Pair {
 impl Enforcer for Pair {
     async fn ensure(&self) -> Result<Duration, EnforcerError> {
         let [first, second] = self.orders();
-        let second = self.keep(&second, None).await;
-        let first = self.keep(&first, self.settings.watchdog.clone()).await;
+        let second = self.ensure_process(&second, None).await;
+        let first = self
+            .ensure_process(&first, self.settings.watchdog.clone())
+            .await;
         match (first, second) {
             (Err(error), _) if self.settings.watchdog.is_some() => Err(error),
             (Ok(watchdog), Err(error)) | (Err(error), Ok(watchdog)) => {
@@ -53,7 +56,7 @@ impl Enforcer for Pair {
 
     fn dismiss(&self) {
         for order in self.orders() {
-            // Usually there is none.
+            // The file usually does not exist.
             _ = std::fs::remove_file(order);
         }
     }
@@ -64,7 +67,13 @@ impl Pair {
         ["fencing/first.order", "fencing/second.order"].map(|name| self.node.run_dir.join(name))
     }
 
-    async fn keep(&self, path: &Path, device: Option<PathBuf>) -> Result<Duration, EnforcerError> {
+    /// Makes sure that a healthy enforcer runs with the current order at `path`. Returns its
+    /// watchdog's timeout.
+    async fn ensure_process(
+        &self,
+        path: &Path,
+        device: Option<PathBuf>,
+    ) -> Result<Duration, EnforcerError> {
         let old = read::<Status>(&status_path(path)).ok();
         let mut order = Order {
             id: old.as_ref().map_or(0, |status| status.id),
@@ -74,7 +83,9 @@ impl Pair {
         };
         let is_current = read::<Order>(path).is_ok_and(|stored| stored == order);
         let status = match old {
-            Some(old) if is_current && old.process.is_alive() && now() < old.at + SILENCE => old,
+            Some(old) if is_current && old.process.is_alive() && now() < old.at + MAX_SILENCE => {
+                old
+            }
             old => {
                 if is_current {
                     tracing::warn!("replacing a fence enforcer that has died or is frozen");
@@ -95,14 +106,15 @@ impl Pair {
         std::fs::create_dir_all(path.with_file_name(""))?;
         write(path, order)?;
         if let Some(Status { process, .. }) = old {
-            // Only an orderly exit disarms the watchdog, and only one process can have it open.
+            // Let the old process exit first: only an orderly exit disarms the watchdog, and only
+            // one process can have the device open.
             let has_exited = || (!process.is_alive()).then_some(());
-            if poll(EXIT, has_exited).await.is_none() {
+            if poll(EXIT_TIMEOUT, has_exited).await.is_none() {
                 process.signal(libc::SIGKILL)?;
-                poll(EXIT, has_exited).await;
+                poll(EXIT_TIMEOUT, has_exited).await;
             }
         }
-        // It detaches at once, and Tokio reaps the child.
+        // The process daemonizes at once, and Tokio reaps the direct child.
         tokio::process::Command::new(&self.program)
             .arg(COMMAND)
             .arg(path)
@@ -113,11 +125,13 @@ impl Pair {
                 .ok()
                 .filter(|status| status.id == order.id)
         };
-        poll(START, status).await.ok_or(EnforcerError::Silent)
+        poll(START_TIMEOUT, status)
+            .await
+            .ok_or(EnforcerError::Silent)
     }
 }
 
-async fn poll<T>(patience: Duration, check: impl Fn() -> Option<T>) -> Option<T> {
+async fn poll<T>(limit: Duration, check: impl Fn() -> Option<T>) -> Option<T> {
     let polling = async move {
         loop {
             if let Some(value) = check() {
@@ -126,5 +140,5 @@ async fn poll<T>(patience: Duration, check: impl Fn() -> Option<T>) -> Option<T>
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(patience, polling).await.ok()
+    timeout(limit, polling).await.ok()
 }

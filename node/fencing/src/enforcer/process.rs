@@ -1,6 +1,8 @@
-//! `caravel fence-enforcer`: kills each pod at its deadline and aborts its shared volumes. It feeds the watchdog unless a pod is overdue.
+//! `caravel fence-enforcer`: kills each pod at its deadline and aborts its shared volumes. It stops
+//! feeding the watchdog while a pod is *overdue*: expired, but not yet confirmed as stopped.
 //!
-//! Its loop touches only the run directory and cgroups. It writes no log, which could block. A thread ends when its pod has stopped.
+//! The loop must never block, so it touches only the run directory and cgroups, and writes no log.
+//! Each expired pod is stopped by its own thread.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -22,7 +24,8 @@ use super::watchdog::Watchdog;
 
 const ROUND: Duration = Duration::from_millis(250);
 
-/// Runs until the order at `path` is withdrawn. After SIGTERM it stops all fenced pods, and exits. Call it before any thread starts.
+/// Runs until the order file at `path` changes or is removed. On SIGTERM it stops all fenced pods,
+/// and exits. It forks, so call it before any thread starts.
 pub fn main(path: &Path) -> io::Result<()> {
     let ordered = std::fs::read(path)?;
     let order: Order = serde_json::from_slice(&ordered)?;
@@ -69,14 +72,15 @@ pub fn main(path: &Path) -> io::Result<()> {
         }
         if !is_withdrawn {
             status.at = now();
-            // Without it, the daemon extends no deadline.
+            // If this write fails, the daemon takes the enforcer for frozen, which is safe.
             _ = write(&status_path(path), &status);
         }
         sleep(ROUND);
     }
 }
 
-/// Shields this process from a shortage of memory or CPU, and from signals to the daemon's name or cgroup, as far as it may.
+/// Protects this process, as far as it is permitted to, from memory and CPU shortages and from
+/// signals sent to the daemon's name or cgroup.
 fn protect(node: &Node) {
     let hierarchy = Hierarchy::detect();
     let group = cgroup(&node.cgroup_parent);
@@ -91,7 +95,8 @@ fn protect(node: &Node) {
     }
 }
 
-/// Returns whether no pod is overdue. Each has its own thread, so that a hung mount delays no other.
+/// Starts to stop the expired pods, and returns true if none is overdue. Each gets its own thread,
+/// so that a hung mount delays no other.
 fn enforce(
     node: &Node,
     deadlines: &Deadlines,
@@ -132,19 +137,21 @@ fn enforce(
     is_safe
 }
 
-/// Returns whether the pod can write nothing any more, and that is recorded.
+/// Kills the pod and aborts its volumes. Returns true once it can no longer write and that is
+/// recorded.
 fn stop(node: &Node, uid: &str, deadline: Duration) -> bool {
     let hierarchy = Hierarchy::detect();
     let groups = [Qos::Guaranteed, Qos::Burstable, Qos::BestEffort]
         .map(|qos| pod_group(&node.cgroup_parent, qos, uid));
     for group in &groups {
         hierarchy.kill(group);
-        // In cgroup version 1, a pod that is paused for a backup does not die. Version 2 has no such file.
+        // In cgroup v1, a pod that is frozen for a backup dies only when thawed. cgroup v2 has no
+        // such file.
         if let Some(freezer) = hierarchy.directory("freezer", group) {
             _ = std::fs::write(freezer.join("freezer.state"), "THAWED");
         }
     }
-    // A process that waits for a volume dies only after this.
+    // A process that is blocked on a volume dies only after the abort.
     caravel_volumes::shared::abort(&node.kubelet_dir.join("pods").join(uid), &KernelMounter).is_ok()
         && groups
             .iter()

@@ -1,4 +1,5 @@
-//! The two files between the daemon and an enforcer process.
+//! The daemon and an enforcer process communicate through two JSON files: the daemon writes an
+//! [`Order`], and the enforcer writes its [`Status`].
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -8,15 +9,16 @@ use caravel_runtime::state::Process;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// The program's first argument. The second is the path of an [`Order`].
+/// The name of the subcommand. Its argument is the path of an [`Order`].
 pub const COMMAND: &str = "fence-enforcer";
 
-/// The enforcers' cgroup. In the daemon's, they would be killed or frozen with it.
+/// Returns the enforcers' cgroup. If they shared the daemon's, they would be killed or frozen with
+/// it.
 pub fn cgroup(parent: &str) -> String {
     format!("{}/fencing", parent.trim_end_matches('/'))
 }
 
-/// The places of a node's pods.
+/// Where an enforcer finds the node's deadlines, volumes and cgroups.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
     pub run_dir: PathBuf,
@@ -24,27 +26,27 @@ pub struct Node {
     pub cgroup_parent: String,
 }
 
-/// The process exits when this file changes or is removed.
+/// An enforcer's configuration. The process exits when this file changes or is removed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Order {
-    /// Tells a process from its replacement.
+    /// A random ID that distinguishes a process from its replacement.
     pub id: u64,
     pub version: String,
     pub node: Node,
-    /// The device, and the timeout to ask it for.
+    /// The watchdog device, and the timeout to request from it.
     pub watchdog: Option<(PathBuf, Duration)>,
 }
 
-/// Written in every round.
+/// An enforcer's heartbeat, which it writes in every round.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Status {
     pub id: u64,
     pub process: Process,
-    /// By `deadlines::now`.
+    /// When it was written, on the clock of `deadlines::now`.
     pub at: Duration,
-    /// The device's real timeout, or zero without one.
+    /// The watchdog's actual timeout, zero without a watchdog, or the error of arming it.
     pub watchdog: Result<Duration, String>,
-    /// The kernel disarms the device if this process is killed.
+    /// Whether the kernel disarms the watchdog if this process is killed.
     #[serde(default)]
     pub stops_on_close: bool,
 }

@@ -1,6 +1,7 @@
 //! A watchdog device, which resets the machine unless it is written to in time. With magic close, it stays armed when its process is killed.
 //!
-//! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can stand in for the device in a rehearsal.
+//! Follows the kernel's `Documentation/watchdog/watchdog-api.rst`. A named pipe can replace the
+//! device for a trial without resets.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -25,7 +26,7 @@ const MAGIC_CLOSE: &[u8] = b"V";
 
 pub(super) struct Watchdog {
     device: File,
-    /// The device may have rounded or refused the one that it was asked for.
+    /// The actual timeout. The device may have rounded or rejected the requested one.
     pub timeout: Duration,
     /// The driver lacks `WDIOF_MAGICCLOSE`, so the kernel disarms it when this process is killed.
     pub stops_on_close: bool,
@@ -66,12 +67,13 @@ impl Watchdog {
         Ok(watchdog)
     }
 
-    /// If this keeps failing, the machine is reset, which is safe.
+    /// Resets the timer. If this keeps failing, the machine is reset, which is safe.
     pub fn feed(&mut self) {
         _ = self.device.write(b".");
     }
 
-    /// False for a driver with `nowayout`, which must be fed for as long as the machine runs.
+    /// Returns false for a driver with `nowayout`, which must be fed for as long as the machine
+    /// runs.
     pub fn disarm(&mut self) -> bool {
         let mut options = DISABLE_CARD;
         // SAFETY: the request takes a pointer to one int.
@@ -83,7 +85,7 @@ impl Watchdog {
     }
 }
 
-/// Also true if the driver does not tell.
+/// Whether the driver lacks magic close. Returns true if it does not report its options.
 fn stops_on_close(device: &File) -> bool {
     let mut info = [0; 10];
     // SAFETY: the request takes a pointer to a structure of this size.

@@ -1,7 +1,9 @@
-//! Turns a renewal of the Lease into deadlines.
+//! Turns a renewal of the Lease into deadlines. The renewer calls `begin`, writes the Lease, calls
+//! `extend`, reads and `confirm`s each pod that `extend` returns, and calls `finish`.
 //!
-//! A term that is still valid is extended. Any other pod needs a read that begins after the renewal: until then the leader may have
-//! revoked it, deleted it, and removed the revocation again.
+//! A term that is still valid is simply extended. A new or stopped pod also needs a read that
+//! begins after the renewal, because the leader may meanwhile have revoked it, deleted it, and
+//! removed the revocation again.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,11 +17,11 @@ use super::{Actor, Ledger};
 
 /// The content of a renewal, fixed before it is sent.
 pub struct Renewal {
-    /// The UIDs that the Lease is to list.
+    /// The UIDs of the pods to list in the Lease.
     pub listed: BTreeSet<String>,
-    /// The time that the leader must wait for them.
+    /// How long the leader must wait before it may treat those pods as stopped.
     pub seconds: u32,
-    /// The pods that opt out.
+    /// The pods whose annotation was removed.
     unlisted: BTreeSet<String>,
     deadline: Duration,
 }
@@ -29,7 +31,7 @@ impl Ledger {
         self.entries.lock().is_empty()
     }
 
-    /// The time until the last deadline.
+    /// The time until the latest deadline of any pod.
     pub fn time_left(&self) -> Duration {
         let entries = self.entries.lock();
         let deadlines = entries.keys().filter_map(|uid| match self.term(uid) {
@@ -39,12 +41,13 @@ impl Ledger {
         deadlines.max().unwrap_or_default().saturating_sub(now())
     }
 
-    /// Completes when a pod waits for a renewal.
+    /// Completes when a pod needs a renewal before it can start.
     pub async fn until_urgent(&self) {
         self.urgent.notified().await;
     }
 
-    /// Call it before the request is sent, with the result of [`crate::Enforcer::ensure`].
+    /// Prepares a renewal. Call it before the request is sent, with the result of
+    /// [`crate::Enforcer::ensure`].
     pub fn begin(&self, watchdog: Duration) -> Renewal {
         let entries = self.entries.lock();
         let (listed, unlisted) = entries
@@ -60,7 +63,8 @@ impl Ledger {
         }
     }
 
-    /// Applies a renewal that was stored in a Lease with these `revoked` pods. Returns the pods to read and [`Self::confirm`].
+    /// Extends the deadlines after the Lease was written. `revoked` are the pods that the stored
+    /// Lease revokes. Returns the pods that the caller must read and [`Self::confirm`].
     pub fn extend(
         &self,
         renewal: &Renewal,
@@ -73,7 +77,8 @@ impl Ledger {
                 continue;
             };
             let needs_read = match (self.term(uid), revoked.contains(uid)) {
-                // The machine's clock has stood still.
+                // The pod was revoked before its deadline, so this machine's clock must have stood
+                // still.
                 (Term::Valid(_), true) => {
                     self.deadlines.set(uid, Duration::ZERO)?;
                     false
@@ -90,7 +95,8 @@ impl Ledger {
         Ok(unconfirmed)
     }
 
-    /// `read` is the pod that has this one's name, by a consistent read after [`Self::extend`].
+    /// Lets the pod run if it still belongs to this node. `read` is the pod of its name, from a
+    /// consistent read after [`Self::extend`].
     pub fn confirm(&self, renewal: &Renewal, uid: &str, read: Option<&Pod>) -> io::Result<()> {
         let pod = read.filter(|pod| pod.metadata.uid() == uid);
         // The leader deletes a revoked pod without a grace period, and a finalizer may keep it.
@@ -106,7 +112,7 @@ impl Ledger {
                 entry.actor = Actor::Active;
                 tracing::info!(pod = %entry.name, "a fenced pod is still this node's, and may run again");
             }
-            // No actor may ever come to release it.
+            // The pod is deleted and has no actor, so nothing else would release it.
             (Term::Stopped, Actor::Absent) if pod.is_none() => {
                 drop(entries);
                 return self.release(uid);
@@ -121,7 +127,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Ends an attempt to renew, and wakes the pods' actors.
+    /// Completes a renewal attempt, and wakes the pods' actors.
     pub fn finish(&self, problem: Option<String>) {
         self.attempts.send_replace(problem);
     }

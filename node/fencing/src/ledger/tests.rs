@@ -1,4 +1,4 @@
-//! Orders of events in the life of one pod, and the permit that each leads to.
+//! Sequences of events for one pod, and the permit that results from each.
 
 use std::collections::BTreeSet;
 
