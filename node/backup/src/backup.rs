@@ -1,6 +1,7 @@
 //! Makes sure that a volume has a current backup that can be restored, and removes its old backups.
 //!
-//! The order is: save, check, remove. Nothing is removed unless a check has shown that a backup which stays has all its data.
+//! The steps are: save a snapshot, check the repository, remove old snapshots. Nothing is removed
+//! unless a check has shown that a remaining backup has all its data.
 
 use std::time::Duration;
 
@@ -15,7 +16,8 @@ use crate::restic::Restic;
 use crate::snapshot::{self, Snapshot};
 use crate::spawn::side_by_side;
 
-/// Removing a snapshot takes about as long as a small backup, so this many drafts may wait until a backup expires.
+/// Up to this many obsolete drafts are left until a backup expires too, because removing snapshots
+/// takes about as long as a small backup.
 const MAX_DRAFTS: usize = 3;
 
 /// The fields of [`caravel_backup::job::Work::Backup`].
@@ -37,11 +39,11 @@ struct Run<'a> {
     context: &'a Context<'a>,
     restic: &'a Restic<'a>,
     settings: Settings,
-    /// The newest comes first.
+    /// Sorted newest first.
     snapshots: Vec<Snapshot>,
-    /// The result of the check, unless the repository has changed since.
+    /// The result of the last check, or `None` if the repository has changed since.
     health: Option<Health>,
-    /// The IDs of the snapshots that this run has saved, and that lack data.
+    /// The IDs of the snapshots that this run saved and then found to lack data.
     rejected: Vec<String>,
     has_saved: bool,
     was_damaged: bool,
@@ -112,7 +114,7 @@ impl Run<'_> {
         result
     }
 
-    /// Returns a backup of the surveyed state that has all its data.
+    /// Returns a complete backup of the surveyed state. It saves a new one unless one exists.
     fn save_and_check(&mut self, survey: Survey, files: Files) -> Result<Backup, JobError> {
         let restic = self.restic;
         self.health = None;
@@ -132,7 +134,7 @@ impl Run<'_> {
         if let Err(error @ JobError::Stalled(_)) = saved {
             return Err(error);
         }
-        // A failed attempt is checked too, because it may have failed for damage or for lack of space.
+        // Check even after a failed attempt, because the cause may be damage or a lack of space.
         let read_data = self.settings.read_data.take_if(|_| saved.is_ok());
         let checked = side_by_side(
             || check_and_repair(restic, read_data),
@@ -181,7 +183,8 @@ impl Run<'_> {
         Err(JobError::Incomplete)
     }
 
-    /// Applies the retention, also after a failure. Returns whether it removed a snapshot.
+    /// Applies the retention policy, even after a failed backup. Returns whether it removed a
+    /// snapshot.
     fn remove_old(&mut self, result: &Result<Backup, JobError>) -> Result<bool, JobError> {
         let Some(health) = self.health else {
             return Ok(false);
@@ -202,7 +205,7 @@ impl Run<'_> {
         };
         let volume = &self.context.volume.name;
         let mut expired = snapshot::expired(&self.snapshots, volume, self.settings.retention);
-        // After a clock was set back, the new backup is not the newest.
+        // Always keep the restorable backup. After a clock was set back, it may not be the newest.
         expired.retain(|snapshot| snapshot.backup() != restorable || restorable.is_none());
         let has_only_drafts = expired.iter().all(|snapshot| snapshot.backup().is_none());
         let can_wait = has_only_drafts && expired.len() <= MAX_DRAFTS && health.is_whole;

@@ -1,8 +1,13 @@
-//! Saves a snapshot of one instant, with the shortest pause that the volume allows.
+//! Saves a point-in-time snapshot of a volume, while pausing its pods as briefly as possible.
 //!
-//! 1. Unless little has changed since the last backup, a *live* pass saves the volume while the pods run. It counts if they wrote nothing.
-//! 2. A *staged* pass pauses them only to record a [`View`], and uploads that afterwards.
-//! 3. If there can be no view, a *paused* pass uploads the remaining changes while they stay paused.
+//! A *survey* is a scan of the volume while its pods run. A *pass* is one run of `restic backup`.
+//! It produces a *draft* snapshot, which is tagged as a backup once it is known to be consistent.
+//! The passes are tried in this order:
+//!
+//! 1. A *live* pass saves the volume while the pods run, and is valid if they wrote nothing. It is
+//!    skipped if a busy volume has changed little since the last backup.
+//! 2. A *staged* pass pauses the pods only to record a [`View`], and uploads that afterwards.
+//! 3. If a view is impossible, a *paused* pass uploads the remaining changes during the pause.
 
 use std::cell::Cell;
 use std::path::PathBuf;
@@ -24,7 +29,8 @@ use crate::view::{self, Connection, Index, Obstacle, Selection, Spool, State, Vi
 
 /// A write that began this many seconds before a pass is assumed to be complete.
 const WRITE_SECONDS: i64 = 10;
-/// restic reads every hole, so their sum is limited to the volume's size and this.
+/// restic reads every hole of a sparse file, so the holes may total at most the volume's capacity
+/// plus this.
 const SPARE_HOLES: u64 = 1 << 30;
 /// Up to this many changed files and bytes are copied in a fraction of a second, so they need no live pass.
 const FEW_FILES: usize = 2000;
@@ -33,7 +39,7 @@ const FEW_BYTES: u64 = 128 << 20;
 /// The state of a volume while its pods run.
 pub(crate) struct Survey {
     source: PathBuf,
-    /// A file that was changed since this time, in Unix seconds, may still be receiving that write.
+    /// In Unix seconds. A file that was changed since this time may still be receiving that write.
     recent: i64,
     state: State,
     losses: Losses,
@@ -71,7 +77,8 @@ pub(crate) fn survey(context: &Context<'_>) -> Result<Survey, JobError> {
     })
 }
 
-/// Leaves one snapshot that is tagged `consistent`, and may leave drafts. Without a parent, it reads every file.
+/// Saves one snapshot that is tagged `consistent`, and may leave drafts behind. Without a parent
+/// snapshot, restic reads every file.
 pub(crate) fn save(
     context: &Context<'_>,
     restic: &Restic<'_>,
@@ -110,7 +117,7 @@ fn check_holes(context: &Context<'_>, scan: &Scan) -> Result<(), JobError> {
     Ok(())
 }
 
-/// A complete draft of one instant.
+/// The result of a successful pass: a complete and consistent draft.
 struct Pass {
     id: String,
     scan: Scan,
@@ -123,12 +130,13 @@ struct Passes<'a> {
     source: PathBuf,
     recent: i64,
     max_pause: Duration,
-    /// The sum of the pauses so far, also of passes that failed.
+    /// The total duration of the pauses so far, including those of failed passes.
     paused: Cell<Duration>,
 }
 
 impl Passes<'_> {
-    /// Returns `None` if a live pass is worth its time: because much has changed, or because an idle volume then needs no pause.
+    /// Runs a staged pass without a live pass before it. Returns `None` if a live pass is
+    /// worthwhile: either much has changed, or the volume is idle and may need no pause at all.
     fn staged_at_once(
         &self,
         state: &State,
@@ -137,7 +145,8 @@ impl Passes<'_> {
         let (Ok(index), Some(parent)) = (&state.index, parent.and_then(Snapshot::backup)) else {
             return Ok(None);
         };
-        // A snapshot's time follows its instant by about its pause.
+        // A snapshot's timestamp is later than the state that it captures by about the length of
+        // its pause.
         let earliest =
             parent.time.as_second() - (parent.pause_ms / 1000).cast_signed() - WRITE_SECONDS;
         let since = earliest.min(self.recent);
@@ -224,7 +233,8 @@ impl Passes<'_> {
         self.paused.set(self.paused.get() + paused);
         let (scan, index) = staged?;
         check_holes(context, &scan)?;
-        // These files may be written and unmapped before the next backup, without a trace.
+        // Mark the mapped files as changed. They may be written and unmapped before the next backup
+        // without any change to their timestamps.
         touch(source, context.control, mapped, None)?;
         let view = Arc::new(View::new(source, index, Some(spool))?);
         Ok(Pass {
@@ -265,8 +275,9 @@ impl Passes<'_> {
         self.pass(draft, before)
     }
 
-    /// Gives the draft its tags. Since version 0.17, restic changes tags only under an exclusive lock, which any reader prevents. The same
-    /// state is then saved once more with its tags. That reads no contents, since the draft is its parent.
+    /// Tags the draft as a backup. Since version 0.17, restic needs an exclusive lock for that,
+    /// which any reader prevents. In that case the same state is saved again with the tags, which
+    /// reads no contents because the draft is its parent.
     fn commit(&self, pass: &Pass) -> Result<(), JobError> {
         self.context.control.report("recording the backup");
         let Scan {
@@ -285,7 +296,7 @@ impl Passes<'_> {
         let Some(view) = &pass.view else {
             return tag();
         };
-        // Versions 0.17.0 and 0.17.1 exit with 0 when they get no lock.
+        // Versions 0.17.0 and 0.17.1 exit with 0 even if they fail to get the lock.
         if self.restic.version()? != (0, 17) {
             match tag() {
                 Err(error) if error.is_locked() => {}
@@ -300,7 +311,7 @@ impl Passes<'_> {
         }
     }
 
-    /// Returns the snapshot's ID.
+    /// Backs up the view through FUSE, and returns the snapshot's ID.
     fn upload(
         &self,
         connection: Connection,
@@ -325,7 +336,7 @@ impl Passes<'_> {
         view::read(&self.source, self.context.control, earlier, |_| Ok(None))
     }
 
-    /// `state` must be the one that `draft` holds.
+    /// Accepts `draft` as a pass. `state` must be the state that the draft contains.
     fn pass(&self, draft: Draft, state: State) -> Result<Pass, JobError> {
         draft.completeness?;
         let view = state

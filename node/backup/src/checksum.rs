@@ -1,6 +1,7 @@
 //! The checksum that verifies a move: names, contents, types, owners, modes, modification times, links and extended attributes.
 //!
-//! It does not depend on the file system, its order of entries or its holes. Sockets and SELinux labels are not moved.
+//! It does not depend on the file system, the order of directory entries, or holes. Sockets and
+//! SELinux labels are ignored, since a move does not copy them.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -25,7 +26,7 @@ const BLOCK: u64 = 1 << 16;
 static ZEROS: [u8; BLOCK as usize] = [0; _];
 
 pub(crate) fn checksum(top: &Path, control: &Control, activity: &str) -> Result<String, JobError> {
-    // For each directory that the walk is in, the hashes of its entries, combined by XOR.
+    // The XOR of the entries' hashes, for each directory that the walk has not finished.
     let mut directories = BTreeMap::<_, [u8; 32]>::new();
     let inode = |stat: &Statx| (stat.stx_dev_minor, stat.stx_ino);
     let mut last = [0; 32];
@@ -101,7 +102,7 @@ fn content(
     hash.update(format!("{size} {};", entry.stat.stx_nlink));
     let flags = OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let file = File::from(fs::openat(entry.parent, entry.name, flags, Mode::empty())?);
-    // A copy is read from its disk, not from the page cache.
+    // Drop cached pages, so that a copy is verified as it is on disk.
     let _ = fs::fadvise(&file, 0, None, Advice::DontNeed);
     let mut buffer = ZEROS;
     let mut offset = 0;

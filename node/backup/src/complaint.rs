@@ -1,11 +1,11 @@
-//! Shortens a program's standard error to a message. Pure.
+//! Condenses a program's standard error into a short message, by keeping its first and last lines.
 //!
 //! restic's reason may come first, before a stack trace, or last, after errors about single files and after many retries.
 
 use std::collections::VecDeque;
 use std::fmt;
 
-/// The limit for the first lines, for the last lines, and for one line, in bytes.
+/// The byte limit for the first lines together, for the last lines together, and for a single line.
 const LIMIT: usize = 400;
 
 #[derive(Default)]
@@ -17,7 +17,7 @@ pub(crate) struct Complaint {
 
 impl Complaint {
     pub fn push(&mut self, line: &[u8]) {
-        // With `--json`, restic 0.18 wraps its errors.
+        // With `--json`, restic 0.18 prints its errors as JSON objects.
         let wrapped: serde_json::Value = serde_json::from_slice(line).unwrap_or_default();
         let message = wrapped["message"]
             .as_str()

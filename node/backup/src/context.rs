@@ -1,4 +1,4 @@
-//! The inputs of a running job: its node, its volume, and the link to its request.
+//! The inputs of a running job: its node, its volume, and its cancellation and progress.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -22,11 +22,13 @@ pub struct Node {
     pub kubelet_dir: PathBuf,
     pub run_dir: PathBuf,
     pub cgroup_parent: String,
-    /// The eviction threshold of the data directory's file system, from its capacity. Both are in bytes.
+    /// Maps the capacity of the data directory's file system to its eviction threshold, both in
+    /// bytes.
     pub disk_reserve: Arc<dyn Fn(u64) -> u64 + Send + Sync>,
     pub pods: Pods,
 }
 
+/// Lets the request handler cancel a job and read its progress.
 #[derive(Default)]
 pub struct Control {
     is_cancelled: AtomicBool,
@@ -58,7 +60,7 @@ pub(crate) struct Context<'a> {
     pub node: &'a Node,
     pub volume: &'a Volume,
     pub control: &'a Control,
-    /// One job pauses pods at a time, because a pod may have several volumes.
+    /// Only one job may pause pods at a time, because a pod may have several volumes.
     pub pausing: &'a Mutex<()>,
 }
 
@@ -70,7 +72,7 @@ pub(crate) struct User {
 }
 
 impl Context<'_> {
-    /// The volume's directory, as its pods see it.
+    /// Returns the volume's directory on this node, following a moved data directory.
     pub fn source(&self) -> Result<PathBuf, JobError> {
         let path = Path::new(&self.volume.path);
         if !path.is_absolute() || !path.parent().is_some_and(|root| root.ends_with(DIRECTORY)) {
@@ -86,7 +88,8 @@ impl Context<'_> {
         Ok(path)
     }
 
-    /// Reads the disk and the cgroups, which also know the pods that the API has forgotten.
+    /// Finds the pods that use the volume. It reads the disk and the cgroups, so it also finds pods
+    /// that were deleted from the API.
     pub fn users(&self) -> Result<Vec<User>, JobError> {
         let pods = match std::fs::read_dir(self.node.kubelet_dir.join("pods")) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),

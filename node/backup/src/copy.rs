@@ -1,6 +1,7 @@
 //! Creates a volume's new directory from a backup or from another node's archive.
 //!
-//! The directory gets its name only when it is verified and flushed. One that has its name may be in use, and is never written again.
+//! The directory gets its final name only after it is verified and flushed. A directory with that
+//! name may be in use, and is never written again.
 
 use std::fs::File;
 use std::os::fd::OwnedFd;
@@ -18,13 +19,13 @@ use caravel_volumes::{KernelMounter, QUOTA_ATTRIBUTE};
 use crate::checksum::checksum;
 use crate::context::{Context, POLL};
 use crate::error::{JobError, io};
-use crate::program::{self, DATA, Event, Mount, VOLUME_PATIENCE};
+use crate::program::{self, DATA, Event, Mount, VOLUME_STALL_TIMEOUT};
 use crate::restic::{Cache, Restic};
 use crate::scan::scan;
 use crate::snapshot::{self, Snapshot};
 
 /// How long the containers of a force-deleted pod may take to stop.
-const RELEASE: Duration = Duration::from_secs(120);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(crate) fn restore(
     context: &Context<'_>,
@@ -75,7 +76,7 @@ pub(crate) fn checksum_of_source(context: &Context<'_>) -> Result<Outcome, JobEr
     while !context.users()?.is_empty() {
         context.control.report("waiting for the containers to stop");
         context.control.check()?;
-        if started.elapsed() > RELEASE {
+        if started.elapsed() > RELEASE_TIMEOUT {
             return Err(JobError::InUse);
         }
         std::thread::sleep(POLL);
@@ -93,7 +94,7 @@ pub(crate) fn export(context: &Context<'_>, archive: OwnedFd) -> Result<Outcome,
         .args(["--create", "--format=posix", "--sparse", "."])
         .stdout(archive);
     let mut bytes = 0;
-    program::run(context, command, VOLUME_PATIENCE, |event| {
+    program::run(context, command, VOLUME_STALL_TIMEOUT, |event| {
         if let Event::Written(written) = event {
             bytes = written;
         }
@@ -118,14 +119,14 @@ pub(crate) fn import(
                 "--delay-directory-restore",
             ])
             .stdin(archive);
-        program::run(context, command, VOLUME_PATIENCE, |event| {
+        program::run(context, command, VOLUME_STALL_TIMEOUT, |event| {
             if let Event::Written(done) = event {
                 context.control.report(format!(
                     "copying: {} of {}",
                     mib(done.min(bytes)),
                     mib(bytes)
                 ));
-                // The source node decides what it sends.
+                // Do not trust the source node to send only the announced size.
                 if done > bytes.max(context.volume.capacity).saturating_mul(2) {
                     return Err(JobError::Mismatch);
                 }
@@ -157,11 +158,11 @@ fn tar(context: &Context<'_>, volume: Mount<'_>) -> Result<Command, JobError> {
     Ok(command)
 }
 
-/// BusyBox's tar refuses the options.
+/// Checks that tar is GNU tar. BusyBox's tar rejects the options.
 fn check_tar(context: &Context<'_>) -> Result<(), JobError> {
     let mut command = tar(context, Mount::None)?;
     command.arg("--version");
-    program::run(context, command, VOLUME_PATIENCE, |_| Ok(()))
+    program::run(context, command, VOLUME_STALL_TIMEOUT, |_| Ok(()))
         .or(Err(JobError::NotInstalled("GNU tar".to_owned())))
 }
 
@@ -170,7 +171,7 @@ fn disk_usage(context: &Context<'_>) -> Result<u64, JobError> {
     Ok(scan.bytes - scan.holes)
 }
 
-/// The data directory or the class's `nodePath`.
+/// Returns the directory that holds the volumes: the data directory, or the class's `nodePath`.
 fn disk(context: &Context<'_>) -> Result<PathBuf, JobError> {
     match &context.volume.node_path {
         None => Ok(context.node.data_dir.clone()),
@@ -179,7 +180,8 @@ fn disk(context: &Context<'_>) -> Result<PathBuf, JobError> {
     }
 }
 
-/// A copy must not make the node evict pods.
+/// Fails unless the copy fits above the eviction threshold, so that it does not make the node evict
+/// pods.
 fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
     let disk = disk(context)?;
     let space = rustix::fs::statvfs(disk.join(DIRECTORY)).or_else(|_| rustix::fs::statvfs(&disk));
@@ -194,7 +196,8 @@ fn check_space(context: &Context<'_>, needed: u64) -> Result<(), JobError> {
         .ok_or(JobError::NoSpace { needed, free })
 }
 
-/// The directory `VOLUME.partial`, which becomes a copy by being renamed. Dropping this deletes it otherwise.
+/// The temporary directory `VOLUME.partial`, in which a copy is built. It is deleted on drop unless
+/// it has been renamed.
 pub(crate) struct Partial<'a> {
     context: &'a Context<'a>,
     root: PathBuf,
@@ -210,7 +213,7 @@ impl<'a> Partial<'a> {
         })
     }
 
-    /// Creates the directory, and returns its path once its content is flushed.
+    /// Creates the directory, calls `fill` on it, flushes it, and returns its path.
     pub fn fill(
         &self,
         bytes: u64,
@@ -222,13 +225,14 @@ impl<'a> Partial<'a> {
         if volume.node_path.is_some() {
             local_path::mark(&self.root).map_err(io("prepare the nodePath"))?;
         }
-        // Data that has outgrown a volume without a quota would not fit into one.
+        // A source without a quota may have outgrown its capacity, and would not fit into a quota.
         let limit = (bytes <= volume.capacity).then_some(volume.capacity);
         let target = local_path::make(&self.root, &self.name, limit, &KernelMounter)
             .map_err(io("create the copy"))?
             .path;
         let directory = File::open(&target).map_err(io("open the copy"))?;
-        // The source's attribute comes with the data, and names the source's quota.
+        // The data brings the source's quota attribute with it, so this directory's own is restored
+        // afterwards.
         let project = xattr::get(&target, QUOTA_ATTRIBUTE).unwrap_or_default();
         let filled = fill(&target);
         match project {

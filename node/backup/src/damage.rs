@@ -1,28 +1,32 @@
-//! Reads the damage to a repository from the output of `restic check`, and chooses its repair. Pure.
+//! Parses the output of `restic check` into kinds of damage, and chooses the repair.
 //!
 //! A snapshot refers to *blobs*. The store holds them in *packs*, and the *index* says which pack has which blob. A backup uploads
 //! only the blobs that the index lacks. So once a lost pack is removed from the index, a backup that reads every file uploads its
 //! blobs again, and that also repairs the earlier backups with those files.
 //!
-//! The check has one exit code for damage and for a failed request. Only the lines that are recognized here count as damage.
+//! `restic check` has the same exit code for damage and for a failed request, so only the lines
+//! that are recognized here count as damage.
 
 use std::collections::BTreeSet;
 
 /// One repair names at most this many packs, because restic copies them to the node's disk.
 const MAX_PACKS: usize = 64;
-/// `repair packs` is experimental before this version, and earlier ones can only delete a pack with its intact blobs.
-const SALVAGES: (u32, u32) = (0, 17);
+/// The first version whose `repair packs` is stable. Earlier ones can only delete a whole pack,
+/// including its intact blobs.
+const FIRST_SALVAGING_VERSION: (u32, u32) = (0, 17);
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Damage {
     /// The index lists a pack that is missing or empty.
     pub has_lost_packs: bool,
     has_corrupt_index: bool,
-    /// The packs that have another size, or whose hash is not their name. Some of their blobs may be intact.
+    /// The packs whose size is wrong, or whose hash does not match their name. Some of their blobs
+    /// may be intact.
     corrupt_packs: BTreeSet<String>,
     /// A snapshot is corrupt, or needs a blob that the index lacks.
     pub has_incomplete_snapshots: bool,
-    /// An interrupted backup leaves such packs, and so does the loss of an index file.
+    /// Some packs are not in the index. An interrupted backup causes that, and so does a lost index
+    /// file.
     has_unindexed_packs: bool,
 }
 
@@ -30,14 +34,15 @@ pub(crate) struct Damage {
 pub(crate) enum Repair<'a> {
     /// The index lists only intact packs.
     None,
-    /// The arguments of restic.
+    /// Run restic with these arguments.
     Run(Vec<&'a str>),
-    /// This restic cannot repair these corrupt packs.
+    /// This version of restic cannot repair these corrupt packs.
     Impossible(Vec<&'a str>),
 }
 
 impl Damage {
-    /// Patterns are anchored where that is possible, because other lines have the names of a tenant's files.
+    /// Records the damage that one line of output reports. Patterns are anchored where possible,
+    /// because other lines contain the names of a tenant's files.
     pub fn read(&mut self, line: &str) {
         let pack = line.strip_prefix("pack ").unwrap_or_default();
         let error = line.strip_prefix("error: ").unwrap_or_default();
@@ -66,7 +71,7 @@ impl Damage {
         }
     }
 
-    /// Whether it explains why the check failed.
+    /// Whether any damage was found that explains a failed check.
     pub fn is_found(&self) -> bool {
         self.has_lost_packs
             || self.has_corrupt_index
@@ -74,7 +79,7 @@ impl Damage {
             || !self.corrupt_packs.is_empty()
     }
 
-    /// `was_repaired` says that a repair has run before this check.
+    /// Chooses the next repair. `was_repaired` is whether one has already run before this check.
     pub fn repair(&self, version: (u32, u32), was_repaired: bool) -> Repair<'_> {
         let corrupt_packs = Vec::from_iter(self.corrupt_packs.iter().map(String::as_str));
         let may_lack_index = self.has_incomplete_snapshots && self.has_unindexed_packs;
@@ -82,8 +87,9 @@ impl Damage {
             // The cache may have an intact copy, which would hide the damage.
             Repair::Run(vec!["rebuild-index", "--no-cache"])
         } else if !corrupt_packs.is_empty() {
-            // These come first, because a new index would drop a truncated pack with its intact blobs.
-            if version < SALVAGES {
+            // Repair packs before rebuilding the index, which would drop a truncated pack with its
+            // intact blobs.
+            if version < FIRST_SALVAGING_VERSION {
                 return Repair::Impossible(corrupt_packs);
             }
             Repair::Run([vec!["repair", "packs"], corrupt_packs].concat())
@@ -96,7 +102,8 @@ impl Damage {
     }
 }
 
-/// Whether `repair packs` says that it gives up a blob which may be intact. It treats a failed download like a corrupt blob.
+/// Whether this line of `repair packs` reports dropping a blob that may be intact. restic treats a
+/// failed download like a corrupt blob.
 pub(crate) fn drops_unread_blob(line: &str) -> bool {
     line.starts_with("failed to load blob") && !line.contains("ciphertext verification failed")
 }
@@ -105,7 +112,7 @@ pub(crate) fn drops_unread_blob(line: &str) -> bool {
 pub(crate) fn lacks_blob(message: &str) -> bool {
     let is_about_blob = |part: &str| {
         let mut words = part.split_whitespace().rev();
-        // The ID is followed by these words.
+        // Skip the ID, and look for "blob" or "id" before it.
         words.next().is_some() && words.any(|word| matches!(word, "blob" | "id"))
     };
     message

@@ -1,7 +1,9 @@
-//! Reads and writes a repository that is a directory. A child process does that, because the directory may be on a share that hangs.
+//! Accesses a repository that is a directory. A child process does that, because the directory may
+//! be on a network file system that hangs.
 //!
-//! restic must write a lock and an index before it can delete anything. So the repository has a file `reserve`, which restic ignores,
-//! and which is deleted to make room for them when the disk is full.
+//! restic must write a lock and an index before it can delete anything, which fails on a full disk.
+//! The repository therefore has a file of random bytes, the *reserve*. restic ignores it, and it is
+//! deleted to make room when the disk is full.
 
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -18,19 +20,19 @@ use crate::program::{self, Event, Mount};
 
 /// The name under which [`crate::init`] runs [`main`].
 pub(crate) const PROGRAM: &str = "directory";
-const PATIENCE: Duration = Duration::from_secs(30);
+const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 const RESERVE: &str = "reserve";
-/// The reserve has the size of the index and this many bytes, up to [`MAX_RESERVE`].
+/// The reserve's size is that of the index plus this many bytes, up to [`MAX_RESERVE`].
 const SPARE: u64 = 256 << 10;
 const MAX_RESERVE: u64 = 256 << 20;
-/// The answers of the child process.
+/// The lines that the child process prints, and their meanings.
 const LISTINGS: [(&str, Listing); 3] = [
     ("empty\n", Listing::Empty),
     ("occupied\n", Listing::Occupied),
     ("unknown\n", Listing::Unknown),
 ];
 
-/// What happens to the reserve.
+/// What [`visit`] does with the reserve file.
 #[derive(Clone, Copy)]
 pub(crate) enum Reserve {
     Leave,
@@ -38,7 +40,8 @@ pub(crate) enum Reserve {
     Release,
 }
 
-/// Lists the repository, and fails unless its base exists: restic would create that on the node's own disk.
+/// Lists the repository, and fills or releases its reserve. Fails if its base directory is missing,
+/// which restic would create on the node's own disk.
 pub(crate) fn visit(
     context: &Context<'_>,
     repository: &Repository,
@@ -52,7 +55,7 @@ pub(crate) fn visit(
     let mut command = program::command(context, PROGRAM, Mount::None)?;
     command.args([action, &repository.base, &repository.claim]);
     let mut listing = None;
-    let result = program::run(context, command, PATIENCE, |event| {
+    let result = program::run(context, command, STALL_TIMEOUT, |event| {
         if let Event::Line(line) = event {
             listing = LISTINGS
                 .into_iter()
@@ -68,7 +71,8 @@ pub(crate) fn visit(
     }
 }
 
-/// The child process of [`visit`]. Returns its line of output, or none if the base does not exist.
+/// The child process of [`visit`]. Returns the line to print, which is empty if the base directory
+/// does not exist.
 pub(crate) fn main(args: &[OsString]) -> &'static str {
     let [action, base, claim] = args else {
         return "";
@@ -82,7 +86,7 @@ pub(crate) fn main(args: &[OsString]) -> &'static str {
     if action == "release" {
         let _ = fs::remove_file(repository.join(RESERVE));
     } else if action == "fill" && listing == Listing::Occupied {
-        // A full disk keeps the part that fits.
+        // On a full disk, a partial reserve is kept.
         let _ = fill_reserve(&repository);
     }
     let answer = LISTINGS.iter().find(|(_, known)| *known == listing);
@@ -107,13 +111,14 @@ fn fill_reserve(repository: &Path) -> io::Result<()> {
     }
     let mut options = File::options();
     options.append(true).create(true);
-    // The share may be writable by others, and this process is root.
+    // Never follow a symlink: others may be able to write to the directory, and this process is
+    // root.
     std::os::unix::fs::OpenOptionsExt::custom_flags(&mut options, nix::libc::O_NOFOLLOW);
     let mut reserve = options.open(repository.join(RESERVE))?;
     let missing = wanted
         .min(MAX_RESERVE)
         .saturating_sub(reserve.metadata()?.len());
-    // A file system that compresses would need no space for zeros.
+    // Write random bytes, because a compressing file system would allocate no space for zeros.
     io::copy(&mut File::open("/dev/urandom")?.take(missing), &mut reserve).map(drop)
 }
 

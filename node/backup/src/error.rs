@@ -73,7 +73,7 @@ pub enum JobError {
     Mismatch,
 }
 
-/// The reason why a volume has no view, so that its pods stay paused during the upload.
+/// Why a view of a volume is impossible. Its pods then stay paused during the upload.
 #[derive(Debug, thiserror::Error)]
 pub enum Obstacle {
     #[error("the list of its files exceeds {}", mib(*.0 as u64))]
@@ -98,7 +98,8 @@ impl JobError {
         matches!(self, Self::Program { output, .. } if output.contains("repository is already locked"))
     }
 
-    /// Whether a disk or a quota was full. S3 has no standard error for that, so these are also the words of Ceph, MinIO and B2.
+    /// Whether a disk or a quota was full. S3 has no standard error for that, so this also matches
+    /// the messages of Ceph, MinIO and B2.
     pub(crate) fn is_full(&self) -> bool {
         let Self::Program { output, .. } = self else {
             return false;

@@ -1,8 +1,11 @@
-//! The first process in the PID namespace of restic or tar. It joins their cgroup, starts the program, and exits with its status.
+//! The init process (PID 1) of the PID namespace of restic or tar. It joins the cgroup, starts the
+//! program, and exits with its status.
 //!
-//! restic records its host name and its PID in each lock. `restic unlock` removes a lock with its own host name if no process has that
-//! PID, which it tests by sending SIGHUP. In a namespace, that signal reaches no other program. But if every restic had the same PID,
-//! `unlock` would take itself for each lock's owner. So it gets a low PID, and every other command a high one.
+//! restic records its host name and its PID in each lock. `restic unlock` removes a lock with its
+//! own host name if no process has that PID, which it tests by sending SIGHUP. In a namespace, that
+//! signal reaches no other program. But if every restic had the same PID, `unlock` would find
+//! itself under that PID and keep every lock. So `unlock` gets a low PID, and every other command a
+//! high one.
 
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -15,7 +18,7 @@ pub use crate::process::COMMAND;
 use crate::process::{CGROUP, LOW_PID, NOT_FOUND, SIGNALLED};
 use crate::{directory, spawn};
 
-/// The threads of `restic unlock` have lower IDs than this.
+/// The lowest PID of the other commands. The threads of `restic unlock` stay below it.
 const HIGH_PID: u32 = 1000;
 
 /// Runs `program`, which may also be [`directory::PROGRAM`]. Returns the exit code, and the text for standard output.
@@ -24,7 +27,7 @@ const HIGH_PID: u32 = 1000;
 /// The program could not be started.
 pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode, &'static str)> {
     if let Ok(group) = std::env::var(CGROUP) {
-        // Some hierarchies of version 1 may refuse a process, and the others still take it.
+        // With cgroup v1, some hierarchies may reject the process while the others accept it.
         let _ = Hierarchy::detect().attach(&group, std::process::id());
     }
     if program == directory::PROGRAM {
@@ -43,11 +46,13 @@ pub fn main(program: &OsString, args: &[OsString]) -> std::io::Result<(ExitCode,
 
 fn choose_next_pid() {
     if std::env::var_os(LOW_PID).is_some() {
-        // This thread uses up PID 2, which the other commands get on a kernel without `ns_last_pid`.
+        // Start a thread only to use up PID 2, which the other commands get on a kernel without
+        // `ns_last_pid`.
         spawn::side_by_side(|| (), || ());
         return;
     }
-    // `/proc` belongs to the node. With this process's PID there, restic's messages about a lock lead to its owner.
+    // `/proc` is the node's, so it shows this process's PID on the node. Give restic the same
+    // number, so that its messages about a lock identify the owner.
     let outer = std::fs::read_link("/proc/self").unwrap_or_default();
     let next = outer.to_string_lossy().parse().unwrap_or(0).max(HIGH_PID);
     let _ = std::fs::write("/proc/sys/kernel/ns_last_pid", (next - 1).to_string());

@@ -1,4 +1,5 @@
-//! Runs jobs, one at a time for each volume. A new job cancels the volume's earlier one, which a former leader may have left.
+//! Runs jobs, one at a time for each volume. A new job cancels the volume's running one, which a
+//! former leader may have started.
 
 use std::collections::BTreeMap;
 use std::os::fd::OwnedFd;
@@ -14,9 +15,10 @@ use crate::restic::Restic;
 use crate::snapshot::Snapshot;
 use crate::{backup, copy, pause, process, restic, verify};
 
-/// Further jobs wait.
+/// The limit on concurrent jobs. Further jobs wait.
 const MAX_JOBS: usize = 4;
-/// Backups and verifications can take hours. They leave a slot for the steps during which a volume's pods are stopped.
+/// Backups and verifications can take hours, so they leave one slot free for the steps during which
+/// a volume's pods are stopped.
 const MAX_JOBS_BEFORE_BACKUP: usize = MAX_JOBS - 1;
 
 #[derive(Default)]
@@ -34,10 +36,10 @@ impl Drop for Slot<'_> {
 }
 
 impl Jobs {
-    /// `archive` is the pipe that an export writes or an import reads.
+    /// Runs a job on this thread. `archive` is the pipe that an export writes or an import reads.
     ///
     /// # Errors
-    /// The job failed or was cancelled. The volume is as it was.
+    /// The job failed or was cancelled. The volume is unchanged.
     pub fn run(
         &self,
         node: &Node,
@@ -56,11 +58,12 @@ impl Jobs {
         control.check().and(result)
     }
 
-    /// Resumes the pods whose daemon was killed together with their guard, and removes what its programs have left.
+    /// Cleans up after a restart: thaws the pods that stayed frozen because the pause guard was
+    /// killed with the daemon, and removes leftover scratch files and cgroups.
     pub fn recover(&self, node: &Node) {
-        let turn = self.pausing.lock();
+        let pausing = self.pausing.lock();
         pause::thaw(&node.run_dir.join(pause::RECORD));
-        drop(turn);
+        drop(pausing);
         let running = self.running.lock();
         if running.is_empty() {
             let _ = std::fs::remove_dir_all(restic::scratch_directories(node));
@@ -93,7 +96,8 @@ impl Jobs {
 /// A job starts only while fewer than this many are running.
 fn limit(work: &Work) -> usize {
     match work {
-        // Imports hold their slots while they wait for exports. The others take no time.
+        // An import holds its slot while it waits for an export, so limiting exports could
+        // deadlock. The other two are instant.
         Work::Export | Work::Find | Work::RemoveEmpty => usize::MAX,
         Work::Backup { .. } | Work::Verify { .. } => MAX_JOBS_BEFORE_BACKUP,
         _ => MAX_JOBS,

@@ -1,4 +1,5 @@
-//! Finds out whether a repository has keys or snapshots. restic cannot list them without the repository's config.
+//! Determines whether a repository has any keys or snapshots, without restic, which cannot list
+//! them if the repository's config is missing.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ const FOLDERS: [&str; 2] = ["keys", "snapshots"];
 /// restic names these files by their SHA-256, and ignores others.
 const NAME_LENGTH: usize = 64;
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// A signature is valid for as long as the clock skew that S3 allows.
+/// The validity of a signed URL, which equals the clock skew that S3 allows.
 const VALID_SECONDS: u64 = 900;
 const MAX_XML: usize = 1 << 20;
 
@@ -23,11 +24,12 @@ pub(crate) enum Listing {
     Occupied,
     /// The listing failed. restic may still reach the store, because it also discovers a bucket's region.
     Unknown,
-    /// The response is not from an S3 store, but perhaps from a proxy before it. restic takes such a 404 for a missing config.
+    /// The response did not come from an S3 store, but perhaps from a proxy in front of it. restic
+    /// would mistake such a 404 for a missing config.
     Foreign,
 }
 
-/// `names` lists a folder of the repository.
+/// Classifies a repository. `names` lists one of its folders.
 pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> Listing {
     for folder in FOLDERS {
         match names(folder) {
@@ -39,7 +41,7 @@ pub(crate) fn classify(names: impl Fn(&str) -> Result<Vec<String>, Listing>) -> 
     Listing::Empty
 }
 
-/// `base` is the repository's base without `s3:`.
+/// Classifies a repository in S3. `base` is its base URL without `s3:`.
 pub(crate) fn in_bucket(repository: &Repository, base: &str, control: &Control) -> Listing {
     classify(|folder| {
         let url = signed_url(repository, base, folder);
@@ -66,7 +68,7 @@ fn request_listing(repository: &Repository, url: Url, control: &Control) -> Opti
             }
         }
     });
-    // Dropping it would wait for a name resolution that hangs.
+    // Dropping the runtime would wait for a hung name resolution.
     runtime.shutdown_background();
     xml
 }
@@ -123,7 +125,7 @@ async fn get(url: Url, tls: &Tls) -> Option<String> {
     String::from_utf8(body).ok()
 }
 
-/// The last segments of the keys in a listing. A bucket that does not exist has none.
+/// Returns the last path segment of each key in a listing. A missing bucket counts as empty.
 fn object_names(xml: &str) -> Result<Vec<String>, Listing> {
     let document = roxmltree::Document::parse(xml).or(Err(Listing::Foreign))?;
     let texts = |tag: &str| {

@@ -1,11 +1,11 @@
-//! Finds the metadata that restic would change in a restore without a word.
+//! Detects file metadata that a backup and restore with restic would silently change.
 
 use std::ops::RangeInclusive;
 
 use caravel_tree::Entry;
 use rustix::fs::{FileType, readlinkat};
 
-/// The first version of restic that keeps a link's target that is not UTF-8.
+/// The first version of restic that preserves symlink targets that are not UTF-8.
 const KEEPS_ALL_TARGETS: (u32, u32) = (0, 16);
 /// restic sets a file's time as a signed number of nanoseconds, which covers the years 1678 to 2261.
 const SECONDS: RangeInclusive<i64> = i64::MIN / 1_000_000_000..=i64::MAX / 1_000_000_000 - 1;
@@ -32,7 +32,8 @@ impl Losses {
         }
     }
 
-    /// `version` returns restic's, and is called only if that matters.
+    /// Returns a warning for each loss. `version` returns restic's version, and is called only if
+    /// needed.
     pub fn warnings<E>(
         self,
         version: impl FnOnce() -> Result<(u32, u32), E>,

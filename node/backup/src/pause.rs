@@ -18,12 +18,12 @@ use parking_lot::MutexGuard;
 use crate::context::{Context, User};
 use crate::error::{JobError, io};
 
-/// The program's hidden command that runs [`guard`].
+/// The hidden subcommand that runs [`guard`].
 pub const COMMAND: &str = "pause-guard";
-/// In the run directory: the cgroups that may be frozen, one on each line.
+/// A file in the run directory that lists the cgroups that may be frozen, one per line.
 pub(crate) const RECORD: &str = "paused-pods";
 
-/// Dropping it resumes the pods.
+/// An active pause of a volume's pods. Dropping it resumes them.
 pub(crate) struct Pause<'a> {
     context: &'a Context<'a>,
     users: Vec<User>,
@@ -35,7 +35,7 @@ pub(crate) struct Pause<'a> {
 }
 
 impl<'a> Pause<'a> {
-    /// Returns when every pod that uses the volume is frozen.
+    /// Freezes every pod that uses the volume, for at most `limit`.
     pub fn begin(context: &'a Context<'a>, limit: Duration) -> Result<Self, JobError> {
         context.control.report("pausing the pods");
         let turn = context.pausing.try_lock_for(Duration::from_secs(3600));
@@ -87,6 +87,8 @@ impl<'a> Pause<'a> {
         }
     }
 
+    /// Tells the node agent that the pods are paused for `remaining`, so that their probes do not
+    /// fail.
     fn excuse_probes(&self, remaining: Duration) {
         for user in &self.users {
             self.context
@@ -99,7 +101,7 @@ impl<'a> Pause<'a> {
 
 impl Drop for Pause<'_> {
     fn drop(&mut self) {
-        // This closes the guard's standard input first.
+        // `wait` first closes the guard's standard input, which makes it thaw the pods and exit.
         let _ = self.guard.wait();
         thaw(&self.record);
         self.excuse_probes(Duration::ZERO);

@@ -13,27 +13,28 @@ use crate::context::{Context, Node};
 use crate::error::{JobError, io};
 use crate::spawn;
 
-/// The program's hidden command that runs [`crate::init::main`].
+/// The hidden subcommand that runs [`crate::init::main`].
 pub const COMMAND: &str = "backup-init";
 /// The environment variable that names the cgroup to join.
 pub(crate) const CGROUP: &str = "CARAVEL_CGROUP";
 /// The environment variable that is set for `restic unlock`.
 pub(crate) const LOW_PID: &str = "CARAVEL_LOW_PID";
-/// The exit codes are those of a shell.
+/// The init process reports a missing or killed program with a shell's exit codes.
 pub(crate) const NOT_FOUND: i32 = 127;
 pub(crate) const SIGNALLED: i32 = 128;
 /// A job waits this long for a killed program to exit.
-const EXIT: Duration = Duration::from_secs(2);
-/// The number of one program's processes that may hang for one volume.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// How many unkillable processes of one program may remain for one volume before new ones are
+/// refused.
 const MAX_BLOCKED: usize = 8;
 
 pub(crate) struct Process {
-    /// It is taken only in `drop`.
+    /// Always `Some`, except during `drop`.
     child: Option<Child>,
     cgroup: String,
 }
 
-/// The parent of the programs' cgroups. It is among the node's services, whose cgroups an uninstallation removes.
+/// The parent of the programs' cgroups. It is below `services`, which an uninstallation removes.
 pub(crate) fn cgroups(node: &Node) -> String {
     format!(
         "{}/services/backup",
@@ -41,7 +42,8 @@ pub(crate) fn cgroups(node: &Node) -> String {
     )
 }
 
-/// The limit for each program and for all together, in bytes: half of the node's memory.
+/// The memory limit in bytes, both for each program and for all together: half of the node's
+/// memory.
 pub(crate) fn memory_limit() -> Option<u64> {
     Some(nix::sys::sysinfo::sysinfo().ok()?.ram_total() / 2)
 }
@@ -67,12 +69,13 @@ impl Process {
         }
         command.env(CGROUP, &process.cgroup);
 
-        // A thread's new PID namespace is for its next child, which becomes the first process there.
-        let own = std::fs::File::open("/proc/thread-self/ns/pid");
-        let own = own.map_err(io("open the PID namespace"))?;
+        // `unshare` applies the new PID namespace to this thread's next child, which becomes its
+        // PID 1.
+        let original = std::fs::File::open("/proc/thread-self/ns/pid");
+        let original = original.map_err(io("open the PID namespace"))?;
         unshare(CloneFlags::CLONE_NEWPID).map_err(io("create a PID namespace"))?;
         let spawned = command.spawn().map(|child| process.child = Some(child));
-        setns(own, CloneFlags::CLONE_NEWPID).map_err(io("leave a PID namespace"))?;
+        setns(original, CloneFlags::CLONE_NEWPID).map_err(io("leave a PID namespace"))?;
         spawned.map_err(io("start a program"))?;
         Ok(process)
     }
@@ -97,11 +100,11 @@ impl Drop for Process {
         let Some(mut child) = self.child.take() else {
             return remove_cgroup();
         };
-        // The kernel then kills the rest of the namespace.
+        // Killing PID 1 makes the kernel kill the rest of the namespace.
         let _ = child.kill();
         let killed = Instant::now();
         while matches!(child.try_wait(), Ok(None)) {
-            if killed.elapsed() > EXIT {
+            if killed.elapsed() > EXIT_TIMEOUT {
                 return spawn::reaper(move || {
                     let _ = child.wait();
                     remove_cgroup();
@@ -125,7 +128,7 @@ fn create_cgroup(parent: &str, cgroup: &str) -> std::io::Result<()> {
     hierarchy.confine_memory(cgroup, limits.memory_limit)
 }
 
-/// The number of cgroups in `parent` that have processes, and a name with this prefix.
+/// Counts the cgroups in `parent` that have processes and whose name starts with `prefix`.
 fn running(parent: &str, prefix: &str) -> usize {
     let hierarchy = Hierarchy::detect();
     let directory = hierarchy.directories(parent).pop().unwrap_or_default();

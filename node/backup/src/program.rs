@@ -1,7 +1,9 @@
-//! Runs restic or tar on a tenant's files. The program dies with its job and with the daemon.
+//! Runs restic or tar, confined, on a tenant's files. The program is killed when its job is
+//! cancelled or the daemon exits.
 //!
-//! It sees the volume as `./data`, in a mount namespace of its own, where the kernel follows no symlink and opens no device.
-//! It also has its own host name, so that restic never judges the locks of the node's other programs by their PIDs ([`crate::init`]).
+//! It sees the volume as `./data` in its own mount namespace, mounted with `nosymfollow` and
+//! `nodev`. It also has its own host name, so that restic never tests the PIDs in the locks of the
+//! node's other programs ([`crate::init`]).
 
 use std::fs::{DirBuilder, File};
 use std::io::Read as _;
@@ -40,8 +42,9 @@ const INHERITED: [&str; 9] = [
     "SSL_CERT_DIR",
 ];
 const MAX_LINE: usize = 16 << 20;
-/// The patience with a program that walks a volume. It can hang, as on a file that was replaced by a FIFO.
-pub(crate) const VOLUME_PATIENCE: Duration = Duration::from_secs(900);
+/// The stall timeout of a program that walks a volume. It can hang, for example on a file that was
+/// replaced by a FIFO.
+pub(crate) const VOLUME_STALL_TIMEOUT: Duration = Duration::from_secs(900);
 const STALL_BYTES: u64 = 64 << 10;
 
 #[derive(Clone, Copy)]
@@ -49,7 +52,7 @@ pub(crate) enum Mount<'a> {
     None,
     ReadOnly(&'a Path),
     Writable(&'a Path),
-    /// A mount that `fsmount` has made, and that is attached nowhere yet.
+    /// A mount from `fsmount` that is not attached anywhere yet.
     Detached(BorrowedFd<'a>),
 }
 
@@ -58,16 +61,17 @@ pub(crate) enum Event<'a> {
     Line(&'a [u8]),
     /// A line of standard error.
     Error(&'a [u8]),
-    /// The bytes that the program has written so far, about 20 times a second.
+    /// The total bytes that the program has written. It is reported about 20 times a second.
     Written(u64),
 }
 
-/// The programs' working directory, which also has restic's cache.
+/// The programs' working directory, which also holds restic's cache.
 pub(crate) fn home(node: &Node) -> PathBuf {
     node.data_dir.join("backup")
 }
 
-/// A volume has one job at a time on a node, so a lock with this host name is stale once its command has exited.
+/// Returns a host name that is unique to this node and volume. A volume has one job at a time on a
+/// node, so a lock with this name is stale once its command has exited.
 fn host_name(volume: &str) -> Result<String, JobError> {
     let node = nix::unistd::gethostname().map_err(io("read the host name"))?;
     let node = node.to_string_lossy();
@@ -119,7 +123,8 @@ pub(crate) fn command(
     let host_name = host_name(&context.volume.name)?;
     let confine = move || {
         nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?;
-        // It would inherit the daemon's protection, though a tenant's files decide how much memory it needs.
+        // Drop the daemon's OOM protection, since a tenant's files determine how much memory the
+        // program needs.
         let _ = open(c"/proc/self/oom_score_adj", OFlags::WRONLY, Mode::empty())
             .and_then(|file| rustix::io::write(file, b"1000"));
         let none = None::<&str>;
@@ -147,11 +152,12 @@ pub(crate) fn command(
     Ok(command)
 }
 
-/// Waits for the program to succeed. It is killed after an error of `observe`, or if it reads almost nothing for `patience`.
+/// Runs the program until it exits, and passes its output to `observe`. It is killed if `observe`
+/// fails, or if it reads almost nothing for `stall_timeout`.
 pub(crate) fn run(
     context: &Context<'_>,
     mut command: Command,
-    patience: Duration,
+    stall_timeout: Duration,
     mut observe: impl FnMut(Event<'_>) -> Result<(), JobError>,
 ) -> Result<(), JobError> {
     context.control.check()?;
@@ -182,13 +188,13 @@ pub(crate) fn run(
         let idle = progress.0.elapsed();
         match counters {
             Some((read, _)) if read > progress.1 + STALL_BYTES => progress = (Instant::now(), read),
-            Some(_) if idle > patience => return Err(JobError::Stalled(program)),
-            // Without counters, a slow program looks like one that hangs.
-            None if idle > patience * 100 => return Err(JobError::Stalled(program)),
+            Some(_) if idle > stall_timeout => return Err(JobError::Stalled(program)),
+            // Without I/O counters a slow program looks like a hung one, so wait much longer.
+            None if idle > stall_timeout * 100 => return Err(JobError::Stalled(program)),
             _ => {}
         }
     }
-    // The first process keeps the pipes open until it exits.
+    // This returns at once, since the init process keeps the pipes open until it exits.
     let status = process.child().wait().map_err(io("wait for a program"))?;
     complaint.push(&buffers[1]);
     let signal = status
@@ -206,7 +212,7 @@ pub(crate) fn run(
     }
 }
 
-/// Removes the complete lines from `buffer`.
+/// Removes the complete lines from `buffer`, and passes them to `each`.
 fn take_lines(
     buffer: &mut Vec<u8>,
     each: impl FnMut(&[u8]) -> Result<(), JobError>,

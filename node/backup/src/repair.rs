@@ -6,12 +6,13 @@ use crate::damage::Repair;
 use crate::error::JobError;
 use crate::restic::Restic;
 
-/// One repository can have a corrupt index, truncated packs, lost packs and corrupt packs, which are repaired in this order.
+/// A repository can have four kinds of damage at once, which are repaired in this order: a corrupt
+/// index, truncated packs, lost packs and corrupt packs.
 const MAX_REPAIRS: usize = 4;
 
 #[derive(Clone, Copy)]
 pub(crate) struct Health {
-    /// Every snapshot has all its blobs.
+    /// Whether every snapshot has all its blobs.
     pub is_whole: bool,
     pub was_repaired: bool,
 }
@@ -50,7 +51,8 @@ pub(crate) fn check_and_repair(
             Err(error) if error.is_locked() || error.is_full() => {
                 return Err(JobError::Damaged(format!("its repair failed: {error}")));
             }
-            // The check takes every pack for lost if it cannot list them, so a store that fails proves nothing.
+            // Do not report this as damage: if the store is failing, the check takes every pack for
+            // lost.
             Err(error) => return Err(error),
         }
     }

@@ -1,8 +1,9 @@
 //! Decides whether a claim's repository may be created.
 //!
-//! `restic init` does not protect a repository. Version 0.14 replaces the config and adds a key whenever it cannot read the config
-//! from S3, and versions before 0.17 do so if the config is missing. It therefore runs only after the store has said that there is no
-//! repository. A failed request never says that.
+//! `restic init` can destroy an existing repository. Version 0.14 replaces the config and adds a
+//! key whenever it cannot read the config from S3, and versions before 0.17 do so if the config is
+//! missing. It therefore runs only after the store has confirmed that there is no repository. A
+//! failed request is no such confirmation.
 
 use crate::error::JobError;
 use crate::listing::Listing;
@@ -10,7 +11,7 @@ use crate::snapshot::Snapshot;
 
 /// The exit code for a missing config, since restic 0.17.
 const NO_REPOSITORY: i32 = 10;
-/// Earlier versions have only a message. It has one of these causes, from a directory or from S3.
+/// Earlier versions report a missing config only by a message, which contains one of these causes.
 const NOT_FOUND: [&str; 3] = [
     "/config: no such file or directory",
     "Stat: The specified key does not exist",

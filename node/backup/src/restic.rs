@@ -1,4 +1,4 @@
-//! The commands of restic 0.14 and later, on one claim's repository.
+//! Runs the commands of restic (0.14 or later) on one claim's repository.
 
 use std::fs::DirBuilder;
 use std::io::Write as _;
@@ -17,21 +17,22 @@ use crate::context::{Context, Node};
 use crate::damage::{self, Damage};
 use crate::directory::{self, Reserve};
 use crate::error::{JobError, io};
-use crate::program::{self, DATA, Event, Mount, VOLUME_PATIENCE};
+use crate::program::{self, DATA, Event, Mount, VOLUME_STALL_TIMEOUT};
 use crate::snapshot::Snapshot;
 use crate::{listing, process, repository};
 
 /// restic's exit code for a snapshot that lacks some files.
 const INCOMPLETE: i32 = 3;
-/// The patience with a command that only queries the repository. restic 0.14 has no timeout, and 0.17 retries for 15 minutes.
-const QUERY_PATIENCE: Duration = Duration::from_secs(120);
-const PATIENCE: Duration = Duration::from_secs(300);
+/// The stall timeout of a command that only queries the repository. restic 0.14 has no timeout, and
+/// 0.17 retries for 15 minutes.
+const QUERY_STALL_TIMEOUT: Duration = Duration::from_secs(120);
+const STALL_TIMEOUT: Duration = Duration::from_secs(300);
 
 pub(crate) struct Restic<'a> {
     context: &'a Context<'a>,
     repository: &'a Repository,
     ca: Option<NamedTempFile>,
-    /// It has the temporary files, which a killed restic does not remove.
+    /// Holds restic's temporary files, so that they are removed even if it is killed.
     scratch: TempDir,
     version: OnceLock<(u32, u32)>,
 }
@@ -103,11 +104,11 @@ impl<'a> Restic<'a> {
             .arg("--cleanup-cache")
             .args(args);
         if let Some(limit) = process::memory_limit() {
-            // Go then collects its garbage before the kernel kills it.
+            // This makes Go collect garbage before the kernel's OOM killer acts.
             command.env("GOMEMLIMIT", (limit / 4 * 3).to_string());
         }
         if matches!(volume, Mount::None) {
-            // `repair packs` leaves copies of the packs there.
+            // `repair packs` leaves copies of the packs in the working directory.
             command.current_dir(self.scratch.path());
         }
         if let Some(ca) = &self.ca {
@@ -116,16 +117,16 @@ impl<'a> Restic<'a> {
         Ok(command)
     }
 
-    /// If the repository is locked, it removes the stale locks and tries once more.
+    /// Runs a command. If the repository is locked, it removes the stale locks and retries once.
     pub fn run(&self, args: &[&str]) -> Result<(), JobError> {
         self.run_reading(args, |_| ())
     }
 
-    /// As [`Self::run`]. `read` gets each line of both outputs.
+    /// As [`Self::run`], and passes each line of stdout and stderr to `read`.
     fn run_reading(&self, args: &[&str], mut read: impl FnMut(&str)) -> Result<(), JobError> {
         let mut run = || {
             let command = self.command(Mount::None, args)?;
-            program::run(self.context, command, PATIENCE, |event| {
+            program::run(self.context, command, STALL_TIMEOUT, |event| {
                 self.report_progress(&event);
                 if let Event::Line(line) | Event::Error(line) = event {
                     read(&String::from_utf8_lossy(line));
@@ -139,7 +140,8 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// Runs a command that repairs. restic first copies the packs that it will delete, and they are kept if it could not read them again.
+    /// Runs a repair command. restic first copies the packs that it will delete. If it then fails
+    /// to read some of their blobs, those copies are kept on the node.
     pub fn repair(&self, args: &[&str]) -> Result<(), JobError> {
         let mut may_have_lost_blobs = false;
         let result = self.run_reading(args, |line| {
@@ -173,7 +175,7 @@ impl<'a> Restic<'a> {
     pub fn unlock(&self) -> Result<(), JobError> {
         let mut command = self.command(Mount::None, &["unlock"])?;
         command.env(process::LOW_PID, "1");
-        program::run(self.context, command, QUERY_PATIENCE, |_| Ok(()))
+        program::run(self.context, command, QUERY_STALL_TIMEOUT, |_| Ok(()))
     }
 
     /// Appends a line such as `[0:12] 40.00%  2 / 5 packs` to the job's activity.
@@ -187,7 +189,7 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// The major and the minor version.
+    /// Returns restic's major and minor version.
     pub fn version(&self) -> Result<(u32, u32), JobError> {
         if let Some(known) = self.version.get() {
             return Ok(*known);
@@ -196,11 +198,11 @@ impl<'a> Restic<'a> {
         Ok(*self.version.get_or_init(|| found))
     }
 
-    /// The first line of output that `parse` accepts.
+    /// Runs a command, and returns the first line of output that `parse` accepts.
     fn query<T>(&self, args: &[&str], parse: impl Fn(&[u8]) -> Option<T>) -> Result<T, JobError> {
         let mut result = None;
         let command = self.command(Mount::None, args)?;
-        program::run(self.context, command, QUERY_PATIENCE, |event| {
+        program::run(self.context, command, QUERY_STALL_TIMEOUT, |event| {
             if let (Event::Line(line), None) = (event, &result) {
                 result = parse(line);
             }
@@ -209,7 +211,7 @@ impl<'a> Restic<'a> {
         result.ok_or(JobError::Output)
     }
 
-    /// The newest comes first.
+    /// Lists the snapshots, newest first.
     pub fn snapshots(&self) -> Result<Vec<Snapshot>, JobError> {
         let snapshots: Option<Vec<Snapshot>> = self
             .query(&["snapshots", "--json", "--no-lock"], |line| {
@@ -220,7 +222,8 @@ impl<'a> Restic<'a> {
         Ok(snapshots)
     }
 
-    /// As [`Self::snapshots`], for the first command of a job.
+    /// As [`Self::snapshots`], but first checks that a directory repository is reachable. A job
+    /// starts with this.
     pub fn open(&self) -> Result<Vec<Snapshot>, JobError> {
         self.context.control.report("reading the repository");
         self.visit_directory(Reserve::Leave)?;
@@ -249,12 +252,13 @@ impl<'a> Restic<'a> {
         self.context.control.report("checking the repository");
         let subset =
             read_data.map(|Subset { index, of }| format!("--read-data-subset={index}/{of}"));
-        // It downloads the index and the directories again. With `--with-cache`, intact copies would hide their damage.
+        // The check downloads the index and the trees again. With `--with-cache`, intact cached
+        // copies would hide their damage.
         let args = Vec::from_iter(["check", "--no-lock"].into_iter().chain(subset.as_deref()));
         let command = self.command(Mount::None, &args)?;
         let mut damage = Damage::default();
         let (mut has_checked_packs, mut is_silent) = (false, false);
-        let result = program::run(self.context, command, PATIENCE, |event| {
+        let result = program::run(self.context, command, STALL_TIMEOUT, |event| {
             self.report_progress(&event);
             match event {
                 Event::Line(line) | Event::Error(line) => {
@@ -262,7 +266,7 @@ impl<'a> Restic<'a> {
                     has_checked_packs |= line.starts_with(b"check snapshots");
                     is_silent = false;
                 }
-                // restic 0.14 would go on to retry each lost pack for a minute.
+                // Stop early, because restic 0.14 would retry each lost pack for a minute.
                 _ if damage.has_lost_packs && has_checked_packs && is_silent => {
                     return Err(JobError::Incomplete);
                 }
@@ -278,7 +282,7 @@ impl<'a> Restic<'a> {
 
     /// Whether the index has every blob of a snapshot.
     pub fn has_all_blobs(&self, id: &str) -> Result<bool, JobError> {
-        // restic also succeeds if it cannot load the snapshot.
+        // restic exits with 0 even if it cannot load the snapshot, so its output is checked.
         let mut was_loaded = false;
         let result = self.run_reading(&["stats", "--no-lock", "--mode=raw-data", id], |line| {
             was_loaded |= line.split_whitespace().eq(["Snapshots", "processed:", "1"]);
@@ -297,7 +301,8 @@ impl<'a> Restic<'a> {
         }
     }
 
-    /// As [`Self::forget`], on a full store. It also removes the data that interrupted commands have left.
+    /// As [`Self::forget`], for a full store. It also removes the data that interrupted commands
+    /// have left.
     pub fn forget_without_space(&self, ids: &[&str]) -> Result<(), JobError> {
         self.visit_directory(Reserve::Release)?;
         let forgotten = match ids {
@@ -305,14 +310,15 @@ impl<'a> Restic<'a> {
             _ => self.run(&[&["forget"], ids].concat()),
         };
         let pruned = forgotten.and_then(|()| match self.run(&["prune"]) {
-            // This deletes only the packs that are wholly unused, and so copies nothing.
+            // This deletes only the packs that are entirely unused, which needs no free space.
             Err(error) if error.is_full() => self.run(&["prune", "--max-repack-size=0"]),
             result => result,
         });
         pruned.and(self.visit_directory(Reserve::Fill))
     }
 
-    /// Reads the files whose size, times or inode differ from `parent`. `observe` gets the bytes that are done, and may stop it.
+    /// Saves a snapshot, reading only the files whose size, times or inode differ from `parent`.
+    /// `observe` receives the bytes processed so far, and can cancel by returning an error.
     pub fn backup(
         &self,
         source: Mount<'_>,
@@ -334,7 +340,7 @@ impl<'a> Restic<'a> {
         let mut id = None;
         let mut done = 0;
         let command = self.command(source, &args)?;
-        let result = program::run(self.context, command, VOLUME_PATIENCE, |event| {
+        let result = program::run(self.context, command, VOLUME_STALL_TIMEOUT, |event| {
             if let Event::Line(line) = event
                 && let Ok(message) = serde_json::from_slice::<BackupMessage>(line)
             {
@@ -353,7 +359,8 @@ impl<'a> Restic<'a> {
         })
     }
 
-    /// Restores and verifies. It takes no lock, so that one of a dead node cannot delay it.
+    /// Restores a backup into `target`, and verifies it. It takes no lock, so that a dead node's
+    /// lock cannot delay it.
     pub fn restore(&self, backup: &Backup, target: &Path, cache: Cache) -> Result<(), JobError> {
         let bytes = backup.bytes;
         let empty_cache = format!("--cache-dir={}/cache", self.scratch.path().display());
@@ -375,7 +382,7 @@ impl<'a> Restic<'a> {
         program::run(
             self.context,
             self.command(Mount::Writable(target), &args)?,
-            VOLUME_PATIENCE,
+            VOLUME_STALL_TIMEOUT,
             |event| {
                 if let Event::Written(done) = event {
                     self.context.control.report(format!(

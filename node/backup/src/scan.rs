@@ -1,6 +1,7 @@
-//! Detects changes of a volume by its inodes' change times, as restic does, and covers the writes that leave those times alone.
+//! Detects changes in a volume from its inodes' change times (ctime), as restic does.
 //!
-//! A write through a mapping changes the time only when it dirties a clean page. A long `write` changes it before the data arrives.
+//! Two kinds of write escape that, and [`touch`] covers them. A write through `mmap` updates the
+//! ctime only when it dirties a clean page. A long `write` updates it before the data arrives.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -21,17 +22,19 @@ const MAX_FILES: usize = 10_000_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
-    /// Differs after any change of a file or directory.
+    /// A hash of all names, inodes, sizes and ctimes. It differs after any change to a file or
+    /// directory.
     pub fingerprint: String,
     /// The sum of the files' lengths.
     pub bytes: u64,
     /// The part of `bytes` that uses no disk space.
     pub holes: u64,
-    /// The latest change, in Unix seconds.
+    /// The latest ctime, in Unix seconds.
     pub changed: i64,
 }
 
-/// Visits a directory's entries before the directory, and `top` last. A mount inside a volume would be left out, so it is an error.
+/// Walks the tree in post-order, so `top` comes last. A mount point inside the volume is an error,
+/// since its contents would be omitted.
 pub(crate) fn walk(
     top: &Path,
     control: &Control,
@@ -66,7 +69,7 @@ pub(crate) fn walk(
         .map_err(io("read the volume"))
 }
 
-/// Sums up a [`Scan`] from the entries of a [`walk`].
+/// Accumulates a [`Scan`] from the entries of a [`walk`].
 #[derive(Default)]
 pub(crate) struct Scanner {
     scan: Scan,
@@ -113,7 +116,8 @@ pub(crate) fn scan(top: &Path, control: &Control) -> Result<Scan, JobError> {
     Ok(scanner.finish())
 }
 
-/// Makes restic read again the files that are `mapped` or were changed `since`, in Unix seconds. Their modification times stay.
+/// Updates the ctime of the files that are `mapped` or were changed at or after `since` (in Unix
+/// seconds), so that restic reads them again. Their mtimes are preserved.
 pub(crate) fn touch(
     top: &Path,
     control: &Control,

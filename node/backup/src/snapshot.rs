@@ -1,4 +1,5 @@
-//! The tags of restic's snapshots. A snapshot begins as a draft, and is a backup only once it is known to be of one instant. Pure.
+//! restic's snapshots and their tags. A snapshot begins as a *draft*. It becomes a *backup*, with
+//! the tag `consistent`, once it is known to capture a single instant.
 
 use caravel_backup::Retention;
 use caravel_backup::job::{Backup, Volume};
@@ -68,12 +69,12 @@ pub(crate) fn find<'a>(snapshots: &'a [Snapshot], id: &str) -> Option<&'a Snapsh
     })
 }
 
-/// The volume's newest backup. `snapshots` begins with the newest.
+/// The volume's newest backup. `snapshots` must be sorted newest first.
 pub(crate) fn newest<'a>(snapshots: &'a [Snapshot], volume: &str) -> Option<&'a Snapshot> {
     backups(snapshots).find(|snapshot| snapshot.hostname == volume)
 }
 
-/// The newest backup of the state with this fingerprint, apart from those in `except`.
+/// Finds the newest backup with this fingerprint that is not in `except`.
 pub(crate) fn holding(
     snapshots: &[Snapshot],
     fingerprint: &str,
@@ -91,10 +92,11 @@ fn backups(snapshots: &[Snapshot]) -> impl Iterator<Item = &Snapshot> {
         .filter(|snapshot| snapshot.backup().is_some())
 }
 
-/// The snapshots to remove. `snapshots` begins with the newest.
+/// Selects the snapshots to remove. `snapshots` must be sorted newest first.
 ///
-/// Backups of an earlier claim of the same name stay, or an empty replacement would push them out. A draft stays while it is the newest
-/// snapshot, so that its data is not uploaded again.
+/// The backups of an earlier claim with the same name are kept, since those of an empty replacement
+/// would otherwise displace them. A draft is kept while it is the newest snapshot, so that its data
+/// is not uploaded again.
 pub(crate) fn expired<'a>(
     snapshots: &'a [Snapshot],
     volume: &str,

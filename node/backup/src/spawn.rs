@@ -15,7 +15,8 @@ pub(crate) fn side_by_side<A, B: Send>(
     })
 }
 
-/// The thread exits when the file system that blocks a killed program responds again.
+/// Waits on a detached thread for a killed program that is blocked on a file system. The thread
+/// exits when that responds again.
 pub(crate) fn reaper(wait: impl FnOnce() + Send + 'static) {
     let _ = caravel_host::spawn_detached("volume-reaper", wait);
 }

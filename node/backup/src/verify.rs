@@ -26,7 +26,7 @@ pub(crate) fn run(
     let scratch = Partial::new(context)?;
     let restored = scratch
         .fill(backup.bytes, |target| {
-            // Another node would not have this node's cache.
+            // Use an empty cache, as a restore on another node would.
             restic.restore(&backup, target, Cache::Empty)
         })
         .map_err(|error| match &error {
@@ -42,7 +42,8 @@ pub(crate) fn run(
     if is_unchanged() {
         let control = context.control;
         let copy = checksum(&restored, control, "reading the restored files")?;
-        // A pod that writes meanwhile can also make this fail.
+        // A concurrent write by a pod can make this fail, so its error counts only if the volume is
+        // unchanged.
         let original = checksum(&context.source()?, control, "reading the volume");
         was_compared = is_unchanged();
         if was_compared && original? != copy {

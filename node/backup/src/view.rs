@@ -1,4 +1,5 @@
-//! Keeps a volume's state of one instant readable after its pods have resumed, on file systems without snapshots (ADR 92).
+//! Keeps a point-in-time state of a volume readable after its pods have resumed, on file systems
+//! without snapshots (ADR 92).
 //!
 //! restic reads only the files whose metadata differs from the parent snapshot. A *view* therefore needs the metadata of every file, in the
 //! [`Index`], and the contents of only the changed ones, in the [`Spool`]. Both are filled during the pause, and restic reads them through FUSE.
@@ -41,7 +42,9 @@ pub(crate) struct State {
     pub index: Result<Index, Obstacle>,
 }
 
-/// Walks the volume. `earlier` saves reading the attributes of unchanged files. `visit` may change an entry, and then returns its new metadata.
+/// Walks the volume, and builds its scan and index. `earlier` avoids reading the extended
+/// attributes of unchanged files again. If `visit` modifies an entry, it must return the new
+/// metadata.
 pub(crate) fn read(
     top: &Path,
     control: &Control,
@@ -73,7 +76,7 @@ pub(crate) fn read(
 pub(crate) struct View {
     top: File,
     index: Index,
-    /// The positions of the index's records, ordered by their directory and name.
+    /// The positions of the index's records, sorted by parent directory and name.
     by_name: Vec<u32>,
     spool: Option<Spool>,
     is_stale: AtomicBool,
@@ -90,7 +93,8 @@ impl View {
         })
     }
 
-    /// Fails once the view is stale, or its spool takes space that the node needs.
+    /// Fails if the view is stale, or if its spool has pushed the disk below the eviction
+    /// threshold.
     pub fn check(&self) -> Result<(), Obstacle> {
         if self.is_stale.load(Ordering::Relaxed) {
             return Err(Obstacle::Stale);
@@ -130,7 +134,7 @@ fn open_unchanged(
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let handle = openat2(directory, path, flags, Mode::empty(), confined)?;
     check_unchanged(&handle, inode, changed)?;
-    // A lease of a paused pod must not block the call.
+    // With `O_NONBLOCK`, a file lease (`F_SETLEASE`) of a paused pod cannot block the call.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOATIME | OFlags::CLOEXEC;
     let path = format!("/proc/self/fd/{}", handle.as_raw_fd());
     Ok(rustix::fs::open(path, flags, Mode::empty())?.into())

@@ -1,6 +1,7 @@
-//! Serves a view as a read-only file system, whose mount is attached only in restic's mount namespace.
+//! Serves a view as a read-only FUSE file system, which is mounted only in restic's mount
+//! namespace.
 //!
-//! Its threads end when that namespace and the mount's descriptor are gone.
+//! Its threads exit when that namespace and the mount's descriptor are gone.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -31,7 +32,7 @@ const TTL: Duration = Duration::from_secs(86_400);
 /// How long a read of a stale view waits for its reader to be killed.
 const STALE_READ: Duration = Duration::from_secs(if cfg!(test) { 0 } else { 60 });
 
-/// A mount that is not served yet.
+/// A FUSE mount that is not served yet.
 pub(crate) struct Connection {
     device: File,
     mount: OwnedFd,
@@ -61,7 +62,8 @@ impl Connection {
         open().map_err(Obstacle::Fuse)
     }
 
-    /// Returns the mount. Once the view is dropped, every request fails, so a program that cannot be killed does not keep the spool.
+    /// Starts to serve `view`, and returns the mount. The server holds only a weak reference, so an
+    /// unkillable reader cannot keep the spool alive. Every request fails once the view is dropped.
     pub fn serve(self, view: &Arc<View>) -> Result<OwnedFd, Obstacle> {
         let server = Server {
             view: Arc::downgrade(view),
@@ -82,18 +84,19 @@ struct Server {
 }
 
 impl Server {
-    /// Calls `answer` with the view and the volume's inode number.
+    /// Calls `handler` with the view and the volume's inode number for `node`.
     fn with<T>(
         &self,
         node: INodeNo,
-        answer: impl FnOnce(&View, u64) -> Result<T, Errno>,
+        handler: impl FnOnce(&View, u64) -> Result<T, Errno>,
     ) -> Result<T, Errno> {
         let view = self.view.upgrade().ok_or(Errno::EIO)?;
-        answer(&view, swap_root(&view, node.0))
+        handler(&view, swap_root(&view, node.0))
     }
 }
 
-/// restic compares inode numbers with the parent snapshot, so they are the volume's. Only FUSE's root must have the number 1.
+/// Converts between FUSE's and the volume's inode numbers. restic compares them with the parent
+/// snapshot, so they are kept, except that FUSE's root must be 1.
 fn swap_root(view: &View, number: u64) -> u64 {
     match number {
         1 => view.index.root,
@@ -126,7 +129,7 @@ fn attributes(view: &View, record: &Record) -> FileAttr {
         nlink: record.links,
         uid: record.owner.0,
         gid: record.owner.1,
-        // The kernel's encoding of 32 bits.
+        // The kernel's 32-bit encoding of a device number.
         rdev: (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12),
         blksize: 4096,
         flags: 0,
@@ -144,7 +147,7 @@ fn system_time((seconds, nanoseconds): Time) -> SystemTime {
         .unwrap_or(UNIX_EPOCH)
 }
 
-/// A caller asks for a value's size first, with the size 0.
+/// Replies to an xattr request. A `size` of 0 requests only the value's length.
 fn reply_sized(value: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
     match value {
         Ok(value) if size == 0 => reply.size(value.len() as u32),
@@ -205,7 +208,7 @@ impl fuser::Filesystem for Server {
     }
 
     fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
-        // The contents are in the page cache once already.
+        // Bypass the page cache, which already holds the originals.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
 
@@ -226,7 +229,8 @@ impl fuser::Filesystem for Server {
         match contents {
             Ok(contents) => reply.data(&contents),
             Err(errno) => {
-                // After an error, restic would save a snapshot without the file. The job kills it, and then drops the stale view.
+                // Delay the error, since restic would save a snapshot without the file. The job
+                // kills restic meanwhile, and then drops the stale view.
                 let failed = Instant::now();
                 while self.view.strong_count() > 0 && failed.elapsed() < STALE_READ {
                     std::thread::sleep(POLL);
@@ -236,7 +240,8 @@ impl fuser::Filesystem for Server {
         }
     }
 
-    // The kernel asks these two once, and fuser's own answers would log a warning.
+    // The kernel sends `flush` and `poll` only once after ENOSYS. fuser's default implementations
+    // would log a warning.
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.error(Errno::ENOSYS);
     }
@@ -297,7 +302,7 @@ impl fuser::Filesystem for Server {
 
     fn listxattr(&self, _: &Request, node: INodeNo, size: u32, reply: ReplyXattr) {
         if !self.has_attributes {
-            // The kernel then stops asking, which saves a request for each file.
+            // After ENOSYS the kernel sends no more of these, which saves a request for each file.
             return reply.error(Errno::ENOSYS);
         }
         let names = self.with(node, |view, inode| {

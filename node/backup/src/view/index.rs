@@ -15,11 +15,13 @@ use rustix::io::Errno;
 
 use crate::error::Obstacle;
 
-/// A tenant decides what a volume holds, so this limits the daemon's memory. It suffices for about 500,000 files.
+/// Limits the daemon's memory, since a tenant decides how many files a volume has. It suffices for
+/// about 500,000 files.
 pub(crate) const MAX_BYTES: usize = 64 << 20;
-/// Some file systems keep whole seconds, so a change this close to an earlier walk may have the same time as the one before it.
+/// Some file systems store whole seconds, so a file that changed this close to an earlier walk may
+/// have changed again with the same ctime.
 const GRANULARITY_SECONDS: i64 = 2;
-/// The kernel would answer with the label of the view's own mount.
+/// This attribute is omitted, because the kernel would return the label of the view's own mount.
 const SELINUX_LABEL: &str = "security.selinux";
 
 /// Unix seconds and nanoseconds.
@@ -29,7 +31,7 @@ pub(super) fn time(stamp: StatxTimestamp) -> Time {
     (stamp.tv_sec, stamp.tv_nsec)
 }
 
-/// One name of a file. Hard links have a record each.
+/// The metadata of one directory entry. Each hard link has its own record.
 pub(super) struct Record {
     pub parent: u64,
     pub inode: u64,
@@ -50,7 +52,7 @@ impl Record {
     }
 }
 
-/// What few files have.
+/// The metadata that few files have: a symlink's target, and extended attributes.
 #[derive(Clone, Default)]
 pub(super) struct Details {
     pub target: Vec<u8>,
@@ -63,7 +65,7 @@ pub(crate) struct Index {
     began: i64,
     /// The top directory's inode number. Its record has the parent 0.
     pub(super) root: u64,
-    /// They are ordered by inode number.
+    /// Sorted by inode number.
     pub(super) records: Vec<Record>,
     names: Vec<u8>,
     pub(super) details: HashMap<u64, Details>,
@@ -94,7 +96,8 @@ impl Index {
 
     pub(super) fn path(&self, record: &Record) -> Vec<u8> {
         let chain = std::iter::successors(Some(record), |record| self.record(record.parent));
-        // Directories that were moved during the walk may form a cycle, and no longer path can be opened.
+        // Bound the loop, since directories that were moved during the walk may form a cycle. A
+        // longer path could not be opened anyway.
         let chain = chain.take(4096).map(|record| self.name(record));
         let mut names = Vec::from_iter(chain);
         names.reverse();
@@ -175,7 +178,7 @@ impl<'a> Indexer<'a> {
         self.bytes += size_of::<Record>() + entry.name.count_bytes();
         let device = (stat.stx_dev_major, stat.stx_dev_minor);
         if *self.device.get_or_insert(device) != device {
-            // A subvolume of btrfs repeats the inode numbers.
+            // A btrfs subvolume reuses inode numbers, so they would be ambiguous.
             self.index = Err(Obstacle::Subvolume);
         } else if self.bytes > MAX_BYTES {
             self.index = Err(Obstacle::Size(MAX_BYTES));
@@ -206,7 +209,7 @@ fn read_details(entry: &Entry<'_>) -> io::Result<Option<Details>> {
         };
         let mut bytes = 0;
         for name in names.filter(|name| name != SELINUX_LABEL) {
-            // XFS allows a file any number of values of 64 KiB.
+            // Bound the memory, since XFS allows a file any number of 64 KiB values.
             if bytes <= MAX_BYTES
                 && let Some(value) = xattr::get(&path, &name)?
             {

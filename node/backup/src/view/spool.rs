@@ -1,6 +1,8 @@
-//! The copies of a volume's changed files, in one file without a name, which the kernel frees even if the daemon is killed.
+//! The *spool* holds the copies of a volume's changed files. It is a single unnamed file, which the
+//! kernel frees even if the daemon is killed.
 //!
-//! On XFS and btrfs, the kernel makes reflinks instead of copies. The budgets are measured, so they need not know which it does.
+//! On XFS and btrfs, the kernel creates reflinks instead of copies. The limits on time and space
+//! are measured, so they work either way.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -14,9 +16,9 @@ use rustix::io::Errno;
 use super::index::Time;
 use crate::error::Obstacle;
 
-/// A reflink must start at a block's boundary. The gaps are holes.
+/// A reflink must start at a block boundary. The gaps between copies are holes.
 const ALIGNMENT: u64 = 64 << 10;
-/// The budgets are checked after this many bytes.
+/// The limits on time and space are checked after this many bytes.
 const CHUNK: u64 = 32 << 20;
 
 pub(crate) struct Spool {
@@ -26,12 +28,13 @@ pub(crate) struct Spool {
     end: u64,
     /// The free bytes below which the node would evict pods.
     reserve: u64,
-    /// The free bytes at which copying stops: halfway from those at the start to the reserve.
+    /// The free bytes at which copying stops: halfway between the initial free space and `reserve`.
     floor: u64,
 }
 
 impl Spool {
-    /// `directory` should be on the volume's file system. `reserve` returns its eviction threshold from its capacity.
+    /// `directory` should be on the volume's file system. `reserve` maps its capacity to its
+    /// eviction threshold.
     pub fn new(directory: &Path, reserve: impl Fn(u64) -> u64) -> Result<Self, Obstacle> {
         let file = tempfile::tempfile_in(directory).map_err(Obstacle::Copy)?;
         let (capacity, free) = space(&file)?;
@@ -49,7 +52,8 @@ impl Spool {
         Some((&self.file, *self.starts.get(&inode)?))
     }
 
-    /// Copies `size` bytes without their holes. `observe` gets the number of bytes of each step, and may stop it.
+    /// Copies `size` bytes of `source`, skipping holes. `observe` receives the bytes of each step,
+    /// and can cancel by returning an error.
     pub(super) fn add<E: From<Obstacle>>(
         &mut self,
         mut source: &File,
@@ -87,7 +91,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Reflinks take space later, when the pods overwrite their originals.
+    /// Fails if the disk is below the eviction threshold. Reflinks use space only later, when the
+    /// pods overwrite their originals.
     pub(super) fn check_reserve(&self) -> Result<(), Obstacle> {
         if self.end > 0 && space(&self.file)?.1 < self.reserve {
             return Err(Obstacle::Space);
@@ -95,7 +100,8 @@ impl Spool {
         Ok(())
     }
 
-    /// Returns a time that no earlier change of a file exceeds, and that every later change does. It waits for the file system's clock to advance.
+    /// Returns a time `t` such that every earlier change to a file has a ctime of at most `t`, and
+    /// every later one a greater ctime. It waits for the file system's clock to advance.
     pub(super) fn divide_time(&self) -> Result<Time, Obstacle> {
         let now = || {
             self.file.set_modified(caravel_host::clock::kernel())?;

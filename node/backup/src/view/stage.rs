@@ -1,4 +1,5 @@
-//! The work of a pause: one walk that lists every file and copies the changed ones.
+//! Records a view while the pods are paused, in one walk that indexes every file and copies the
+//! changed ones.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,20 +14,22 @@ use crate::context::Control;
 use crate::error::{JobError, io};
 use crate::scan::{Scan, touch_entry};
 
-/// The copy's rate is not extrapolated from less time than this.
+/// The copy rate is extrapolated only after at least this much copying.
 const SAMPLE: Duration = Duration::from_secs(1);
 
 /// The files to copy.
 pub(crate) struct Selection<'a> {
-    /// Those that were changed at or after this time, in Unix seconds.
+    /// Files that were changed at or after this time, in Unix seconds.
     pub since: i64,
-    /// Whether the parent snapshot may have read them during a write, so that restic must read them again.
+    /// Whether the parent snapshot may have read those files in the middle of a write, so that
+    /// restic must read them again.
     pub may_be_torn: bool,
-    /// Those that pods have mapped for writing, by inode number.
+    /// Files that pods have mapped for writing, by inode number.
     pub mapped: &'a BTreeSet<u64>,
 }
 
-/// Records the volume as it is now, or fails if anything writes to it meanwhile. `budget` limits the time of the copies.
+/// Records the volume's current state, and fails if anything writes to it meanwhile. `budget`
+/// limits the time for copying.
 pub(crate) fn stage(
     top: &Path,
     control: &Control,
@@ -44,7 +47,8 @@ pub(crate) fn stage(
         if spool.find(inode).is_some() {
             return Ok(None);
         }
-        // After a clock was set back, unchanged files have later times too.
+        // A later ctime alone proves nothing: after a clock was set back, unchanged files have one
+        // too.
         if changed > instant && earlier.record(inode).map(|record| record.changed) != Some(changed)
         {
             return Err(JobError::Changed);
@@ -67,12 +71,13 @@ pub(crate) fn stage(
         };
         copy(entry, is_mapped || selection.may_be_torn, spool, observe).map(Some)
     })?;
-    // The pods' next writes must not get the change time of a file that was touched here.
+    // Wait for the clock to advance, so that the pods' next writes get a later ctime than the files
+    // touched here.
     spool.divide_time()?;
     Ok((state.scan, state.index?))
 }
 
-/// Returns the metadata that belongs to the copy.
+/// Copies a file into the spool, and returns the metadata that matches the copy.
 fn copy(
     entry: &Entry<'_>,
     must_be_read: bool,

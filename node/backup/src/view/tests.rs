@@ -13,7 +13,8 @@ use super::*;
 
 const BUDGET: Duration = Duration::from_secs(3600);
 
-/// An action and two paths out of a few, so that actions often meet. One that does not apply does nothing.
+/// Applies an action to two paths from a small set, so that actions often collide. An action that
+/// does not apply does nothing.
 fn change(top: &Path, (action, one, other): (u8, u8, u8)) {
     let path = |number: u8| {
         top.join(["a", "b", "d", "e", "d/a", "d/e", "d/e/-\n", "e/b"][usize::from(number)])
