@@ -1,4 +1,5 @@
-//! Rules and their source together: which metrics exist now, and what a query comes to now.
+//! Combines the rules with their source of series, to list the current metrics and to evaluate
+//! queries.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -13,12 +14,12 @@ use tokio::time::{Instant, timeout_at};
 use crate::promql::{BadQuery, Query, Value};
 use crate::{Catalogue, Gathered, Prometheus, PrometheusError, Rules, TooMany};
 
-/// How long a query waits until nodes have told what nobody asked them for before.
-const PATIENCE: Duration = Duration::from_secs(10);
-/// How often nodes are asked out of turn, all such queries together.
-const HURRY: Duration = Duration::from_secs(1);
-/// How often a Prometheus is asked what it has.
-const RELIST: Duration = Duration::from_secs(60);
+/// How long a query waits for the nodes to send series that no query has used before.
+const NEW_SERIES_WAIT: Duration = Duration::from_secs(10);
+/// The minimum time between the extra scrape rounds that such queries trigger.
+const EXTRA_ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the list of series is fetched from Prometheus.
+const RELIST_PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
@@ -38,30 +39,31 @@ pub struct Adapter {
     pub rules: Rules,
     source: From,
     began: Instant,
-    /// As of some version of what is known.
+    /// The cached catalogue, with the version of the series list that it was built from.
     catalogue: Mutex<Option<(u64, Arc<Catalogue>)>>,
 }
 
 enum From {
     Nodes(Box<Nodes>),
-    Prometheus(Prometheus, RwLock<Listed>),
+    Prometheus(Prometheus, RwLock<FamilyList>),
 }
 
-/// What a Prometheus has, or why that is not known.
-type Listed = Result<Vec<Family>, String>;
+/// The series in Prometheus, or the error of listing them.
+type FamilyList = Result<Vec<Family>, String>;
 
-/// What nodes tell, and how they are asked for more of it.
+/// The series that were gathered from the nodes, and the means to request more.
 pub struct Nodes {
     pub(crate) gathered: RwLock<Gathered>,
-    /// Some node has answered.
+    /// Notified whenever a node has responded or failed to.
     pub(crate) heard: Notify,
-    /// Asks every node at once, out of turn.
+    /// Triggers an extra scrape round of all nodes.
     hurry: Arc<Notify>,
-    hurried: Mutex<Option<Instant>>,
+    last_hurry: Mutex<Option<Instant>>,
 }
 
 impl Adapter {
-    /// `hurry` is heeded by whoever asks the nodes.
+    /// Creates an adapter that evaluates queries over the nodes' series. It notifies `hurry` when
+    /// the gatherer should run an extra round.
     pub fn of_nodes(rules: Rules, hurry: Arc<Notify>) -> Self {
         Self::new(
             rules,
@@ -69,7 +71,7 @@ impl Adapter {
                 gathered: RwLock::default(),
                 heard: Notify::new(),
                 hurry,
-                hurried: Mutex::default(),
+                last_hurry: Mutex::default(),
             })),
         )
     }
@@ -88,7 +90,7 @@ impl Adapter {
         }
     }
 
-    /// None where a Prometheus is asked instead.
+    /// Returns `None` if the source is Prometheus.
     pub fn nodes(&self) -> Option<&Nodes> {
         match &self.source {
             From::Nodes(nodes) => Some(nodes),
@@ -96,28 +98,28 @@ impl Adapter {
         }
     }
 
-    /// Milliseconds on this adapter's own clock.
+    /// Converts `time` to milliseconds since this adapter was created.
     pub(crate) fn at(&self, time: Instant) -> u64 {
         let since = time.saturating_duration_since(self.began).as_millis();
         u64::try_from(since).unwrap_or(u64::MAX)
     }
 
-    /// The metrics that there are.
+    /// Returns the metrics that currently exist.
     ///
     /// # Errors
-    /// Why the source has not told yet.
+    /// Prometheus has not returned its list of series yet.
     pub fn catalogue(&self) -> Result<Arc<Catalogue>, String> {
-        let mut made = self.catalogue.lock();
+        let mut cached = self.catalogue.lock();
         let fresh = match &self.source {
             From::Nodes(nodes) => {
                 let gathered = nodes.gathered.read();
                 let version = gathered.families.version();
-                match &*made {
+                match &*cached {
                     Some((known, catalogue)) if *known == version => {
                         return Ok(catalogue.clone());
                     }
-                    made => {
-                        let before = made.as_ref().map(|(_, before)| &**before);
+                    cached => {
+                        let before = cached.as_ref().map(|(_, before)| &**before);
                         (
                             version,
                             Catalogue::of_nodes(&self.rules, &gathered.families, before),
@@ -125,8 +127,8 @@ impl Adapter {
                     }
                 }
             }
-            // Made anew whenever the list is.
-            From::Prometheus(_, families) => match &*made {
+            // `follow` clears the cache whenever it has fetched a new list.
+            From::Prometheus(_, families) => match &*cached {
                 Some((_, catalogue)) => return Ok(catalogue.clone()),
                 None => (
                     0,
@@ -138,14 +140,16 @@ impl Adapter {
             },
         };
         let catalogue = Arc::new(fresh.1);
-        *made = Some((fresh.0, catalogue.clone()));
+        *cached = Some((fresh.0, catalogue.clone()));
         Ok(catalogue)
     }
 
-    /// `namespace` is the one that the query is for, and whose limits it counts towards; empty for the whole cluster.
+    /// Evaluates a PromQL query. It counts toward the limits of `namespace`, which is empty for a
+    /// cluster-wide query.
     ///
     /// # Errors
-    /// What keeps the source from a whole answer: half a one would be a wrong value.
+    /// The query is invalid, or the source cannot supply all its series. A partial result would be
+    /// a wrong value, so none is returned.
     pub async fn query(&self, namespace: &str, text: &str) -> Result<Value, QueryError> {
         let nodes = match &self.source {
             From::Prometheus(prometheus, _) => return Ok(prometheus.query(text).await?),
@@ -153,11 +157,11 @@ impl Adapter {
         };
         let query = Query::parse(text)?;
         let wants = query.wants();
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + NEW_SERIES_WAIT;
         loop {
             let heard = nodes.heard.notified();
             let now = self.at(Instant::now());
-            // An evaluation on another thread may hold the lock for long.
+            // An evaluation on another thread may hold the lock for a long time.
             let serial =
                 caravel_host::blocking(|| nodes.gathered.write().want(namespace, &wants, now))?;
             {
@@ -174,11 +178,11 @@ impl Adapter {
                 return Err(QueryError::NotYet);
             }
             nodes.hurry();
-            let _ = timeout_at(until.min(Instant::now() + HURRY), heard).await;
+            let _ = timeout_at(until.min(Instant::now() + EXTRA_ROUND_INTERVAL), heard).await;
         }
     }
 
-    /// Refreshes the list of a Prometheus's metrics, if that is the source. Never returns.
+    /// Periodically refreshes the list of series if the source is Prometheus. Never returns.
     pub async fn follow(&self) {
         let From::Prometheus(prometheus, families) = &self.source else {
             return std::future::pending().await;
@@ -204,27 +208,28 @@ impl Adapter {
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot list the metrics in Prometheus");
-                    // An older list is better than none.
+                    // Keep an older list if there is one.
                     let mut families = families.write();
                     if families.is_err() {
                         *families = Err(error.to_string());
                     }
                 }
             }
-            tokio::time::sleep(RELIST).await;
+            tokio::time::sleep(RELIST_PERIOD).await;
         }
     }
 }
 
 impl Nodes {
-    /// Sets the pages that each node reads for monitors, from its next round on.
+    /// Sets the endpoints that ServiceMonitors and PodMonitors select, by node. Each node receives
+    /// them in its next round.
     pub fn monitor(&self, pages: HashMap<String, Vec<Monitored>>) {
         self.gathered.write().monitored = pages;
     }
 
     fn hurry(&self) {
-        let mut last = self.hurried.lock();
-        if last.is_none_or(|last| last.elapsed() >= HURRY) {
+        let mut last = self.last_hurry.lock();
+        if last.is_none_or(|last| last.elapsed() >= EXTRA_ROUND_INTERVAL) {
             *last = Some(Instant::now());
             self.hurry.notify_waiters();
         }

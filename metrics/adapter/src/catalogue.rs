@@ -1,7 +1,8 @@
-//! Which metrics exist: the rules, applied to the series that their source has. Pure.
+//! The catalogue of metrics: the result of applying the rules to the series that their source has.
 //!
-//! Each namespace has its own names, so a series in one never decides what a metric means in another. Where several rules make
-//! the same metric, the last one counts. Upstream, with one list for the cluster: pkg/custom-provider/series_registry.go.
+//! Each namespace has its own metric names, so a series in one never changes the meaning of a
+//! metric in another. If several rules produce the same metric, the last one wins. Upstream has one
+//! list for the whole cluster: pkg/custom-provider/series_registry.go.
 
 mod discovery;
 
@@ -18,14 +19,15 @@ use crate::Rules;
 use crate::gathered::Families;
 use crate::rules::Rule;
 
-/// Where a metric comes from.
+/// The series and the rule from which a metric is computed.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub series: String,
     pub rule: Rule,
 }
 
-/// By metric: the position of each rule that makes it, and of which series. The last rule comes first.
+/// For each metric name: the index of each rule that produces it, with the family of series that it
+/// reads. The last rule comes first.
 type Sources = BTreeMap<String, Vec<(usize, Arc<Family>)>>;
 
 /// The metrics of one namespace.
@@ -39,9 +41,9 @@ struct Names {
 #[derive(Debug)]
 pub struct Catalogue {
     rules: Rules,
-    /// Under the empty name: series of a Prometheus that belong to no namespace.
+    /// The metrics by namespace. The empty name holds Prometheus series that have no namespace.
     namespaces: BTreeMap<String, Arc<Names>>,
-    /// The last [`Self::all_custom`], and the kinds that it was for.
+    /// The cached result of [`Self::all_custom`], with the kinds that it was computed for.
     listed: Mutex<Option<(Catalog, discovery::Listed)>>,
 }
 
@@ -77,7 +79,8 @@ impl Names {
 }
 
 impl Catalogue {
-    /// `families` name the rules' selectors by their places in [`Rules::selectors`].
+    /// Builds the catalogue. Each family refers to the selectors that match it by their index in
+    /// [`Rules::selectors`].
     pub fn new<'a>(rules: &Rules, families: impl Iterator<Item = &'a Family>) -> Self {
         let mut by_namespace: BTreeMap<&str, Vec<Arc<Family>>> = BTreeMap::new();
         for family in families {
@@ -93,7 +96,8 @@ impl Catalogue {
         Self::of(rules, by_namespace.into_iter().map(names).collect())
     }
 
-    /// Only namespaces whose series have changed since `before` are computed again.
+    /// Builds the catalogue of the nodes' series, reusing each namespace of `before` whose series
+    /// are unchanged.
     pub(crate) fn of_nodes(rules: &Rules, families: &Families, before: Option<&Self>) -> Self {
         let namespaces = families.namespaces().map(|(namespace, listed)| {
             let known = before.and_then(|before| before.namespaces.get(namespace));
@@ -114,7 +118,8 @@ impl Catalogue {
         }
     }
 
-    /// The source of a metric of one kind in a namespace, and the label that names the objects.
+    /// Looks up a custom metric of one kind in a namespace. Returns its source, and the label that
+    /// holds the objects' names.
     pub fn custom(
         &self,
         kinds: &Catalog,
@@ -123,18 +128,22 @@ impl Catalogue {
         metric: &str,
     ) -> Option<(Entry, String)> {
         let rules = &self.rules.custom;
-        // Kinds come and go, so labels are matched with them on each request.
+        // CRDs can be added and removed, so labels are mapped to kinds on each request.
         let labels = vec![OnceCell::new(); rules.len()];
         let label = |rule: usize| {
             labels[rule]
                 .get_or_init(|| rules[rule].label(kinds, resource_type))
                 .as_ref()
         };
-        let names_it = |rule: usize, family: &Family| {
+        let has_object_label = |rule: usize, family: &Family| {
             label(rule).is_some_and(|label| family.labels.contains(label))
         };
-        let (position, entry) =
-            self.find(rules, |names| names.custom.get(metric), namespace, names_it)?;
+        let (position, entry) = self.find(
+            rules,
+            |names| names.custom.get(metric),
+            namespace,
+            has_object_label,
+        )?;
         Some((entry, label(position)?.clone()))
     }
 
@@ -148,7 +157,8 @@ impl Catalogue {
         found.map(|(_, entry)| entry)
     }
 
-    /// Another namespace's series count for a rule that is not namespaced, and where the namespace has none of its own: a
+    /// Finds the best source of a metric. Another namespace's series are used for a rule that is
+    /// not namespaced, or as a fallback if this namespace has none. That exposes no data, since the
     /// rule's query decides which series it reads.
     fn find<'a>(
         &'a self,

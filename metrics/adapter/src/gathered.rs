@@ -1,7 +1,18 @@
-//! What nodes told of their pods' series, as the server that leads has it: the newest answer of each node, nothing older.
+//! The leader's copy of the series that nodes have scraped from their pods. It holds only the
+//! newest response of each node.
 //!
-//! Every table is divided by namespace, and an answer is checked against the pods that the API has on its node. Time is
-//! whatever clock the caller counts milliseconds on.
+//! Nodes send values only for the series that queries use. A *want* is such a series name in a
+//! namespace. Each new want gets a *serial*, and a query is evaluated once every node has been sent
+//! a request with that serial:
+//!
+//! ```text
+//! want(shop, [hits_total])   returns the serial 7
+//! ask(n1), then take(n1)     has(7) is false, since n2 is still at 6
+//! ask(n2), then take(n2)     has(7) is true, and the query is evaluated
+//! ```
+//!
+//! Every table is divided by namespace, and a response is checked against the pods that the API has
+//! on its node. Times are milliseconds on a clock of the caller's choice.
 
 mod families;
 mod lookup;
@@ -19,19 +30,19 @@ pub(crate) use families::Families;
 pub use pods::Inventory;
 pub use wants::TooMany;
 
-/// A pod that was not read for this long says nothing any more: three pages are missing.
+/// A pod's series are stale if it was not scraped for this long, which means three missed scrapes.
 const STALE_MS: u64 = 60_000;
-/// The values of one namespace, from all nodes.
-const MOST_BYTES: usize = 128 << 20;
+/// The memory limit for one namespace's values, from all nodes.
+const MAX_BYTES: usize = 128 << 20;
 
 #[derive(Debug, Default)]
 pub struct Gathered {
     nodes: HashMap<String, Node>,
     pub(crate) families: Families,
     wants: wants::Subscriptions,
-    /// The sum of all nodes' [`Node::bytes`].
+    /// The memory in use by namespace: the sum of all nodes' [`Node::bytes`].
     bytes: HashMap<String, usize>,
-    /// The pages that monitors select, by node.
+    /// The endpoints that ServiceMonitors and PodMonitors select, by node.
     pub(crate) monitored: HashMap<String, Vec<Monitored>>,
 }
 
@@ -39,14 +50,14 @@ pub struct Gathered {
 struct Node {
     known: u64,
     pods: pods::Pods,
-    /// The [`Question::serial`] of its last round; none before its first answer.
+    /// The [`Question::serial`] of its last round, or `None` before its first response.
     serial: Option<u64>,
     heard: u64,
-    /// By the series' name, then by namespace.
+    /// The values by series name, then by namespace.
     series: HashMap<String, HashMap<String, Vec<Kept>>>,
     /// The memory of `series`, by namespace.
     bytes: HashMap<String, usize>,
-    /// Wanted series that are missing from `series`, wholly or in part.
+    /// Wanted series that are wholly or partly missing from `series`, because of a limit.
     omitted: HashSet<Want>,
 }
 
@@ -54,12 +65,13 @@ struct Node {
 #[derive(Debug, Default)]
 pub struct Question {
     pub ask: SeriesRequest,
-    /// It covers every want up to this one.
+    /// The request covers every want up to this serial.
     serial: u64,
-    /// But for these, which did not fit.
+    /// The wants that it does not cover after all, because they did not fit.
     omitted: Vec<Want>,
 }
 
+/// One series of one pod, with a value for each of the pod's `times`.
 #[derive(Debug)]
 struct Kept {
     pod: Arc<Pod>,
@@ -73,12 +85,13 @@ struct Pod {
     namespace: String,
     name: String,
     services: Vec<String>,
-    /// When it was read.
+    /// When the pod was scraped, oldest first.
     times: Vec<u64>,
 }
 
 impl Gathered {
-    /// The question for one node. It names only series of namespaces that have pods there.
+    /// Builds the request for one node. It names only the series of namespaces that have pods
+    /// there.
     pub fn ask(
         &mut self,
         name: &str,
@@ -108,21 +121,23 @@ impl Gathered {
         }
     }
 
-    /// Notes what a query needs, on the account of the namespace that it is for. Returns a serial for [`Self::has`].
+    /// Registers the series that a query needs, and charges them to `namespace`. Returns a serial
+    /// for [`Self::has`].
     ///
     /// # Errors
-    /// When that namespace uses too many other series.
+    /// The namespace already uses too many other series.
     pub fn want(&mut self, namespace: &str, wants: &[Want], now: u64) -> Result<u64, TooMany> {
         self.wants.add(namespace, wants, now)
     }
 
-    /// Whether every node was asked for the wants up to `serial`.
+    /// Whether every node that has ever responded has completed a round with the wants up to
+    /// `serial`.
     pub fn has(&self, serial: u64) -> bool {
         let mut asked = self.nodes.values().filter_map(|node| node.serial);
         asked.all(|asked| asked >= serial)
     }
 
-    /// Whether some node has more of this series than is here.
+    /// Whether a limit has kept some of this series from being gathered.
     pub fn is_partial(&self, want: &Want, now: u64) -> bool {
         let mut fresh = self
             .nodes
@@ -137,7 +152,7 @@ impl Gathered {
         })
     }
 
-    /// A node did not answer. What it told before is good until it is too old.
+    /// Records that a node did not respond. Its earlier values remain valid until they are stale.
     pub fn missed(&mut self, name: &str, question: &Question) {
         if let Some(serial) = self
             .nodes
@@ -148,7 +163,7 @@ impl Gathered {
         }
     }
 
-    /// Takes a node's answer, received at `now`.
+    /// Stores a node's response, which was received at `now`.
     pub fn take(
         &mut self,
         name: &str,
@@ -172,19 +187,19 @@ impl Gathered {
         }
         if answer.known != node.known {
             let is_complete = self.families.replace(name, answer.families, &node.pods);
-            // Otherwise the list is sent again, and fits once there is room.
+            // If the list did not fit, reset `known` so that the node sends it again.
             node.known = if is_complete { answer.known } else { 0 };
         }
         self.nodes.insert(name.to_owned(), node);
     }
 
-    /// Forgets a node that is gone.
+    /// Drops all data of a deleted node.
     pub fn forget(&mut self, name: &str) {
         let node = self.remove(name);
         self.families.replace(name, Vec::new(), &node.pods);
     }
 
-    /// Takes a node out, without its values.
+    /// Removes a node's entry and returns it, after dropping its values.
     fn remove(&mut self, name: &str) -> Node {
         let mut node = self.nodes.remove(name).unwrap_or_default();
         node.series = HashMap::new();
@@ -214,13 +229,13 @@ impl Gathered {
             .into_iter()
             .filter(|one| one.values.len() == of.times.len())
         {
-            // A copy, or it would keep the whole answer in memory.
+            // Copy the bytes, since a slice would keep the whole response in memory.
             let Some(series) = Series::from_wire(one.series.to_vec().into()) else {
                 continue;
             };
             let (name, namespace) = (series.name().to_owned(), of.namespace.clone());
             let size = series.size() + 8 * one.values.len() + size_of::<Kept>();
-            if used + added + size > MOST_BYTES {
+            if used + added + size > MAX_BYTES {
                 node.omitted.insert(Want {
                     series: name,
                     namespace,

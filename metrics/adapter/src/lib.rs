@@ -1,7 +1,9 @@
-//! Custom and external metrics: what pods tell of themselves, as metrics of pods, Services and other objects.
+//! Computes the custom and external metrics of pods, Services and other objects from Prometheus
+//! series. It replaces prometheus-adapter, and reads the same configuration format.
 //!
-//! Rules say which series become metrics ([`Rules`]); a catalogue, what exists ([`Catalogue`]); [`promql`] works out values
-//! from what nodes gathered ([`Gathered`]). The place of prometheus-adapter, which this follows, file format included.
+//! [`Rules`] select the series that become metrics, and the [`Catalogue`] lists the metrics that
+//! exist. Values come either from a real [`Prometheus`], or from [`promql`], which evaluates
+//! queries over the series that nodes have scraped ([`Gathered`]).
 
 mod adapter;
 mod catalogue;

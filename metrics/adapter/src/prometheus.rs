@@ -1,6 +1,6 @@
-//! A Prometheus as the source: queries go there as rules write them.
+//! Prometheus as the source of series. Queries are sent to it unchanged.
 //!
-//! Every request ends in time and every answer is bounded. Upstream: pkg/client/api.go.
+//! Every request has a timeout, and every response a size limit. Upstream: pkg/client/api.go.
 
 mod client;
 
@@ -18,19 +18,19 @@ use serde::de::{DeserializeOwned, Deserializer, IgnoredAny, MapAccess, SeqAccess
 
 use crate::promql::{Sample, Value};
 
-const QUERY: Duration = Duration::from_secs(10);
-const SERIES: Duration = Duration::from_secs(30);
-/// Some 500,000 series.
-const MOST: usize = 128 * 1024 * 1024;
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
+const SERIES_TIMEOUT: Duration = Duration::from_secs(30);
+/// The size limit of a response, enough for about 500,000 series.
+const MAX_RESPONSE: usize = 128 * 1024 * 1024;
 
-/// Where it is, and who asks.
+/// The address of Prometheus, and the credentials for it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PrometheusConfig {
-    /// `http://prometheus:9090`, with a path where it has one.
+    /// The base URL, such as `http://prometheus:9090`. It may have a path.
     pub url: String,
-    /// PEM, read anew when it changes. Default: the machine's own certificate authorities.
+    /// A PEM file of CAs, which is reloaded when it changes. The default is the system's CAs.
     pub ca_file: Option<PathBuf>,
-    /// A bearer token, read anew when it changes.
+    /// A file with a bearer token, which is reloaded when it changes.
     pub token_file: Option<PathBuf>,
 }
 
@@ -54,22 +54,25 @@ pub enum PrometheusError {
 pub struct Prometheus(Arc<client::Client>);
 
 impl Prometheus {
-    /// Asks nothing yet.
+    /// Creates a client without sending a request.
     ///
     /// # Errors
-    /// An address that is none, or files that cannot be read.
+    /// The URL is invalid, or a file cannot be read.
     pub fn new(config: &PrometheusConfig) -> Result<Self, PrometheusError> {
         Ok(Self(Arc::new(client::Client::new(config)?)))
     }
 
-    /// What a query comes to now.
+    /// Runs an instant query.
     ///
     /// # Errors
-    /// No answer, or none that is a number for each series.
+    /// The request fails, or the result is neither an instant vector nor a scalar.
     pub async fn query(&self, text: &str) -> Result<Value, PrometheusError> {
         let parameters = [("query", text), ("timeout", "10s")];
         let value = |(_, value): &(f64, String)| value.parse().unwrap_or(f64::NAN);
-        match self.ask("api/v1/query", &parameters, QUERY).await? {
+        match self
+            .request("api/v1/query", &parameters, QUERY_TIMEOUT)
+            .await?
+        {
             Data::Vector(samples) => {
                 let sample = |one: Point| Sample {
                     value: value(&one.value),
@@ -85,10 +88,10 @@ impl Prometheus {
         }
     }
 
-    /// What exists of what `selectors` choose, as seen in the last five minutes.
+    /// Lists the families of series that match `selectors` and were seen in the last five minutes.
     ///
     /// # Errors
-    /// No answer, or one that is too long.
+    /// A request fails, or its response is too large.
     pub async fn families(&self, selectors: &[&str]) -> Result<Vec<Family>, PrometheusError> {
         let now = caravel_host::clock::machine().duration_since(std::time::UNIX_EPOCH);
         let start = now
@@ -96,15 +99,17 @@ impl Prometheus {
             .as_secs()
             .saturating_sub(300)
             .to_string();
-        let mut found: BTreeMap<OfSeries, Vec<u32>> = BTreeMap::new();
+        let mut found: BTreeMap<SeriesKey, Vec<u32>> = BTreeMap::new();
         for (place, selector) in (0..).zip(selectors) {
             let parameters = [("match[]", *selector), ("start", &start)];
-            let Families(families) = self.ask("api/v1/series", &parameters, SERIES).await?;
+            let Families(families) = self
+                .request("api/v1/series", &parameters, SERIES_TIMEOUT)
+                .await?;
             for family in families {
                 found.entry(family).or_default().push(place);
             }
         }
-        let family = |(OfSeries(name, labels, namespace), selectors)| Family {
+        let family = |(SeriesKey(name, labels, namespace), selectors)| Family {
             name,
             namespace,
             labels,
@@ -113,25 +118,25 @@ impl Prometheus {
         Ok(found.into_iter().map(family).collect())
     }
 
-    async fn ask<T: DeserializeOwned>(
+    async fn request<T: DeserializeOwned>(
         &self,
         path: &str,
         parameters: &[(&str, &str)],
         within: Duration,
     ) -> Result<T, PrometheusError> {
         let asked = |error: &dyn fmt::Display| PrometheusError::Asked(error.to_string());
-        // Queries name many pods: too much for an address.
+        // Use POST, since a query may name too many pods for a URL.
         let form = form_urlencoded::Serializer::new(String::new())
             .extend_pairs(parameters)
             .finish();
         let exchange = async {
             let response = Box::pin(self.0.post(path, &form)).await?;
             let status = response.status();
-            let body = Limited::new(reqwest::Body::from(response), MOST)
+            let body = Limited::new(reqwest::Body::from(response), MAX_RESPONSE)
                 .collect()
                 .await;
             let body = body.map_err(|error| asked(&error))?.to_bytes();
-            // What is wrong with a query comes with 400 or 422, and as JSON.
+            // Prometheus reports an invalid query as JSON too, with the status 400 or 422.
             match caravel_host::blocking_if_large(body.len(), || {
                 serde_json::from_slice::<Reply<T>>(&body)
             }) {
@@ -173,12 +178,13 @@ struct Point {
     value: (f64, String),
 }
 
-/// Names and labels' names, each once: of a hundred thousand series, some hundred are left while they are read.
-struct Families(BTreeSet<OfSeries>);
+/// The distinct families in a list of series. They are deduplicated during parsing, so that 100,000
+/// series need memory for only a few hundred.
+struct Families(BTreeSet<SeriesKey>);
 
-/// A name, the names of its labels, and its namespace.
+/// A series' name, the names of its labels, and its namespace.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct OfSeries(String, Vec<String>, String);
+struct SeriesKey(String, Vec<String>, String);
 
 impl<'de> Deserialize<'de> for Families {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
@@ -202,17 +208,17 @@ impl<'de> Deserialize<'de> for Families {
     }
 }
 
-impl<'de> Deserialize<'de> for OfSeries {
+impl<'de> Deserialize<'de> for SeriesKey {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         struct One;
         impl<'de> Visitor<'de> for One {
-            type Value = OfSeries;
+            type Value = SeriesKey;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
                 f.write_str("a series' labels")
             }
 
-            fn visit_map<A: MapAccess<'de>>(self, mut labels: A) -> Result<OfSeries, A::Error> {
+            fn visit_map<A: MapAccess<'de>>(self, mut labels: A) -> Result<SeriesKey, A::Error> {
                 let (mut name, mut names) = (String::new(), Vec::new());
                 let mut namespace = String::new();
                 while let Some(label) = labels.next_key::<String>()? {
@@ -221,7 +227,8 @@ impl<'de> Deserialize<'de> for OfSeries {
                     } else if label == "namespace"
                         || (label == "kubernetes_namespace" && namespace.is_empty())
                     {
-                        // The two names that the usual scrape configurations give it.
+                        // The usual scrape configurations use one of these two labels for the
+                        // namespace.
                         namespace = labels.next_value()?;
                         names.push(label);
                     } else {
@@ -230,7 +237,7 @@ impl<'de> Deserialize<'de> for OfSeries {
                     }
                 }
                 names.sort_unstable();
-                Ok(OfSeries(name, names, namespace))
+                Ok(SeriesKey(name, names, namespace))
             }
         }
         deserializer.deserialize_map(One)
@@ -242,7 +249,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_read() {
+    fn responses_are_parsed() {
         let data = |text: &str| serde_json::from_str::<Reply<Data>>(text).unwrap().data;
         let vector = r#"{"status":"success","data":{"resultType":"vector","result":[{"metric":{"pod":"a"},"value":[1.5,"+Inf"]}]}}"#;
         assert!(matches!(data(vector), Some(Data::Vector(points)) if points[0].value.1 == "+Inf"));

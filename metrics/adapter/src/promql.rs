@@ -1,8 +1,9 @@
-//! The part of PromQL that is worked out here, over the windows that nodes keep: what `metricsQuery` of rules for autoscaling
-//! is made of. A real Prometheus gets its queries as they are and needs none of this.
+//! The subset of PromQL that the adapter evaluates itself, over the samples that nodes keep. It
+//! covers the usual `metricsQuery` of autoscaling rules. It is not used if the source is
+//! Prometheus.
 //!
-//! What is not in [`Query`] is refused by name when rules are read, so that no query fails later for its form.
-//! Upstream: github.com/prometheus/prometheus/promql.
+//! Anything that [`Query`] cannot express is rejected when the rules are loaded, so that no query
+//! fails later for its syntax. Upstream: github.com/prometheus/prometheus/promql.
 
 mod evaluate;
 mod parse;
@@ -13,24 +14,24 @@ use caravel_scrape::{NAME, Selector};
 
 pub use evaluate::{Labels, Lookup, Sample, SelectedSeries, Value, evaluate};
 
-/// Why text is no query, or none that is worked out here.
+/// A query is invalid, or uses an unsupported feature.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadQuery(pub String);
 
-/// A calculation.
+/// A parsed PromQL expression.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
     Number(f64),
-    /// The newest value of each series.
+    /// An instant vector selector: the newest value of each series.
     Series(Selector),
-    /// A function of what each series was within so many milliseconds.
+    /// A function over a range, such as `rate(x[1m])`. The range is in milliseconds.
     Over(Function, Selector, u64),
     Aggregate(Aggregate, Grouping, Box<Query>),
     Arithmetic(Operator, Box<Query>, Box<Query>),
-    /// `a > b`: the series of `a` for which that holds.
+    /// `a > b`: the series of `a` for which the comparison holds.
     Above(Box<Query>, Box<Query>),
-    /// `a or b`: the series of `a`, and those of `b` with other labels.
+    /// `a or b`: the series of `a`, plus those of `b` whose labels match none in `a`.
     Or(Box<Query>, Box<Query>),
 }
 
@@ -92,25 +93,26 @@ pub enum Operator {
 
 impl Query {
     /// # Errors
-    /// Text that is no query, or one that is not worked out here.
+    /// The text is not a valid query, or uses an unsupported feature.
     pub fn parse(text: &str) -> Result<Self, BadQuery> {
         parse::query(text)
     }
 
-    /// `http_requests_total{namespace!=""}`
+    /// Parses a series selector such as `http_requests_total{namespace!=""}`.
     ///
     /// # Errors
-    /// Text that is none.
+    /// The text is not a valid selector.
     pub fn selector(text: &str) -> Result<Selector, BadQuery> {
         parse::selector(text)
     }
 
-    /// The series that must be at hand.
+    /// Lists the series that must be gathered to evaluate the query.
     pub fn wants(&self) -> Vec<Want> {
         let mut wants = Vec::new();
         self.selectors(&mut |selector| {
             let exactly = |label| selector.exactly(label).unwrap_or_default().to_owned();
-            // A client's own selector may name another namespace beside its own; no series is in both.
+            // A client's selector may contradict the request's namespace. It then matches nothing,
+            // so nothing is wanted.
             let mut conditions = selector.0.iter().filter(|one| one.label == "namespace");
             if selector
                 .exactly("namespace")
@@ -126,7 +128,7 @@ impl Query {
         wants
     }
 
-    /// Farthest look back, in milliseconds.
+    /// The longest range in the query, in milliseconds.
     pub fn range_ms(&self) -> u64 {
         match self {
             Self::Number(_) | Self::Series(_) => 0,
@@ -138,7 +140,7 @@ impl Query {
         }
     }
 
-    /// Whether `label` is asked for by name, to choose series or to group them.
+    /// Whether the query names `label` in a selector or in a `by` clause.
     pub fn mentions(&self, label: &str) -> bool {
         let mut found = false;
         self.selectors(&mut |selector| found |= selector.0.iter().any(|one| one.label == label));
@@ -158,14 +160,14 @@ impl Query {
         }
     }
 
-    fn selectors(&self, see: &mut impl FnMut(&Selector)) {
+    fn selectors(&self, visit: &mut impl FnMut(&Selector)) {
         match self {
             Self::Number(_) => {}
-            Self::Series(selector) | Self::Over(_, selector, _) => see(selector),
-            Self::Aggregate(_, _, of) => of.selectors(see),
+            Self::Series(selector) | Self::Over(_, selector, _) => visit(selector),
+            Self::Aggregate(_, _, of) => of.selectors(visit),
             Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
-                left.selectors(see);
-                right.selectors(see);
+                left.selectors(visit);
+                right.selectors(visit);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The adapter as one of those for whom the gatherer asks the nodes.
+//! Connects the adapter to the gatherer, as the [`Reading`] that requests `/metrics/pods` from each
+//! node.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -12,19 +13,19 @@ use prost::Message;
 use crate::adapter::Nodes;
 use crate::{Adapter, Inventory, Question};
 
-/// What all pods of a node tell of the metrics in use: above the sum of a node's own limits.
-const MOST: usize = 96 * 1024 * 1024;
+/// The size limit of a node's response. It exceeds the sum of a node's own limits.
+const MAX_RESPONSE: usize = 96 * 1024 * 1024;
 
-/// What nodes read of their pods, for an adapter whose source they are.
+/// Gathers the series that nodes have scraped from their pods, for an adapter.
 pub struct PodSeries {
     adapter: Arc<Adapter>,
     cluster: Arc<dyn Inventory>,
-    /// What each node was asked last.
+    /// The request that is in flight to each node.
     asked: Mutex<HashMap<String, Question>>,
 }
 
 impl PodSeries {
-    /// None where a Prometheus is the source.
+    /// Returns `None` if the adapter's source is Prometheus.
     pub fn of(adapter: &Arc<Adapter>, cluster: Arc<dyn Inventory>) -> Option<Self> {
         adapter.nodes().map(|_| Self {
             adapter: adapter.clone(),
@@ -66,17 +67,17 @@ impl Reading for PodSeries {
     }
 
     fn most(&self) -> usize {
-        MOST
+        MAX_RESPONSE
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
-        let told = Told::decode_bounded(answer.body).map_err(Unreadable)?;
+        let response = Told::decode_bounded(answer.body).map_err(Unreadable)?;
         let (ask, heard) = (self.asked(node), self.adapter.at(answer.heard));
         if let Some((nodes, _)) = self.nodes() {
             nodes
                 .gathered
                 .write()
-                .take(node, ask, told, &*self.cluster, heard);
+                .take(node, ask, response, &*self.cluster, heard);
             nodes.heard.notify_waiters();
         }
         Ok(())

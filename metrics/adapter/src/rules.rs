@@ -1,8 +1,8 @@
-//! Rules in the format of prometheus-adapter's configuration: which series become metrics, of which objects, under which
-//! names, and by which calculation.
+//! Rules in prometheus-adapter's configuration format. A rule says which series become metrics, of
+//! which objects, under which names, and by which query.
 //!
-//! [`Rules::parse`] refuses whatever would not be followed, with its line. Upstream: kubernetes-sigs/prometheus-adapter,
-//! docs/config.md and pkg/naming.
+//! [`Rules::parse`] rejects anything that is not supported, and reports its line. Upstream:
+//! kubernetes-sigs/prometheus-adapter, docs/config.md and pkg/naming.
 
 mod file;
 mod resources;
@@ -21,13 +21,13 @@ use resources::Resources;
 pub use resources::resource;
 use template::{Template, matchers};
 
-/// Without a file. `<rate>` is how far back a rate looks.
+/// The rules that apply without a file. `<rate>` is a placeholder for the range of rates.
 const DEFAULTS: &str = include_str!("rules/defaults.yaml");
 
-/// Who works out the queries.
+/// Where queries are evaluated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
-    /// This program, from the pages that nodes read of their pods.
+    /// In this program, over the series that nodes scrape from their pods.
     Nodes,
     Prometheus,
 }
@@ -36,13 +36,13 @@ pub enum Source {
 pub struct Rules {
     pub custom: Vec<Rule>,
     pub external: Vec<Rule>,
-    /// How far back their queries look, where that is known here.
+    /// The longest range in the rules' queries. It is zero if the source is Prometheus.
     pub range_ms: u64,
 }
 
 #[derive(Clone, Debug)]
 pub struct Rule {
-    /// `seriesQuery`, as written and as read.
+    /// `seriesQuery`, as text and parsed.
     pub series: (String, Selector),
     filters: Vec<(Regex, bool)>,
     resources: Resources,
@@ -57,10 +57,10 @@ struct Name {
 }
 
 impl Rules {
-    /// A text without anything but comments gives the defaults.
+    /// Parses a rules file. One that contains only comments gives the defaults.
     ///
     /// # Errors
-    /// What is wrong first, with its place in the text.
+    /// The first problem, with its position in the text.
     pub fn parse(text: &str, source: Source) -> Result<Self, BadRules> {
         let mut lines = text.trim_start_matches('\u{feff}').lines().map(str::trim);
         if lines.all(|line| line.is_empty() || line == "---" || line.starts_with('#')) {
@@ -70,7 +70,8 @@ impl Rules {
         file::parse(text, source)
     }
 
-    /// As prometheus-adapter's own defaults: rates of what ends in `_total`, the rest as it is; and the same of external metrics.
+    /// Returns rules like prometheus-adapter's defaults: a series that ends in `_total` becomes a
+    /// rate, and any other keeps its value. The same applies to external metrics.
     pub fn defaults(source: Source) -> Self {
         // The simulation starts many servers in one process, and the regular expressions are slow to compile.
         static OF_NODES: LazyLock<Rules> = LazyLock::new(|| Rules::parse_defaults(Source::Nodes));
@@ -81,20 +82,21 @@ impl Rules {
     }
 
     fn parse_defaults(source: Source) -> Self {
-        // Nodes read every 15 s, a Prometheus mostly once in 30 or 60.
+        // Nodes scrape every 15 s, and Prometheus usually every 30 or 60 s.
         let rate = match source {
             Source::Nodes => "1m",
             Source::Prometheus => "2m",
         };
         let mut rules = Self::parse(&DEFAULTS.replace("<rate>", rate), source)
             .expect("a test reads the defaults");
-        // The last rule counts, and the defaults are written best first: a gauge `x` before the rate of `x_total`.
+        // The last rule wins, but the defaults are written best first: a gauge `x` before the rate
+        // of `x_total`.
         rules.custom.reverse();
         rules.external.reverse();
         rules
     }
 
-    /// Every `seriesQuery` once: what sources are asked for.
+    /// Lists the distinct `seriesQuery` selectors, which are sent to the source.
     pub fn selectors(&self) -> Vec<&(String, Selector)> {
         let mut selectors: Vec<&(String, Selector)> = Vec::new();
         for rule in self.custom.iter().chain(&self.external) {
@@ -107,13 +109,15 @@ impl Rules {
 }
 
 impl Rule {
-    /// The metric that a series becomes; None where the rule leaves it out.
+    /// Returns the name of the metric that a series becomes, or `None` if the rule does not apply
+    /// to it.
     pub fn metric(&self, series: &str) -> Option<String> {
         let kept = self
             .filters
             .iter()
             .all(|(regex, is)| regex.is_match(series) == *is);
-        // The name becomes part of a query, and a node or a Prometheus may send any text.
+        // Validate the series name: it becomes part of a query, and a node or Prometheus may send
+        // any text.
         let captures = self
             .name
             .matches
@@ -121,9 +125,9 @@ impl Rule {
             .filter(|_| kept && is_metric_name(series))?;
         let mut metric = String::new();
         captures.expand(&self.name.becomes, &mut metric);
-        // Whatever stands in a path of the API.
-        let good = !metric.is_empty() && !metric.contains(['/', '%', '?', '#']);
-        good.then_some(metric)
+        // The name must be usable as a segment of an API path.
+        let is_valid = !metric.is_empty() && !metric.contains(['/', '%', '?', '#']);
+        is_valid.then_some(metric)
     }
 
     /// Whether its external metrics read only the requesting namespace's series.
@@ -131,20 +135,20 @@ impl Rule {
         self.resources.namespaced
     }
 
-    /// The kind of object that each label names.
+    /// Maps each label to the kind of object that it names.
     pub fn objects<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a ResourceTypeRef> {
         self.resources.labels(kinds)
     }
 
-    /// The label that names objects of a kind.
+    /// Returns the label that names the objects of a kind.
     pub fn label(&self, kinds: &Catalog, resource_type: &ResourceType) -> Option<String> {
         self.resources.label_of(kinds, resource_type)
     }
 
-    /// The query for a metric of objects.
+    /// Builds the query for a custom metric of the objects `names`.
     ///
     /// # Errors
-    /// A selector that PromQL cannot express.
+    /// The selector or a name cannot be expressed in PromQL.
     pub fn of_objects(
         &self,
         series: &str,
@@ -162,10 +166,10 @@ impl Rule {
         self.query.fill(series, &conditions, label)
     }
 
-    /// The query for an external metric.
+    /// Builds the query for an external metric.
     ///
     /// # Errors
-    /// A selector that PromQL cannot express.
+    /// The selector cannot be expressed in PromQL.
     pub fn of_namespace(
         &self,
         series: &str,

@@ -1,6 +1,7 @@
-//! The metrics that discovery lists. Every client reads that list, so it is limited, and namespaces share it fairly.
+//! The metrics that API discovery lists. Every client reads that list, so its size is limited, and
+//! namespaces share it fairly.
 //!
-//! A metric that is not listed is served all the same.
+//! A metric that is not listed is still served.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -9,16 +10,17 @@ use caravel_api::Catalog;
 
 use super::{Catalogue, Names};
 
-/// About what an entry takes in a discovery document beside its name.
+/// The approximate size of a discovery entry, apart from its name.
 const ENTRY_BYTES: usize = 150;
 const NAMESPACE_BYTES: usize = 384 * 1024;
-const MOST_BYTES: usize = 1 << 20;
+const MAX_BYTES: usize = 1 << 20;
 
-/// `pods/http_requests`, and whether those are in namespaces.
+/// Resource names such as `pods/http_requests`, each with whether it is namespaced.
 pub(super) type Listed = Arc<BTreeMap<String, bool>>;
 
 impl Catalogue {
-    /// `pods/http_requests`, and whether those are in namespaces.
+    /// Lists the custom metrics as resource names such as `pods/http_requests`, each with whether
+    /// it is namespaced.
     pub fn all_custom(&self, kinds: &Catalog) -> Arc<BTreeMap<String, bool>> {
         let mut listed = self.listed.lock();
         if let Some((_, known)) = listed.as_ref().filter(|(of, _)| of.is(kinds)) {
@@ -48,21 +50,23 @@ impl Catalogue {
                     .map(move |(resource, namespaced)| (format!("{resource}/{metric}"), namespaced))
             })
         });
-        let all = Arc::new(in_turns(of_namespace));
+        let all = Arc::new(take_fairly(of_namespace));
         *listed = Some((kinds.clone(), all.clone()));
         all
     }
 
     pub fn all_external(&self) -> impl Iterator<Item = String> + use<> {
         let namespaces = self.namespaces.values();
-        in_turns(namespaces.map(|names| names.external.keys().map(|metric| (metric.clone(), true))))
-            .into_keys()
+        take_fairly(
+            namespaces.map(|names| names.external.keys().map(|metric| (metric.clone(), true))),
+        )
+        .into_keys()
     }
 }
 
-/// Takes entries from the namespace that has had the fewest bytes, until a limit is reached. A name that several have is
-/// listed once.
-fn in_turns<I: Iterator<Item = (String, bool)>>(
+/// Repeatedly takes an entry from the namespace that has used the fewest bytes, until a limit is
+/// reached. A name that several namespaces have is listed once.
+fn take_fairly<I: Iterator<Item = (String, bool)>>(
     namespaces: impl Iterator<Item = I>,
 ) -> BTreeMap<String, bool> {
     let mut waiting: BTreeMap<(usize, usize), I> = namespaces
@@ -70,7 +74,7 @@ fn in_turns<I: Iterator<Item = (String, bool)>>(
         .map(|(at, entries)| ((0, at), entries))
         .collect();
     let (mut listed, mut bytes) = (BTreeMap::new(), 0);
-    while bytes < MOST_BYTES
+    while bytes < MAX_BYTES
         && let Some(((used, at), mut entries)) = waiting.pop_first()
     {
         let Some((name, namespaced)) = entries.next() else {

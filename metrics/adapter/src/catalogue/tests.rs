@@ -1,4 +1,4 @@
-//! Which series a metric is made of, and what discovery lists.
+//! Which series a metric is computed from, and what discovery lists.
 
 use super::*;
 use crate::rules::{Source, resource};
@@ -76,7 +76,7 @@ fn each_namespace_has_its_own_names() {
 }
 
 #[test]
-fn the_last_rule_counts() {
+fn the_last_rule_wins() {
     let rule = |how: &str| {
         format!(
             "- {{seriesQuery: x, resources: {{template: <<.Resource>>}}, metricsQuery: '{how}(<<.Series>>)'}}\n"

@@ -1,4 +1,4 @@
-//! Which series exist in each namespace, over all nodes.
+//! The families of series that exist in each namespace, across all nodes.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -7,25 +7,26 @@ use caravel_scrape::wire::Family;
 
 use super::pods::Pods;
 
-/// Of one namespace, by [`Family::size`]. A family that several nodes have counts once.
-const MOST_BYTES: usize = 16 << 20;
-/// Entries of one node; more than it can have series.
-const MOST_OF_NODE: usize = 200_000;
+/// The limit for one namespace, measured by [`Family::size`]. A family that several nodes have
+/// counts once.
+const MAX_BYTES: usize = 16 << 20;
+/// The most entries from one node. It exceeds the number of series that a node can have.
+const MAX_PER_NODE: usize = 200_000;
 
 #[derive(Debug, Default)]
 pub(crate) struct Families {
     namespaces: HashMap<String, Listed>,
-    /// What each node has added to which namespace.
+    /// The families that each node has contributed, by node and then by namespace.
     nodes: HashMap<String, HashMap<String, Vec<Arc<Family>>>>,
     version: u64,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Listed {
-    /// How many nodes have it.
+    /// Each family, with the number of nodes that have it.
     families: HashMap<Arc<Family>, usize>,
     bytes: usize,
-    /// Changes with the keys of `families`.
+    /// Changes whenever a family is added or removed.
     pub version: u64,
 }
 
@@ -45,18 +46,20 @@ impl Families {
         self.namespaces.iter()
     }
 
-    /// Replaces a node's list, keeping only namespaces in which it has pods. Returns whether all of that fitted.
+    /// Replaces a node's list, keeping only the namespaces in which it has pods. Returns whether
+    /// everything fitted.
     pub(super) fn replace(&mut self, node: &str, families: Vec<Family>, pods: &Pods) -> bool {
         let mut added: HashMap<String, Vec<Arc<Family>>> = HashMap::new();
         let (mut count, mut is_complete) = (0, true);
         for family in families.into_iter().map(Arc::new) {
             let namespaces: Vec<&String> = match &family.namespace {
-                // An older node does not say whose it is.
+                // An older node does not send the namespace, so the family counts for each of the
+                // node's namespaces.
                 unknown if unknown.is_empty() => pods.namespaces().collect(),
                 known if pods.has_any_in(known) => vec![known],
                 _ => continue,
             };
-            for namespace in namespaces.into_iter().take(MOST_OF_NODE - count) {
+            for namespace in namespaces.into_iter().take(MAX_PER_NODE - count) {
                 count += 1;
                 match self.add(namespace, &family) {
                     Some(shared) => added.entry(namespace.clone()).or_default().push(shared),
@@ -77,7 +80,7 @@ impl Families {
         let listed = self.namespaces.get(namespace);
         let known = listed.and_then(|listed| listed.families.get_key_value(family));
         let size = if known.is_some() { 0 } else { family.size() };
-        if listed.map_or(0, |listed| listed.bytes) + size > MOST_BYTES {
+        if listed.map_or(0, |listed| listed.bytes) + size > MAX_BYTES {
             return None;
         }
         let shared = known.map_or(family, |(known, _)| known).clone();

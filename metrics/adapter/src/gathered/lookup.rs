@@ -1,4 +1,5 @@
-//! Evaluates a query over the gathered series, within a budget: a series is copied once for each Service of its pod.
+//! Evaluates a query over the gathered series. Memory is budgeted, because a series is copied once
+//! for each Service of its pod.
 
 use std::cell::Cell;
 
@@ -7,17 +8,17 @@ use caravel_scrape::{NAME, Selector};
 use super::{Gathered, Kept, STALE_MS};
 use crate::promql::{Labels, Lookup, Query, SelectedSeries, Value, evaluate};
 
-/// The memory of what one query selects, where each series that is only compared counts as [`VISIT`].
+/// The memory budget of one query. A series that is only compared with a selector costs [`VISIT`].
 const BUDGET: usize = 128 << 20;
 const VISIT: usize = 32;
-/// A selected series, and each of its labels, beside their text.
-const SERIES: usize = 512;
-const LABEL: usize = 64;
+/// The overhead in bytes of a selected series and of each of its labels, apart from their text.
+const SERIES_OVERHEAD: usize = 512;
+const LABEL_OVERHEAD: usize = 64;
 
 impl Gathered {
-    /// The query's value at `now`; none if it selects too many series.
+    /// Evaluates the query at `now`. Returns `None` if it selects too many series.
     pub fn evaluate(&self, query: &Query, now: u64) -> Option<Value> {
-        let at = At {
+        let at = Evaluation {
             gathered: self,
             now,
             spent: Cell::new(0),
@@ -27,13 +28,13 @@ impl Gathered {
     }
 }
 
-struct At<'a> {
+struct Evaluation<'a> {
     gathered: &'a Gathered,
     now: u64,
     spent: Cell<usize>,
 }
 
-impl At<'_> {
+impl Evaluation<'_> {
     fn spend(&self, bytes: usize) -> bool {
         self.spent.set(self.spent.get() + bytes);
         self.spent.get() <= BUDGET
@@ -50,7 +51,7 @@ impl At<'_> {
     }
 }
 
-impl Lookup for At<'_> {
+impl Lookup for Evaluation<'_> {
     fn find(&self, selector: &Selector, by_service: bool) -> Vec<SelectedSeries<'_>> {
         let fresh = self.named(selector).into_iter().flatten().filter(|kept| {
             let newest = kept.pod.times.last();
@@ -58,7 +59,7 @@ impl Lookup for At<'_> {
         });
         let mut found = Vec::new();
         for kept in fresh {
-            // A series that names a Service itself is of that one alone.
+            // A series with its own `service` label belongs to that Service only.
             let by_service = by_service && kept.series.label("service").is_none();
             let services: Vec<Option<&str>> = match kept.pod.services.as_slice() {
                 services @ [_, ..] if by_service => services.iter().map(|s| Some(&**s)).collect(),
@@ -71,7 +72,10 @@ impl Lookup for At<'_> {
                 if selector.matches(|label| kept.label(label, service).unwrap_or_default()) {
                     let (labels, times) = (kept.labels(service), &kept.pod.times);
                     self.spend(
-                        SERIES + LABEL * labels.len() + kept.series.size() + 8 * times.len(),
+                        SERIES_OVERHEAD
+                            + LABEL_OVERHEAD * labels.len()
+                            + kept.series.size()
+                            + 8 * times.len(),
                     );
                     found.push(SelectedSeries {
                         labels,
@@ -104,7 +108,7 @@ impl Kept {
         let target = [NAME, "namespace", "node", "pod", "service"].into_iter();
         let target = target.filter_map(|label| Some((label, self.label(label, service)?)));
         let mut labels = Labels::new();
-        // The later one wins.
+        // The target labels come last, so they override the series' own.
         labels.extend(
             self.series
                 .labels()

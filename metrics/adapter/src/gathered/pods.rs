@@ -1,4 +1,5 @@
-//! Checks what a node reports against the API: only its own pods, and only Services that select them.
+//! Validates a node's report against the API: it may name only its own pods, and only Services that
+//! select them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -8,10 +9,11 @@ use caravel_gather::PERIOD;
 use caravel_scrape::wire::PodSeries;
 use caravel_scrape::{INGRESS_PREFIX, MISSING, Series};
 
-/// A deleted pod's samples count in rates for as long as a node keeps them.
+/// How long a deleted pod is remembered. Its samples count in rates for as long as a node keeps
+/// them.
 const REMEMBERED_MS: u64 = 630_000;
 
-/// The cluster's objects, as far as reports are checked against them.
+/// The API objects against which the nodes' reports are validated.
 pub trait Inventory: Send + Sync {
     /// The pods that are bound to a node.
     fn pods_on(&self, node: &str) -> Vec<Arc<Meta>>;
@@ -25,8 +27,8 @@ pub trait Inventory: Send + Sync {
     }
 }
 
-/// The pods that are on one node or recently were, by namespace and name, and when each was last seen there. The
-/// node's Ingress proxy counts as a pod without a name in each namespace that it serves.
+/// The pods that are on one node or recently were, by namespace and name. The node's Ingress proxy
+/// is represented by a pod with an empty name in each namespace that it serves.
 #[derive(Debug, Default)]
 pub(crate) struct Pods(HashMap<String, HashMap<String, PodRecord>>);
 
@@ -80,7 +82,8 @@ impl Pods {
         self.0.keys()
     }
 
-    /// The report, without what the API does not confirm. A deleted pod has no current values and no later samples.
+    /// Returns the report without the parts that the API does not confirm. A deleted pod has no
+    /// current values, and no samples after its deletion.
     pub fn verified(
         &self,
         mut pod: PodSeries,
@@ -89,15 +92,16 @@ impl Pods {
     ) -> Option<PodSeries> {
         let seen = self.0.get(&pod.namespace)?.get(&pod.pod)?;
         if pod.pod.is_empty() {
-            let is_of_proxy = |it: Series| it.name().starts_with(INGRESS_PREFIX);
-            (pod.series).retain(|it| Series::from_wire(it.series.clone()).is_some_and(is_of_proxy));
+            let is_of_proxy = |series: Series| series.name().starts_with(INGRESS_PREFIX);
+            (pod.series)
+                .retain(|series| Series::from_wire(series.series.clone()).is_some_and(is_of_proxy));
         }
         pod.services.sort_unstable();
         pod.services.dedup();
         pod.services
             .retain(|service| cluster.selects(service, &seen.meta));
         if seen.is_deleted {
-            // It was deleted within a round of being seen.
+            // The pod was deleted at most one round after it was last seen.
             let deleted = u128::from(seen.at) + PERIOD.as_millis();
             let earlier = pod
                 .ages_ms

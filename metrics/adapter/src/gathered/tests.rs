@@ -1,4 +1,4 @@
-//! Real windows of two nodes, gathered round by round.
+//! Gathers from the real `Windows` of two nodes, round by round.
 
 use caravel_api::Meta;
 use caravel_scrape::exposition::{Format, parse};
@@ -43,7 +43,8 @@ impl World {
         }
     }
 
-    /// The page of `namespace/name`, read on a node. The pod is bound to the first node that reads it.
+    /// Records a scrape of the pod `namespace/name` on a node. The pod is bound to the first node
+    /// that scrapes it.
     fn page(&mut self, node: usize, pod: &str, services: &[&str], now: u64, text: &str) {
         let (namespace, name) = pod.split_once('/').unwrap();
         if !self.bound.0.iter().any(|pod| pod.name == name) {
@@ -133,16 +134,16 @@ fn values_of_services_and_of_pods() {
     world.round(31_000);
     assert!(world.gathered.has(serial));
     assert_eq!(world.query(text, 31_000), "all 6; web 2");
-    // Not twice because two Services choose the pod.
+    // The pod is not counted twice, although two Services select it.
     assert_eq!(world.query("sum(irate(hits_total[1m]))", 31_000), " 6");
-    // A server that has just begun to lead knows as much.
+    // A new leader gathers the same data.
     let before = world.names();
     world.gathered = Gathered::default();
     world.want("shop", text, 32_000).unwrap();
     world.round(32_000);
     assert_eq!(world.query(text, 32_000), "all 6; web 2");
     assert_eq!(world.names(), before);
-    // Node 2 is gone, then node 1 silent.
+    // Node 2 is deleted, and then node 1 stops responding.
     world.gathered.forget("n2");
     assert_eq!(world.query(text, 32_000), "all 2; web 2");
     assert_eq!(world.query(text, 90_001), "");
@@ -192,7 +193,7 @@ fn a_node_reports_only_its_own_pods_and_their_services() {
     world.round(0);
     assert_eq!(world.query(text, 0), "bank,web 1; shop,web 2");
     assert_eq!(world.names(), "bank/load shop/load");
-    // The pod is deleted, and its node goes on reporting it.
+    // The pod is deleted, but its node still reports it.
     world.bound.0.pop();
     world.page(0, "bank/a", &["web"], 30_000, "load 1\n");
     let of = Recorded {

@@ -1,4 +1,5 @@
-//! The series that queries have used of late, on the account of the namespace that each query was for.
+//! The *wants*: the series that queries have used recently. Each is charged to the namespace of its
+//! query.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,12 +9,13 @@ use prost::Message;
 
 /// A series that no query used within this time is no longer gathered.
 const WANTED_MS: u64 = 300_000;
-/// Series names of one namespace.
+/// The most wants of one namespace.
 const MOST: usize = 2_000;
-/// In the request to one node, which accepts 1 MiB, of which monitors may take half.
-const MOST_BYTES: usize = 384 * 1024;
+/// The size limit for the wants in one request. A node accepts 1 MiB, of which monitors may take
+/// half.
+const MAX_BYTES: usize = 384 * 1024;
 
-/// A namespace uses more series than are gathered for it at one time.
+/// A namespace uses more distinct series than its limit allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("more than {MOST} series are in use by this namespace's metrics already")]
 pub struct TooMany;
@@ -28,13 +30,13 @@ pub(super) struct Subscriptions {
 /// When a series was first requested and last used.
 #[derive(Debug)]
 struct Subscription {
-    /// Rises with each new want.
+    /// Each new want gets a higher serial.
     serial: u64,
     used: u64,
 }
 
 impl Subscriptions {
-    /// The newest serial among `wants`.
+    /// Adds or refreshes `wants`, and returns the highest of their serials.
     pub fn add(&mut self, namespace: &str, wants: &[Want], now: u64) -> Result<u64, TooMany> {
         let known = self.by_namespace.entry(namespace.to_owned()).or_default();
         let mut newest = 0;
@@ -66,7 +68,7 @@ impl Subscriptions {
         });
     }
 
-    /// What a node is asked for, and what does not fit into the request.
+    /// Returns the wants to send to a node, and those that do not fit into the request.
     pub fn of_node(&self, has_pods_in: impl Fn(&str) -> bool) -> (Vec<Want>, Vec<Want>) {
         let mut demands = Demands::new();
         for (namespace, wants) in &self.by_namespace {
@@ -78,7 +80,7 @@ impl Subscriptions {
                 here.map(|want| (want.encoded_len() + 3, want)).collect(),
             );
         }
-        let (sent, omitted) = share::split(MOST_BYTES, demands);
+        let (sent, omitted) = share::split(MAX_BYTES, demands);
         let sent: BTreeSet<&Want> = sent.into_iter().collect();
         let omitted = omitted.into_iter().filter(|want| !sent.contains(want));
         (

@@ -12,7 +12,7 @@ use super::{PrometheusConfig, PrometheusError};
 pub(super) struct Client {
     config: PrometheusConfig,
     uses_proxy: bool,
-    /// The route of the last request, if that succeeded.
+    /// Whether the last request went directly or through the proxy, if it succeeded.
     route: Mutex<Option<Route>>,
     pools: Mutex<Pools>,
 }
@@ -78,7 +78,7 @@ impl Client {
                 .await
                 .map_err(failed)
         };
-        // Taken, so that a request that fails or is cancelled leaves none.
+        // Take the route, so that a failed or cancelled request makes the next one try both.
         let known = self.route.lock().take();
         if !self.uses_proxy {
             return direct.await;

@@ -1,4 +1,4 @@
-//! What a [`Query`] comes to, over whatever can find series. Pure.
+//! Evaluates a [`Query`] over any source of series that implements [`Lookup`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,13 +13,14 @@ pub type Labels = BTreeMap<String, String>;
 #[derive(Clone, Debug)]
 pub struct SelectedSeries<'a> {
     pub labels: Labels,
-    /// How long ago each value was read, oldest first.
+    /// The age of each value, oldest first.
     pub ages_ms: Vec<u64>,
     pub values: &'a [f64],
 }
 
 pub trait Lookup {
-    /// With `by_service`, a series whose pod several Services choose is there once for each of them.
+    /// Returns the series that match. With `by_service`, a series is returned once for each Service
+    /// that selects its pod.
     fn find(&self, selector: &Selector, by_service: bool) -> Vec<SelectedSeries<'_>>;
 }
 
@@ -27,7 +28,7 @@ pub trait Lookup {
 pub struct Sample {
     pub labels: Labels,
     pub value: f64,
-    /// Of the oldest reading that it rests on, where several pods are in it.
+    /// The age of the value. If it combines several pods, that of the oldest.
     pub age_ms: u64,
 }
 
@@ -46,7 +47,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
     match query {
         Query::Number(number) => Value::Number(*number),
         Query::Series(selector) => {
-            // Gone from the newest page: gone.
+            // A series that is missing from the newest scrape has no value.
             let newest = |found: SelectedSeries<'_>| {
                 let value = *found.values.last().filter(|value| !is_missing(**value))?;
                 let age_ms = *found.ages_ms.last()?;
@@ -61,7 +62,8 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
         Query::Over(function, selector, range) => {
             let result = |mut found: SelectedSeries<'_>| {
                 let newest = *found.ages_ms.last()?;
-                // As of the pod's newest page: pods are not read all at one time.
+                // The range ends at the pod's newest scrape, since pods are not all scraped at the
+                // same time.
                 let points = found.ages_ms.iter().zip(found.values);
                 let points = points.map(|(age, value)| (age.saturating_sub(newest), *value));
                 let points = points.filter(|(age, value)| age < range && !is_missing(*value));
@@ -89,12 +91,12 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
             } else {
                 let limits = samples(right)
                     .into_iter()
-                    .map(|it| (nameless(&it), it.value));
+                    .map(|sample| (nameless(&sample), sample.value));
                 let limits = BTreeMap::from_iter(limits);
-                left.retain(|it| {
+                left.retain(|sample| {
                     limits
-                        .get(&nameless(it))
-                        .is_some_and(|limit| it.value > *limit)
+                        .get(&nameless(sample))
+                        .is_some_and(|limit| sample.value > *limit)
                 });
             }
             Value::Vector(left)
@@ -135,7 +137,7 @@ fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<S
             .and_modify(|(total, count, age)| {
                 *total = match how {
                     Aggregate::Sum | Aggregate::Average | Aggregate::Count => *total + value,
-                    // What is no number says nothing of the largest.
+                    // `max` and `min` ignore NaN, as in Prometheus.
                     Aggregate::Maximum => total.max(value),
                     Aggregate::Minimum => total.min(value),
                 };
@@ -156,7 +158,8 @@ fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<S
     groups.into_iter().map(result).collect()
 }
 
-/// Two vectors are joined where all labels but the name are equal; what has no partner is left out.
+/// Applies a binary operator. Two vectors are matched on all labels but the name, and unmatched
+/// samples are dropped.
 fn arithmetic(operator: Operator, left: Value, right: Value) -> Value {
     let result = |left: f64, right: f64| match operator {
         Operator::Add => left + right,
@@ -203,7 +206,7 @@ mod tests {
     use super::*;
     use caravel_scrape::MISSING;
 
-    /// Series as `name{a="b"}`, with values read every 15 s.
+    /// Series in the form `name{a="b"}`, with values that are 15 s apart.
     struct Page(Vec<(Labels, Vec<f64>)>);
 
     const AGES: [u64; 5] = [61_000, 46_000, 31_000, 16_000, 1_000];

@@ -1,38 +1,40 @@
-//! From text to a [`Query`]: one function a rule of the grammar.
+//! A recursive descent parser for [`Query`], with one function for each rule of the grammar.
 //!
-//! Not `promql-parser`: it has no limit on nesting, and its parser generator would be compiled twice for a grammar that is mostly refused here.
+//! The crate `promql-parser` is not used: it has no limit on nesting, and its parser generator
+//! would be compiled twice, for a grammar that is mostly rejected here.
 
 use caravel_scrape::{Matcher, NAME, Operator as Match, Selector};
 
 use super::{Aggregate, BadQuery, Function, Grouping, Operator, Query};
 
-/// Brackets within brackets.
+/// The limit on nested parentheses.
 const DEEPEST: usize = 32;
-/// Operands in all. A chain of them is as deep as it is long, and evaluation recurses.
+/// The limit on operands. A chain of them forms a tree as deep as it is long, and evaluation is
+/// recursive.
 const MOST_OPERANDS: usize = 256;
-/// No window is kept for longer: ten minutes.
-const LONGEST_MS: u64 = 600_000;
+/// The longest range: nodes keep at most ten minutes of samples.
+const MAX_RANGE_MS: u64 = 600_000;
 
 pub(super) fn query(text: &str) -> Result<Query, BadQuery> {
-    let mut reader = Reader {
+    let mut parser = Parser {
         rest: text,
         depth: 0,
         operands: 0,
     };
-    let query = reader.union()?;
-    reader.end()?;
+    let query = parser.union()?;
+    parser.end()?;
     Ok(query)
 }
 
 pub(super) fn selector(text: &str) -> Result<Selector, BadQuery> {
-    let mut reader = Reader {
+    let mut parser = Parser {
         rest: text,
         depth: 0,
         operands: 0,
     };
-    let name = reader.name();
-    let selector = reader.matchers(name)?;
-    reader.end()?;
+    let name = parser.name();
+    let selector = parser.matchers(name)?;
+    parser.end()?;
     if selector.0.iter().all(|matcher| matcher.matches("")) {
         return Err(BadQuery(
             "a selector must name a series, or a label that is not empty".into(),
@@ -51,17 +53,17 @@ fn vector(query: Query, operator: &str) -> Result<Box<Query>, BadQuery> {
     }
 }
 
-struct Reader<'a> {
+struct Parser<'a> {
     rest: &'a str,
     depth: usize,
     operands: usize,
 }
 
-impl<'a> Reader<'a> {
+impl<'a> Parser<'a> {
     /// `a or b`
     fn union(&mut self) -> Result<Query, BadQuery> {
         let mut left = self.comparison()?;
-        while self.takes("or") {
+        while self.consume("or") {
             left = Query::Or(vector(left, "or")?, vector(self.comparison()?, "or")?);
         }
         Ok(left)
@@ -70,7 +72,7 @@ impl<'a> Reader<'a> {
     /// `a > b`
     fn comparison(&mut self) -> Result<Query, BadQuery> {
         let mut left = self.sum()?;
-        while self.takes(">") {
+        while self.consume(">") {
             left = Query::Above(vector(left, ">")?, self.sum()?.into());
         }
         Ok(left)
@@ -84,9 +86,9 @@ impl<'a> Reader<'a> {
         }
         let mut left = self.product()?;
         loop {
-            let operator = if self.takes("+") {
+            let operator = if self.consume("+") {
                 Operator::Add
-            } else if self.takes("-") {
+            } else if self.consume("-") {
                 Operator::Subtract
             } else {
                 self.depth -= 1;
@@ -100,9 +102,9 @@ impl<'a> Reader<'a> {
     fn product(&mut self) -> Result<Query, BadQuery> {
         let mut left = self.value()?;
         loop {
-            let operator = if self.takes("*") {
+            let operator = if self.consume("*") {
                 Operator::Multiply
-            } else if self.takes("/") {
+            } else if self.consume("/") {
                 Operator::Divide
             } else {
                 return Ok(left);
@@ -116,9 +118,9 @@ impl<'a> Reader<'a> {
         if self.operands > MOST_OPERANDS {
             return Err(BadQuery(format!("more than {MOST_OPERANDS} operands")));
         }
-        if self.takes("(") {
+        if self.consume("(") {
             let inner = self.union()?;
-            self.expects(")")?;
+            self.require(")")?;
             return Ok(inner);
         }
         if let Some(number) = self.number() {
@@ -127,7 +129,7 @@ impl<'a> Reader<'a> {
         let Some(name) = self.name() else {
             return self.series(None);
         };
-        let called = self.sees("(") || self.sees("by") || self.sees("without");
+        let called = self.peek("(") || self.peek("by") || self.peek("without");
         if let Some((_, aggregate)) = Aggregate::NAMES.iter().find(|(known, _)| *known == name)
             && called
         {
@@ -148,23 +150,23 @@ impl<'a> Reader<'a> {
                 known.join(", ")
             ))
         })?;
-        self.expects("(")?;
+        self.require("(")?;
         let name = self.name();
-        let selector = self.named(name)?;
-        self.expects("[")?;
+        let selector = self.named_selector(name)?;
+        self.require("[")?;
         let range = self.duration()?;
-        self.expects("]")?;
-        self.plain()?;
-        self.expects(")")?;
+        self.require("]")?;
+        self.reject_modifiers()?;
+        self.require(")")?;
         Ok(Query::Over(*function, selector, range))
     }
 
-    /// What follows `sum`: `by (a, b) (...)` or `(...) by (a, b)`.
+    /// Parses what follows an aggregation's name: `by (a, b) (...)` or `(...) by (a, b)`.
     fn aggregate(&mut self, aggregate: Aggregate) -> Result<Query, BadQuery> {
         let before = self.grouping()?;
-        self.expects("(")?;
+        self.require("(")?;
         let inner = self.union()?;
-        self.expects(")")?;
+        self.require(")")?;
         let grouping = match before {
             Some(grouping) => grouping,
             None => self.grouping()?.unwrap_or(Grouping::By(Vec::new())),
@@ -173,19 +175,19 @@ impl<'a> Reader<'a> {
     }
 
     fn grouping(&mut self) -> Result<Option<Grouping>, BadQuery> {
-        let by = self.takes("by");
-        if !by && !self.takes("without") {
+        let by = self.consume("by");
+        if !by && !self.consume("without") {
             return Ok(None);
         }
-        self.expects("(")?;
+        self.require("(")?;
         let mut labels = Vec::new();
-        while !self.takes(")") {
+        while !self.consume(")") {
             let label = self
                 .name()
-                .ok_or_else(|| self.wrong("the name of a label"))?;
+                .ok_or_else(|| self.expected_error("the name of a label"))?;
             labels.push(label.to_owned());
-            if !self.takes(",") && !self.sees(")") {
-                return Err(self.wrong("a comma or )"));
+            if !self.consume(",") && !self.peek(")") {
+                return Err(self.expected_error("a comma or )"));
             }
         }
         Ok(Some(if by {
@@ -195,27 +197,27 @@ impl<'a> Reader<'a> {
         }))
     }
 
-    /// Series as they are.
+    /// Parses an instant vector selector.
     fn series(&mut self, name: Option<&str>) -> Result<Query, BadQuery> {
-        let selector = self.named(name)?;
-        self.plain()?;
-        if self.sees("[") {
-            return Err(self.wrong("no range outside rate, increase and the like"));
+        let selector = self.named_selector(name)?;
+        self.reject_modifiers()?;
+        if self.peek("[") {
+            return Err(self.expected_error("no range outside rate, increase and the like"));
         }
         Ok(Query::Series(selector))
     }
 
-    fn plain(&mut self) -> Result<(), BadQuery> {
-        if self.sees("offset") || self.sees("@") {
+    fn reject_modifiers(&mut self) -> Result<(), BadQuery> {
+        if self.peek("offset") || self.peek("@") {
             return Err(BadQuery("offset and @ are not supported".into()));
         }
         Ok(())
     }
 
-    /// A selector that says exactly which series: others could not be fetched.
-    fn named(&mut self, name: Option<&str>) -> Result<Selector, BadQuery> {
-        if name.is_none() && !self.sees("{") {
-            return Err(self.wrong("a number, a function or a series"));
+    /// Parses a selector that has an exact metric name, since nodes are queried by name.
+    fn named_selector(&mut self, name: Option<&str>) -> Result<Selector, BadQuery> {
+        if name.is_none() && !self.peek("{") {
+            return Err(self.expected_error("a number, a function or a series"));
         }
         let selector = self.matchers(name)?;
         if selector.exactly(NAME).is_none_or(str::is_empty) {
@@ -232,39 +234,39 @@ impl<'a> Reader<'a> {
         if let Some(name) = name {
             matchers.push(Matcher::new(NAME, Match::Equal, name).map_err(bad)?);
         }
-        if !self.takes("{") {
+        if !self.consume("{") {
             return Ok(Selector(matchers));
         }
-        while !self.takes("}") {
-            // Templates leave commas where a list is empty.
-            if self.takes(",") {
+        while !self.consume("}") {
+            // A template leaves extra commas if a list of matchers is empty.
+            if self.consume(",") {
                 continue;
             }
             let label = self
                 .name()
-                .ok_or_else(|| self.wrong("the name of a label"))?;
+                .ok_or_else(|| self.expected_error("the name of a label"))?;
             let operators = [
                 ("=~", Match::Matches),
                 ("!~", Match::NotMatches),
                 ("!=", Match::NotEqual),
                 ("=", Match::Equal),
             ];
-            let operator = operators.iter().find(|(text, _)| self.takes(text));
-            let (_, operator) = operator.ok_or_else(|| self.wrong("=, !=, =~ or !~"))?;
+            let operator = operators.iter().find(|(text, _)| self.consume(text));
+            let (_, operator) = operator.ok_or_else(|| self.expected_error("=, !=, =~ or !~"))?;
             let value = self.string()?;
             matchers.push(Matcher::new(label, *operator, &value).map_err(bad)?);
-            if !self.sees(",") && !self.sees("}") {
-                return Err(self.wrong("a comma or }"));
+            if !self.peek(",") && !self.peek("}") {
+                return Err(self.expected_error("a comma or }"));
             }
         }
         Ok(Selector(matchers))
     }
 
-    /// Quoted by `"` or `'` with Go's escapes, or by backquotes without any.
+    /// Parses a string: in `"` or `'` with Go's escapes, or in backquotes without any.
     fn string(&mut self) -> Result<String, BadQuery> {
-        self.space();
+        self.skip_space();
         let quote = self.rest.chars().next().filter(|c| "\"'`".contains(*c));
-        let quote = quote.ok_or_else(|| self.wrong("a value in quotes"))?;
+        let quote = quote.ok_or_else(|| self.expected_error("a value in quotes"))?;
         let mut value = String::new();
         let mut characters = self.rest.char_indices().skip(1);
         while let Some((at, character)) = characters.next() {
@@ -292,9 +294,9 @@ impl<'a> Reader<'a> {
         Err(BadQuery("a value has no closing quote".into()))
     }
 
-    /// `90s`, `1m30s`
+    /// Parses a duration such as `90s` or `1m30s` into milliseconds.
     fn duration(&mut self) -> Result<u64, BadQuery> {
-        self.space();
+        self.skip_space();
         let mut total = 0;
         let start = self.rest;
         while let Some(end) = self
@@ -312,14 +314,14 @@ impl<'a> Reader<'a> {
                 ("d", 86_400_000),
             ];
             let unit = units.iter().find(|(unit, _)| self.rest.starts_with(unit));
-            let (unit, ms) = unit.ok_or_else(|| self.wrong("a unit of time"))?;
+            let (unit, ms) = unit.ok_or_else(|| self.expected_error("a unit of time"))?;
             self.rest = &self.rest[unit.len()..];
             total = number.saturating_mul(*ms).saturating_add(total);
         }
         if total == 0 {
-            return Err(self.wrong("a duration such as 2m"));
+            return Err(self.expected_error("a duration such as 2m"));
         }
-        if total > LONGEST_MS {
+        if total > MAX_RANGE_MS {
             let said = &start[..start.len() - self.rest.len()];
             return Err(BadQuery(format!(
                 "nodes keep 10m of every series, which is less than {said}"
@@ -329,7 +331,7 @@ impl<'a> Reader<'a> {
     }
 
     fn number(&mut self) -> Option<f64> {
-        self.space();
+        self.skip_space();
         let negative = self.rest.strip_prefix('-');
         let text = negative.unwrap_or(self.rest);
         let mut end = text
@@ -354,7 +356,7 @@ impl<'a> Reader<'a> {
     }
 
     fn name(&mut self) -> Option<&'a str> {
-        self.space();
+        self.skip_space();
         let letter = |c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':';
         let end = self.rest.find(|c| !letter(c)).unwrap_or(self.rest.len());
         if end == 0 || self.rest.starts_with(|c: char| c.is_ascii_digit()) {
@@ -365,46 +367,46 @@ impl<'a> Reader<'a> {
         Some(name)
     }
 
-    fn sees(&mut self, what: &str) -> bool {
-        self.space();
+    fn peek(&mut self, what: &str) -> bool {
+        self.skip_space();
         let Some(after) = self.rest.strip_prefix(what) else {
             return false;
         };
-        // A word ends where no letter follows: `byte` is not `by`.
+        // A keyword must be a whole word: `byte` is not `by`.
         !what.starts_with(|c: char| c.is_ascii_alphabetic())
             || !after.starts_with(|c: char| c.is_ascii_alphanumeric() || c == '_' || c == ':')
     }
 
-    fn takes(&mut self, what: &str) -> bool {
-        let sees = self.sees(what);
-        if sees {
+    fn consume(&mut self, what: &str) -> bool {
+        let is_next = self.peek(what);
+        if is_next {
             self.rest = &self.rest[what.len()..];
         }
-        sees
+        is_next
     }
 
-    fn expects(&mut self, what: &str) -> Result<(), BadQuery> {
-        if self.takes(what) {
+    fn require(&mut self, what: &str) -> Result<(), BadQuery> {
+        if self.consume(what) {
             Ok(())
         } else {
-            Err(self.wrong(what))
+            Err(self.expected_error(what))
         }
     }
 
     fn end(&mut self) -> Result<(), BadQuery> {
-        self.space();
+        self.skip_space();
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(self.wrong("the end, or one of + - * / > or"))
+            Err(self.expected_error("the end, or one of + - * / > or"))
         }
     }
 
-    fn space(&mut self) {
+    fn skip_space(&mut self) {
         self.rest = self.rest.trim_start();
     }
 
-    fn wrong(&self, expected: &str) -> BadQuery {
+    fn expected_error(&self, expected: &str) -> BadQuery {
         let rest: String = self.rest.trim_start().chars().take(24).collect();
         BadQuery(if rest.is_empty() {
             format!("expected {expected}, not the end")

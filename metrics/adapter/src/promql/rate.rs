@@ -1,12 +1,13 @@
-//! Functions of one series over time. Pure.
-//! Upstream: promql/functions.go (extrapolatedRate, instantValue): the same numbers, to the last digit that matters.
+//! The range functions of PromQL, such as `rate`. They follow extrapolatedRate and instantValue in
+//! upstream's promql/functions.go.
 
 use super::Function;
 
-/// A value and how long before the newest page it was read, in milliseconds; oldest first.
+/// A sample's age in milliseconds, relative to the newest scrape, and its value. Lists are sorted
+/// oldest first.
 pub(super) type Point = (u64, f64);
 
-/// None where there is too little to say anything.
+/// Applies `function` to the points. Returns `None` if there are too few.
 pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Option<f64> {
     let values = || points.iter().map(|(_, value)| *value);
     let (_, newest) = *points.last()?;
@@ -29,9 +30,9 @@ pub(super) fn over(function: Function, points: &[Point], range_ms: u64) -> Optio
     })
 }
 
-/// How much a counter grew within the range. A counter that fell has begun again at zero. What lies between the range's
-/// edges and the points next to them is assumed to be like the rest, but no farther than half a step where points are
-/// missing, and not to before the counter was zero.
+/// The increase of a counter within the range. A decrease counts as a reset to zero. The result is
+/// extrapolated to the edges of the range, but by only half a step where samples are missing, and
+/// never back to before the counter was zero.
 fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let ([(oldest, first), .., (newest, last)], steps) = (points, points.len().saturating_sub(1))
     else {
@@ -42,7 +43,8 @@ fn increase(points: &[Point], range_ms: u64) -> Option<f64> {
     let covered = seconds(oldest.checked_sub(*newest).filter(|ms| *ms > 0)?);
     #[allow(clippy::cast_precision_loss)]
     let step = covered / steps as f64;
-    // Extra samples after a rise do not mean that scrapes are missing at the edges.
+    // Extra samples after a rise in load shorten the average step. That must not make it seem that
+    // scrapes are missing at the edges.
     let longest = points
         .windows(2)
         .map(|pair| pair[0].0.saturating_sub(pair[1].0))
@@ -77,9 +79,9 @@ mod tests {
             text.split_whitespace().map(one).collect()
         };
         for (function, text, expected) in [
-            // Two a second, whatever the counter began with; the gap to the range's start is one step.
+            // Two per second, whatever the initial value. The gap to the range's start is one step.
             (Rate, "45:1000 30:1030 15:1060 0:1090", Some(2.0)),
-            // One restart: 90 before, 30 after it.
+            // One reset: 90 before it, and 30 after it.
             (
                 Increase,
                 "45:1000 30:1030 15:10 0:40",
@@ -87,7 +89,7 @@ mod tests {
             ),
             // It was zero one second before the first point.
             (Increase, "30:2 15:32 0:62", Some(62.0)),
-            // A pod that has just begun: half a step is added to what was seen.
+            // A pod that has just started: the result is extrapolated by half a step.
             (Rate, "15:100 0:115", Some(0.375)),
             (
                 Rate,

@@ -1,5 +1,5 @@
-//! The rules' file. Each value is read as what it is while the file is, so that whatever is wrong is told with its line.
-//! Upstream: pkg/config/config.go.
+//! Parses the rules file. Each value is validated during deserialization, so that an error has its
+//! line number. Upstream: pkg/config/config.go.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ use super::template::Template;
 use super::{Name, Rule, Rules, Source};
 use crate::promql::Query;
 
-/// `rules[0].metricsQuery: ... at line 7 column 17`
+/// An invalid rules file. The message looks like `rules[0].metricsQuery: ... at line 7 column 17`.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadRules(pub String);
@@ -59,8 +59,8 @@ struct File<Q> {
     _resource_rules: (),
 }
 
-/// The metrics of `metrics.k8s.io` come from the nodes, whatever the source of the others. prometheus-adapter's own default
-/// configuration has the section, so it is not an error.
+/// Ignores `resourceRules` with a warning, since `metrics.k8s.io` is always served from the nodes.
+/// It is not an error, because prometheus-adapter's default configuration has that section.
 fn no_resource_rules<'de, D: Deserializer<'de>>(deserializer: D) -> Result<(), D::Error> {
     if Option::<IgnoredAny>::deserialize(deserializer)?.is_some() {
         let message = "resourceRules in metrics-rules are ignored: metrics.k8s.io is served from what nodes measure";
@@ -117,7 +117,7 @@ impl<Q: Checked> RuleText<Q> {
     }
 }
 
-/// A value that is written as text, and read where its line is known.
+/// A value that is parsed from a string during deserialization, while its line is known.
 struct Text<T>(T);
 
 trait FromText: Sized {
@@ -142,7 +142,7 @@ impl<'de, T: FromText> Deserialize<'de> for Text<T> {
     }
 }
 
-/// prometheus-adapter's chart and config-gen write a field that is not set as empty text.
+/// prometheus-adapter's chart and config-gen write an unset field as an empty string.
 impl<T: FromText> FromText for Option<T> {
     fn from_text(text: &str) -> Result<Self, String> {
         (!text.is_empty()).then(|| T::from_text(text)).transpose()
@@ -177,16 +177,16 @@ impl FromText for Regex {
     }
 }
 
-/// A `metricsQuery` that its source can answer.
+/// A `metricsQuery` that was validated for its source.
 trait Checked: FromText {
     fn template(self) -> Template;
     fn range_ms(&self) -> u64;
 }
 
-/// Prometheus reads it itself.
+/// A query for Prometheus, which may use any PromQL.
 struct AnyQuery(Template);
 
-/// Worked out here; how far back it looks.
+/// A query that the adapter evaluates itself, and its longest range in milliseconds.
 struct OwnQuery(Template, u64);
 
 impl FromText for AnyQuery {
@@ -201,7 +201,7 @@ impl FromText for AnyQuery {
 impl FromText for OwnQuery {
     fn from_text(text: &str) -> Result<Self, String> {
         let AnyQuery(template) = AnyQuery::from_text(text)?;
-        // With its gaps filled as for some metric.
+        // Fill the template with placeholder values, to check that the query is supported.
         let query = Query::parse(&template.fill("series", &[], "label")?).map_err(|error| {
             format!("{error} (with --prometheus-url, Prometheus evaluates any query)")
         })?;
@@ -229,7 +229,7 @@ impl Checked for OwnQuery {
     }
 }
 
-/// `is` or `isNot`.
+/// A series filter: its regular expression, and `true` for `is` or `false` for `isNot`.
 struct Filter(Regex, bool);
 
 impl<'de> Deserialize<'de> for Filter {
@@ -249,7 +249,7 @@ impl<'de> Deserialize<'de> for Filter {
     }
 }
 
-/// A kind of object by group and resource.
+/// A resource with its group, such as `deployments.apps`.
 struct Object(String);
 
 impl<'de> Deserialize<'de> for Object {
@@ -271,7 +271,7 @@ impl<'de> Deserialize<'de> for Object {
             format!("{name}.{group}")
         };
         let kinds = Catalog::built_in();
-        // A custom resource may be defined after the server has started.
+        // Accept an unknown group, since its CRD may be created after the server has started.
         let custom = group.contains('.')
             && kinds
                 .resource_types()

@@ -1,5 +1,5 @@
-//! Which label names which kind of object: a rule's `resources`. Pure.
-//! Upstream: pkg/naming/resource_converter.go.
+//! A rule's `resources`: the mapping between labels and kinds of object. Upstream:
+//! pkg/naming/resource_converter.go.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,15 @@ use super::template::Template;
 #[derive(Clone, Debug)]
 pub(super) struct Resources {
     template: Option<Template>,
-    /// Resources (`deployments.apps`) by label. They come before the template.
+    /// Resources such as `deployments.apps`, by label. They take precedence over the template.
     overrides: BTreeMap<String, String>,
     pub namespace_label: String,
-    /// Whether an external metric is of the asking namespace alone.
+    /// Whether an external metric reads only the requesting namespace's series.
     pub namespaced: bool,
 }
 
-/// The kind that `pods`, `pod` or `deployments.apps` means. Where several groups have it, the first in the catalog.
+/// Resolves a name such as `pods`, `pod` or `deployments.apps`. If several groups have it, the
+/// first in the catalog wins.
 pub fn resource<'a>(kinds: &'a Catalog, text: &str) -> Option<&'a ResourceTypeRef> {
     let (name, group) = match text.split_once('.') {
         Some((name, group)) => (name, Some(group)),
@@ -51,7 +52,7 @@ impl Resources {
         resources
     }
 
-    /// The kind that each label names.
+    /// Maps each label to the kind that it names.
     pub fn labels<'a>(&self, kinds: &'a Catalog) -> BTreeMap<String, &'a ResourceTypeRef> {
         let overrides: Vec<_> = self
             .overrides
@@ -65,7 +66,7 @@ impl Resources {
         {
             let overridden = overrides
                 .iter()
-                .any(|(_, other)| same(resource_type, other));
+                .any(|(_, other)| is_same_resource(resource_type, other));
             if let Some(template) = self.template.as_ref().filter(|_| !overridden) {
                 let group = resource_type.group.replace(['.', '-'], "_");
                 labels
@@ -73,7 +74,7 @@ impl Resources {
                     .or_insert(resource_type);
             }
         }
-        // An override keeps its label while its kind is not defined.
+        // An override reserves its label even while its kind does not exist.
         labels.retain(|label, _| !self.overrides.contains_key(label));
         labels.extend(overrides);
         labels
@@ -81,12 +82,12 @@ impl Resources {
 
     pub fn label_of(&self, kinds: &Catalog, resource_type: &ResourceType) -> Option<String> {
         let mut labels = self.labels(kinds).into_iter();
-        labels.find_map(|(label, known)| same(known, resource_type).then_some(label))
+        labels.find_map(|(label, known)| is_same_resource(known, resource_type).then_some(label))
     }
 }
 
-/// Versions of a kind are one resource.
-fn same(one: &ResourceType, other: &ResourceType) -> bool {
+/// Whether both are the same resource, in any version.
+fn is_same_resource(one: &ResourceType, other: &ResourceType) -> bool {
     (&one.group, &one.plural) == (&other.group, &other.plural)
 }
 

@@ -1,5 +1,10 @@
-//! Queries with gaps: the part of Go's templates that rules use, between `<<` and `>>`. Pure.
-//! Upstream: pkg/naming/metrics_query.go.
+//! The subset of Go templates that rules use, with the delimiters `<<` and `>>`. Upstream:
+//! pkg/naming/metrics_query.go.
+//!
+//! ```text
+//! sum(rate(<<.Series>>{<<.LabelMatchers>>}[1m])) by (<<.GroupBy>>)
+//! sum(rate(hits_total{namespace="shop",pod=~"a|b"}[1m])) by (pod)
+//! ```
 
 use caravel_api::selector::{Operator, Selector};
 use caravel_scrape::{is_label_name, is_metric_name};
@@ -22,7 +27,7 @@ const VALUES: &str = ".LabelValuesByName";
 pub(super) const GROUP: &str = ".Group";
 pub(super) const RESOURCE: &str = ".Resource";
 
-/// A label's condition, as PromQL writes it.
+/// A PromQL label matcher.
 pub(super) struct Condition {
     label: String,
     operator: &'static str,
@@ -30,12 +35,12 @@ pub(super) struct Condition {
 }
 
 impl Template {
-    /// Of a query.
+    /// Parses the template of a `metricsQuery`.
     pub fn of_query(text: &str) -> Result<Self, String> {
         Self::parse(text, &[SERIES, MATCHERS, GROUP_BY])
     }
 
-    /// Of a label for a kind of object.
+    /// Parses a `resources.template`, which derives a label's name from a kind.
     pub fn of_label(text: &str) -> Result<Self, String> {
         let template = Self::parse(text, &[GROUP, RESOURCE])?;
         if !template.0.contains(&Part::Field(RESOURCE)) {
@@ -72,7 +77,8 @@ impl Template {
         Ok(Self(parts))
     }
 
-    /// The only place where a tenant's names reach a query. Names are checked and values are escaped, so none can change it.
+    /// Builds the query. This is the only place where a tenant's input reaches a query. Names are
+    /// validated and values are escaped, to prevent injection.
     pub fn fill(
         &self,
         series: &str,
@@ -98,7 +104,8 @@ impl Template {
                 Part::Field(MATCHERS) => query += &matchers,
                 Part::Field(GROUP_BY) => query += group_by,
                 Part::Field(_) => {}
-                // The last one: the request's namespace and objects come after the client's own selector.
+                // Take the last condition: the request's namespace and objects follow the client's
+                // own selector.
                 Part::Values(label) => {
                     let found = conditions.iter().rfind(|one| one.label == *label);
                     query += &found.map(Condition::bare).transpose()?.unwrap_or_default();
@@ -125,7 +132,8 @@ impl Template {
     }
 }
 
-/// The label in `.LabelValuesByName.namespace` and `index .LabelValuesByName "namespace"`.
+/// Extracts the label from `.LabelValuesByName.namespace` or `index .LabelValuesByName
+/// "namespace"`.
 fn values_of(action: &str) -> Option<&str> {
     if let Some(label) = action.strip_prefix(VALUES) {
         return label.strip_prefix('.');
@@ -142,7 +150,7 @@ impl Condition {
         Self::new(label, "=", &[value])
     }
 
-    /// One of these names.
+    /// Matches any of these names.
     pub fn names(label: &str, names: &[&str]) -> Self {
         match names {
             [name] => Self::one(label, name),
@@ -160,7 +168,8 @@ impl Condition {
 
     fn text(&self) -> String {
         let literal = |value: &String| match self.operator {
-            // A dash needs no escape, and lists of plain names are matched without a regular expression.
+            // Leave dashes unescaped, so that a list of plain names can be matched without a
+            // regular expression.
             "=~" | "!~" => regex::escape(value).replace("\\-", "-"),
             _ => value.clone(),
         };
@@ -177,7 +186,8 @@ impl Condition {
         format!("{}{}\"{value}\"", self.label, self.operator)
     }
 
-    /// The values for a gap whose quotes the rule has written, so that nothing can be escaped.
+    /// Formats the values for `.LabelValuesByName`. The rule supplies the quotes, so nothing can be
+    /// escaped, and only plain values are accepted.
     fn bare(&self) -> Result<String, String> {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_.:".contains(c);
         match self
@@ -193,7 +203,7 @@ impl Condition {
     }
 }
 
-/// What a label selector of the API means in PromQL.
+/// Translates a Kubernetes label selector into PromQL matchers.
 pub(super) fn matchers(selector: &Selector) -> Result<Vec<Condition>, String> {
     let conditions = selector.requirements.iter().map(|one| {
         let values: Vec<&str> = one.values.iter().map(String::as_str).collect();
@@ -216,7 +226,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gaps_are_filled() {
+    fn placeholders_are_filled() {
         let selector = Selector::parse("code in (a.b,c),!x,y,z!=1").unwrap();
         let mut conditions = matchers(&selector).unwrap();
         conditions.push(Condition::names("pod", &["p.1"]));

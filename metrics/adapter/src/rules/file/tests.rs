@@ -1,4 +1,4 @@
-//! Files as people write them, right and wrong.
+//! Valid and invalid rules files, as users write them.
 
 use super::*;
 
@@ -93,7 +93,7 @@ fn the_defaults() {
 }
 
 #[test]
-fn what_is_wrong_is_told_with_its_line() {
+fn errors_are_reported_with_their_line() {
     let rule = |lines: &str| {
         format!("rules:\n- seriesQuery: up\n  metricsQuery: sum(<<.Series>>)\n{lines}")
     };
