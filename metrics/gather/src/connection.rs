@@ -1,4 +1,5 @@
-//! One connection to a node, kept open between rounds. It is driven only while something is asked.
+//! An HTTP connection to a node, which stays open between rounds. It is polled only while a request
+//! is in flight.
 
 use crate::{Answer, Dialer, Node};
 use bytes::Bytes;
@@ -10,7 +11,7 @@ use std::pin::{Pin, pin};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// What is read from the socket at once; each open connection keeps as much.
+/// The size of the read buffer, which each open connection keeps.
 const BUFFER: usize = 8 * 1024;
 
 /// Why a scrape of a node failed.
@@ -29,7 +30,7 @@ pub(crate) enum ScrapeError {
 }
 
 impl ScrapeError {
-    /// Whether the connection may have been closed while nobody used it.
+    /// Whether the error may mean only that the connection was closed while it was idle.
     pub(crate) fn is_broken(&self) -> bool {
         matches!(self, Self::Http(..))
     }
@@ -47,7 +48,8 @@ pub(crate) struct Connection {
 impl Connection {
     pub(crate) async fn open(node: &Node, dialer: &Dialer) -> Result<Self, ScrapeError> {
         let (host, port) = (node.host.clone(), node.port);
-        // Erased, or proving that the callers' futures are `Send` overflows.
+        // The type is erased, because proving that the callers' futures are `Send` would overflow
+        // the compiler's recursion limit.
         let connecting: Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(dialer.connect(node));
         let stream = connecting
             .await
@@ -66,18 +68,19 @@ impl Connection {
         })
     }
 
-    /// Whether it can be used again.
+    /// Whether the connection can be reused.
     pub(crate) fn is_open(&self) -> bool {
         self.open
     }
 
-    /// Asks for one page, by `POST` where there is a question. The place is taken when the answer begins: waiting for a node needs none.
+    /// Sends one request: a `POST` if `question` is not empty, otherwise a `GET`. A permit is
+    /// acquired only when the response begins, so waiting for a slow node holds none.
     pub(crate) async fn ask<'a>(
         &mut self,
         path: &str,
         question: Bytes,
-        most: usize,
-        places: &'a Semaphore,
+        max_bytes: usize,
+        permits: &'a Semaphore,
     ) -> Result<(Answer, SemaphorePermit<'a>), ScrapeError> {
         let Self {
             sender,
@@ -104,12 +107,14 @@ impl Connection {
             let response = sender.send_request(request).await.map_err(failed)?;
             let heard = Instant::now();
             let status = response.status();
-            let place = places.acquire().await;
-            let place = place.map_err(|closed| ScrapeError::Body(of(), closed.into()))?;
-            let body = Limited::new(response.into_body(), most).collect().await;
+            let permit = permits.acquire().await;
+            let permit = permit.map_err(|closed| ScrapeError::Body(of(), closed.into()))?;
+            let body = Limited::new(response.into_body(), max_bytes)
+                .collect()
+                .await;
             let body = body.map_err(|error| {
                 if error.is::<LengthLimitError>() {
-                    ScrapeError::TooLong(of(), most)
+                    ScrapeError::TooLong(of(), max_bytes)
                 } else {
                     ScrapeError::Body(of(), error)
                 }
@@ -118,17 +123,17 @@ impl Connection {
                 return Err(ScrapeError::Status(of(), status));
             }
             let body = body.to_bytes();
-            Ok((Answer { body, asked, heard }, place))
+            Ok((Answer { body, asked, heard }, permit))
         };
         let mut asked = pin!(asked);
         loop {
             tokio::select! {
                 answer = &mut asked => {
-                    // An answer that was not read to its end stands before the next one.
+                    // A response that was not read completely would block the next one.
                     *open &= matches!(answer, Ok(_) | Err(ScrapeError::Status(..)));
                     return answer;
                 }
-                // What has arrived can still be read.
+                // The connection has closed, but the data that has arrived can still be read.
                 _ = driver.as_mut(), if *open => *open = false,
             }
         }

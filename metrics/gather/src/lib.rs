@@ -1,8 +1,12 @@
-//! Asks every node for its metrics, every 15 seconds, over one connection each that stays open.
+//! Scrapes every node's metrics every 15 seconds, over one persistent connection per node.
 //!
-//! Each node has a task of its own, so that one that is dead or slow holds up only itself; all are asked close together. What is
-//! asked for, and who takes the answers, are [`Reading`]s: all of them in one round, on one connection. Everything is bounded: the
-//! time of a round, the length of an answer, and how many answers are read at one time.
+//! A [`Reading`] is an endpoint to scrape, together with the consumer of its responses. A *round*
+//! scrapes all readings of one node. Each node has its own task, so a dead or slow node delays no
+//! other, and all nodes' rounds begin within a few seconds. An *extra round* scrapes only the
+//! readings that [hurry](Reading::hurries), outside the schedule.
+//!
+//! The duration of a round, the size of a response and the number of responses that are processed
+//! at once are all limited.
 
 use bytes::Bytes;
 use std::convert::Infallible;
@@ -22,68 +26,74 @@ pub use listener::{AfterRound, Listener};
 pub use progress::Progress;
 pub use schedule::PERIOD;
 
-/// Connecting, asking and reading, for all readings together.
-const WITHIN: Duration = Duration::from_secs(5);
-/// How often the list of nodes is looked at.
-const LOOK: Duration = Duration::from_secs(2);
-/// Answers that are read and worked on at one time. Waiting for a node takes no place.
-const READ_AT_ONCE: usize = 32;
+/// The timeout of a round, from connecting to reading the last response.
+const ROUND_TIMEOUT: Duration = Duration::from_secs(5);
+/// How often the list of nodes is refreshed.
+const NODE_LIST_PERIOD: Duration = Duration::from_secs(2);
+/// How many responses are read and processed at once. Waiting for a node does not count.
+const MAX_CONCURRENT_READS: usize = 32;
 
-/// A node's answer.
+/// A node's response.
 #[derive(Clone, Debug)]
 pub struct Answer {
     pub body: Bytes,
-    /// Before it was asked and when its answer had begun to arrive: what it tells is from in between.
+    /// When the request was sent. The data was sampled between this and `heard`, when the response
+    /// began to arrive.
     pub asked: Instant,
     pub heard: Instant,
 }
 
-/// A page that every round reads from every node, and who takes it. Calls are quick: they hold one of few places.
+/// An endpoint that every round scrapes from every node, and the consumer of its responses. The
+/// methods must be quick, since only a few responses are processed at once.
 pub trait Reading: Send + Sync + 'static {
-    /// `/metrics/resource`
+    /// The endpoint's path, such as `/metrics/resource`.
     fn path(&self) -> &str;
 
-    /// What is sent along. A page that needs nothing is asked for by `GET`, others by `POST`.
+    /// The body of the request. An empty body means `GET`, and any other `POST`.
     fn question(&self, _node: &str) -> Bytes {
         Bytes::new()
     }
 
-    /// Whether it is read out of turn, too, when [`Gatherer::hurry`] says so.
+    /// Whether it is also scraped in extra rounds, such as those of [`Gatherer::hurry`].
     fn hurries(&self) -> bool {
         false
     }
 
-    /// The longest answer that is read, in bytes.
+    /// The size limit of a response, in bytes.
     fn most(&self) -> usize;
 
+    /// Consumes a node's response.
+    ///
     /// # Errors
-    /// What is wrong with an answer that cannot be used; the node counts as one that did not answer.
+    /// The response is invalid. The node is then treated as if it had not responded.
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable>;
 
-    /// The node did not answer, or not in full. What it told before may still be good for a while.
+    /// Called if the node did not respond, or not completely. Its earlier data may remain valid for
+    /// a while.
     fn missed(&self, node: &str);
 
-    /// The node is gone, or this server no longer gathers.
+    /// Called when the node is deleted, or this server stops gathering.
     fn forget(&self, node: &str);
 }
 
-/// Why an answer was of no use.
+/// Why a response is invalid.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct Unreadable(pub String);
 
-/// What is gathered, and how.
+/// The gatherer's configuration.
 pub struct Gatherer {
     pub readings: Vec<Arc<dyn Reading>>,
     pub dialer: Dialer,
     pub progress: Arc<Progress>,
-    /// Somebody waits for what nodes were not asked for before.
+    /// Notify this to start an extra round on all nodes, such as when a query needs new series.
     pub hurry: Arc<Notify>,
     pub listener: Option<Arc<dyn Listener>>,
 }
 
 impl Gatherer {
-    /// Gathers until it is dropped, and then forgets everything. `nodes` gives the nodes that there are now, and is called often.
+    /// Gathers until the future is dropped, and then makes the readings forget all nodes. `nodes`
+    /// returns the current nodes, and is called often.
     pub async fn run(self, nodes: impl FnMut() -> Vec<Node> + Send) -> Infallible {
         scrapers::gather(self, nodes).await
     }

@@ -1,4 +1,5 @@
-//! The long poll in which a node reports changes of load between rounds (ADR 62). It has a connection of its own.
+//! The long poll in which a node reports changes in load between rounds (ADR 62). It uses its own
+//! connection.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,46 +8,51 @@ use caravel_host::Backoff;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{sleep, timeout};
 
-/// Between two polls of a node, and more for each byte of its response: this bounds what a node can cost the leader.
+/// The pause between two polls of a node, which grows with the size of its response. This bounds
+/// the work that a node can cause the leader.
 const PAUSE: Duration = Duration::from_millis(20);
 const PAUSE_PER_BYTE: Duration = Duration::from_micros(1);
-/// After a failure; doubled each time. A node of an earlier release always fails.
+/// The back-off after a failed poll. Polls of a node of an earlier release always fail.
 const FIRST_RETRY: Duration = Duration::from_millis(250);
 const LAST_RETRY: Duration = Duration::from_secs(8);
 
-/// Runs after an extra round of the readings that hurry.
+/// A callback that requests an extra round of a node, and runs after it.
 pub type AfterRound = Box<dyn FnOnce() + Send>;
 
-/// The contents of the polls. Calls are quick.
+/// Builds the poll requests, and consumes their responses. The methods must be quick.
 pub trait Listener: Send + Sync + 'static {
     fn path(&self) -> &str;
 
-    /// The longest response in bytes, and the longest wait for it.
+    /// The size limit of a response in bytes, and the timeout of a poll.
     fn limits(&self) -> (usize, Duration);
 
-    /// Nodes are polled only while this holds.
+    /// Nodes are polled only while this returns true.
     fn is_needed(&self) -> bool;
 
-    /// The body of a poll, which is not empty. `is_first`: the previous one failed, or there was none.
+    /// Builds the body of a poll, which must not be empty. `is_first` is true if there was no
+    /// previous poll, or it failed.
     fn request(&self, node: &str, is_first: bool) -> Vec<u8>;
 
+    /// Consumes a response. Returning a callback requests an extra round.
+    ///
     /// # Errors
-    /// Why the response cannot be used.
+    /// The response is invalid.
     fn take(&self, node: &str, response: &[u8]) -> Result<Option<AfterRound>, String>;
 }
 
 /// Sends one poll, and returns the body of the response.
 pub(crate) trait Transport {
-    async fn post(&mut self, body: Vec<u8>, places: &Semaphore) -> Result<bytes::Bytes, String>;
+    async fn post(&mut self, body: Vec<u8>, permits: &Semaphore) -> Result<bytes::Bytes, String>;
     fn close(&mut self);
 }
 
-/// Never returns.
+/// Polls one node for as long as `is_needed` is true, and sends its requests for extra rounds to
+/// `rounds`. Never returns.
 pub(crate) async fn listen(
     listener: &Arc<dyn Listener>,
     node: &str,
     mut transport: impl Transport,
-    places: &Semaphore,
+    permits: &Semaphore,
     mut is_needed: watch::Receiver<bool>,
     rounds: mpsc::Sender<AfterRound>,
 ) {
@@ -61,7 +67,7 @@ pub(crate) async fn listen(
             }
         }
         let request = caravel_host::blocking(|| listener.request(node, is_first));
-        let response = timeout(listener.limits().1, transport.post(request, places)).await;
+        let response = timeout(listener.limits().1, transport.post(request, permits)).await;
         let response = response.unwrap_or_else(|elapsed| Err(elapsed.to_string()));
         let taken = response.and_then(|body| {
             let take = || listener.take(node, &body);
@@ -70,8 +76,9 @@ pub(crate) async fn listen(
         is_first = taken.is_err();
         match taken {
             Ok((size, after_round)) => {
-                // If the queue is full, the next regular round does it.
-                _ = after_round.map(|it| rounds.try_send(it));
+                // If the queue is full, the request is dropped, and the next regular round picks up
+                // the change.
+                _ = after_round.map(|callback| rounds.try_send(callback));
                 backoff.reset();
                 sleep(PAUSE + PAUSE_PER_BYTE * u32::try_from(size).unwrap_or(u32::MAX)).await;
             }
@@ -135,13 +142,13 @@ mod tests {
     async fn a_node_is_polled_only_when_needed_and_at_a_bounded_rate() {
         let polls = Arc::new(Polls::default());
         let listener: Arc<dyn Listener> = polls.clone();
-        let (needed, places) = (watch::Sender::new(false), Semaphore::new(1));
+        let (needed, permits) = (watch::Sender::new(false), Semaphore::new(1));
         let (rounds, _receiver) = mpsc::channel(1);
         let listening = listen(
             &listener,
             "n",
             Flaky(0),
-            &places,
+            &permits,
             needed.subscribe(),
             rounds,
         );

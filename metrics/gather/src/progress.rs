@@ -1,10 +1,10 @@
-//! Whether enough is known: while a server has only begun to lead, most nodes were not asked twice, and what it could tell is
-//! nothing or half.
+//! Tracks whether the metrics are complete enough to serve. A rate needs two samples, so a new
+//! leader has none or only some until it has scraped every node twice.
 
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 
-/// Shared between the gatherer and who answers from what it gathers.
+/// Shared between the gatherer and the handlers that serve its metrics.
 #[derive(Default)]
 pub struct Progress(Mutex<State>);
 
@@ -12,13 +12,14 @@ pub struct Progress(Mutex<State>);
 enum State {
     #[default]
     Idle,
-    /// These nodes are yet to be asked twice, or to fail to answer.
+    /// These nodes have neither been scraped twice nor failed to respond.
     Beginning(BTreeSet<String>),
     Known,
 }
 
 impl Progress {
-    /// False while nothing is gathered, and until every node that there was at the beginning has been asked twice or was silent.
+    /// Whether every node that existed when gathering began has been scraped twice or has failed.
+    /// It is false while nothing is gathered.
     #[must_use]
     pub fn is_known(&self) -> bool {
         matches!(&*self.0.lock(), State::Known)

@@ -1,39 +1,43 @@
-//! When a node is asked. Pure.
+//! Computes when each node is scraped.
 
 use std::time::Duration;
 
-/// Between two rounds of one node.
+/// The time between two rounds of one node.
 pub const PERIOD: Duration = Duration::from_secs(15);
-/// Two rounds are at least so far apart: a rate over less would be noise.
-const APART: Duration = Duration::from_secs(5);
-/// But a new leader has no rates until its second round, and nothing is scaled meanwhile.
+/// The minimum time between two rounds, since a rate over a shorter time would be noise.
+const MIN_INTERVAL: Duration = Duration::from_secs(5);
+/// The second round comes sooner: a new leader has no rates until then, and nothing is autoscaled.
 pub(crate) const SECOND_ROUND: Duration = Duration::from_secs(3);
 
-/// All nodes are asked close together, so that pods of one Deployment show up together wherever they run; upstream's figures.
-const EACH: Duration = Duration::from_millis(8);
-const SPREAD: Duration = Duration::from_secs(4);
+/// Rounds are spread over a short time only, so that a Deployment's pods get new values together on
+/// all nodes. The figures are upstream's.
+const SPREAD_PER_NODE: Duration = Duration::from_millis(8);
+const MAX_SPREAD: Duration = Duration::from_secs(4);
 
-/// A node's moment within the period, from its name: the same every time, and evenly spread over the time that `nodes` take.
+/// Returns a node's offset within the period. It is a stable hash of the name, distributed evenly
+/// over a spread that grows with the number of `nodes`.
 pub(crate) fn phase(name: &str, nodes: usize) -> Duration {
-    // FNV-1a, and a mixing step, since names differ in their last letters only.
+    // FNV-1a with an extra mixing step, since node names often differ only in their last
+    // characters.
     let hash = name.bytes().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
     });
     let mixed = (hash ^ (hash >> 32)).wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 40;
-    let spread = EACH.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX));
+    let spread = SPREAD_PER_NODE.saturating_mul(u32::try_from(nodes).unwrap_or(u32::MAX));
     spread
-        .min(SPREAD)
+        .min(MAX_SPREAD)
         .mul_f64(mixed as f64 / f64::from(1 << 24))
 }
 
-/// When a node's next round begins, after `rounds` of which the last began at `last`. Times count from when gathering began.
+/// Returns when a node's next round begins, after `rounds` rounds of which the last began at
+/// `last`. All times are relative to the start of gathering.
 pub(crate) fn next(phase: Duration, rounds: u32, last: Duration, now: Duration) -> Duration {
     match rounds {
         0 => now + phase / 2,
-        // Only two samples make a rate: the second follows soon.
+        // A rate needs two samples, so the second round follows soon.
         1 => (last + SECOND_ROUND).max(now),
         _ => {
-            let soonest = (last + APART).max(now).saturating_sub(phase);
+            let soonest = (last + MIN_INTERVAL).max(now).saturating_sub(phase);
             let periods = soonest.as_nanos().div_ceil(PERIOD.as_nanos());
             phase + PERIOD * u32::try_from(periods).unwrap_or(u32::MAX)
         }
@@ -45,17 +49,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rounds_keep_to_their_moment() {
+    fn rounds_keep_their_phase() {
         let seconds = Duration::from_secs_f64;
         for (phase, rounds, last, now, then) in [
             (1.5, 0, 0.0, 0.0, 0.75),
             (1.5, 0, 0.0, 100.0, 100.75),
             (1.5, 1, 1.5, 1.6, 4.5),
             (1.5, 2, 6.5, 6.6, 16.5),
-            // Began late, and too near to the second: the next moment.
+            // The node was added late, and its next slot is too close to its second round, so it is
+            // skipped.
             (1.5, 2, 13.0, 13.1, 31.5),
             (1.5, 3, 16.5, 16.6, 31.5),
-            // Held up: rounds are left out, not made up for.
+            // After a delay, missed rounds are skipped.
             (1.5, 4, 31.5, 60.0, 61.5),
         ] {
             let got = next(seconds(phase), rounds, seconds(last), seconds(now));
@@ -65,12 +70,12 @@ mod tests {
 
     #[test]
     fn a_new_leader_has_two_samples_of_every_node_within_five_seconds() {
-        let first = next(SPREAD, 0, Duration::ZERO, Duration::ZERO);
-        assert!(next(SPREAD, 1, first, first) <= Duration::from_secs(5));
+        let first = next(MAX_SPREAD, 0, Duration::ZERO, Duration::ZERO);
+        assert!(next(MAX_SPREAD, 1, first, first) <= Duration::from_secs(5));
     }
 
     #[test]
-    fn nodes_are_asked_close_together_and_not_at_once() {
+    fn nodes_are_scraped_close_together_but_not_at_once() {
         let mut slots = [0; 4];
         for node in 0..1500 {
             slots[phase(&format!("node-{node}"), 1500).as_secs() as usize] += 1;

@@ -2,7 +2,9 @@
 
 use crate::connection::Connection;
 use crate::listener::{self, AfterRound, Listener, Transport};
-use crate::{Gatherer, LOOK, Node, READ_AT_ONCE, Reading, WITHIN, schedule};
+use crate::{
+    Gatherer, MAX_CONCURRENT_READS, NODE_LIST_PERIOD, Node, ROUND_TIMEOUT, Reading, schedule,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -12,20 +14,21 @@ use tokio::sync::{Mutex, Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Between the extra rounds that nodes ask for: those of one node, and those of all.
-const EXTRA_OF_NODE: Duration = Duration::from_millis(500);
-const EXTRA_OF_ALL: Duration = Duration::from_millis(10);
+/// The minimum time between the extra rounds that nodes request: for one node, and across all
+/// nodes.
+const EXTRA_INTERVAL_PER_NODE: Duration = Duration::from_millis(500);
+const EXTRA_INTERVAL_OVERALL: Duration = Duration::from_millis(10);
 const QUEUED_EXTRA: usize = 4;
 
-/// What all tasks share.
+/// The state that all nodes' tasks share.
 struct Shared {
     gatherer: Gatherer,
-    places: Semaphore,
+    permits: Semaphore,
     began: Instant,
-    /// How many there are.
+    /// The current number of nodes.
     nodes: AtomicUsize,
     is_listening: watch::Sender<bool>,
-    /// Held before each extra round.
+    /// Held during the pause before each extra round, which spaces those rounds out.
     pace: Mutex<()>,
     /// The nodes for which the readings may hold values.
     scraped: parking_lot::Mutex<BTreeSet<String>>,
@@ -39,7 +42,8 @@ impl Shared {
     }
 }
 
-/// Belongs to the gatherer's future. An aborted task may be dropped after the next gatherer has begun.
+/// Clears the readings when the gatherer's future is dropped. The tasks cannot do that: an aborted
+/// task may be dropped only after the next gatherer has started.
 struct EndOnDrop<'a>(&'a Shared);
 
 impl Drop for EndOnDrop<'_> {
@@ -59,7 +63,7 @@ pub(crate) async fn gather(
 ) -> Infallible {
     let shared = Arc::new(Shared {
         gatherer,
-        places: Semaphore::new(READ_AT_ONCE),
+        permits: Semaphore::new(MAX_CONCURRENT_READS),
         began: Instant::now(),
         nodes: AtomicUsize::new(0),
         is_listening: watch::Sender::new(false),
@@ -74,24 +78,27 @@ pub(crate) async fn gather(
     shared.gatherer.progress.begin(names);
     loop {
         shared.nodes.store(current.len(), Ordering::Relaxed);
-        let is_needed = (shared.gatherer.listener.as_ref()).is_some_and(|it| it.is_needed());
-        (shared.is_listening).send_if_modified(|it| std::mem::replace(it, is_needed) != is_needed);
-        let mut there: BTreeMap<String, Node> = current
+        let is_needed =
+            (shared.gatherer.listener.as_ref()).is_some_and(|listener| listener.is_needed());
+        (shared.is_listening)
+            .send_if_modified(|current| std::mem::replace(current, is_needed) != is_needed);
+        let mut listed: BTreeMap<String, Node> = current
             .into_iter()
             .map(|node| (node.name.clone(), node))
             .collect();
-        let gone = tasks.extract_if(.., |name, _| !there.contains_key(name));
+        let gone = tasks.extract_if(.., |name, _| !listed.contains_key(name));
         for (name, (_, task)) in gone.collect::<Vec<_>>() {
             end(&shared, &name, task).await;
         }
-        // Those that moved begin anew, and those whose task panicked.
-        there.retain(|name, node| {
+        // Start a task for each node that is new, whose address has changed, or whose task has
+        // panicked.
+        listed.retain(|name, node| {
             let same = tasks
                 .get(name)
                 .is_some_and(|(known, task)| known == node && !task.is_finished());
             !same
         });
-        for (name, node) in there {
+        for (name, node) in listed {
             if tasks.get(&name).is_some_and(|(_, task)| task.is_finished()) {
                 tracing::error!(node = name, "scraping a node panicked; this is a bug");
                 // The other nodes' metrics must not wait for it.
@@ -101,12 +108,13 @@ pub(crate) async fn gather(
             let task = caravel_host::spawn(follow(shared.clone(), node.clone()));
             tasks.insert(name, (node, AbortOnDropHandle::new(task)));
         }
-        sleep(LOOK).await;
+        sleep(NODE_LIST_PERIOD).await;
         current = nodes();
     }
 }
 
-/// Waits for the task, which may be handing over an answer: nothing comes from it after it is forgotten.
+/// Stops a node's task and forgets the node. It waits for the task first, so that no response is
+/// delivered afterwards.
 async fn end(shared: &Shared, name: &str, task: Task) {
     task.abort();
     let _ = task.await;
@@ -126,8 +134,8 @@ async fn follow(shared: Arc<Shared>, node: Node) {
                 connection: None,
             };
             let is_needed = shared.is_listening.subscribe();
-            let (name, places) = (&node.name, &shared.places);
-            listener::listen(listener, name, polls, places, is_needed, requests).await;
+            let (name, permits) = (&node.name, &shared.permits);
+            listener::listen(listener, name, polls, permits, is_needed, requests).await;
         }
     };
     tokio::join!(scrape(&shared, &node, extra), listening);
@@ -141,7 +149,7 @@ struct Polls<'a> {
 }
 
 impl Transport for Polls<'_> {
-    async fn post(&mut self, body: Vec<u8>, places: &Semaphore) -> Result<bytes::Bytes, String> {
+    async fn post(&mut self, body: Vec<u8>, permits: &Semaphore) -> Result<bytes::Bytes, String> {
         let connection = match self.connection.take().filter(Connection::is_open) {
             Some(open) => open,
             None => Box::pin(Connection::open(self.node, &self.shared.gatherer.dialer))
@@ -149,7 +157,7 @@ impl Transport for Polls<'_> {
                 .map_err(|error| error.to_string())?,
         };
         let (path, most) = (self.listener.path(), self.listener.limits().0);
-        let asked = (self.connection.insert(connection)).ask(path, body.into(), most, places);
+        let asked = (self.connection.insert(connection)).ask(path, body.into(), most, permits);
         let (answer, _) = asked.await.map_err(|error| error.to_string())?;
         Ok(answer.body)
     }
@@ -159,12 +167,12 @@ impl Transport for Polls<'_> {
     }
 }
 
-/// Asks one node, round after round.
+/// Runs the regular and extra rounds of one node.
 async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRound>) {
     let (mut after_round, mut earliest_extra) = (Vec::new(), Instant::now());
     let (mut rounds, mut last) = (0_u32, Duration::ZERO);
     let (mut connection, mut planned) = (None, None);
-    let mut silent = vec![false; shared.gatherer.readings.len()];
+    let mut failing = vec![false; shared.gatherer.readings.len()];
     loop {
         let phase = schedule::phase(&node.name, shared.nodes.load(Ordering::Relaxed));
         let due = || shared.began + schedule::next(phase, rounds, last, shared.began.elapsed());
@@ -173,11 +181,11 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
             after_round.push(extra.recv().await?);
             sleep_until(earliest_extra).await;
             let _turn = shared.pace.lock().await;
-            sleep(EXTRA_OF_ALL).await;
-            earliest_extra = Instant::now() + EXTRA_OF_NODE;
+            sleep(EXTRA_INTERVAL_OVERALL).await;
+            earliest_extra = Instant::now() + EXTRA_INTERVAL_PER_NODE;
             Some(())
         };
-        let hurried = tokio::select! {
+        let is_extra = tokio::select! {
             biased;
             () = sleep_until(due) => false,
             () = shared.gatherer.hurry.notified() => true,
@@ -185,63 +193,72 @@ async fn scrape(shared: &Shared, node: &Node, mut extra: mpsc::Receiver<AfterRou
         };
         after_round.extend(std::iter::from_fn(|| extra.try_recv().ok()).take(QUEUED_EXTRA));
         let began = Instant::now();
-        // A dead node, such as the previous leader's, must not keep a new leader from serving metrics.
+        // The first round has a short timeout, so that a dead node (such as the previous leader's)
+        // cannot keep a new leader from serving metrics.
         let within = if rounds == 0 {
             schedule::SECOND_ROUND
         } else {
-            WITHIN
+            ROUND_TIMEOUT
         };
-        round(shared, node, &mut connection, &mut silent, hurried, within).await;
+        round(
+            shared,
+            node,
+            &mut connection,
+            &mut failing,
+            is_extra,
+            within,
+        )
+        .await;
         after_round.drain(..).for_each(|then| then());
-        if hurried {
+        if is_extra {
             continue;
         }
         (last, planned) = (began - shared.began, None);
         rounds = rounds.saturating_add(1);
-        if rounds > 1 || silent.first() == Some(&true) {
+        if rounds > 1 || failing.first() == Some(&true) {
             shared.gatherer.progress.settled(&node.name);
         }
     }
 }
 
-/// All readings, or those that are in a hurry.
+/// Scrapes all readings of a node, or in an extra round only those that hurry.
 async fn round(
     shared: &Shared,
     node: &Node,
     connection: &mut Option<Connection>,
-    silent: &mut [bool],
-    hurried: bool,
+    failing: &mut [bool],
+    is_extra: bool,
     within: Duration,
 ) {
     let until = Instant::now() + within;
-    for (reading, silent) in shared.gatherer.readings.iter().zip(silent) {
-        if hurried && !reading.hurries() {
+    for (reading, failing) in shared.gatherer.readings.iter().zip(failing) {
+        if is_extra && !reading.hurries() {
             continue;
         }
         let asked = ask(shared, node, connection, &**reading);
         let outcome = timeout_at(until, asked).await.unwrap_or_else(|_| {
-            // Cut off in the middle of something.
+            // The request was interrupted, so the connection cannot be reused.
             *connection = None;
             Err(format!("no response within {within:?}"))
         });
-        tell(&node.name, reading.path(), &outcome, silent);
+        log_transition(&node.name, reading.path(), &outcome, failing);
         if outcome.is_err() {
             reading.missed(&node.name);
         }
     }
 }
 
-/// Says once that a node fell silent, and once that it is back.
-fn tell(node: &str, path: &str, outcome: &Result<(), String>, silent: &mut bool) {
+/// Logs once when a node's scrapes start to fail, and once when they recover.
+fn log_transition(node: &str, path: &str, outcome: &Result<(), String>, failing: &mut bool) {
     match outcome {
-        Err(why) if !*silent => tracing::info!(node, path, why, "cannot scrape a node's metrics"),
-        Ok(()) if *silent => tracing::info!(node, path, "a node's metrics can be scraped again"),
+        Err(why) if !*failing => tracing::info!(node, path, why, "cannot scrape a node's metrics"),
+        Ok(()) if *failing => tracing::info!(node, path, "a node's metrics can be scraped again"),
         _ => {}
     }
-    *silent = outcome.is_err();
+    *failing = outcome.is_err();
 }
 
-/// Reads one page, and hands it over while its place is held.
+/// Scrapes one reading, and passes the response to it while the permit is held.
 async fn ask(
     shared: &Shared,
     node: &Node,
@@ -262,17 +279,17 @@ async fn ask(
             reading.path(),
             question.clone(),
             reading.most(),
-            &shared.places,
+            &shared.permits,
         );
         match asked.await {
-            Ok((answer, _place)) => {
+            Ok((answer, _permit)) => {
                 *connection = Some(open);
                 return caravel_host::blocking_if_large(answer.body.len(), || {
                     reading.take(&node.name, answer)
                 })
                 .map_err(|error| error.to_string());
             }
-            // Closed while nobody looked.
+            // The connection was closed while it was idle. Retry on a new one.
             Err(error) if used_before && error.is_broken() => {}
             Err(error) => {
                 *connection = Some(open);

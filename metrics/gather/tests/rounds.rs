@@ -1,4 +1,4 @@
-//! The gatherer among nodes of every kind, over real TLS on loopback.
+//! The gatherer with healthy and faulty nodes, over real TLS on loopback.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_auth::{Authority, authority::DEFAULT_ISSUER, certificate, tls};
@@ -22,16 +22,16 @@ const MOST: usize = 1000;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Does {
     Answer,
-    /// Closes the connection after each answer, without a word about it.
+    /// Closes the connection after each response, without a `Connection: close` header.
     HangUp,
-    /// Takes connections and says nothing.
+    /// Accepts connections and never responds.
     Nothing,
-    /// Sends more than is read.
+    /// Sends more than the size limit.
     TooMuch,
     Refuse,
 }
 
-/// What became of each node, by name.
+/// The calls that the reading has received, by node name.
 #[derive(Default)]
 struct Told(Mutex<BTreeMap<String, Vec<&'static str>>>);
 
@@ -132,7 +132,7 @@ fn client(authority: &Authority) -> Arc<rustls::ClientConfig> {
     Arc::new(config.unwrap())
 }
 
-/// Takes as long as two rounds are apart.
+/// This test takes as long as the interval between two rounds.
 #[tokio::test]
 async fn each_node_holds_up_only_itself() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
