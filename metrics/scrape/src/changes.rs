@@ -1,6 +1,7 @@
-//! The leader's long poll for changes of load on a node, between scrapes (ADR 62): protobuf, by `POST` to [`PATH`].
+//! The protobuf messages of the leader's long poll for changes in a node's load between scrapes
+//! (ADR 62). It is a `POST` to [`PATH`].
 //!
-//! Fields are only ever added: servers and nodes are upgraded one by one.
+//! Fields may only be added, because servers and nodes are upgraded one by one.
 
 use std::time::Duration;
 
@@ -9,9 +10,9 @@ use prost::Message;
 pub const PATH: &str = "/metrics/changes";
 /// A node responds after this time at the latest.
 pub const LONGEST_POLL: Duration = Duration::from_secs(15);
-/// Of a request and of a response.
+/// The size limit of a request and of a response.
 pub const MAX_BYTES: usize = 2 << 20;
-/// Of each list.
+/// The length limit of each list.
 pub const MAX_ITEMS: usize = 4096;
 
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -19,17 +20,19 @@ pub struct Poll {
     /// The UIDs of the node's pods that are autoscaled by their CPU.
     #[prost(string, repeated, tag = "1")]
     pub pods: Vec<String>,
-    /// The leader has no earlier response, or may have missed one, and wants this one at once.
+    /// Requests an immediate response, because the leader has no earlier one or may have missed
+    /// one.
     #[prost(bool, tag = "2")]
     pub is_first: bool,
-    /// When to respond if nothing has changed, up to [`LONGEST_POLL`].
+    /// How long to wait if nothing changes, up to [`LONGEST_POLL`].
     #[prost(uint32, tag = "3")]
     pub wait_seconds: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Changes {
-    /// All Services that can sleep and have had a request in the last seconds. Repeated while there is any.
+    /// The Services that can scale to zero and had a request in the last seconds. Every response
+    /// has the whole list.
     #[prost(message, repeated, tag = "1")]
     pub in_use: Vec<ServiceInUse>,
     /// Pods whose CPU usage has risen.
@@ -38,7 +41,8 @@ pub struct Changes {
     /// Services and routes whose traffic has risen. The node has new samples of their series.
     #[prost(message, repeated, tag = "3")]
     pub objects: Vec<Object>,
-    /// The addresses of all pods to which the node's proxy has open requests. Repeated while there is any.
+    /// The addresses of the pods to which the node's proxy has open requests. Every response has
+    /// the whole list.
     #[prost(string, repeated, tag = "4")]
     pub busy: Vec<String>,
 }
@@ -49,7 +53,7 @@ pub struct ServiceInUse {
     pub namespace: String,
     #[prost(string, tag = "2")]
     pub name: String,
-    /// Whether requests wait for a pod.
+    /// Whether requests are waiting for a pod.
     #[prost(bool, tag = "3")]
     pub is_waiting: bool,
 }
@@ -98,14 +102,14 @@ impl Poll {
 
 impl Changes {
     /// # Errors
-    /// Why the bytes cannot be decoded.
+    /// The bytes are not a valid message.
     pub fn parse(bytes: &[u8]) -> Result<Self, String> {
         let mut changes = Self::decode(bytes).map_err(|error| error.to_string())?;
         changes.truncate();
         Ok(changes)
     }
 
-    /// What is dropped here waits for the next scrape.
+    /// Truncates each list to [`MAX_ITEMS`]. Dropped changes are picked up by the next scrape.
     pub fn truncate(&mut self) {
         self.in_use.truncate(MAX_ITEMS);
         self.busy.truncate(MAX_ITEMS);

@@ -1,7 +1,9 @@
-//! A pod's page of metrics: Prometheus' text format, OpenMetrics, or protobuf, as the answer's content type says.
+//! Parses a *page*, the response of a pod's metrics endpoint. Its content type selects Prometheus'
+//! text format, OpenMetrics or protobuf.
 //!
-//! Strict, and all or nothing: a page that is wrong anywhere gives no series, for a missing value holds an autoscaler still
-//! and a wrong one moves it. Times that a page gives are read and left: a pod's clock may be wrong, the node's own is used.
+//! Parsing is strict, and all or nothing. Any error discards the whole page, because a missing
+//! value only pauses an autoscaler, whereas a wrong one makes it scale. Timestamps are validated
+//! but ignored: a pod's clock may be wrong, so the node's is used.
 
 pub(crate) mod protobuf;
 mod text;
@@ -12,19 +14,20 @@ use std::collections::hash_map::Entry;
 
 use crate::{NAME, Series, TARGET_LABELS};
 
-/// What a pod is asked for, best first.
+/// The `Accept` header of a scrape.
 pub const ACCEPT: &str = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,\
     application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited;q=0.3,*/*;q=0.1";
 
-/// Names and labels of all samples of a page, repeated ones included. Protobuf states labels once for many samples, so this
-/// and not the page's size bounds the memory and the time that parsing takes.
+/// The limit on the names and labels of all samples of a page, including repeated ones. Protobuf
+/// states labels once for many samples, so the page's size alone would not bound the memory and
+/// time of parsing.
 pub const MOST_BYTES: usize = 8 << 20;
-/// Of one series.
+/// The most labels of one series.
 const MOST_LABELS: usize = 1024;
-/// An error may quote the page.
-const MOST_MESSAGE: usize = 512;
+/// The length limit of an error message, which may quote the page.
+const MAX_MESSAGE: usize = 512;
 
-/// Why a page gives nothing.
+/// Why a page was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct BadPage(pub String);
@@ -37,7 +40,7 @@ pub enum Format {
 }
 
 impl Format {
-    /// Whatever calls itself nothing else is read as text, which small servers send under many names.
+    /// Any unknown content type is parsed as text, which simple servers send under many types.
     pub fn of(content_type: Option<&str>) -> Self {
         let mut parts = content_type.unwrap_or_default().split(';').map(str::trim);
         match parts.next().unwrap_or_default() {
@@ -48,13 +51,13 @@ impl Format {
     }
 }
 
-/// Reads a page of at most `most` series.
+/// Parses a page of at most `most` series.
 ///
-/// `whole` says that the connection told where the page ends. Where it did not, a text must end with its last line, or a
-/// pod that was killed while it wrote would give half a number.
+/// `whole` is true if HTTP framing proves that the body is complete. Otherwise a text page must end
+/// with a newline, since a pod that was killed while writing could have sent half a number.
 ///
 /// # Errors
-/// The first thing that is wrong, with its line.
+/// The first problem, with its line.
 pub fn parse(
     format: Format,
     body: &[u8],
@@ -72,7 +75,7 @@ pub fn parse(
             text::parse(body, format == Format::OpenMetrics, whole, &mut page)
         }
     }
-    .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MOST_MESSAGE)].to_owned()))?;
+    .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MAX_MESSAGE)].to_owned()))?;
     Ok(page.samples)
 }
 
@@ -81,7 +84,7 @@ type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
 struct Page {
     samples: HashMap<Series, f64>,
     most: usize,
-    /// Counts towards [`MOST_BYTES`].
+    /// The bytes so far that count toward [`MOST_BYTES`].
     bytes: usize,
 }
 
@@ -95,7 +98,7 @@ impl Page {
             let most = MOST_BYTES >> 20;
             return Err(BadPage(format!("more than {most} MiB of names and labels")));
         }
-        // An empty label is the same as none.
+        // A label with an empty value is the same as no label.
         labels.retain(|(_, value)| !value.is_empty());
         let invalid = || {
             BadPage(format!(
@@ -146,7 +149,7 @@ fn push_label<'a>(
     Ok(())
 }
 
-/// The first free name of `exported_<name>`, `exported_exported_<name>`, ...
+/// Returns the first unused name of `exported_<name>`, `exported_exported_<name>`, ...
 fn exported(labels: &Labels<'_>, name: &str) -> String {
     let mut free = format!("exported_{name}");
     while labels.iter().any(|(taken, _)| *taken == free) {

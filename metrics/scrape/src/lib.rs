@@ -1,8 +1,13 @@
-//! What pods tell of themselves in Prometheus' formats: which pods are asked ([`Target`]), what their pages say
-//! ([`exposition`]), what a node keeps of it ([`Windows`]) and hands to the server that leads ([`wire`]).
+//! The logic of scraping pods' Prometheus metrics on a node.
 //!
-//! Pure: the node's daemon does the asking, `caravel-adapter` makes metrics of the series. Whatever a pod sends, memory and
-//! time stay within the limits named here.
+//! - [`Target`] finds a pod's metrics endpoint.
+//! - [`exposition`] parses the endpoint's response, which is called a *page*.
+//! - [`Windows`] stores each page's recent samples on the node.
+//! - [`wire`] defines the messages in which the leader collects them.
+//!
+//! This crate does no I/O: the node daemon sends the requests, and `caravel-adapter` turns the
+//! series into metrics. Whatever a pod sends, memory and time stay within the limits that are
+//! defined here.
 
 pub mod changes;
 pub mod exposition;
@@ -22,10 +27,12 @@ pub use series::Series;
 pub use target::{Refusal, Scheme, Target};
 pub use windows::{MISSING, Recorded, Windows, is_missing};
 
-/// Labels that say whose series it is. A pod that sets one itself finds it under `exported_<name>`, as with Prometheus.
+/// The labels that identify a series' pod. If a pod sets one itself, it is renamed to
+/// `exported_<name>`, as in Prometheus.
 pub const TARGET_LABELS: [&str; 3] = ["namespace", "node", "pod"];
-/// The label that Prometheus keeps a series' own name in.
+/// The label in which Prometheus stores a series' name.
 pub const NAME: &str = "__name__";
 
-/// The series that a node's Ingress proxy reports. They belong to a namespace, and to no pod.
+/// The name prefix of the series of a node's Ingress proxy. They belong to a namespace, but to no
+/// pod.
 pub const INGRESS_PREFIX: &str = "caravel_ingress_";

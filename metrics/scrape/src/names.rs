@@ -1,4 +1,5 @@
-//! Prometheus' classic metric and label names. Only these are kept, so a name can never be read as part of a query.
+//! Prometheus' classic metric and label names. Only such names are stored, so a name can never
+//! inject syntax into a query.
 
 use std::borrow::Cow;
 
@@ -24,7 +25,8 @@ fn fits(at: usize, character: char, colons: bool) -> bool {
         || (character.is_ascii_digit() && at > 0)
 }
 
-/// Replaces every other character by `_`, as Prometheus' default escaping does: `http.requests` is `http_requests`.
+/// Replaces each invalid character with `_`, like Prometheus' default escaping: `http.requests`
+/// becomes `http_requests`.
 pub(crate) fn escaped(name: &str, colons: bool) -> Cow<'_, str> {
     if is_name(name, colons) {
         return name.into();

@@ -9,11 +9,12 @@ use crate::{NAME, Series, TARGET_LABELS, names};
 
 pub type Labels = BTreeMap<String, String>;
 
-/// Bytes of one set of labels.
+/// The size limit of one series' labels.
 const MOST_BYTES: usize = 16 * 1024;
-/// Bytes of all labels of a page after relabeling.
-const MOST_PAGE_BYTES: usize = 8 << 20;
-/// Case folding one wide class takes as long as compiling an expression of this size.
+/// The size limit of all labels of a page after relabeling.
+const MAX_PAGE_BYTES: usize = 8 << 20;
+/// The cost that is charged for case-folding one large character class, which takes as long as
+/// compiling an expression of this size.
 const FOLDED_CLASS_BYTES: usize = 256 << 10;
 const MOST_FOLDED_CLASSES: usize = 16;
 
@@ -31,19 +32,19 @@ enum Action {
     LabelDrop,
 }
 
-/// A relabeling that was checked and compiled.
+/// A validated and compiled relabeling rule.
 #[derive(Clone, Debug)]
 pub struct Relabeler {
     action: Action,
     regex: Regex,
     pub written: Relabeling,
-    /// About how much memory the compiled expression takes.
+    /// The approximate memory of the compiled expression, in bytes.
     pub size: usize,
 }
 
 impl Relabeler {
     /// # Errors
-    /// The field that cannot be followed, and why.
+    /// A field is invalid or not supported. The message names it.
     pub fn new(written: Relabeling) -> Result<Self, String> {
         let (action, needs_target) = match written.action.to_lowercase().as_str() {
             "replace" => (Action::Replace, true),
@@ -107,7 +108,7 @@ impl Relabeler {
         Some(out)
     }
 
-    /// Returns whether the labels are kept.
+    /// Applies the rule, and returns false if it drops the series or target.
     fn apply(&self, labels: &mut Labels) -> bool {
         let value = |name: &String| labels.get(name).map_or("", String::as_str);
         let sources: Vec<&str> = self.written.source_labels.iter().map(value).collect();
@@ -148,10 +149,11 @@ fn bytes(labels: &Labels) -> usize {
         .sum()
 }
 
-/// The labels after all rules, or None where one drops them. Rules see `owner` as [`TARGET_LABELS`]; the result is without those.
+/// Applies all rules, and returns the resulting labels, or `None` if a rule drops them. The rules
+/// see `owner` as the values of [`TARGET_LABELS`], which are removed from the result.
 ///
 /// # Errors
-/// Labels that grow too large, or name another owner.
+/// The labels grow too large, or a rule changes one of the [`TARGET_LABELS`].
 pub fn apply(
     rules: &[Relabeler],
     owner: &[String; 3],
@@ -180,10 +182,11 @@ pub fn apply(
     Ok(Some(labels))
 }
 
-/// A page's series with the monitor's labels, after its `metricRelabelings`. `is_late` is polled once per series.
+/// Adds the monitor's labels to a page's series, and applies its `metricRelabelings`. `is_late` is
+/// called once per series, and aborts the work if it returns true.
 ///
 /// # Errors
-/// Why nothing of the page counts.
+/// A rule fails or a limit is exceeded. The whole page is then discarded.
 pub fn page(
     monitored: &Monitored,
     owner: &[String; 3],
@@ -202,10 +205,11 @@ pub fn page(
             continue;
         };
         size += bytes(&labels);
-        if size > MOST_PAGE_BYTES {
-            return Err(format!("more than {} MiB of labels", MOST_PAGE_BYTES >> 20));
+        if size > MAX_PAGE_BYTES {
+            return Err(format!("more than {} MiB of labels", MAX_PAGE_BYTES >> 20));
         }
-        // A page is read once for all Services of its pod; the server adds this label for each of them.
+        // A page is scraped once for all Services of its pod, and the server adds this label for
+        // each of them.
         labels.retain(|name, value| name != "service" || *value != monitored.service);
         let name = labels.remove(NAME);
         let pairs = labels
@@ -230,10 +234,11 @@ pub fn page(
     }
 }
 
-/// Renames the page's own label `service` to `exported_service`, for a pod that Services select: the label names those.
+/// Renames a page's own `service` label to `exported_service`. It is used for pods that Services
+/// select, where `service` names those Services.
 ///
 /// # Errors
-/// A series that has no room for the longer name.
+/// The longer label name exceeds the length limit.
 pub fn export_service(samples: HashMap<Series, f64>) -> Result<HashMap<Series, f64>, String> {
     let export = |(series, value): (Series, f64)| {
         if series.label("service").is_none() {

@@ -1,29 +1,39 @@
-//! Detects a large rise of a load that is sampled every [`TICK`], so that a node can report it before the next scrape (ADR 62).
+//! Detects a sharp rise in a load that is sampled every [`TICK`], so that a node can report it
+//! before the next scrape (ADR 62).
 //!
-//! A sample is compared with the recent peak, not the mean: noise and bursts that repeat are no rise. A rise that ends
-//! within seconds, such as a garbage collection, is remembered for an hour, or each would keep an autoscaler from scaling in.
+//! A sample is a *rise* if it exceeds 1.5 times the recent peak, plus a margin. Using the peak, not
+//! the mean, ignores noise and repeating spikes. A rise that is over within seconds, such as a
+//! garbage collection, is a *burst*. Its peak is remembered for an hour, or each repetition would
+//! keep an autoscaler from scaling in.
+//!
+//! ```text
+//! samples   1.0  1.1  1.0  1.4  1.0  3.0
+//!                                    ^ a rise, since 3.0 > 1.5 * 1.4 + margin
+//! ```
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 pub const TICK: Duration = Duration::from_millis(500);
-/// The ticks for which a load is measured after it rose. The sample that set this off is not part of it: it may be a spike.
+/// For how many ticks a load is measured after a rise. The sample that triggered the measurement is
+/// excluded, since it may be a spike.
 pub const MEASURED_TICKS: u32 = 2;
-/// A little more than the time between two scrapes.
+/// The length of the history: a little more than the time between two scrapes.
 pub const REMEMBERED_TICKS: usize = 32;
 const FACTOR: f64 = 1.5;
-/// A rise that is over after these ticks was a burst.
+/// A rise that is over after this many ticks was a burst.
 const BURST_TICKS: u32 = 20;
 /// A little more than an hour.
 const BURST_REMEMBERED_TICKS: u32 = 7500;
 
-/// The default has been idle so far.
+/// Detects rises in one load. The default value assumes that the load has been zero so far.
 #[derive(Debug, Default)]
 pub struct Detector {
     samples: VecDeque<f64>,
-    /// The ticks until the last rise has been measured.
+    /// The ticks that remain of the current measurement.
     measuring: u32,
-    /// The threshold of the last rise above the recent peak, until it is known whether that lasts.
+    /// The threshold that the last rise exceeded. It is kept until it is known whether the rise was
+    /// a burst.
     rising: Countdown,
     /// The peak of earlier bursts.
     burst: Countdown,
@@ -37,7 +47,7 @@ struct Countdown {
 }
 
 impl Countdown {
-    /// Returns the load at the tick that ends it.
+    /// Counts down one tick. On the last one, returns the load and forgets it.
     fn tick(&mut self) -> Option<f64> {
         self.ticks = self.ticks.checked_sub(1)?;
         (self.ticks == 0).then(|| std::mem::take(&mut self.load))
@@ -45,7 +55,7 @@ impl Countdown {
 }
 
 impl Detector {
-    /// For a load whose past is unknown.
+    /// Creates a detector for a load whose history is unknown.
     pub fn starting_at(sample: f64) -> Self {
         Self {
             samples: [sample; 2].into(),
@@ -53,9 +63,10 @@ impl Detector {
         }
     }
 
-    /// Returns the threshold that `sample` exceeds, if it is a rise. `margin` is the least rise that matters.
+    /// Adds a sample. If it is a rise, returns the threshold that it exceeds. `margin` is the
+    /// smallest rise that matters.
     pub fn observe(&mut self, sample: f64, margin: f64) -> Option<f64> {
-        // The rise may have begun within the previous tick.
+        // Exclude the previous sample from the peak, since the rise may have begun during its tick.
         let earlier = self.samples.iter().rev().skip(1);
         let threshold = earlier.copied().fold(0.0, f64::max) * FACTOR + margin;
         if self.samples.len() == REMEMBERED_TICKS {
@@ -78,7 +89,7 @@ impl Detector {
         self.burst.tick();
         if self.rising.tick().is_some_and(|before| sample <= before) {
             let load = self.samples.iter().copied().fold(0.0, f64::max);
-            // A small one must not displace a large one.
+            // A small burst must not replace a large one.
             if load * FACTOR >= self.burst.load {
                 let ticks = BURST_REMEMBERED_TICKS;
                 self.burst = Countdown { load, ticks };

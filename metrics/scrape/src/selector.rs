@@ -1,4 +1,5 @@
-//! Which series are meant: PromQL's label matchers. A label that is not there counts as empty, as with Prometheus.
+//! Series selectors, made of PromQL label matchers. As in Prometheus, a missing label counts as
+//! empty.
 
 use std::collections::HashSet;
 
@@ -12,7 +13,7 @@ pub enum Operator {
     NotMatches,
 }
 
-/// A regular expression that cannot be read, or that would need too much memory.
+/// A regular expression is invalid, or would need too much memory.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("label {label}: {error}")]
 pub struct BadMatcher {
@@ -20,7 +21,7 @@ pub struct BadMatcher {
     error: regex::Error,
 }
 
-/// One condition on one label; the series' name is the label `__name__`.
+/// A condition on one label. The series' name is the label `__name__`.
 #[derive(Clone, Debug)]
 pub struct Matcher {
     pub label: String,
@@ -31,12 +32,13 @@ pub struct Matcher {
 
 #[derive(Clone, Debug)]
 enum Test {
-    /// One value, or several that are only names: a query may be about thousands of pods.
+    /// A set of literal values. It is faster than a regular expression, and a query may name
+    /// thousands of pods.
     Names(HashSet<String>),
     Regex(Regex),
 }
 
-/// `a|b\.c` and the like, where nothing else is in an expression.
+/// Returns the alternatives of an expression that is only a list of literals, such as `a|b\.c`.
 fn names(expression: &str) -> Option<HashSet<String>> {
     let plain = expression.replace("\\.", "");
     let name = |c: char| c.is_ascii_alphanumeric() || "-_|".contains(c);
@@ -59,13 +61,13 @@ impl PartialEq for Matcher {
 
 impl Matcher {
     /// # Errors
-    /// A regular expression that cannot be read.
+    /// The regular expression is invalid.
     pub fn new(label: &str, operator: Operator, value: &str) -> Result<Self, BadMatcher> {
         let exactly = matches!(operator, Operator::Equal | Operator::NotEqual);
         let test = match names(value) {
             _ if exactly => Test::Names(HashSet::from([value.to_owned()])),
             Some(names) => Test::Names(names),
-            // The whole value must match, and a dot matches a line's end too: as Prometheus has it.
+            // As in Prometheus, the expression is anchored, and a dot also matches a newline.
             None => {
                 let regex = RegexBuilder::new(&format!("^(?s:{value})$"))
                     .size_limit(1 << 20)
@@ -93,19 +95,19 @@ impl Matcher {
     }
 }
 
-/// All conditions must hold.
+/// A list of matchers, all of which must match.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Selector(pub Vec<Matcher>);
 
 impl Selector {
-    /// `value` gives a label's value, empty where the series lacks it.
+    /// `value` returns a label's value, or an empty string if the series lacks it.
     pub fn matches<'a>(&self, value: impl Fn(&str) -> &'a str) -> bool {
         self.0
             .iter()
             .all(|matcher| matcher.matches(value(&matcher.label)))
     }
 
-    /// What a label must be, where exactly one value will do.
+    /// Returns the value that an `=` matcher requires of `label`, if there is one.
     pub fn exactly(&self, label: &str) -> Option<&str> {
         self.0
             .iter()

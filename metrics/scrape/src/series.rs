@@ -1,19 +1,19 @@
-//! A time series' name and labels in one piece of memory: a node holds a hundred thousand of them.
+//! A compact encoding of a time series' name and labels, since a node holds up to 100,000 series.
 
 use std::fmt;
 
 use bytes::{BufMut, Bytes};
 
-/// The name, then each label's name and value; every string behind its length. Labels are sorted by name, so that equal
-/// series are equal bytes.
+/// The name, followed by each label's name and value. Each string is prefixed with its length as a
+/// `u16`. Labels are sorted by name, so equal series have equal bytes.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Series(Bytes);
 
 impl Series {
-    /// The longest string that fits: what is longer is no label.
+    /// The length limit of a name or value, in bytes.
     pub const LONGEST: usize = 4096;
 
-    /// None where a string is longer than [`Self::LONGEST`], or a label is there twice.
+    /// Returns `None` if a string is longer than [`Self::LONGEST`], or a label occurs twice.
     pub fn new<'a>(name: &'a str, mut labels: Vec<(&'a str, &'a str)>) -> Option<Self> {
         labels.sort_unstable_by_key(|(name, _)| *name);
         if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
@@ -25,14 +25,14 @@ impl Series {
         }
         let mut out = Vec::with_capacity(strings().map(|text| text.len() + 2).sum());
         for text in strings() {
-            // At most 4096, as was just looked at.
+            // The length was checked above.
             out.put_u16(u16::try_from(text.len()).unwrap_or_default());
             out.put_slice(text.as_bytes());
         }
         Some(Self(out.into()))
     }
 
-    /// From another process: None where it is no series.
+    /// Validates bytes from another process. Returns `None` if they are not a series.
     pub fn from_wire(bytes: Bytes) -> Option<Self> {
         let mut rest = &bytes[..];
         let mut strings = 0;
@@ -74,13 +74,13 @@ impl Series {
             let length = usize::from(u16::from_be_bytes([*rest.first()?, *rest.get(1)?]));
             let text = rest.get(2..2 + length)?;
             rest = &rest[2 + length..];
-            // Only text goes in.
+            // Both constructors ensure valid UTF-8.
             Some(std::str::from_utf8(text).unwrap_or_default())
         })
     }
 }
 
-/// As Prometheus writes it: `name{label="value"}`.
+/// Formats the series as Prometheus does: `name{label="value"}`.
 impl fmt::Display for Series {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())?;
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wire_gives_back_what_went_in_and_no_bytes_break_the_reader() {
+    fn series_round_trip_and_no_bytes_panic_the_reader() {
         let random = &mut StdRng::seed_from_u64(1);
         for _ in 0..300 {
             let mut text = || -> String {

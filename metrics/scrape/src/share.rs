@@ -1,11 +1,13 @@
-//! Max-min fair shares of a byte budget: a namespace may use what the others leave, but never takes their equal part.
+//! Max-min fair sharing of a byte budget: a namespace may use what the others leave, but each is
+//! guaranteed an equal share.
 
 use std::collections::BTreeMap;
 
 /// Items with their sizes, by namespace.
 pub type Demands<'a, T> = BTreeMap<&'a str, Vec<(usize, T)>>;
 
-/// The items that fit into `budget`, and the rest. Of one namespace's items the smallest are kept.
+/// Splits the items into those that fit into `budget` and the rest. Within a namespace, the
+/// smallest items are kept.
 pub fn split<T>(mut budget: usize, demands: Demands<'_, T>) -> (Vec<T>, Vec<T>) {
     let mut demands: Vec<_> = demands.into_values().collect();
     demands.sort_by_cached_key(|items| items.iter().map(|(size, _)| size).sum::<usize>());

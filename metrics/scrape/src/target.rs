@@ -1,4 +1,5 @@
-//! Which pods are asked for metrics, and where: the annotations that Prometheus' usual configuration for Kubernetes reads.
+//! Finds a pod's metrics endpoint from the `prometheus.io/*` annotations, which the usual
+//! Prometheus configuration for Kubernetes reads.
 
 use std::net::IpAddr;
 
@@ -17,17 +18,17 @@ pub enum Scheme {
     Https,
 }
 
-/// A page of metrics of one pod.
+/// One metrics endpoint of a pod.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Target {
     pub scheme: Scheme,
     pub ip: IpAddr,
     pub port: u16,
-    /// With its query, if it has one.
+    /// The path, including any query string.
     pub path: String,
 }
 
-/// An annotation that says nothing usable.
+/// An annotation has an invalid value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("annotation {annotation}: {value:?} is {wrong}")]
 pub struct Refusal {
@@ -37,10 +38,11 @@ pub struct Refusal {
 }
 
 impl Target {
-    /// None for a pod that does not want to be asked, or that has no address or no running container.
+    /// Returns the endpoint that the pod's annotations describe, or `None` if the pod has not opted
+    /// in, has no IP address, or is not Running.
     ///
     /// # Errors
-    /// The annotation that cannot be followed.
+    /// An annotation is invalid.
     pub fn of(pod: &Pod, ip: Option<IpAddr>) -> Result<Option<Self>, Refusal> {
         let annotation = |name: &str| {
             let value = pod.metadata.annotations.as_ref()?.get(name)?;
@@ -87,7 +89,7 @@ impl Target {
         }))
     }
 
-    /// The page that a monitor selects, on the pod at `ip`.
+    /// Returns the endpoint that a monitor selects, on the pod at `ip`.
     pub fn monitored(page: &Monitored, ip: IpAddr) -> Option<Self> {
         Some(Self {
             scheme: if page.https {
@@ -114,7 +116,7 @@ impl Target {
     }
 }
 
-/// The first port that a container declares.
+/// Returns the first TCP port that a container declares.
 fn declared(pod: &Pod) -> Option<u16> {
     let containers = &pod.spec.as_ref()?.containers;
     let mut ports = containers.iter().flat_map(|c| c.ports.iter().flatten());

@@ -1,6 +1,16 @@
-//! What a node remembers of its pods' pages: for each series its last values, as far back as the cluster's rules look.
+//! The samples that a node keeps of its pods' metrics.
 //!
-//! Time is whatever clock the caller counts milliseconds on. Pure, and bounded: a page that does not fit is refused whole.
+//! Each *page* (one metrics endpoint) has a *window*: its scrape times, as far back as the rules'
+//! longest range, and one value per time for each of its series.
+//!
+//! ```text
+//! times          0 s   15 s      30 s
+//! hits_total     10    25        40
+//! queue_length   3     MISSING   1
+//! ```
+//!
+//! Times are milliseconds on a clock of the caller's choice. Memory is bounded: a page that does
+//! not fit is rejected as a whole.
 
 mod answer;
 mod quota;
@@ -11,28 +21,29 @@ use std::collections::{HashMap, VecDeque};
 use crate::Series;
 use crate::wire::Family;
 
-/// Where a page did not have a series that others have: a NaN that no calculation makes, Prometheus' mark for the same.
+/// Marks a scrape in which a series was absent. It is Prometheus' staleness marker, a NaN that no
+/// calculation produces.
 pub const MISSING: f64 = f64::from_bits(0x7ff0_0000_0000_0002);
 
 pub fn is_missing(value: f64) -> bool {
     value.to_bits() == MISSING.to_bits()
 }
 
-/// Services of one pod whose names become labels; each multiplies its series in queries.
-const MOST_SERVICES: usize = 100;
-/// Before a server has said how far its rules look.
+/// The most Services that are recorded for one pod, since each multiplies its series in queries.
+const MAX_SERVICES: usize = 100;
+/// The shortest window. It also applies until a server has sent its rules' longest range.
 const KEEP_MS: u64 = 150_000;
-/// Farther than this no window reaches.
-const MOST_KEEP_MS: u64 = 630_000;
+/// The longest window.
+const MAX_KEEP_MS: u64 = 630_000;
 
-/// Whose page it is.
+/// Identifies a page and the pod that it belongs to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Recorded {
-    /// Identifies the page; a pod may have several.
+    /// The page's unique key. A pod may have several pages.
     pub key: String,
     pub namespace: String,
     pub pod: String,
-    /// The Services that choose the pod, sorted.
+    /// The Services that select the pod, sorted.
     pub services: Vec<String>,
 }
 
@@ -40,11 +51,11 @@ pub struct Recorded {
 struct Window {
     of: Recorded,
     times: VecDeque<u64>,
-    /// One value for each time.
+    /// For each series, one value for each of `times`.
     series: HashMap<Series, VecDeque<f64>>,
-    /// What it counts towards the limits of [`quota`].
+    /// What the window counts toward the limits of [`quota`].
     cost: usize,
-    /// The page is not scraped any more. Its samples still count in rates.
+    /// The page is no longer scraped. Its samples still count in rates.
     ended: bool,
 }
 
@@ -53,12 +64,12 @@ pub struct Windows {
     node: String,
     pods: HashMap<String, Window>,
     keep_ms: u64,
-    /// Changes whenever the list of families may have.
+    /// Incremented whenever the list of families may have changed.
     generation: u64,
     families: Families,
 }
 
-/// The list of families as it was last made.
+/// The cached list of families. `known` is its version.
 #[derive(Debug, Default)]
 struct Families {
     known: u64,
@@ -77,17 +88,17 @@ impl Windows {
         }
     }
 
-    /// Adds what a pod's page said at `now`.
+    /// Adds the samples of one scrape at `now`.
     ///
     /// # Errors
-    /// When the pod or its namespace would keep more series than it may.
+    /// The pod or its namespace would exceed its quota of series.
     pub fn record(
         &mut self,
         mut of: Recorded,
         now: u64,
         mut page: HashMap<Series, f64>,
     ) -> Result<(), String> {
-        of.services.truncate(MOST_SERVICES);
+        of.services.truncate(MAX_SERVICES);
         let room = self.make_room(&of, &page)?;
         let window = self.pods.entry(of.key.clone()).or_default();
         let old = window
@@ -121,11 +132,12 @@ impl Windows {
         Ok(())
     }
 
-    /// Marks the pages that are gone, and forgets those whose samples have all left the window.
-    pub fn retain(&mut self, lives: impl Fn(&str) -> bool, now: u64) {
+    /// Marks the pages for which `is_target` is false as ended, and drops those whose samples have
+    /// all left the window.
+    pub fn retain(&mut self, is_target: impl Fn(&str) -> bool, now: u64) {
         let before = self.pods.len();
         self.pods.retain(|key, window| {
-            window.ended = !lives(key);
+            window.ended = !is_target(key);
             window
                 .times
                 .back()

@@ -1,8 +1,9 @@
-//! What the server that leads asks every node for its pods' series, and what it is answered: protobuf over the node's own
-//! HTTPS port (`POST /metrics/pods`).
+//! The protobuf messages in which the leader collects a node's scraped series, by `POST
+//! /metrics/pods` on the kubelet API.
 //!
-//! Windows are sent whole each time: a server that has just begun to lead knows as much as the one before it. Times are
-//! ages, so that no clock is compared with another. Fields are only ever added: servers and nodes are updated one by one.
+//! Whole windows are sent each time, so a new leader has as much history as the previous one. Times
+//! are sent as ages, so that no two clocks are compared. Fields may only be added, because servers
+//! and nodes are upgraded one by one.
 
 use std::collections::BTreeMap;
 
@@ -15,47 +16,48 @@ use crate::{BadMatcher, Matcher, Operator, Selector};
 /// The leader's request for a node's scraped series.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct SeriesRequest {
-    /// How far back rules look.
+    /// How long the node should keep samples: the longest range in the rules.
     #[prost(uint64, tag = "1")]
     pub keep_ms: u64,
     /// The series whose values are needed now.
     #[prost(message, repeated, tag = "2")]
     pub wants: Vec<Want>,
-    /// What the rules make metrics of, for the list of what exists.
+    /// The rules' `seriesQuery` selectors. The node lists the families that match them.
     #[prost(message, repeated, tag = "3")]
     pub selectors: Vec<WireSelector>,
-    /// The list that the server has of this node already: [`Answer::known`].
+    /// The version of this node's list of families that the server already has: [`Answer::known`].
     #[prost(fixed64, tag = "4")]
     pub known: u64,
-    /// The pages of this node's pods that monitors select.
+    /// The endpoints of this node's pods that monitors select.
     #[prost(message, repeated, tag = "5")]
     pub monitored: Vec<Monitored>,
 }
 
-/// A page that a ServiceMonitor or PodMonitor selects. It has no address: a node reads its own pods only.
+/// An endpoint that a ServiceMonitor or PodMonitor selects. It has no address, so that a node can
+/// scrape only its own pods.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Monitored {
     #[prost(string, tag = "1")]
     pub pod_uid: String,
-    /// `ServiceMonitor shop/web`, for messages.
+    /// The monitor's kind and name for messages, such as `ServiceMonitor shop/web`.
     #[prost(string, tag = "2")]
     pub monitor: String,
     #[prost(bool, tag = "3")]
     pub https: bool,
     #[prost(uint32, tag = "4")]
     pub port: u32,
-    /// With its query.
+    /// The path, including any query string.
     #[prost(string, tag = "5")]
     pub path: String,
-    /// Added to every series.
+    /// Labels that are added to every series.
     #[prost(btree_map = "string, string", tag = "6")]
     pub labels: BTreeMap<String, String>,
-    /// The page's own labels win over `labels`.
+    /// Whether a series' own labels override `labels`.
     #[prost(bool, tag = "7")]
     pub honor_labels: bool,
     #[prost(message, repeated, tag = "8")]
     pub relabelings: Vec<Relabeling>,
-    /// Series after relabeling; 0 is no limit.
+    /// The most series after relabeling, or 0 for no limit.
     #[prost(uint64, tag = "9")]
     pub sample_limit: u64,
     /// The Service by which the pod was selected, if any.
@@ -80,11 +82,12 @@ pub struct Relabeling {
     pub replacement: String,
 }
 
+/// A series name whose values the leader needs.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Message)]
 pub struct Want {
     #[prost(string, tag = "1")]
     pub series: String,
-    /// Empty: in every namespace.
+    /// An empty namespace means all namespaces.
     #[prost(string, tag = "2")]
     pub namespace: String,
 }
@@ -108,32 +111,35 @@ pub struct WireMatcher {
 
 #[derive(Clone, PartialEq, Message)]
 pub struct Answer {
-    /// Names the list of families; where the server has it already, it is not sent again.
+    /// The version of the list of families. If the request has the same one, `families` is empty.
     #[prost(fixed64, tag = "1")]
     pub known: u64,
     #[prost(message, repeated, tag = "2")]
     pub families: Vec<Family>,
     #[prost(message, repeated, tag = "3")]
     pub pods: Vec<PodSeries>,
-    /// Wanted series that did not fit into their namespace's share of the answer. Queries of them fail: a partial sum is wrong.
+    /// Wanted series that did not fit into their namespace's share of the response. Queries that
+    /// use them fail, since a partial sum would be wrong.
     #[prost(message, repeated, tag = "4")]
     pub omitted: Vec<Want>,
 }
 
-/// The memory of a decoded message and of a decoded string, beside their bytes.
+/// The memory overhead in bytes of a decoded message and of a decoded string.
 const MESSAGE: usize = 128;
 const STRING: usize = 32;
-/// Of all messages and strings of an answer. A node within its limits needs little more than half of it.
-const MOST_OVERHEAD: usize = 64 << 20;
+/// The limit on the total overhead of a response. A node within its limits needs little more than
+/// half of it.
+const MAX_OVERHEAD: usize = 64 << 20;
 
 impl Answer {
-    /// Decodes an answer, unless it has too many parts: two bytes on the wire can become a hundred in memory.
+    /// Decodes a response unless it has too many parts: two bytes on the wire can become a hundred
+    /// in memory.
     ///
     /// # Errors
-    /// Why it cannot be used.
+    /// The response is invalid or has too many parts.
     pub fn decode_bounded(body: Bytes) -> Result<Self, String> {
         let mut overhead = 0;
-        // What cannot be counted is refused: the decoder would skip it and go on.
+        // Reject what cannot be counted, since the decoder would skip it and continue.
         for field in fields(&body) {
             let (outer, message) = field.map_err(|error| error.to_string())?;
             if !(2..=4).contains(&outer) {
@@ -143,14 +149,15 @@ impl Answer {
             for field in fields(message.bytes()) {
                 let (inner, part) = field.map_err(|error| error.to_string())?;
                 overhead += match (outer, inner) {
-                    // Series; then selectors and ages, which are packed.
+                    // The pairs are field tags. These are a pod's series, then the packed selectors
+                    // and ages, then strings.
                     (3, 5) => MESSAGE,
                     (2, 3) | (3, 4) => 8 * (1 + part.bytes().len()),
                     (2, 2) | (3, 3) => STRING,
                     _ => 0,
                 };
             }
-            if overhead > MOST_OVERHEAD {
+            if overhead > MAX_OVERHEAD {
                 return Err("the response has too many parts".into());
             }
         }
@@ -158,23 +165,23 @@ impl Answer {
     }
 }
 
-/// Series of one name and one set of labels, in one namespace.
+/// The series of one namespace that have the same name and the same label names.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Message)]
 pub struct Family {
     #[prost(string, tag = "1")]
     pub name: String,
     #[prost(string, repeated, tag = "2")]
     pub labels: Vec<String>,
-    /// Which of [`SeriesRequest::selectors`] choose one of them.
+    /// The indexes of the [`SeriesRequest::selectors`] that match at least one of the series.
     #[prost(uint32, repeated, tag = "3")]
     pub selectors: Vec<u32>,
-    /// Empty where it is not known: an older node does not send it.
+    /// Empty if unknown, since an older node does not send it.
     #[prost(string, tag = "4")]
     pub namespace: String,
 }
 
 impl Family {
-    /// About its memory, in bytes.
+    /// The approximate memory in bytes.
     pub fn size(&self) -> usize {
         self.encoded_len() + MESSAGE + STRING * (self.labels.len() + self.selectors.len())
     }
@@ -186,10 +193,10 @@ pub struct PodSeries {
     pub namespace: String,
     #[prost(string, tag = "2")]
     pub pod: String,
-    /// The Services that choose the pod.
+    /// The Services that select the pod.
     #[prost(string, repeated, tag = "3")]
     pub services: Vec<String>,
-    /// How long ago the pod was read each time, oldest first.
+    /// The age of each scrape, oldest first.
     #[prost(uint32, repeated, tag = "4")]
     pub ages_ms: Vec<u32>,
     #[prost(message, repeated, tag = "5")]
@@ -201,7 +208,8 @@ pub struct Values {
     /// [`crate::Series::to_wire`].
     #[prost(bytes = "bytes", tag = "1")]
     pub series: Bytes,
-    /// One for each age; [`crate::MISSING`] where the page did not have the series.
+    /// One value for each of the pod's ages. It is [`crate::MISSING`] if that scrape lacked the
+    /// series.
     #[prost(double, repeated, tag = "2")]
     pub values: Vec<f64>,
 }

@@ -1,4 +1,4 @@
-//! Pages that are built to be expensive, or to smuggle text into a query.
+//! Pages that are built to be expensive, or to inject text into a query.
 
 use prost::encoding::encode_varint;
 use rand::rngs::StdRng;
@@ -75,7 +75,7 @@ fn expensive_pages_are_refused() {
     let BadPage(why) = parse(Format::Text, text.as_bytes(), true, 9).unwrap_err();
     assert_eq!(why, "line 1: a series has more than 1024 labels");
     let BadPage(why) = parse(Format::Text, "x".repeat(100_000).as_bytes(), true, 9).unwrap_err();
-    assert_eq!(why.len(), MOST_MESSAGE);
+    assert_eq!(why.len(), MAX_MESSAGE);
 }
 
 #[test]

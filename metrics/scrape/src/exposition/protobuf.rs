@@ -1,8 +1,10 @@
-//! The protobuf format: `io.prometheus.client.MetricFamily` messages, each behind its length.
+//! The protobuf format: a sequence of length-delimited `io.prometheus.client.MetricFamily`
+//! messages.
 //!
-//! Fields are read in place: `prost` cannot bound what it allocates, and 4 MB of empty messages would decode to hundreds.
-//! Native histograms are skipped; classic ones become the series that the text format has for them.
-//! Upstream: github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
+//! Fields are decoded in place, because `prost` cannot bound its allocations: 4 MB of empty
+//! messages would decode to hundreds. Native histograms are skipped, and classic ones become the
+//! same series as in the text format. Upstream:
+//! github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
 use std::borrow::Cow;
 
@@ -18,7 +20,7 @@ pub(crate) enum Field<'a> {
 
 impl<'a> Field<'a> {
     fn text(self) -> Result<&'a str, BadPage> {
-        std::str::from_utf8(self.bytes()).map_err(|_| cut("a name is not valid UTF-8"))
+        std::str::from_utf8(self.bytes()).map_err(|_| invalid("a name is not valid UTF-8"))
     }
 
     pub(crate) fn bytes(self) -> &'a [u8] {
@@ -38,7 +40,7 @@ impl<'a> Field<'a> {
     }
 }
 
-fn cut(what: &str) -> BadPage {
+fn invalid(what: &str) -> BadPage {
     BadPage(format!("invalid protobuf metrics: {what}"))
 }
 
@@ -51,14 +53,14 @@ pub(super) fn parse(mut body: &[u8], page: &mut Page) -> Result<(), BadPage> {
 
 fn family(message: &[u8], page: &mut Page) -> Result<(), BadPage> {
     let mut name = "";
-    // The name comes first on the wire, but nothing promises it.
+    // Find the name first. It usually precedes the metrics, but protobuf does not guarantee that.
     for field in fields(message) {
         if let (1, field) = field? {
             name = field.text()?;
         }
     }
     if name.is_empty() {
-        return Err(cut("a metric family has no name"));
+        return Err(invalid("a metric family has no name"));
     }
     if name.len() > Series::LONGEST {
         return Err(BadPage(format!(
@@ -92,7 +94,7 @@ fn metric(name: &str, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
     }
     for field in fields(message) {
         match field? {
-            // Gauge, Counter, Untyped: a value in their first field.
+            // Gauge, Counter and Untyped have their value in field 1.
             (2 | 3 | 5, field) => {
                 page.add(
                     name,
@@ -113,7 +115,7 @@ fn summary(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Resu
         if let (3, field) = field? {
             let quantile = first(field.bytes(), 1)?.unwrap_or(0.0);
             let value = first(field.bytes(), 2)?.unwrap_or(0.0);
-            page.add(name, with(of, "quantile", quantile), value)?;
+            page.add(name, with_bound(of, "quantile", quantile), value)?;
         }
     }
     totals(name, of, message, page)
@@ -121,7 +123,7 @@ fn summary(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Resu
 
 fn histogram(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
     let buckets = format!("{name}_bucket");
-    let (mut any, mut endless) = (false, false);
+    let (mut any, mut has_infinity) = (false, false);
     for field in fields(message) {
         if let (3, field) = field? {
             let bound = first(field.bytes(), 2)?.unwrap_or(0.0);
@@ -129,13 +131,13 @@ fn histogram(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Re
                 Some(counted) => counted,
                 None => first(field.bytes(), 1)?.unwrap_or(0.0),
             };
-            page.add(&buckets, with(of, "le", bound), counted)?;
-            (any, endless) = (true, endless || bound == f64::INFINITY);
+            page.add(&buckets, with_bound(of, "le", bound), counted)?;
+            (any, has_infinity) = (true, has_infinity || bound == f64::INFINITY);
         }
     }
-    if any && !endless {
+    if any && !has_infinity {
         let counted = count(message)?;
-        page.add(&buckets, with(of, "le", f64::INFINITY), counted)?;
+        page.add(&buckets, with_bound(of, "le", f64::INFINITY), counted)?;
     }
     totals(name, of, message, page)
 }
@@ -146,7 +148,7 @@ fn totals(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Resul
     page.add(&format!("{name}_sum"), of.clone(), sum)
 }
 
-/// `sample_count`, or `sample_count_float` of histograms that count fractions.
+/// Returns `sample_count_float` if it is set, and otherwise `sample_count`.
 fn count(message: &[u8]) -> Result<f64, BadPage> {
     match first(message, 4)? {
         Some(counted) if counted > 0.0 => Ok(counted),
@@ -154,11 +156,11 @@ fn count(message: &[u8]) -> Result<f64, BadPage> {
     }
 }
 
-fn with<'a>(labels: &Labels<'a>, name: &'static str, bound: f64) -> Labels<'a> {
+fn with_bound<'a>(labels: &Labels<'a>, name: &'static str, bound: f64) -> Labels<'a> {
     let text = if bound == f64::INFINITY {
         Cow::from("+Inf")
     } else if bound.fract() == 0.0 && bound.abs() < 1e15 {
-        // As client libraries write it in the text formats since OpenMetrics: `le="1.0"`.
+        // Format the bound as client libraries do since OpenMetrics: `le="1.0"`.
         format!("{bound:.1}").into()
     } else {
         bound.to_string().into()
@@ -200,7 +202,7 @@ fn field<'a>(message: &mut &'a [u8]) -> Result<(u64, Field<'a>), BadPage> {
         1 => Field::Double(f64::from_le_bytes(fixed(message)?)),
         2 => Field::Bytes(delimited(message)?),
         5 => Field::Double(f32::from_le_bytes(fixed(message)?).into()),
-        _ => return Err(cut("unknown wire type")),
+        _ => return Err(invalid("unknown wire type")),
     };
     Ok((key >> 3, field))
 }
@@ -209,7 +211,7 @@ fn delimited<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], BadPage> {
     let length = usize::try_from(varint(rest)?).unwrap_or(usize::MAX);
     let (message, after) = rest
         .split_at_checked(length)
-        .ok_or_else(|| cut("the message is truncated"))?;
+        .ok_or_else(|| invalid("the message is truncated"))?;
     *rest = after;
     Ok(message)
 }
@@ -217,7 +219,7 @@ fn delimited<'a>(rest: &mut &'a [u8]) -> Result<&'a [u8], BadPage> {
 fn fixed<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], BadPage> {
     let (bytes, after) = rest
         .split_first_chunk::<N>()
-        .ok_or_else(|| cut("the message is truncated"))?;
+        .ok_or_else(|| invalid("the message is truncated"))?;
     *rest = after;
     Ok(*bytes)
 }
@@ -227,12 +229,12 @@ fn varint(rest: &mut &[u8]) -> Result<u64, BadPage> {
     for shift in (0..64).step_by(7) {
         let (byte, after) = rest
             .split_first()
-            .ok_or_else(|| cut("the message is truncated"))?;
+            .ok_or_else(|| invalid("the message is truncated"))?;
         *rest = after;
         number |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Ok(number);
         }
     }
-    Err(cut("a varint is not terminated"))
+    Err(invalid("a varint is not terminated"))
 }

@@ -1,10 +1,10 @@
-//! Pages as pods send them, good and bad.
+//! Valid and invalid pages, as pods send them.
 
 use super::*;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// The series of a page, sorted, a line each; or what is wrong.
+/// Returns the page's series, sorted and one per line, or the error.
 fn read(format: Format, body: &[u8], whole: bool) -> String {
     match parse(format, body, whole, 5) {
         Ok(samples) => {
@@ -129,7 +129,7 @@ fn a_content_type_names_the_format() {
     }
 }
 
-/// A field of a message: its number, and bytes or a double.
+/// Encodes a protobuf field of bytes.
 fn field(number: u8, bytes: &[u8]) -> Vec<u8> {
     let mut out = vec![number << 3 | 2, u8::try_from(bytes.len()).unwrap()];
     out.extend(bytes);
@@ -160,7 +160,7 @@ fn protobuf() {
     assert_eq!(cut, "! invalid protobuf metrics: the message is truncated");
 }
 
-/// Text of the characters in `of`.
+/// Returns a random string of the characters in `of`.
 fn some(random: &mut StdRng, of: &str, most: usize) -> String {
     let of: Vec<char> = of.chars().collect();
     let length = random.random_range(1..=most);
@@ -170,7 +170,7 @@ fn some(random: &mut StdRng, of: &str, most: usize) -> String {
 }
 
 #[test]
-fn text_gives_back_whatever_was_written() {
+fn text_pages_round_trip() {
     for seed in 0..300 {
         let random = &mut StdRng::seed_from_u64(seed);
         let (mut page, mut expected) = (String::new(), HashMap::new());
@@ -200,7 +200,7 @@ fn text_gives_back_whatever_was_written() {
     }
 }
 
-/// Garbage gives series or a reason, never a panic.
+/// Garbage results in series or an error, never in a panic.
 #[test]
 fn garbage_is_survived() {
     for seed in 0..2000 {

@@ -1,6 +1,6 @@
-//! The two text formats, which differ at the edges: OpenMetrics ends with `# EOF`, writes times in seconds, and may add an
-//! exemplar to a value.
-//! Upstream: github.com/prometheus/prometheus/model/textparse (promlex.l, openmetricslex.l).
+//! Parses Prometheus' text format and OpenMetrics. They differ only in details: OpenMetrics ends
+//! with `# EOF`, has timestamps in seconds, and allows an exemplar after a value. Upstream:
+//! github.com/prometheus/prometheus/model/textparse (promlex.l, openmetricslex.l).
 
 use std::borrow::Cow;
 
@@ -25,10 +25,10 @@ pub(super) fn parse(
         if ended {
             return Err(at("unexpected data after # EOF".into()));
         }
-        let (line, cut) = line
+        let (line, is_unterminated) = line
             .strip_suffix('\n')
             .map_or((line, true), |line| (line, false));
-        if cut && !whole {
+        if is_unterminated && !whole {
             return Err(at("the response is truncated".into()));
         }
         let line = line.trim_matches([' ', '\t']);
@@ -46,7 +46,7 @@ pub(super) fn parse(
     Ok(())
 }
 
-/// `name{label="value"} 1.5 1700000000000`
+/// Parses a line such as `name{label="value"} 1.5 1700000000000`.
 fn sample(line: &str, open_metrics: bool) -> Result<(&str, Labels<'_>, f64), String> {
     let (name, mut rest) = word(line, |c| c == ':')
         .ok_or_else(|| format!("expected the name of a metric at {}", shown(line)))?;
@@ -63,18 +63,18 @@ fn sample(line: &str, open_metrics: bool) -> Result<(&str, Labels<'_>, f64), Str
         )
     })?;
     let (time, more) = match token(more) {
-        // An exemplar, of which nothing is kept.
+        // An exemplar, which is ignored.
         (next, _) if open_metrics && next.starts_with('#') => ("", ""),
         other => other,
     };
-    let good = time.is_empty()
+    let is_time_valid = time.is_empty()
         || if open_metrics {
             number(time).is_some_and(f64::is_finite)
         } else {
             time.parse::<i64>().is_ok()
         };
     let exemplar = open_metrics && token(more).0.starts_with('#');
-    if !good || !(token(more).0.is_empty() || exemplar) {
+    if !is_time_valid || !(token(more).0.is_empty() || exemplar) {
         return Err(format!(
             "expected a timestamp or the end of the line after the value of {name}, not {}",
             shown(time)
@@ -83,7 +83,7 @@ fn sample(line: &str, open_metrics: bool) -> Result<(&str, Labels<'_>, f64), Str
     Ok((name, labels, value))
 }
 
-/// What stands between the braces, and what follows them.
+/// Parses the labels after the opening brace, and returns them with the text after the closing one.
 fn labels(mut rest: &str) -> Result<(Labels<'_>, &str), String> {
     let mut labels = Labels::new();
     loop {
@@ -111,7 +111,8 @@ fn labels(mut rest: &str) -> Result<(Labels<'_>, &str), String> {
     }
 }
 
-/// Up to the closing quote. `\\`, `\"` and `\n` are escapes; a backslash before anything else stands for itself.
+/// Parses a string up to its closing quote. `\\`, `\"` and `\n` are escapes, and any other
+/// backslash is literal.
 fn string(text: &str) -> Option<(Cow<'_, str>, &str)> {
     let end = text.find(['"', '\\'])?;
     if text.as_bytes()[end] == b'"' {
@@ -133,7 +134,8 @@ fn string(text: &str) -> Option<(Cow<'_, str>, &str)> {
     None
 }
 
-/// A name: letters, digits that are not first, `_`, and what else is said.
+/// Splits off a name: letters, `_`, digits (except at the start), and the characters that `also`
+/// accepts.
 fn word(text: &str, also: impl Fn(char) -> bool) -> Option<(&str, &str)> {
     let end = text
         .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || also(c)))
@@ -141,20 +143,20 @@ fn word(text: &str, also: impl Fn(char) -> bool) -> Option<(&str, &str)> {
     (end > 0 && !text.starts_with(|c: char| c.is_ascii_digit())).then(|| text.split_at(end))
 }
 
-/// Up to the next space.
+/// Splits off the next whitespace-separated token.
 fn token(text: &str) -> (&str, &str) {
     let text = text.trim_start_matches([' ', '\t']);
     text.split_at(text.find([' ', '\t']).unwrap_or(text.len()))
 }
 
-/// A number, `NaN` or `+Inf`. One that is too large to be held is none.
+/// Parses a number, `NaN` or `+Inf`. A number that overflows `f64` is rejected.
 fn number(text: &str) -> Option<f64> {
     let number: f64 = text.parse().ok()?;
-    let said = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
-    (number.is_finite() || number.is_nan() || said).then_some(number)
+    let is_explicit_infinity = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
+    (number.is_finite() || number.is_nan() || is_explicit_infinity).then_some(number)
 }
 
-/// The beginning of what was found instead, for a message.
+/// Quotes the start of `text` for an error message.
 fn shown(text: &str) -> String {
     let end = text.char_indices().nth(24).map_or(text.len(), |(at, _)| at);
     format!("{:?}", &text[..end])

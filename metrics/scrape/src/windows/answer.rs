@@ -1,14 +1,15 @@
-//! A node's answer to the leader: which series exist, and the values of the wanted ones. Namespaces share its size fairly.
+//! Builds a node's response to the leader: the families of series that exist, and the values of the
+//! wanted ones. Namespaces share its size fairly.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::hash::BuildHasher;
 
-use super::{KEEP_MS, MISSING, MOST_KEEP_MS, Recorded, Window, Windows};
+use super::{KEEP_MS, MAX_KEEP_MS, MISSING, Recorded, Window, Windows};
 use crate::share::{self, Demands};
 use crate::wire::{Answer, Family, PodSeries, SeriesRequest, Values, Want, WireSelector};
 use crate::{NAME, Selector, Series, TARGET_LABELS};
 
-/// The list of what exists, by [`Family::size`].
+/// The size limit of the list of families, measured by [`Family::size`].
 const FAMILY_BYTES: usize = 16 << 20;
 const VALUE_BYTES: usize = 24 << 20;
 
@@ -17,7 +18,7 @@ type Group<'a> = (&'a str, &'a str);
 
 impl Windows {
     pub fn answer(&mut self, ask: &SeriesRequest, now: u64) -> Answer {
-        self.keep_ms = ask.keep_ms.clamp(KEEP_MS, MOST_KEEP_MS);
+        self.keep_ms = ask.keep_ms.clamp(KEEP_MS, MAX_KEEP_MS);
         let known = self
             .families
             .hasher
@@ -48,7 +49,7 @@ impl Windows {
         }
     }
 
-    /// The wanted series that fit into the answer, and those that do not.
+    /// Splits the wanted series into those that fit into the response and those that do not.
     fn wanted(&self, wants: &[Want]) -> (Vec<Group<'_>>, Vec<Group<'_>>) {
         let wants: HashSet<Group<'_>> = wants
             .iter()
@@ -70,8 +71,8 @@ impl Windows {
         share::split(VALUE_BYTES, demands)
     }
 
-    /// An ended page gets a last point without values, Prometheus' staleness marker: its gauges are gone at once, and its
-    /// rates fade as its samples leave the range.
+    /// Returns a window's wanted series. An ended page gets a final staleness marker, as in
+    /// Prometheus: its gauges disappear at once, and its rates fade as its samples leave the range.
     fn values(&self, window: &Window, sent: &HashSet<Group<'_>>, now: u64) -> Option<PodSeries> {
         let ages = window.times.iter().map(|time| now.saturating_sub(*time));
         let skipped = ages.clone().take_while(|age| *age > self.keep_ms).count();
@@ -102,9 +103,10 @@ impl Windows {
         })
     }
 
-    /// What exists of what the rules ask for.
+    /// Lists the families of series that match the rules' selectors.
     fn list(&self, selectors: &[WireSelector]) -> Vec<Family> {
-        // The server has read them; one that this node cannot read chooses nothing.
+        // The server has validated the selectors. One that this node cannot compile matches
+        // nothing.
         let selectors: Vec<Option<Selector>> =
             selectors.iter().map(|s| s.try_into().ok()).collect();
         let mut families: BTreeMap<(Group<'_>, Vec<&str>), BTreeSet<u32>> = BTreeMap::new();
@@ -113,7 +115,7 @@ impl Windows {
                 let chosen = (0u32..).zip(&selectors).filter(|(_, selector)| {
                     selector
                         .as_ref()
-                        .is_some_and(|selector| self.chooses(selector, &window.of, series))
+                        .is_some_and(|selector| self.is_selected(selector, &window.of, series))
                 });
                 let chosen: Vec<u32> = chosen.map(|(index, _)| index).collect();
                 if chosen.is_empty() {
@@ -144,7 +146,7 @@ impl Windows {
         share::split(FAMILY_BYTES, demands).0
     }
 
-    fn chooses(&self, selector: &Selector, of: &Recorded, series: &Series) -> bool {
+    fn is_selected(&self, selector: &Selector, of: &Recorded, series: &Series) -> bool {
         let with = |service: &str| {
             selector.matches(|label| match label {
                 NAME => series.name(),

@@ -1,7 +1,7 @@
-//! How many series a pod, and all pods of a node, may have.
+//! Limits the series of one pod, and of all pods of a node.
 //!
-//! A namespace may use all that the node has free. When the node is full, a namespace that has less takes room from the one
-//! that has most, so each can always get an equal part.
+//! A namespace may use all of the node's free quota. When the node is full, a smaller namespace
+//! evicts pages of the largest one, so each can always get an equal share.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -9,17 +9,18 @@ use super::{Recorded, Windows};
 use crate::Series;
 
 pub(super) const OF_NODE: usize = 100_000;
-/// Over all its pages, series that are no longer on them included.
+/// The limit for one pod, across all its pages. It includes series that have vanished but are still
+/// in a window.
 pub(super) const OF_POD: usize = 50_000;
-/// A series counts once more for every so many bytes of its name and labels.
+/// A series counts once more for each this many bytes of its name and labels.
 const BYTES: usize = 512;
-/// What a page counts beside its series, so that the number of pages is bounded too.
+/// The fixed cost of a page, which also bounds the number of pages.
 const PAGE: usize = 50;
 
 /// How much of a scrape fits into the quota.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Capacity {
-    /// The page, and the series that earlier scrapes of it had.
+    /// The page fits together with the series that only its earlier scrapes had.
     All,
     PageOnly,
 }
@@ -32,7 +33,8 @@ pub(super) fn cost<'a>(of: &Recorded, series: impl Iterator<Item = &'a Series>) 
 }
 
 impl Windows {
-    /// Drops pages of larger namespaces where that is needed, and only if it is enough.
+    /// Makes room for a page by evicting pages of larger namespaces. It evicts nothing unless that
+    /// frees enough.
     pub(super) fn make_room(
         &mut self,
         of: &Recorded,
@@ -55,7 +57,7 @@ impl Windows {
         Ok(room)
     }
 
-    /// The pages to drop so that the page of `of` may cost this much.
+    /// Selects the pages to evict so that the page `of` fits with this cost.
     fn victims(&self, of: &Recorded, cost: usize) -> Result<Vec<String>, String> {
         let mut others: Vec<_> = self
             .pods
@@ -76,12 +78,12 @@ impl Windows {
         let mut victims = Vec::new();
         while used.values().sum::<usize>() > OF_NODE {
             let own = used[&*of.namespace];
-            // A namespace also gives up its own ended pods for a running one.
-            let may_go = others.iter().enumerate().filter(|(_, window)| {
+            // A namespace may also evict its own ended pages in favour of a running one.
+            let evictable = others.iter().enumerate().filter(|(_, window)| {
                 used[&*window.of.namespace] > own
                     || (window.ended && window.of.namespace == of.namespace)
             });
-            let largest = may_go.max_by_key(|(_, window)| {
+            let largest = evictable.max_by_key(|(_, window)| {
                 (
                     used[&*window.of.namespace],
                     window.ended,

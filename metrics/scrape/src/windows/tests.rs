@@ -1,4 +1,4 @@
-//! Windows over time, and what a node answers from them.
+//! Windows over time, and the responses that a node builds from them.
 
 use super::*;
 use crate::exposition::{Format, parse};
@@ -37,7 +37,7 @@ fn ask(series: &str, namespace: &str) -> SeriesRequest {
 }
 
 #[test]
-fn values_stand_beside_their_times() {
+fn values_are_aligned_with_their_times() {
     let mut windows = Windows::new("n1");
     let (a, b) = (pod("a", &["web"]), pod("b", &[]));
     windows
@@ -57,7 +57,7 @@ fn values_stand_beside_their_times() {
     assert_eq!(windows.answer(&ask("x", ""), 32_000).pods.len(), 2);
     assert!(windows.answer(&ask("x", "other"), 32_000).pods.is_empty());
 
-    // What has left the window is gone; so is a series that no page within it has.
+    // Samples that have left the window are dropped, and so is a series that has none left.
     windows.record(a, 170_000, page("x 4\n")).unwrap();
     let answer = windows.answer(&ask("y", "shop"), 170_000);
     assert!(answer.pods.is_empty());
@@ -121,7 +121,8 @@ fn of(namespace: &str, name: &str) -> Recorded {
     }
 }
 
-/// So many series with a label of this size, all named `name`, or each differently if that is empty.
+/// Builds one series for each of `numbers`, with a label of `size` bytes. All are named `name`, or
+/// each differently if that is empty.
 fn many(name: &str, numbers: std::ops::Range<usize>, size: usize) -> HashMap<Series, f64> {
     let value = "x".repeat(size);
     let series = numbers.map(|number| {
@@ -165,7 +166,7 @@ fn a_namespace_always_gets_its_equal_part_of_the_node() {
             let greedy = of(["g1", "g2"][random.random_range(0..2)], &step.to_string());
             let page = many("x", 0..random.random_range(500..2000), 4000);
             refused += usize::from(windows.record(greedy, step, page).is_err());
-            // It comes late, when the node is full.
+            // This namespace starts late, when the node is already full.
             if step >= 20 {
                 windows
                     .record(
