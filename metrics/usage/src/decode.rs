@@ -1,18 +1,19 @@
-//! Reads `/metrics/resource`, a page of Prometheus' text format of which five families count. Pure.
+//! Parses a node's `/metrics/resource`, which is in Prometheus' text format. Only five metrics are
+//! read.
 //!
-//! A thousand nodes send some twenty thousand lines a second, and nearly all of them repeat the labels of a line before: so this is
-//! no general parser.
+//! This is not a general parser, for speed: a thousand nodes send about 20,000 lines per second,
+//! and nearly all of them repeat the labels of an earlier line.
 
 use crate::series::Point;
 use caravel_gather::Unreadable;
 use memchr::memchr;
 use std::collections::HashMap;
 
-/// What one node told, names borrowed from its answer.
+/// One node's parsed response. Names are borrowed from its body.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Page<'a> {
     pub node: Option<Point>,
-    /// Pods of which every container's sample is complete, in order of namespace and name.
+    /// The pods whose containers all have complete samples, sorted by namespace and name.
     pub pods: Vec<PodPoints<'a>>,
 }
 
@@ -20,7 +21,7 @@ pub(crate) struct Page<'a> {
 pub(crate) struct PodPoints<'a> {
     pub namespace: &'a str,
     pub name: &'a str,
-    /// In order of names.
+    /// Sorted by name.
     pub containers: Vec<(&'a str, Point)>,
 }
 
@@ -28,7 +29,7 @@ pub(crate) struct PodPoints<'a> {
 struct Sample {
     cpu_nanos: Option<u64>,
     memory: Option<u64>,
-    /// Of the counter, whose time decides the rate.
+    /// The timestamp of the CPU counter, on which the rate depends.
     at: i64,
     started: Option<i64>,
 }
@@ -51,11 +52,13 @@ enum Family {
     Start,
 }
 
-/// Times are milliseconds since 1970; `now` is for samples without one, as older nodes send them.
+/// Parses a response. Times are milliseconds since 1970. `now` is the default for samples without a
+/// timestamp, as older nodes send them.
 pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
     let mut node = Sample::default();
     let mut containers: Vec<(&str, Sample)> = Vec::new();
-    // Labels as they stand: a node writes them the same way in each family.
+    // Containers are keyed by their unparsed labels, which a node formats the same way for each
+    // metric.
     let mut known: HashMap<&str, usize> = HashMap::new();
     let mut rest = body;
     let mut number = 0;
@@ -94,7 +97,7 @@ pub(crate) fn page(body: &[u8], now: i64) -> Result<Page<'_>, Unreadable> {
     })
 }
 
-/// Which family a line belongs to, and whether it is the node's.
+/// Returns the metric of a line, and whether it is the node's. Returns `None` for any other metric.
 fn family(line: &[u8]) -> Option<(Family, bool)> {
     let end = line.iter().position(|byte| matches!(byte, b'{' | b' '))?;
     Some(match &line[..end] {
@@ -107,7 +110,7 @@ fn family(line: &[u8]) -> Option<(Family, bool)> {
     })
 }
 
-/// Labels, value and time of a sample. No value that is negative or no number gets in.
+/// Splits a line into its labels, value and timestamp. A negative or non-finite value is rejected.
 fn split(line: &str) -> Option<(&str, f64, Option<i64>)> {
     let (labels, numbers) = match line.split_once('{') {
         Some((_, rest)) => rest.rsplit_once('}')?,
@@ -119,7 +122,8 @@ fn split(line: &str) -> Option<(&str, f64, Option<i64>)> {
     (value.is_finite() && value >= 0.0 && numbers.next().is_none()).then_some((labels, value, at))
 }
 
-/// A pod that lacks part of a container's sample is left out, as upstream does: its sum would be too small.
+/// Groups the containers by pod. As upstream, a pod with an incomplete sample is omitted, since its
+/// sum would be too small.
 fn by_pod<'a>(containers: &[(&'a str, Sample)]) -> Result<Vec<PodPoints<'a>>, Unreadable> {
     let mut named = Vec::with_capacity(containers.len());
     for (labels, sample) in containers {
@@ -149,7 +153,7 @@ fn by_pod<'a>(containers: &[(&'a str, Sample)]) -> Result<Vec<PodPoints<'a>>, Un
         .collect())
 }
 
-/// The value of a label. Names in Kubernetes hold nothing that would be escaped.
+/// Returns the value of a label. Kubernetes names contain nothing that needs escaping.
 fn label<'a>(labels: &'a str, name: &str) -> Option<&'a str> {
     labels.split(',').find_map(|pair| {
         let value = pair.strip_prefix(name)?.strip_prefix("=\"")?;
@@ -203,7 +207,7 @@ pod_cpu_usage_seconds_total{namespace="n",pod="p"} 2.5 2000
     }
 
     #[test]
-    fn what_is_no_number_is_refused() {
+    fn invalid_numbers_are_rejected() {
         for value in ["NaN", "+Inf", "-1", "", "x", "1 2 3", "1 x", "\u{1}"] {
             let text = format!("up 1\nnode_cpu_usage_seconds_total {value}\n");
             let refused = page(text.as_bytes(), 9).unwrap_err();

@@ -3,12 +3,13 @@
 use crate::series::Usage;
 use std::collections::{HashMap, VecDeque};
 
-/// One sample is kept for each step, in seconds.
+/// The interval between the samples that are kept, in seconds.
 const STEP: i64 = 15;
 const SAMPLES: usize = 240;
-/// A pod that its node stops reporting, as between two restarts, keeps its history for so many seconds.
+/// How many seconds a pod keeps its history after its node stops reporting it, as between two
+/// restarts.
 const ABSENT: i64 = 360;
-/// For each node, whatever it reports.
+/// The most pods that have a history on one node, whatever it reports.
 const MAX_PODS: usize = 1024;
 
 /// Usage at one time.
@@ -34,7 +35,8 @@ impl Ring {
             sample.cores += usage.cpu_nanos as f32 / 1e9;
             sample.bytes += usage.memory as f32;
         }
-        // More than one if the clock was set back.
+        // Replace the last sample if it is in the same step. There may be several if the clock was
+        // set back.
         while (self.0.back()).is_some_and(|last| i64::from(last.at) / STEP >= now / STEP) {
             self.0.pop_back();
         }
@@ -99,7 +101,9 @@ mod tests {
     };
 
     fn record(history: &mut History, now: i64, names: &[String]) {
-        let pods = names.iter().map(|it| ("n", &**it, vec![HALF_A_CORE; 2]));
+        let pods = names
+            .iter()
+            .map(|name| ("n", &**name, vec![HALF_A_CORE; 2]));
         history.record(now, Some(HALF_A_CORE), pods);
     }
 
@@ -138,7 +142,7 @@ mod tests {
         for now in [100, 200, 300, 150] {
             record(&mut history, now, &[]);
         }
-        let times: Vec<u32> = history.of_node().iter().map(|it| it.at).collect();
+        let times: Vec<u32> = history.of_node().iter().map(|sample| sample.at).collect();
         assert_eq!(times, [100, 150]);
     }
 }

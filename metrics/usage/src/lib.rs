@@ -1,7 +1,9 @@
-//! What nodes, pods and containers use: read from the nodes' `/metrics/resource`, kept as the last sample and the rate since the one
-//! before. Upstream: metrics-server's pkg/scraper/client/resource and pkg/storage.
+//! The CPU and memory usage of nodes, pods and containers, from the nodes' `/metrics/resource`. It
+//! keeps the last sample, and the CPU rate since the previous one. Upstream: metrics-server's
+//! pkg/scraper/client/resource and pkg/storage.
 //!
-//! `decode` reads an answer, `series` makes rates (both pure), [`Usages`] holds one [`Window`] for each node.
+//! `decode` parses a response, `series` computes rates, and [`Usages`] holds one [`Window`] for
+//! each node.
 
 mod decode;
 mod history;

@@ -1,29 +1,32 @@
-//! From counters to rates. Pure. Upstream: metrics-server's pkg/storage/pod.go and types.go.
+//! Computes CPU rates from cumulative counters. Upstream: metrics-server's pkg/storage/pod.go and
+//! types.go.
 
 use std::time::Duration;
 
-/// A container as old as this, and younger than a period, has a rate from its first sample: it began at zero.
-const FRESH: Duration = Duration::from_secs(10);
-/// How far a node's clock may be off before it is not believed to have run evenly.
-const SLACK: Duration = Duration::from_millis(500);
-/// A sample older than this says nothing about the present.
-const LONGEST: Duration = Duration::from_secs(90);
+/// A container that is at least this old, but younger than a period, gets a rate from its first
+/// sample, since its counter started at zero.
+const MIN_FRESH_AGE: Duration = Duration::from_secs(10);
+/// How far a node's clock may differ from this server's over one interval before it is assumed to
+/// have jumped.
+const CLOCK_TOLERANCE: Duration = Duration::from_millis(500);
+/// No rate is computed from samples that are further apart than this.
+const MAX_GAP: Duration = Duration::from_secs(90);
 
-/// One sample. Times are the node's own, in milliseconds since 1970.
+/// One sample. Times are by the node's clock, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Point {
     pub at: i64,
     pub cpu_nanos: u64,
     /// Working set in bytes.
     pub memory: u64,
-    /// When the counter was zero, where the node tells it.
+    /// When the container started and its counter was zero, if the node reports that.
     pub started: Option<i64>,
 }
 
-/// What was used of late.
+/// Recent resource usage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Usage {
-    /// Billionths of a core, on average over the window.
+    /// CPU usage in nanocores, averaged over the window.
     pub cpu_nanos: u64,
     /// Working set in bytes, at the end of the window.
     pub memory: u64,
@@ -32,14 +35,15 @@ pub struct Usage {
     pub window: Duration,
 }
 
-/// The last sample, and the rate up to it where there is one.
+/// The last sample, and the rate up to it (in nanocores, with its window) if there is one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Series {
     pub last: Point,
     rate: Option<(u64, Duration)>,
 }
 
-/// The time between two samples by this server's clock, which is known to within the two requests.
+/// Bounds on the time between two samples by this server's clock. Each sample was taken at some
+/// point during its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Gap {
     pub least: Duration,
@@ -47,37 +51,47 @@ pub(crate) struct Gap {
 }
 
 impl Gap {
-    /// The node's own count where it fits, for it knows best when it sampled; a clock that was set meanwhile does not fit.
-    fn settle(self, told_ms: i64) -> Duration {
-        let told = u64::try_from(told_ms).map(Duration::from_millis);
-        match told {
-            Ok(told) if told + SLACK >= self.least && told <= self.most + SLACK => told,
+    /// Returns the interval that the node's timestamps give, since the node knows best when it
+    /// sampled. If that is out of bounds, the node's clock was set, and the middle of the bounds is
+    /// used.
+    fn interval(self, reported_ms: i64) -> Duration {
+        let reported = u64::try_from(reported_ms).map(Duration::from_millis);
+        match reported {
+            Ok(reported)
+                if reported + CLOCK_TOLERANCE >= self.least
+                    && reported <= self.most + CLOCK_TOLERANCE =>
+            {
+                reported
+            }
             _ => (self.least + self.most) / 2,
         }
     }
 }
 
 impl Series {
-    /// The series after one more sample, `gap` after the one before.
+    /// Returns the series after adding `point`. `before` is its previous state, and the time since
+    /// then.
     pub(crate) fn next(before: Option<(&Self, Gap)>, point: Point, period: Duration) -> Self {
-        let rate = fresh(point, period).or_else(|| {
+        let rate = rate_since_start(point, period).or_else(|| {
             let (before, gap) = before?;
             let last = before.last;
             let restarted = point.started.is_some_and(|started| started > last.at)
                 && point.started != last.started;
-            if restarted || point.cpu_nanos < last.cpu_nanos || gap.least > LONGEST {
+            if restarted || point.cpu_nanos < last.cpu_nanos || gap.least > MAX_GAP {
                 return None;
             }
             if point == last {
                 return before.rate;
             }
-            let window = gap.settle(point.at.saturating_sub(last.at));
-            over(point.cpu_nanos - last.cpu_nanos, window)
+            let window = gap.interval(point.at.saturating_sub(last.at));
+            rate_over(point.cpu_nanos - last.cpu_nanos, window)
         });
         Self { last: point, rate }
     }
 
-    /// The series after the node's own measurement of `before` and `after`. `None` if that is older, or of another container.
+    /// Returns the series after a measurement by the node, which read the counter `before` and
+    /// `after` a window. Returns `None` if that is older than the last sample, or of another
+    /// container.
     pub(crate) fn measured(
         &self,
         at: i64,
@@ -85,7 +99,7 @@ impl Series {
         window: Duration,
     ) -> Option<Self> {
         let is_later = at > self.last.at && after >= self.last.cpu_nanos;
-        let rate = over(after.checked_sub(before)?, window).filter(|_| is_later)?;
+        let rate = rate_over(after.checked_sub(before)?, window).filter(|_| is_later)?;
         Some(Self {
             last: Point {
                 at,
@@ -107,15 +121,15 @@ impl Series {
     }
 }
 
-fn fresh(point: Point, period: Duration) -> Option<(u64, Duration)> {
+fn rate_since_start(point: Point, period: Duration) -> Option<(u64, Duration)> {
     let age = u64::try_from(point.at.saturating_sub(point.started?)).ok()?;
     let age = Duration::from_millis(age);
-    (FRESH..period)
+    (MIN_FRESH_AGE..period)
         .contains(&age)
-        .then(|| over(point.cpu_nanos, age))?
+        .then(|| rate_over(point.cpu_nanos, age))?
 }
 
-fn over(cpu_nanos: u64, window: Duration) -> Option<(u64, Duration)> {
+fn rate_over(cpu_nanos: u64, window: Duration) -> Option<(u64, Duration)> {
     let rate = u128::from(cpu_nanos) * 1_000_000_000 / window.as_nanos().max(1);
     (window >= Duration::from_secs(1)).then_some((u64::try_from(rate).ok()?, window))
 }
@@ -144,7 +158,7 @@ mod tests {
         }
     }
 
-    /// Milli-cores and the window in seconds after a second sample.
+    /// Returns the millicores and the window in seconds after a second sample.
     fn rate(first: Point, gap: Gap, second: Point) -> Option<(u64, u64)> {
         let first = Series::next(None, first, PERIOD);
         let usage = Series::next(Some((&first, gap)), second, PERIOD).usage()?;
@@ -228,7 +242,7 @@ mod tests {
         ] {
             assert_eq!(rate(first, exactly(gap), second), want, "{what}");
         }
-        // An answer that took long: the node knows when it sampled.
+        // The response was slow, so the node's own timestamps are used.
         let late = Gap {
             least: Duration::from_secs(11),
             most: Duration::from_secs(19),
@@ -240,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_sample_does_only_for_what_has_just_begun() {
+    fn a_first_sample_gives_a_rate_only_for_a_new_container() {
         let usage = |age: i64| Series::next(None, point(1000, 3, Some(1000 - age)), PERIOD).usage();
         assert_eq!(usage(9), None);
         assert_eq!(usage(12).unwrap().cpu_nanos, 250_000_000);
@@ -248,7 +262,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever clocks and counters do, a rate is at most what was counted over a second, and never below zero.
+        /// Whatever clocks and counters do, a rate is never negative, and never exceeds the whole
+        /// counter spent in one second.
         #[test]
         fn no_rate_is_absurd(first: (u32, u32, Option<u32>), second: (u32, u32, Option<u32>), gap in 1_u64..200) {
             let point = |(at, cpu, started): (u32, u32, Option<u32>)| Point {

@@ -1,4 +1,5 @@
-//! What every node told last. A new window is made beside the old one and takes its place at once: readers never wait for a node.
+//! The latest usage from each node. A new [`Window`] is built beside the old one and then swapped
+//! in, so readers never wait for a node.
 
 use crate::decode::{self, Page};
 use crate::history::{History, Sample};
@@ -11,17 +12,18 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node that is silent for longer has nothing to say: two rounds may fail.
-const KEPT: Duration = Duration::from_secs(40);
-/// The longest page: some 10,000 containers.
-const MOST: usize = 4 * 1024 * 1024;
+/// A node's usage expires after this long without a response, which allows two missed rounds.
+const MAX_AGE: Duration = Duration::from_secs(40);
+/// The size limit of a response, enough for about 10,000 containers.
+const MAX_RESPONSE: usize = 4 * 1024 * 1024;
 
-/// A rise that a node reported stands for this long: a rate from its end to a scrape right after it would be noise.
+/// A reported rise is not replaced by a scrape within this time, since a rate over so short an
+/// interval would be noise.
 const RISE_KEPT: Duration = Duration::from_secs(5);
-/// How long a report may have been on its way.
+/// The longest time that a report of a rise is assumed to be in transit.
 const IN_TRANSIT: Duration = Duration::from_secs(1);
 
-/// Of all nodes.
+/// The usage of all nodes and their pods.
 #[derive(Default)]
 pub struct Usages {
     windows: RwLock<HashMap<String, Arc<Window>>>,
@@ -29,14 +31,15 @@ pub struct Usages {
 }
 
 impl Usages {
-    /// What is known of a node; none where it was silent for too long.
+    /// Returns a node's latest usage, or `None` if it has not responded for too long.
     #[must_use]
     pub fn of_node(&self, node: &str) -> Option<Arc<Window>> {
         let window = self.windows.read().get(node).cloned();
-        window.filter(|window| window.heard.elapsed() < KEPT)
+        window.filter(|window| window.heard.elapsed() < MAX_AGE)
     }
 
-    /// Replaces the CPU usage of the pods that rose since the node's last scrape. The others keep their longer window.
+    /// Applies the rises in CPU usage that a node has reported since its last scrape. The other
+    /// pods keep their rates.
     pub fn rose(&self, node: &str, rises: &[PodRise]) {
         let mut windows = self.windows.write();
         let Some(window) = windows.get_mut(node).filter(|_| !rises.is_empty()) else {
@@ -44,13 +47,13 @@ impl Usages {
         };
         let window = Arc::make_mut(window);
         for rise in rises {
-            if let Some(place) = window.place(&rise.namespace, &rise.name) {
-                window.pods[place].rose(rise);
+            if let Some(position) = window.position(&rise.namespace, &rise.name) {
+                window.pods[position].rose(rise);
             }
         }
     }
 
-    /// The last hour of a node, or of a pod (namespace, name) on it.
+    /// Returns the last hour's usage of a node, or of a pod (namespace, name) on it.
     #[must_use]
     pub fn history(&self, node: &str, pod: Option<(&str, &str)>) -> Vec<Sample> {
         match (self.histories.read().get(node), pod) {
@@ -67,7 +70,7 @@ impl Reading for Usages {
     }
 
     fn most(&self) -> usize {
-        MOST
+        MAX_RESPONSE
     }
 
     fn take(&self, node: &str, answer: Answer) -> Result<(), Unreadable> {
@@ -77,7 +80,10 @@ impl Reading for Usages {
         let before = self.windows.read().get(node).cloned();
         let window = Window::next(before.as_deref(), &page, &answer);
         let pods = window.pods.iter().filter_map(|pod| {
-            let usages = pod.containers.iter().map(|it| it.series.usage());
+            let usages = pod
+                .containers
+                .iter()
+                .map(|container| container.series.usage());
             Some((&*pod.namespace, &*pod.name, usages.collect::<Option<_>>()?))
         });
         let mut histories = self.histories.write();
@@ -98,13 +104,13 @@ impl Reading for Usages {
     }
 }
 
-/// What one node told, at one time.
+/// The usage of one node and its pods, as of one scrape.
 #[derive(Clone, Debug)]
 pub struct Window {
     asked: Instant,
     heard: Instant,
     node: Option<Series>,
-    /// In order of namespace and name.
+    /// Sorted by namespace and name.
     pods: Vec<Pod>,
 }
 
@@ -113,7 +119,7 @@ struct Pod {
     namespace: Box<str>,
     name: Box<str>,
     containers: Box<[Container]>,
-    /// When its node reported a rise, if that is its last sample.
+    /// When its node reported a rise, if that is the pod's latest sample.
     rose: Option<Instant>,
 }
 
@@ -138,7 +144,7 @@ struct Container {
     series: Series,
 }
 
-/// A container of a pod.
+/// The usage of one container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ContainerUsage<'a> {
     pub name: &'a str,
@@ -146,19 +152,20 @@ pub struct ContainerUsage<'a> {
 }
 
 impl Window {
-    /// How long ago the node told it.
+    /// The time since the node's response.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.heard.elapsed()
     }
 
-    /// What the whole machine uses; none before there were two samples.
+    /// The usage of the whole machine, or `None` until there are two samples.
     #[must_use]
     pub fn node(&self) -> Option<Usage> {
         self.node.as_ref().and_then(Series::usage)
     }
 
-    /// A pod's containers in order of names; none until each of them has a rate.
+    /// The usage of a pod's containers, sorted by name. Returns `None` until each of them has a
+    /// rate.
     #[must_use]
     pub fn pod(&self, namespace: &str, name: &str) -> Option<Vec<ContainerUsage<'_>>> {
         let pod = self.find(namespace, name)?;
@@ -172,16 +179,16 @@ impl Window {
     }
 
     fn find(&self, namespace: &str, name: &str) -> Option<&Pod> {
-        self.pods.get(self.place(namespace, name)?)
+        self.pods.get(self.position(namespace, name)?)
     }
 
-    fn place(&self, namespace: &str, name: &str) -> Option<usize> {
+    fn position(&self, namespace: &str, name: &str) -> Option<usize> {
         self.pods
             .binary_search_by(|pod| (&*pod.namespace, &*pod.name).cmp(&(namespace, name)))
             .ok()
     }
 
-    /// The window after one more answer. What the node no longer tells of is gone.
+    /// Builds the window for a new response. Pods that are not in it are dropped.
     fn next(before: Option<&Self>, page: &Page<'_>, answer: &Answer) -> Self {
         let gap = before.map(|before| Gap {
             least: answer.asked.duration_since(before.heard),
@@ -287,7 +294,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pod_is_known_once_all_of_it_was_seen_twice() {
+    async fn a_pod_has_usage_once_all_its_containers_were_scraped_twice() {
         let usages = Usages::default();
         let start = Instant::now();
         let say = async |seconds: u64, containers: &[(&str, f64)]| {
@@ -316,7 +323,7 @@ mod tests {
         let both = [("x", 3.0), ("y", 6.0)];
         assert_eq!(say(130, &both).await, (Some(250), known("x=0 y=500")));
         assert_eq!(say(140, &[]).await, (Some(250), None));
-        tokio::time::advance(KEPT).await;
+        tokio::time::advance(MAX_AGE).await;
         assert!(usages.of_node("a").is_none());
         assert!(usages.of_node("b").is_none());
     }
