@@ -1,7 +1,14 @@
 //! Reads the configuration file as flags: a key is a flag's name, a list a repeated flag, a boolean its presence.
 //!
-//! Precedence: flags, then the environment, then the file. Pure except for the reader it is given. All errors are reported at once,
-//! each with its line. A key that no daemon knows is an error; a key of another daemon is not, since a machine has one file.
+//! Flags take precedence over the environment, and the environment over the file. All errors are
+//! reported at once, each with its line. A key that no daemon knows is an error; a key of another
+//! daemon is not, since a machine has one file. The file is read through a function that the caller
+//! passes.
+//!
+//! ```text
+//! node-label: [a=1, b=2]   becomes   --node-label=a=1 --node-label=b=2
+//! offline-cache: true      becomes   --offline-cache
+//! ```
 
 pub mod defaults;
 pub mod hazards;
@@ -63,7 +70,8 @@ impl Merged {
         self.settings.iter().find(|setting| setting.key == key)
     }
 
-    /// A later error, with the place of each setting that it names: under systemd nobody typed a flag.
+    /// Appends to an error `message` the file and line of each setting that it names. Messages name
+    /// flags, but under systemd the user wrote keys in a file.
     pub fn locate(&self, message: &str) -> String {
         let words: Vec<&str> = message
             .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
@@ -103,7 +111,8 @@ pub fn one_line(error: &clap::Error) -> String {
     words.collect::<Vec<_>>().join(" ")
 }
 
-/// `args`, with the file's settings put in where no flag or variable says otherwise.
+/// Inserts the file's settings into `args` as flags, except those that a flag or an environment
+/// variable already sets.
 pub fn merge(
     mut args: Vec<OsString>,
     cli: &Command,
@@ -153,17 +162,21 @@ pub fn merge(
             }
             continue;
         };
-        // What says the same in another way counts, too: `--token` beside a file's token-file. A switch says nothing in its
-        // place, so that `--cluster-init` beside a file's join stays the contradiction that it is.
+        // A conflicting flag that takes a value also overrides the key, as `--token` overrides
+        // `token-file`. A switch does not, so `--cluster-init` with `join` in the file is still an
+        // error.
         let replaces =
-            |other: &&Arg| other.get_action().takes_values() && exclude(daemon, other, arg);
+            |other: &&Arg| other.get_action().takes_values() && are_exclusive(daemon, other, arg);
         if is_given(arg) || daemon.get_arguments().filter(replaces).any(is_given) {
             continue;
         }
         match value::flags(arg, key, &setting.value) {
             Ok(own) if own.is_empty() => {}
             Ok(own) => {
-                if let Some(other) = applied.iter().find(|other| exclude(daemon, other, arg)) {
+                if let Some(other) = applied
+                    .iter()
+                    .find(|other| are_exclusive(daemon, other, arg))
+                {
                     mistakes.push(format!(
                         "{place}: {key} cannot be used with {}",
                         other.get_long().unwrap_or_default()
@@ -197,7 +210,7 @@ fn named_file(words: &[&str], env: &dyn Fn(&str) -> bool) -> Option<String> {
     })
 }
 
-/// Only the default file may be absent.
+/// Reads the file `named`, or the default file. Only the default file may be absent.
 fn load(named: Option<String>, read: Reader<'_>) -> Result<Vec<Setting>, FileError> {
     let path = named.clone().unwrap_or_else(|| DEFAULT.to_owned());
     let text = match read(&path) {
@@ -234,9 +247,13 @@ fn is_named(arg: &Arg, name: &str) -> bool {
     (arg.get_long_and_visible_aliases()).is_some_and(|names| names.contains(&name))
 }
 
-/// The position of a command that reads the file, and the daemon whose keys it takes. `snapshot restore` and `datastore` take a
-/// server's: they must write where that server reads. The other `snapshot` commands take their own keys, and only with `--s3`, since only root
-/// can read the file. A daemon's name anywhere else (`lab up`, `--role server`) is only a word.
+/// If the command line runs a command that reads the file, returns that command's position in
+/// `words`, and the command whose flags define the keys.
+///
+/// `snapshot restore` and `datastore` use a server's keys, because they must write where that
+/// server reads. The other `snapshot` commands use their own keys, and only with `--s3`, since only
+/// root can read the file. A daemon's name elsewhere, as in `lab up` or `--role server`, does not
+/// count.
 fn configured<'a>(words: &[&str], cli: &'a Command) -> Option<(usize, &'a Command)> {
     let mut commands = positionals(words, cli).into_iter();
     let first = commands.next()?;
@@ -269,8 +286,8 @@ fn positionals(words: &[&str], cli: &Command) -> Vec<usize> {
         .collect()
 }
 
-/// Whether two flags cannot be given together; either may be the one that says so.
-fn exclude(command: &Command, one: &Arg, other: &Arg) -> bool {
+/// Whether two flags conflict. Either of them may declare the conflict.
+fn are_exclusive(command: &Command, one: &Arg, other: &Arg) -> bool {
     let names = |of: &Arg, who: &Arg| {
         let conflicts = command.get_arg_conflicts_with(of);
         conflicts.iter().any(|arg| arg.get_id() == who.get_id())

@@ -1,4 +1,5 @@
-//! Reads `--log`. To `tracing`, an unknown word is the only target to log, so a mistyped level would silence a daemon.
+//! Parses `--log`. `tracing` treats an unknown word as the only target to log, so a mistyped level
+//! would otherwise silence a daemon.
 
 use tracing_subscriber::filter::{Directive, LevelFilter};
 

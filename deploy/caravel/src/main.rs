@@ -24,14 +24,15 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// glibc's takes a sixth of the processor time of a write.
+/// jemalloc is used because glibc's allocator takes a sixth of the CPU time of an API write.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 fn main() -> ExitCode {
     nss::use_built_in_sources();
     let args: Vec<OsString> = std::env::args_os().collect();
-    // These clone processes and must never see a second thread: before anything else.
+    // These helper commands clone the process and must stay single-threaded, so they are dispatched
+    // first.
     match args.get(1).and_then(|a| a.to_str()) {
         Some("shim") => caravel_runtime::shim::main(args.into_iter().skip(2)),
         Some("exec-helper") => caravel_runtime::exec_helper::main(args.into_iter().skip(2)),
@@ -152,7 +153,7 @@ fn main() -> ExitCode {
     } else {
         runtime.block_on(work)
     };
-    // What still blocks (a read from a terminal) is not waited for.
+    // Do not wait for blocking tasks, such as a read from a terminal.
     runtime.shutdown_background();
     match result {
         Ok(code) => code,
@@ -160,7 +161,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs `work` beside an endless `thread`, and fails if that ends.
+/// Runs `work` alongside a `thread` that should never return, and fails if it does.
 async fn with_thread<T>(
     name: &str,
     thread: fn(),
@@ -240,7 +241,7 @@ async fn run(
             let text = caravel_yaml::read_file(config).unwrap_or_default();
             let parse = |command| commands::install::settings::daemon(command, &text, config).ok();
             let daemon = parse("up").or_else(|| parse("node"));
-            // As before an installation, the file need not exist yet.
+            // The default file need not exist, as before an installation.
             let configuration = if config.exists() || config == Path::new(config_file::DEFAULT) {
                 commands::upgrade::configuration::mistakes(config)
             } else {
@@ -260,7 +261,7 @@ async fn run(
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut cli::Cli::command(), "caravel", &mut script);
             match std::io::stdout().write_all(&script) {
-                // Whoever reads has read enough.
+                // A broken pipe only means that the reader has stopped reading.
                 Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => Err(error.into()),
                 _ => Ok(ExitCode::SUCCESS),
             }
@@ -290,7 +291,8 @@ fn add_defaults(args: &mut Vec<OsString>) {
 fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
     use tracing_subscriber::EnvFilter;
     use tracing_subscriber::prelude::*;
-    // Lab commands speak to a person by themselves; each heartbeat that fails says nothing that is not said elsewhere.
+    // Commands print their own output, so they log less than daemons. Failed Raft heartbeats are
+    // left out, because other messages report the same problem.
     let default = if cli.command.is_daemon() {
         "info,kube_client::client::builder=off,tower=warn,openraft=warn,openraft::core::heartbeat=error,hyper=warn,boringtun=off"
     } else {
@@ -301,7 +303,8 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
     let subscriber = tracing_subscriber::fmt()
         .with_env_filter(EnvFilter::new(&filter.directives))
         .with_writer(|| caravel_diagnostics::plain::Records(std::io::stderr()))
-        // A process that outlives its terminal has nobody to tell, and telling of that would panic.
+        // Once the process's terminal is closed, logging fails, and reporting that failure would
+        // panic.
         .log_internal_errors(false)
         .with_ansi(false);
     if cli.log_json {
@@ -321,18 +324,17 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
 }
 
 fn fail(error: &anyhow::Error) -> ExitCode {
-    // Whoever closed it does not want to know.
-    let said = describe(error);
-    start_report::send(&Report::Failed(said.clone()));
-    caravel_bootstrap::resident::failures::record(&said);
+    let message = describe(error);
+    start_report::send(&Report::Failed(message.clone()));
+    caravel_bootstrap::resident::failures::record(&message);
     if let Some(trial) = caravel_upgrade::trial::Trial::current() {
-        trial.record_error(&said);
+        trial.record_error(&message);
     }
     let _ = writeln!(
         std::io::stderr(),
         "{}{}",
         output::ERROR_PREFIX,
-        caravel_diagnostics::plain::plain(said.trim_end())
+        caravel_diagnostics::plain::plain(message.trim_end())
     );
     ExitCode::FAILURE
 }

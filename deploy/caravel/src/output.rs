@@ -1,9 +1,10 @@
-//! Replaces `print!` and `println!` in this crate. Those of the standard library panic when the reader has gone, as in
-//! `caravel install server | head`, and would leave a command's work half done.
+//! Replaces `print!` and `println!` in this crate. The standard macros panic on a broken pipe, as
+//! in `caravel install server | head`, and would leave a command's work half done.
 
 use std::io::{ErrorKind, Write as _};
 
-/// Precedes the program's error. A daemon looks for it in the output of another release.
+/// The prefix of the program's error message. A daemon searches for it in the output of another
+/// release's binary.
 pub const ERROR_PREFIX: &str = "caravel: ";
 
 macro_rules! print {
@@ -21,7 +22,8 @@ macro_rules! println {
     };
 }
 
-/// Any other failure, such as a full disk, ends the program: its output is incomplete.
+/// Writes to standard output, and ignores a broken pipe. Any other failure, such as a full disk,
+/// exits the program, because its output is incomplete.
 pub fn write(text: std::fmt::Arguments<'_>) {
     if let Err(error) = std::io::stdout().write_fmt(text)
         && error.kind() != ErrorKind::BrokenPipe

@@ -28,8 +28,11 @@ const INTEGERS: [TypeId; 7] = [
 
 /// `command` and every visible command below it, each with its full name.
 fn commands<'a>(name: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
-    let visible = command.get_subcommands().filter(|it| !it.is_hide_set());
-    let below = visible.flat_map(|it| commands(&format!("{name} {}", it.get_name()), it));
+    let visible = command
+        .get_subcommands()
+        .filter(|subcommand| !subcommand.is_hide_set());
+    let below = visible
+        .flat_map(|subcommand| commands(&format!("{name} {}", subcommand.get_name()), subcommand));
     std::iter::once((name.to_owned(), command))
         .chain(below)
         .collect()
@@ -58,7 +61,7 @@ fn usage(arg: &Arg) -> String {
     let short = arg
         .get_short()
         .map_or(String::new(), |it| format!("-{it}, "));
-    // The Type column says as much as a placeholder of one word.
+    // A simple placeholder is left out, because the Type column says the same.
     if value.contains(['=', '<', ':']) {
         format!("{short}--{long} {value}")
     } else {
@@ -71,10 +74,10 @@ fn value_type(arg: &Arg) -> String {
         return "switch".to_owned();
     }
     let parsed = arg.get_value_parser().type_id();
-    let is = |types: &[TypeId]| types.iter().any(|it| parsed == *it);
+    let is = |types: &[TypeId]| types.iter().any(|type_id| parsed == *type_id);
     let placeholder = arg.get_value_names().unwrap_or_default().join(" ");
     let choices = arg.get_possible_values();
-    let choices = Vec::from_iter(choices.iter().map(|it| code(it.get_name())));
+    let choices = Vec::from_iter(choices.iter().map(|choice| code(choice.get_name())));
     let item = match placeholder.as_str() {
         _ if !choices.is_empty() => &choices.join(", "),
         "DURATION" | "ROUND_TRIP" | "TIME" | "SECONDS" => "duration",
@@ -94,7 +97,8 @@ fn value_type(arg: &Arg) -> String {
     }
 }
 
-/// A daemon's flag names its variable only if that breaks the rule which the page states.
+/// Formats a table row. A daemon's flag lists its environment variable only if that differs from
+/// the naming rule that the page states.
 fn row(arg: &Arg, is_daemon: bool) -> String {
     let usual = format!("CARAVEL_{}", arg.get_long().unwrap_or_default());
     let usual = usual.replace('-', "_").to_uppercase();
@@ -103,7 +107,7 @@ fn row(arg: &Arg, is_daemon: bool) -> String {
         _ => String::new(),
     };
     let defaults = arg.get_default_values().iter();
-    let defaults: Vec<_> = defaults.map(|it| it.to_string_lossy()).collect();
+    let defaults: Vec<_> = defaults.map(|value| value.to_string_lossy()).collect();
     format!(
         "| {} | {} | {} | {}{variable} |",
         code(&usage(arg)),
@@ -116,8 +120,8 @@ fn row(arg: &Arg, is_daemon: bool) -> String {
 /// The commands that can be run, at or below `command`, without `command`'s own name.
 fn leaves(command: &Command) -> Vec<(String, &Command)> {
     let all = commands("", command).into_iter();
-    all.filter(|(_, it)| !it.has_subcommands())
-        .map(|(name, it)| (name.trim().to_owned(), it))
+    all.filter(|(_, leaf)| !leaf.has_subcommands())
+        .map(|(name, leaf)| (name.trim().to_owned(), leaf))
         .collect()
 }
 
@@ -151,7 +155,8 @@ fn table(rows: impl Iterator<Item = String>, has_commands: bool) -> String {
     format!("| Argument | Type | Default | Description |{title}\n|---|---|---|---|{rule}\n{rows}")
 }
 
-/// Removes the flags of `daemon` from `own`, if it has several, and says which they are.
+/// If `own` has several of `daemon`'s flags, removes them, and returns a phrase that refers to
+/// them.
 fn inherit(own: &mut Vec<String>, daemon: &Command) -> Option<String> {
     let (shared, other): (Vec<&Arg>, Vec<&Arg>) = daemon
         .get_arguments()
@@ -232,9 +237,11 @@ fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
     let mut uses = Vec::new();
     for command in top {
         let (name, leaves) = (command.get_name(), leaves(command));
-        let lines = leaves
-            .iter()
-            .flat_map(|(leaf, it)| rows(it).into_iter().map(|line| (leaf.clone(), line)));
+        let lines = leaves.iter().flat_map(|(leaf, subcommand)| {
+            rows(subcommand)
+                .into_iter()
+                .map(|line| (leaf.clone(), line))
+        });
         for (line, users) in grouped(lines) {
             let users = if users.len() == leaves.len() {
                 name.to_owned()
@@ -251,11 +258,14 @@ fn shared_flags(top: &[&Command]) -> Vec<(String, Vec<String>)> {
 
 fn generated() -> String {
     let cli = Cli::command();
-    let top = Vec::from_iter(cli.get_subcommands().filter(|it| !it.is_hide_set()));
-    let daemons = ["server", "node"].map(|it| cli.find_subcommand(it).expect("a daemon"));
+    let top = Vec::from_iter(
+        cli.get_subcommands()
+            .filter(|command| !command.is_hide_set()),
+    );
+    let daemons = ["server", "node"].map(|name| cli.find_subcommand(name).expect("a daemon"));
     let index = top
         .iter()
-        .map(|it| format!("[{0}](#caravel-{0})", it.get_name()));
+        .map(|command| format!("[{0}](#caravel-{0})", command.get_name()));
     let shared = shared_flags(&top);
     let global = cli
         .get_arguments()
@@ -264,7 +274,9 @@ fn generated() -> String {
         .iter()
         .map(|(line, users)| format!("{line} {} |", codes(users)));
     let shared_rows = Vec::from_iter(shared.iter().map(|(line, _)| line));
-    let sections = top.iter().map(|it| section(it, daemons, &shared_rows));
+    let sections = top
+        .iter()
+        .map(|command| section(command, daemons, &shared_rows));
     format!(
         "\n## Commands\n\n{}\n\n## Shared flags\n\n{}\n\n{}\n",
         Vec::from_iter(index).join(", "),

@@ -2,9 +2,9 @@
 
 use crate::cli::{Cli, Command};
 
-/// One worker would stop the whole process during any slow poll.
+/// With a single worker, one slow poll would stall the whole process.
 const MIN: usize = 2;
-/// For daemons that serve one machine: more would only hold memory.
+/// The limit for daemons that serve a single machine, where more workers would only use memory.
 const MAX_PER_NODE: usize = 8;
 
 /// Builds the runtime of this process.

@@ -181,7 +181,7 @@ async fn the_real_runtime() {
         return;
     }
     let Some(root) = std::env::var_os("SUITE_ROOT").map(PathBuf::from) else {
-        // The test runs again in namespaces of its own, with which its mounts and processes end.
+        // The test runs itself again in new namespaces, so that no mount or process outlives it.
         let script = r#"mount -t tmpfs suite "$SUITE_ROOT" && "$0" --exact the_real_runtime; exit"#;
         let root = tempfile::tempdir().unwrap();
         let status = Command::new("unshare")

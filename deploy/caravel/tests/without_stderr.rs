@@ -1,4 +1,4 @@
-//! Processes that outlive their terminal, or whoever read their log, go on.
+//! Tests that a process keeps running after its terminal or the reader of its log has closed.
 #![allow(clippy::disallowed_methods)]
 
 use caravel_client::{Credential, Kubeconfig};
@@ -19,10 +19,10 @@ fn within_seconds(address: SocketAddr) -> TcpStream {
 }
 
 #[test]
-fn a_balancer_that_cannot_log_goes_on() {
+fn a_balancer_that_cannot_log_keeps_running() {
     let dir = tempfile::tempdir().unwrap();
     let (servers, kubeconfig) = (dir.path().join("servers.json"), dir.path().join("config"));
-    // It warns of this one.
+    // The load balancer logs a warning about this server.
     std::fs::write(&servers, r#"["no URL"]"#).unwrap();
     let config = Kubeconfig {
         cluster: "caravel".into(),
@@ -48,7 +48,7 @@ fn a_balancer_that_cannot_log_goes_on() {
         .stderr(stderr)
         .spawn()
         .unwrap();
-    // A connection that leads nowhere is closed after a while; the next one is taken all the same.
+    // A connection without a server is eventually closed, and the next one is still accepted.
     let mut nowhere = within_seconds(address);
     let _ = nowhere.read(&mut [0]);
     let next = TcpStream::connect(address);

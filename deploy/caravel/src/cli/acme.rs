@@ -33,7 +33,7 @@ pub struct AcmeArgs {
 }
 
 impl AcmeArgs {
-    /// `None` without a directory.
+    /// Returns `None` if `--acme-directory` is not set.
     pub fn into_config(self) -> anyhow::Result<Option<AcmeConfig>> {
         let external_account = match (self.acme_eab_key_id, self.acme_eab_key_file) {
             (Some(key_id), Some(key_file)) => Some(AcmeExternalAccount { key_id, key_file }),

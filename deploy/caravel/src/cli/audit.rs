@@ -32,7 +32,7 @@ pub struct AuditArgs {
 }
 
 impl AuditArgs {
-    /// Where records go, if anywhere.
+    /// Returns the audit log's settings, or `None` if `--audit-log-path` is not set.
     pub fn into_log(self) -> anyhow::Result<Option<AuditLog>> {
         let mut log = self.audit_log_path.map(|path| AuditLog {
             path,

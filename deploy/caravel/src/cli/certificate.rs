@@ -1,4 +1,4 @@
-//! `caravel certificate`: its commands.
+//! The subcommands of `caravel certificate`.
 
 use super::{AdminArgs, Output};
 use clap::Subcommand;

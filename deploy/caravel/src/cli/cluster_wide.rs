@@ -1,4 +1,5 @@
-//! Records which cluster-wide flags were given. A parsed value does not tell whether it is the default or was given as such.
+//! Records which cluster-wide flags were set explicitly. A parsed value alone does not show whether
+//! the user set it or it is the default.
 
 use super::Command;
 use crate::config_file::Setting;
@@ -6,7 +7,10 @@ use caravel_server::settings::{Values, default_of};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, FromArgMatches};
 
-/// Must be the first field of its struct, because clap removes each value from the matches as it fills a field.
+/// The raw values of the cluster-wide flags that were set explicitly.
+///
+/// It must be the first field of the struct that contains it, because clap removes each value from
+/// the matches as it fills a field.
 #[derive(Clone, Debug)]
 pub struct GivenFlags(pub Values);
 
@@ -41,7 +45,8 @@ impl Args for GivenFlags {
     }
 }
 
-/// Adds the file's keys that turn a setting off, since `false`, `[]` and `null` become no flag.
+/// Also records the keys of the configuration file that turn a setting off. clap never sees them,
+/// because `false`, `[]` and `null` produce no flag.
 pub fn add_keys(command: &mut Command, keys: &[Setting]) {
     let GivenFlags(given) = match command {
         Command::Server(args) => &mut args.given,
@@ -101,7 +106,7 @@ mod tests {
     }
 
     #[test]
-    fn a_given_default_is_an_edit() {
+    fn a_flag_set_to_its_default_counts_as_given() {
         assert_eq!(config(CACHED, &[]).terminated_pod_threshold, 100);
         let flags = ["--terminated-pod-gc-threshold=12500".to_owned()];
         assert_eq!(config(CACHED, &flags).terminated_pod_threshold, 12_500);

@@ -6,7 +6,7 @@ use clap::Subcommand;
 
 const SERVER_FLAGS: &str =
     "Server flags (rarely needed: they are read from the configuration file)";
-/// The built-in objects and a few of the largest size must fit.
+/// The quota must fit the built-in objects and a few objects of the maximum size.
 const MIN_QUOTA: u64 = 8 << 20;
 
 #[derive(Subcommand, Debug)]

@@ -1,4 +1,4 @@
-//! `caravel doctor`: its flags.
+//! The flags of `caravel doctor`.
 
 use super::{AdminArgs, Output};
 use clap::Args;

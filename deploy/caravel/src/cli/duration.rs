@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 const EXPECTED: &str = "expected a duration such as 30s, 1h30m or 7d";
-/// Keeps every later sum of times in range.
+/// Caps a duration, so that adding it to a time cannot overflow.
 const LONGEST: Duration = Duration::from_secs(1000 * 365 * 86_400);
 
-/// As Go writes durations (`5m0s`), and days of 24 hours.
+/// Parses a duration in Go's format, such as `5m0s`. Also accepts days, which count as 24 hours.
 pub fn parse(text: &str) -> Result<Duration, String> {
     let text = text.trim();
     if text == "0" {
@@ -25,7 +25,7 @@ pub fn parse(text: &str) -> Result<Duration, String> {
         .ok_or_else(|| EXPECTED.to_owned())
 }
 
-/// A bare number counts hours. Otherwise at least a minute, or zero.
+/// Parses a duration or a bare number of hours. The result must be zero or at least a minute.
 pub fn or_hours(text: &str) -> Result<Duration, String> {
     let duration = match text.trim().parse::<u64>() {
         Ok(hours) => Duration::from_secs(hours.saturating_mul(3600)),

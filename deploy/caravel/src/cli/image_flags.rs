@@ -80,7 +80,7 @@ impl ImageFlags {
     }
 }
 
-/// Where the kubelet looks, in its order.
+/// Returns the Docker credential files that the kubelet reads, in its order.
 fn docker_configs() -> Vec<PathBuf> {
     let kubelet = Path::new("/var/lib/kubelet");
     let homes: Vec<PathBuf> = std::env::var_os("HOME")

@@ -1,4 +1,4 @@
-//! `caravel install` and `caravel uninstall`: their flags.
+//! The flags of `caravel install` and `caravel uninstall`.
 
 use clap::{Args, ValueEnum};
 

@@ -38,7 +38,7 @@ pub struct KubeconfigArgs {
     pub ttl: i32,
 }
 
-/// Seconds.
+/// Parses a certificate's lifetime into seconds.
 fn lifetime(text: &str) -> Result<i32, String> {
     let seconds = i32::try_from(crate::cli::duration::parse(text)?.as_secs()).ok();
     let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));

@@ -1,4 +1,4 @@
-//! The arguments of `caravel logs`, and a node's flags for kept logs.
+//! The arguments of `caravel logs`, and a node's flags for log retention.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Flags of the commands about servers: who joins, who is one, and backups of what they agree on.
+//! The subcommands of `caravel token`, `caravel member` and `caravel snapshot`.
 
 use super::{AdminArgs, Output, ServerArgs};
 use crate::cli::snapshot_s3::Location;

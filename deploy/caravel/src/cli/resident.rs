@@ -1,4 +1,5 @@
-//! The flags of the processes that a node's daemon starts.
+//! The flags of the resident processes, which the node daemon starts and which outlive it: the DNS
+//! server, the Ingress proxy, the API server load balancer and WireGuard.
 
 use super::image_flags::ByteCount;
 use caravel_net::node::{DNS_METRICS_PORT, DNS_PORT};
@@ -17,7 +18,9 @@ pub struct DnsPortArgs {
 }
 
 impl DnsPortArgs {
-    /// All three ports are on the cluster DNS address, where the processes would share one without an error.
+    /// Returns the DNS server's ports, and refuses a collision with each other or with
+    /// `balancer_port`. All three are on the cluster DNS address, where two processes could bind
+    /// the same port without an error.
     pub fn ports(&self, balancer_port: u16) -> anyhow::Result<DnsPorts> {
         let (dns, metrics) = (self.dns_port, self.dns_metrics_port);
         anyhow::ensure!(

@@ -57,7 +57,7 @@ enum LookupType {
 }
 
 impl S3Args {
-    /// `None` without a bucket.
+    /// Returns `None` if `--s3-bucket` is not set.
     pub fn into_config(self) -> anyhow::Result<Option<S3Config>> {
         let Some(bucket) = self.s3_bucket else {
             anyhow::ensure!(
@@ -117,7 +117,7 @@ pub struct Location {
 }
 
 impl Location {
-    /// `None` for local files.
+    /// Returns `None` if the command uses local files.
     pub fn into_config(self) -> anyhow::Result<Option<S3Config>> {
         if !self.s3 && self.settings.s3_bucket.is_some() {
             eprintln!("warning: the S3 bucket is not used without --s3");

@@ -1,4 +1,4 @@
-//! `caravel upgrade`: its commands, and the daemons' flag for it.
+//! The subcommands of `caravel upgrade`, and the daemons' flag that disables remote upgrades.
 
 use super::{AdminArgs, Output, duration};
 use caravel_upgrade::program::Checksum;
@@ -69,6 +69,7 @@ pub struct RemoteUpgradeArgs {
 }
 
 fn timeout(text: &str) -> Result<Duration, String> {
-    let timeout = Some(duration::parse(text)?).filter(|it| (MIN_TIMEOUT..=MAX_TRIAL).contains(it));
+    let timeout =
+        Some(duration::parse(text)?).filter(|value| (MIN_TIMEOUT..=MAX_TRIAL).contains(value));
     timeout.ok_or_else(|| "expected a duration from 10s to 1h".to_owned())
 }

@@ -1,4 +1,4 @@
-//! `caravel volume`: its subcommands and flags.
+//! The subcommands and flags of `caravel volume`.
 
 use super::AdminArgs;
 use caravel_api::Quantity;

@@ -17,17 +17,17 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// How long `rotate-keys` waits for the servers, and how often it asks.
-const ROTATED_WITHIN: Duration = Duration::from_secs(600);
-const ASK: Duration = Duration::from_millis(500);
+/// How long `rotate-keys` waits for the servers.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL: Duration = Duration::from_millis(500);
 
 pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
     match command {
         CertificateCommand::List { admin, output } => {
-            let shown = all(&super::kubeconfig::load::with_ca(&admin)?).await;
+            let certificates = all(&super::kubeconfig::load::with_ca(&admin)?).await;
             match output {
-                Output::Table => print!("{}", table(&shown)),
-                Output::Json => println!("{:#}", document(&shown)),
+                Output::Table => print!("{}", table(&certificates)),
+                Output::Json => println!("{:#}", document(&certificates)),
             }
         }
         CertificateCommand::Ca { admin, output } => ca::show(&admin, output).await?,
@@ -55,8 +55,8 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
         }
         CertificateCommand::RotateKeys { admin, no_wait } => {
             let (_, mut client) = member::connect(&admin).await?;
-            let answer = client.rotate_keys(RotateKeysRequest {}).await;
-            let key = answer
+            let response = client.rotate_keys(RotateKeysRequest {}).await;
+            let key = response
                 .map_err(|status| member::refused(&status))?
                 .into_inner()
                 .key;
@@ -70,16 +70,16 @@ pub async fn run(command: CertificateCommand) -> anyhow::Result<()> {
 }
 
 async fn sealing(client: &mut ClusterClient<Channel>) -> anyhow::Result<SealingResponse> {
-    let answer = client.sealing(SealingRequest {}).await;
-    Ok(answer
+    let response = client.sealing(SealingRequest {}).await;
+    Ok(response
         .map_err(|status| member::refused(&status))?
         .into_inner())
 }
 
-/// Waits until every server seals with `key`, or a later one, and needs no other.
+/// Waits until every server encrypts with `key` or a later one, and needs no other key.
 async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<()> {
-    let deadline = Instant::now() + ROTATED_WITHIN;
-    let mut said = String::new();
+    let deadline = Instant::now() + ROTATION_TIMEOUT;
+    let mut last_printed = String::new();
     loop {
         let now = match sealing(client).await {
             Ok(sealing) => progress(&sealing, key),
@@ -91,15 +91,15 @@ async fn wait(client: &mut ClusterClient<Channel>, key: u32) -> anyhow::Result<(
                 "the rotation has not finished: {now}. It continues in the background; `caravel certificate keys` shows its progress"
             );
         }
-        if now != said {
+        if now != last_printed {
             eprintln!("{now}");
-            said = now;
+            last_printed = now;
         }
-        sleep(ASK).await;
+        sleep(POLL).await;
     }
 }
 
-/// What a rotation to `key` still waits for; none: it is done.
+/// Describes what the rotation to `key` still waits for. Returns `None` once it is complete.
 fn progress(sealing: &SealingResponse, key: u32) -> Option<String> {
     let named = |pick: &dyn Fn(&caravel_rpc::cluster::v1::MemberSealing) -> bool| -> String {
         let members = sealing.members.iter().filter(|member| pick(member));
@@ -166,16 +166,19 @@ fn keys_document(sealing: &SealingResponse) -> serde_json::Value {
     })
 }
 
-fn when(seconds: i64) -> String {
+fn format_time(seconds: i64) -> String {
     Timestamp::from_second(seconds).map_or_else(|_| seconds.to_string(), |at| at.to_string())
 }
 
-fn table(shown: &[CertificateStatus]) -> String {
+fn table(certificates: &[CertificateStatus]) -> String {
     let now = caravel_host::clock::machine_now().as_second();
     let mut text = format!("{:<28} {:<22} DAYS LEFT\n", "CERTIFICATE", "EXPIRES");
-    for one in shown {
+    for one in certificates {
         let (ends, left) = match &one.span {
-            Ok(span) => (when(span.until), ((span.until - now) / 86_400).to_string()),
+            Ok(span) => (
+                format_time(span.until),
+                ((span.until - now) / 86_400).to_string(),
+            ),
             Err(why) => ("-".to_owned(), why.clone()),
         };
         let name = display_name(&one.whose);
@@ -184,10 +187,10 @@ fn table(shown: &[CertificateStatus]) -> String {
     text
 }
 
-fn document(shown: &[CertificateStatus]) -> serde_json::Value {
-    let all = shown.iter().map(|one| match &one.span {
+fn document(certificates: &[CertificateStatus]) -> serde_json::Value {
+    let all = certificates.iter().map(|one| match &one.span {
         Ok(span) => {
-            json!({ "certificate": one.whose, "begins": when(span.from), "ends": when(span.until) })
+            json!({ "certificate": one.whose, "begins": format_time(span.from), "ends": format_time(span.until) })
         }
         Err(why) => json!({ "certificate": one.whose, "error": why }),
     });

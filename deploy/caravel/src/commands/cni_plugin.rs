@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
-/// `records` is the directory of the node's attachments.
+/// Handles one CNI call. `records` is the directory of the node's network attachments.
 pub fn run(records: &Path) -> ExitCode {
     let variable = |name: &str| std::env::var(name).unwrap_or_default();
     let (output, code) =

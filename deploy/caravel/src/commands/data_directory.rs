@@ -6,7 +6,7 @@ use anyhow::Context as _;
 
 use crate::cli;
 
-/// `None` for a daemon without a node.
+/// Returns the daemon's `node-data-dir`, or `None` if it runs no node.
 pub fn of(daemon: &cli::Command) -> Option<PathBuf> {
     match daemon {
         cli::Command::Node(args) => Some(args.settings.node_data_dir.clone()),

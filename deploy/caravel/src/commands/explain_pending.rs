@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 const PAGE: u32 = 500;
-/// For each page.
+/// The timeout for each page of a list.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
@@ -42,7 +42,7 @@ pub async fn run(args: ExplainPendingArgs) -> Result<ExitCode> {
             .get::<Pod>(&ObjectName::new(namespace, name))
     };
     let pod = match find(namespace)? {
-        // Releases up to 0.4 searched only there, whatever the context.
+        // Releases up to 0.4 searched only the `default` namespace, regardless of the context.
         None if args.namespace.is_none() => find("default")?,
         pod => pod,
     };

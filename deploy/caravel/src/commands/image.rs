@@ -14,7 +14,7 @@ pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
                     if image.references.is_empty() {
                         println!("{}", image.id);
                     }
-                    // The same image may be known by other names already: all of them are now good.
+                    // The image may already have other names in the store. All of them are printed.
                     for name in &image.references {
                         println!("{name}");
                     }
@@ -39,7 +39,7 @@ pub async fn run(command: ImageCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// With the node's own credentials, so every pod may use the image.
+/// Pulls with the node's own credentials, so that every pod may use the image.
 async fn pull(store: &ImageStore, reference: &str) -> anyhow::Result<Image> {
     let name = Reference::parse(reference)?;
     let settings = store.settings();

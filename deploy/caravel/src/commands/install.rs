@@ -20,12 +20,13 @@ use std::process::ExitCode;
 use verify::{Expected, Listener, StartError};
 
 pub const PROGRAM: &str = "/usr/local/bin/caravel";
-/// A file beside the configuration which tells `uninstall` that the program was copied, and not put there by a person.
+/// A marker file next to the configuration. It tells `uninstall` that `install`, not the user,
+/// copied the binary.
 pub const COPIED: &str = ".program-copied";
 pub const UNITS: &str = "/etc/systemd/system";
-/// Where a package of the distribution puts them.
+/// The directories in which a distribution's package installs systemd units.
 const PACKAGED_UNITS: [&str; 2] = ["/lib/systemd/system", "/usr/lib/systemd/system"];
-/// The program that those units run.
+/// The binary that the packaged units run.
 const PACKAGED_PROGRAM: &str = "/usr/bin/caravel";
 
 impl Part {
@@ -54,12 +55,12 @@ impl Part {
     }
 }
 
-/// What the decision depends on.
+/// The facts about this machine that [`plan`] depends on.
 struct Machine {
-    /// Where this program lies.
+    /// The path of the running binary.
     program: PathBuf,
     systemd: bool,
-    /// A package brought the unit.
+    /// Whether a package has already installed the systemd unit.
     packaged: bool,
 }
 
@@ -89,7 +90,8 @@ impl std::fmt::Display for InstallAction {
     }
 }
 
-/// What the daemon must be started with to find its configuration. Quoted alike for systemd and a shell.
+/// Returns the `--config` flag that the daemon needs, or an empty string for the default path. The
+/// quoting works for both systemd and a shell.
 fn config_flag(config: &Path) -> String {
     if config == Path::new(config_file::DEFAULT) {
         return String::new();
@@ -97,7 +99,8 @@ fn config_flag(config: &Path) -> String {
     format!(" --config '{}'", config.display())
 }
 
-/// `before` and `after`: the configuration file as it is and as it shall be.
+/// Lists the steps of the installation. `before` and `after` are the current and the desired text
+/// of the configuration file.
 fn plan(
     part: Part,
     machine: &Machine,
@@ -149,9 +152,10 @@ fn plan(
     steps
 }
 
-/// The configuration's path, and the settings to save in it.
+/// Returns the path of the configuration file, and the settings to save in it.
 fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
-    // Without the words of `install`, this is the daemon's command line, with global flags in any position.
+    // Without `install`, `--dry-run` and `--`, this is the daemon's own command line. Global flags
+    // may be in any position.
     let mut words =
         Vec::from_iter(std::env::args_os().filter(|word| word != "--dry-run" && word != "--"));
     if let Some(position) = words.iter().position(|word| word == "install") {
@@ -172,7 +176,7 @@ fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
 }
 
 pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
-    // Behind the first flag of the daemon every word is taken for one of its flags.
+    // After the first daemon flag, clap puts every argument into `flags`, even `--dry-run`.
     let dry_run = args.dry_run || args.flags.iter().any(|flag| flag == "--dry-run");
     let command = args.part.command();
     let (config, given) = &requested(args.part)?;
@@ -189,7 +193,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
             .any(|dir| Path::new(dir).join(args.part.unit()).exists()),
     };
     if machine.systemd {
-        // The file's relative paths are checked as the unit resolves them.
+        // The unit starts in `/`, so the configuration's relative paths are checked from there.
         std::env::set_current_dir("/")?;
     }
     let before = match caravel_yaml::read_file(config) {
@@ -251,7 +255,8 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         part: args.part,
         config,
         given,
-        // A controller may remove a taint that a new Node registers with.
+        // Only newly configured taints are verified, because a controller may have removed a taint
+        // that the Node registered with earlier.
         taints: match &earlier {
             Some(earlier) if taints(earlier).is_empty() => taints(&daemon),
             _ => &[],
@@ -277,7 +282,8 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
                 "{error}. The unit stays enabled, and its settings are in {}",
                 config.display()
             );
-            // Without the setting, the daemon would join by itself.
+            // Disable the unit first: without the refused setting, a restarted daemon would join on
+            // its own.
             let disable = ["systemctl", "disable", "--now", args.part.unit()];
             perform(&InstallAction::Run(disable.map(str::to_owned).into()))?;
             perform(&write_config(config, &corrected))?;
@@ -325,10 +331,10 @@ fn proxy_step() -> anyhow::Result<Option<InstallAction>> {
 
 fn perform(step: &InstallAction) -> anyhow::Result<()> {
     println!("{step}");
-    take(step).with_context(|| step.to_string())
+    execute(step).with_context(|| step.to_string())
 }
 
-/// After a power failure, `to` is the old file or the whole new one.
+/// Replaces `to` atomically: after a power failure it is the old file or the complete new one.
 fn replace(to: &Path, mut content: impl std::io::Read, mode: u32) -> std::io::Result<()> {
     let new = caravel_host::files::Replacement::new(to, 0o600)?;
     std::io::copy(&mut content, &mut new.file())?;
@@ -337,7 +343,7 @@ fn replace(to: &Path, mut content: impl std::io::Read, mode: u32) -> std::io::Re
     new.commit()
 }
 
-fn take(step: &InstallAction) -> anyhow::Result<()> {
+fn execute(step: &InstallAction) -> anyhow::Result<()> {
     match step {
         InstallAction::Copy { from, to } => replace(to, fs::File::open(from)?, 0o755)?,
         InstallAction::Write { path, text, mode } => {
@@ -375,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_depends_on_the_machine() {
+    fn the_planned_steps_depend_on_the_machine() {
         let machine = |program: &str, systemd, packaged| Machine {
             program: program.into(),
             systemd,
@@ -414,13 +420,13 @@ mod tests {
         let [neighbour, to, path] = ["a.part", "a", "a.yaml"].map(|name| dir.path().join(name));
         fs::write(&neighbour, "theirs").unwrap();
         let from = path.clone();
-        take(&InstallAction::Write {
+        execute(&InstallAction::Write {
             path,
             text: "ours".into(),
             mode: 0o600,
         })
         .unwrap();
-        take(&InstallAction::Copy {
+        execute(&InstallAction::Copy {
             from,
             to: to.clone(),
         })

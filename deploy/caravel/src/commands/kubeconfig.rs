@@ -42,7 +42,7 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     let url = url::Url::parse(&kubeconfig.server).ok();
     match url
         .as_ref()
-        .filter(|it| it.scheme() == "https")
+        .filter(|url| url.scheme() == "https")
         .and_then(url::Url::host_str)
     {
         None => eprintln!(
@@ -66,7 +66,8 @@ pub async fn run(args: &KubeconfigArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates and approves a request with the admin's rights, so that the audit log shows who issued the certificate.
+/// Creates and approves a CertificateSigningRequest with the admin's credentials, so that the audit
+/// log shows who issued the certificate.
 async fn issue(
     admin: &Kubeconfig,
     user: &str,
@@ -109,7 +110,7 @@ async fn issue(
             return Ok(Credential::Certificate { cert, key });
         }
         let mut conditions = status.conditions.into_iter().flatten();
-        if let Some(failed) = conditions.find(|it| it.type_ == "Failed") {
+        if let Some(failed) = conditions.find(|condition| condition.type_ == "Failed") {
             bail!("{name} failed: {}", failed.message.unwrap_or_default());
         }
         tokio::time::sleep(POLL).await;

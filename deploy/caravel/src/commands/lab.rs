@@ -66,10 +66,11 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         }
         LabCommand::Down { dir } => {
             let layout = layout(&dir)?;
-            let was = layout.dir().exists();
-            // What a lab left behind whose directory is gone is removed all the same.
+            let existed = layout.dir().exists();
+            // This also runs if the lab's directory is gone, to remove whatever else the lab left
+            // behind.
             take_down(&layout).await?;
-            match was {
+            match existed {
                 true => println!("removed the lab in {}", layout.dir().display()),
                 false => println!("there is no lab in {}", layout.dir().display()),
             }
@@ -192,7 +193,8 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Deleting what lay on the hosts' disks takes long where a file system tells its device of each file.
+/// Removes the lab and shows progress. Deleting the hosts' files is slow on a file system that
+/// sends a discard to its device for each file.
 async fn take_down(layout: &Layout) -> anyhow::Result<()> {
     let (begun, mut progress) = (Instant::now(), Progress::begin());
     let lab = layout.clone();
@@ -216,7 +218,8 @@ fn on_host(
     act(layout, record.host(host)?)
 }
 
-/// The command's exit status becomes ours; killed by a signal, 128 + the signal, as shells say it.
+/// Runs `command` on a lab host and returns its exit code. As in a shell, the code is 128 plus the
+/// signal's number if a signal killed it.
 fn exec(layout: &Layout, host: &str, command: &[std::ffi::OsString]) -> anyhow::Result<ExitCode> {
     let [program, args @ ..] = command else {
         anyhow::bail!("no command is given")
@@ -224,7 +227,8 @@ fn exec(layout: &Layout, host: &str, command: &[std::ffi::OsString]) -> anyhow::
     let status = enter::command(layout, host, program)?
         .args(args)
         .current_dir("/")
-        // It leads to this machine's port of the lab, which the host does not reach; the host has one of its own.
+        // The caller's kubeconfig points to a port on this machine, which the lab host cannot
+        // reach. The host has its own kubeconfig.
         .env_remove("KUBECONFIG")
         .status()
         .with_context(|| format!("run {} on {host}", program.to_string_lossy()))?;

@@ -15,7 +15,7 @@ use crate::cli::logs::{Format, LogsArgs};
 use crate::commands::kubeconfig::load;
 use search::{Entry, Search, Window};
 
-/// The exit code if a node did not respond or gave up, so that lines may be missing.
+/// The exit code if a node did not respond or hit a search limit, so that lines may be missing.
 const INCOMPLETE: u8 = 3;
 
 pub async fn run(args: LogsArgs) -> Result<ExitCode> {
@@ -90,7 +90,7 @@ fn format(Entry { namespace, line }: &Entry, with_namespace: bool) -> String {
     )
 }
 
-/// JSON leaves DEL and the C1 control characters as they are.
+/// Escapes DEL and the C1 control characters, which JSON encoding leaves unescaped.
 fn escape_json(json: &str) -> String {
     let mut escaped = String::with_capacity(json.len());
     for character in json.chars() {

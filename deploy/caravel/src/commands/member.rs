@@ -76,11 +76,11 @@ pub async fn run(command: MemberCommand) -> anyhow::Result<()> {
                 Some(server) => find(&members(&mut client).await?, &server)?,
                 None => 0,
             };
-            let answer = client
+            let response = client
                 .transfer_leadership(TransferLeadershipRequest { to })
                 .await
                 .map_err(|status| refused(&status))?;
-            println!("server {} is the leader", answer.into_inner().leader);
+            println!("server {} is the leader", response.into_inner().leader);
         }
     }
     Ok(())
@@ -93,8 +93,8 @@ pub async fn connect(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, ClusterCl
 }
 
 async fn members(client: &mut ClusterClient<Channel>) -> anyhow::Result<MembersResponse> {
-    let answer = client.members(MembersRequest {}).await;
-    Ok(answer.map_err(|status| refused(&status))?.into_inner())
+    let response = client.members(MembersRequest {}).await;
+    Ok(response.map_err(|status| refused(&status))?.into_inner())
 }
 
 fn voters(members: &MembersResponse) -> impl Iterator<Item = &Member> {
@@ -104,7 +104,8 @@ fn voters(members: &MembersResponse) -> impl Iterator<Item = &Member> {
         .filter(|member| member.role() == Role::Voter)
 }
 
-/// By number or name; of several of one name, the one that is not removed.
+/// Returns the ID of the member with this ID or name. Removed members are ignored, because a name
+/// may be reused.
 fn find(members: &MembersResponse, server: &str) -> anyhow::Result<u64> {
     let number: Option<u64> = server.parse().ok();
     members
@@ -182,7 +183,8 @@ fn document(members: &MembersResponse) -> serde_json::Value {
     })
 }
 
-/// The cluster-wide flags of a join command. Release 0.4.0 inherits nothing, so it always has those that cannot be corrected later.
+/// Returns the cluster-wide flags for a join command. A server of release 0.4.0 does not inherit
+/// settings, so the flags that cannot be corrected later are always included.
 fn shared_flags(members: &MembersResponse) -> String {
     const FIXED: [&str; 3] = ["--cluster-cidr=", "--service-cidr=", "--cluster-domain="];
     let is_fixed = |flag: &str| FIXED.iter().any(|name| flag.starts_with(name));
@@ -197,7 +199,7 @@ fn shared_flags(members: &MembersResponse) -> String {
 fn shell_word(flag: &str) -> String {
     if flag
         .chars()
-        .all(|it| it.is_ascii_alphanumeric() || "-_=,./:".contains(it))
+        .all(|character| character.is_ascii_alphanumeric() || "-_=,./:".contains(character))
     {
         flag.to_owned()
     } else {

@@ -4,48 +4,52 @@
 use std::io::{IsTerminal as _, Write as _};
 use std::time::{Duration, Instant};
 
-/// How often it is said on a terminal, and in a log.
-const SAY: Duration = Duration::from_millis(500);
-const NOTE: Duration = Duration::from_secs(10);
-/// Back to the beginning of the line, and away with what is there.
+/// The interval between updates on a terminal, and between lines in a log.
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(500);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// Moves the cursor to the start of the line, and erases the line.
 const OVER: &str = "\r\x1b[K";
 
 pub struct Progress {
     terminal: bool,
-    said: Instant,
-    /// A line stands on the terminal.
-    stands: bool,
+    last_update: Instant,
+    /// Whether a progress line is on the terminal, and must be erased at the end.
+    is_line_shown: bool,
 }
 
 impl Progress {
     pub fn begin() -> Self {
         Self {
             terminal: std::io::stderr().is_terminal(),
-            said: Instant::now(),
-            stands: false,
+            last_update: Instant::now(),
+            is_line_shown: false,
         }
     }
 
-    /// Says how far it is, if it is time to.
+    /// Prints the progress if the interval has passed since the last update.
     pub fn at(&mut self, text: impl FnOnce() -> String) {
-        let every = if self.terminal { SAY } else { NOTE };
-        if self.said.elapsed() >= every {
-            self.say(&text());
+        let interval = if self.terminal {
+            TERMINAL_INTERVAL
+        } else {
+            LOG_INTERVAL
+        };
+        if self.last_update.elapsed() >= interval {
+            self.show(&text());
         }
     }
 
-    /// Says what is done now: nothing will be heard for a while.
+    /// Announces a new phase, during which there will be no updates. A terminal shows it at once.
     pub fn turn(&mut self, text: &str) {
-        if self.terminal || self.said.elapsed() >= NOTE {
-            self.say(text);
+        if self.terminal || self.last_update.elapsed() >= LOG_INTERVAL {
+            self.show(text);
         }
     }
 
-    fn say(&mut self, text: &str) {
-        self.said = Instant::now();
-        self.stands = self.terminal;
+    fn show(&mut self, text: &str) {
+        self.last_update = Instant::now();
+        self.is_line_shown = self.terminal;
         let mut out = std::io::stderr();
-        // Nobody looks any more; the work goes on.
+        // A closed standard error must not stop the work.
         let _ = match self.terminal {
             true => write!(out, "{OVER}{text} "),
             false => writeln!(out, "{text}"),
@@ -55,16 +59,16 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        if self.stands {
+        if self.is_line_shown {
             let _ = write!(std::io::stderr(), "{OVER}");
         }
     }
 }
 
-/// `12.0 of 48.0 MiB, 25%`.
-pub fn of(bytes: u64, all: u64) -> String {
-    let percent = 100 * bytes / all.max(1);
-    format!("{:.1} of {:.1} MiB, {percent}%", mib(bytes), mib(all))
+/// Formats byte counts as `12.0 of 48.0 MiB, 25%`.
+pub fn of(bytes: u64, total: u64) -> String {
+    let percent = 100 * bytes / total.max(1);
+    format!("{:.1} of {:.1} MiB, {percent}%", mib(bytes), mib(total))
 }
 
 pub fn mib(bytes: u64) -> f64 {
@@ -74,13 +78,13 @@ pub fn mib(bytes: u64) -> f64 {
 #[cfg(test)]
 mod tests {
     #[test]
-    fn how_far_of_how_much() {
-        for (bytes, all, expected) in [
+    fn progress_shows_sizes_and_a_percentage() {
+        for (bytes, total, expected) in [
             (0, 0, "0.0 of 0.0 MiB, 0%"),
             (12 << 20, 48 << 20, "12.0 of 48.0 MiB, 25%"),
             (48 << 20, 48 << 20, "48.0 of 48.0 MiB, 100%"),
         ] {
-            assert_eq!(super::of(bytes, all), expected);
+            assert_eq!(super::of(bytes, total), expected);
         }
     }
 }

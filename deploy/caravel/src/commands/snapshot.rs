@@ -59,7 +59,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
                 backups::verify((*file).as_ref(), &keys, &mut restore_progress())
             });
             let verified = verified.await?;
-            let summary = words(&verified.head);
+            let summary = summarize(&verified.head);
             match verified.unproven {
                 None => eprintln!("The snapshot is valid: {summary}"),
                 Some(reason) => eprintln!(
@@ -82,15 +82,15 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
             let config = server::config(*server)?;
             let file = fetch(file, bucket).await?;
             let restored = caravel_host::spawn_blocking(move || {
-                let asked = Restore {
+                let request = Restore {
                     file: (*file).as_ref(),
                     keys: keys.as_deref(),
                     replace,
                 };
-                backups::restore(&config, asked, &mut restore_progress())
+                backups::restore(&config, request, &mut restore_progress())
             });
             let (head, aside) = restored.await?;
-            println!("restored: {}", words(&head));
+            println!("restored: {}", summarize(&head));
             if let Some(aside) = aside {
                 println!("the old datastore is now {}", aside.display());
             }
@@ -102,7 +102,7 @@ pub async fn run(command: SnapshotCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The local file, or a download that is deleted when it is dropped.
+/// Returns the path of the local file, or of a download from S3 that is deleted on drop.
 async fn fetch(
     file: PathBuf,
     bucket: Option<S3Config>,
@@ -127,7 +127,7 @@ pub async fn save_to(
     save(response.into_inner(), file).await
 }
 
-/// Writes what arrives into a file that is there only when it is whole.
+/// Writes the streamed snapshot to a file, which appears only once it is complete.
 async fn save(
     mut pieces: tonic::Streaming<caravel_rpc::cluster::v1::SaveSnapshotResponse>,
     file: Option<PathBuf>,
@@ -163,7 +163,7 @@ async fn save(
         "Saved {} ({:.1} MiB): {}",
         path.display(),
         mib(bytes as u64),
-        words(&head(&info))
+        summarize(&head(&info))
     );
     Ok((head(&info), path))
 }
@@ -197,16 +197,16 @@ fn proof(proof: &Proof) -> &'static str {
     }
 }
 
-fn words(head: &BackupHead) -> String {
+fn summarize(head: &BackupHead) -> String {
     format!(
         "revision {}, {} objects, taken at {}",
         head.revision,
         head.objects,
-        when(head.created)
+        format_time(head.created)
     )
 }
 
-fn when(seconds: u64) -> String {
+fn format_time(seconds: u64) -> String {
     let at = i64::try_from(seconds)
         .ok()
         .and_then(|seconds| k8s_openapi::jiff::Timestamp::from_second(seconds).ok());
@@ -223,7 +223,7 @@ fn table(found: &[backups::BackupFile]) -> String {
         let head = one.head.as_ref();
         text.push_str(&format!(
             "{:<22} {:<17} {:<10} {:<10.1} {:<10} {}\n",
-            head.map_or_else(unknown, |head| when(head.created)),
+            head.map_or_else(unknown, |head| format_time(head.created)),
             head.map_or_else(String::new, |head| head.revision.to_string()),
             head.map_or_else(String::new, |head| head.objects.to_string()),
             mib(one.bytes),
@@ -254,7 +254,7 @@ fn document(found: &[backups::BackupFile]) -> serde_json::Value {
 fn s3_table(stored: &[Stored]) -> String {
     let mut text = format!("{:<22} {:<17} {:<10} NAME\n", "TAKEN", "REVISION", "MIB");
     for Stored { name, bytes } in stored {
-        let (taken, revision, size) = (when(name.created), name.revision, mib(*bytes));
+        let (taken, revision, size) = (format_time(name.created), name.revision, mib(*bytes));
         text += &format!("{taken:<22} {revision:<17} {size:<10.1} {name}\n");
     }
     text

@@ -10,8 +10,8 @@ use k8s_openapi::api::core::v1::Secret;
 use kube::api::{DeleteParams, ListParams, PostParams};
 use std::time::{Duration, SystemTime};
 
-/// An election takes a second or two.
-const WITHIN: Duration = Duration::from_secs(20);
+/// The request timeout. It leaves time for a leader election, which takes a second or two.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
     match command {
@@ -30,7 +30,7 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
         TokenCommand::List { admin } => {
             let (_, secrets) = admin_api(&admin).await?;
             let params = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
-            let all = answered(secrets.list(&params))
+            let all = with_timeout(secrets.list(&params))
                 .await?
                 .context("list join tokens")?;
             println!("{:<14} {:<7} {:<20} DESCRIPTION", "ID", "ROLE", "EXPIRES");
@@ -50,7 +50,7 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
         TokenCommand::Delete { admin, id } => {
             let (_, secrets) = admin_api(&admin).await?;
             let (name, params) = (join::secret_name(&id), DeleteParams::default());
-            match answered(secrets.delete(&name, &params)).await? {
+            match with_timeout(secrets.delete(&name, &params)).await? {
                 Err(kube::Error::Api(status)) if status.code == 404 => {
                     bail!("there is no join token {id:?}; `caravel token list` shows them")
                 }
@@ -62,23 +62,24 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A server that is silent, and one that can do nothing without the others, are a case for the doctor.
-async fn answered<T>(
-    asked: impl Future<Output = kube::Result<T>>,
+/// Awaits an API request. A timeout, or a 503 from a server without a quorum, becomes an error that
+/// points to `caravel doctor`.
+async fn with_timeout<T>(
+    request: impl Future<Output = kube::Result<T>>,
 ) -> anyhow::Result<kube::Result<T>> {
-    match tokio::time::timeout(WITHIN, asked).await {
+    match tokio::time::timeout(TIMEOUT, request).await {
         Ok(Err(kube::Error::Api(status))) if status.code == 503 => {
             bail!("{}; run `caravel doctor` for details", status.message)
         }
         Ok(done) => Ok(done),
         Err(_) => bail!(
             "no server responded within {} s; run `caravel doctor` for details",
-            WITHIN.as_secs()
+            TIMEOUT.as_secs()
         ),
     }
 }
 
-/// Makes a token for the cluster of this kubeconfig.
+/// Creates a join token in the cluster of this kubeconfig. With a `ttl` of zero it never expires.
 pub async fn make(
     admin: &AdminArgs,
     scope: Scope,
@@ -100,7 +101,7 @@ pub async fn make(
         .context("the kubeconfig holds no CA certificate")?;
     let (token, stored) = join::create(&hash, scope, expires, description);
     let secret = stored.to_secret()?;
-    answered(secrets.create(&PostParams::default(), &secret))
+    with_timeout(secrets.create(&PostParams::default(), &secret))
         .await?
         .context("store the join token")?;
     Ok(token.to_string())

@@ -77,9 +77,9 @@ pub async fn run(args: UiArgs) -> Result<()> {
     Ok(())
 }
 
-/// Whether a browser was started.
+/// Opens `url` in a browser, and returns whether one was started.
 fn open(url: &str) -> bool {
-    let set = |name| std::env::var_os(name).filter(|it| !it.is_empty());
+    let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
     let desktop = set("DISPLAY").or(set("WAYLAND_DISPLAY"));
     let Some(program) = set("BROWSER").or(desktop.map(|_| "xdg-open".into())) else {
         return false;

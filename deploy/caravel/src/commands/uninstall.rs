@@ -26,10 +26,11 @@ const KUBELET: &str = "/var/lib/kubelet";
 const POD_LOGS: &str = "/var/log/pods";
 const DEFAULT_CGROUP: &str = "/caravel";
 const LOG_LINKS: &str = "/var/log/containers";
-/// A server hands over its leadership before it ends.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long a process gets to exit. A server first transfers its leadership.
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The keys that say where the installation is. A mistake in any other does not prevent its removal.
+/// The configuration keys that locate the installation. An error in any other key does not prevent
+/// its removal.
 const KEYS: [&str; 8] = [
     "bridge",
     "cgroup-parent",
@@ -62,7 +63,7 @@ impl InstallPaths {
         };
         let entries =
             caravel_yaml::settings(&text).with_context(|| format!("read {}", config.display()))?;
-        // Each stays on its line, for messages.
+        // Keep each key at its original line number, for error messages.
         let mut lines = Vec::new();
         for entry in entries
             .iter()
@@ -87,11 +88,13 @@ impl InstallPaths {
         })
     }
 
-    /// What a node leaves, but for the data of its volumes: images, containers, pods' directories and logs.
-    fn of_the_node(&self) -> Vec<Owned> {
+    /// The node's files, except the data of its volumes: images, containers, and pods' directories
+    /// and logs.
+    fn node_files(&self) -> Vec<Owned> {
         let mut all = owned::below(KUBELET, owned::KUBELET);
         all.extend(owned::below(POD_LOGS, owned::POD_LOGS));
-        // Every kubelet names its pods' directories alike. Only the first of these records is complete; the others cover 0.2.0.
+        // Another kubelet would name its pod directories the same way, so only pods that Caravel
+        // recorded match. The first directory lists all of them; the others are for release 0.2.0.
         for owned in &mut all {
             owned.pod_records = vec![
                 self.node.join("pods"),
@@ -105,7 +108,8 @@ impl InstallPaths {
         all
     }
 
-    /// What will be deleted permanently.
+    /// The data that is deleted unless `--keep-data` is set: volumes, the datastore, keys and the
+    /// configuration.
     fn data(&self) -> Vec<Owned> {
         let mut all = owned::below(&self.node, owned::VOLUMES);
         all.extend(owned::below(&self.server, owned::SERVER));
@@ -120,13 +124,13 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         "uninstalling needs root privileges: run it as root"
     );
     let places = InstallPaths::read(config)?;
-    let (mut going, data) = (places.of_the_node(), places.data());
+    let (mut to_remove, data) = (places.node_files(), places.data());
     let loses_data = !args.keep_data && data.iter().any(|owned| !owned.paths().is_empty());
     if !args.keep_data {
-        going.extend(data);
+        to_remove.extend(data);
     }
     println!("This stops Caravel and all its containers on this machine, and removes:");
-    for owned in &going {
+    for owned in &to_remove {
         match owned.paths().as_slice() {
             [] => {}
             [path] => println!("    {}", path.display()),
@@ -147,14 +151,17 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     }
     let copied = config.with_file_name(COPIED).exists();
     let installed = stop_units()?;
-    end(&daemons(&["server", "node", "up"]), PATIENCE)?;
+    end(&daemons(&["server", "node", "up"]), STOP_TIMEOUT)?;
     end(
         &daemons(&["dns", "ingress", "balancer", "wireguard"]),
         Duration::from_secs(2),
     )?;
-    // An enforcer that is killed leaves its watchdog armed.
-    end(&daemons(&[caravel_fencing::enforcer::COMMAND]), PATIENCE)?;
-    cgroups::kill_all(&places.pods, PATIENCE)?;
+    // A fencing enforcer gets time to exit cleanly, because SIGKILL would leave its watchdog armed.
+    end(
+        &daemons(&[caravel_fencing::enforcer::COMMAND]),
+        STOP_TIMEOUT,
+    )?;
+    cgroups::kill_all(&places.pods, STOP_TIMEOUT)?;
     end(&shims(), Duration::from_secs(2))?;
     let records = places.node.join(caravel_cni::DIRECTORY);
     for error in caravel_cni::Attachments::open(places.cni.clone(), records)
@@ -164,9 +171,10 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         println!("a CNI plugin may keep a pod's address: {error}");
     }
     caravel_cni::builtin::uninstall(&places.cni);
-    // The daemon may have made more while the person was asked.
-    let paths: Vec<PathBuf> = going.iter().flat_map(Owned::paths).collect();
-    // A disk of a person's own at the very place, or beside it, stays mounted.
+    // List the paths again: the daemon may have created more while the prompt was open.
+    let paths: Vec<PathBuf> = to_remove.iter().flat_map(Owned::paths).collect();
+    // Only mounts strictly below a removed path are detached. A user's disk that is mounted at that
+    // path, or next to it, stays mounted.
     let inside = |point: &Path| {
         paths
             .iter()
@@ -189,7 +197,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     for path in &paths {
         remove(path)?;
     }
-    links_to_logs()?;
+    remove_dangling_log_links()?;
     if installed || copied {
         remove(Path::new(PROGRAM))?;
         remove(&config.with_file_name(COPIED))?;
@@ -202,13 +210,13 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     for name in caravel_agent::PLUGIN_DIRECTORIES {
         let _ = fs::remove_dir(Path::new(KUBELET).join(name));
     }
-    for owned in &going {
+    for owned in &to_remove {
         owned.remove_empty_directories();
     }
     for if_empty in [DATA, LOG_LINKS] {
         let _ = fs::remove_dir(if_empty);
     }
-    let roots = going.iter().map(|owned| owned.root.as_path());
+    let roots = to_remove.iter().map(|owned| owned.root.as_path());
     let has_files = |root: &&Path| fs::read_dir(root).is_ok_and(|mut all| all.next().is_some());
     let left = roots
         .filter(|root| *root != Path::new("/run"))
@@ -235,10 +243,11 @@ fn confirmed(data: bool) -> anyhow::Result<bool> {
     Ok(matches!(answer.trim(), "y" | "Y" | "yes"))
 }
 
-/// Units that `caravel install` wrote go, and it is told whether there were any; those of a package are the package's.
+/// Disables the units, removes those that `caravel install` wrote, and returns whether there were
+/// any. Units from a package are left to the package manager.
 fn stop_units() -> anyhow::Result<bool> {
     let mounts = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/mnt")).ok();
-    // On a lab's host systemctl would speak to the machine around it.
+    // On a lab host, systemctl would act on the real machine that runs the lab.
     if !Path::new("/run/systemd/system").is_dir() || mounts("1") != mounts("self") {
         return Ok(false);
     }
@@ -248,7 +257,7 @@ fn stop_units() -> anyhow::Result<bool> {
         output.context("run systemctl")
     };
     for part in [Part::Server, Part::Node, Part::Up] {
-        // It fails for a unit that was never there.
+        // The exit status is ignored, because this fails for a unit that was never installed.
         systemctl(&["disable", "--now", part.unit()])?;
         match fs::remove_file(Path::new(UNITS).join(part.unit())) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
@@ -261,7 +270,7 @@ fn stop_units() -> anyhow::Result<bool> {
     Ok(installed)
 }
 
-/// Processes of this program that run one of `commands` in this machine's own network.
+/// Returns the Caravel processes that run one of `commands` in this network namespace.
 fn daemons(commands: &[&str]) -> Vec<Process> {
     let network = |pid: &str| fs::read_link(format!("/proc/{pid}/ns/net")).ok();
     let here = network("self");
@@ -275,7 +284,7 @@ fn daemons(commands: &[&str]) -> Vec<Process> {
     pids.filter(|pid| *pid != me && pid.bytes().all(|byte| byte.is_ascii_digit()))
         .filter(|pid| {
             let program = fs::read_link(format!("/proc/{pid}/exe")).unwrap_or_default();
-            // One that was replaced reads "caravel (deleted)".
+            // The link of a binary that was replaced reads "caravel (deleted)".
             let ours = program
                 .file_name()
                 .is_some_and(|name| name.to_string_lossy().starts_with("caravel"));
@@ -288,7 +297,7 @@ fn daemons(commands: &[&str]) -> Vec<Process> {
         .collect()
 }
 
-/// Who keeps a container, or a pod's namespaces, as the runtime wrote it down.
+/// Returns the running shims of containers and pod sandboxes, from the runtime's records.
 fn shims() -> Vec<Process> {
     let dirs = ["containers", "sandboxes"].map(|kind| Path::new(RUN).join(kind));
     let entries = dirs
@@ -303,12 +312,12 @@ fn shims() -> Vec<Process> {
         .collect()
 }
 
-/// SIGTERM, and SIGKILL for who has not ended by then.
-fn end(processes: &[Process], patience: Duration) -> anyhow::Result<()> {
+/// Sends SIGTERM, and then SIGKILL to the processes that are still running after `timeout`.
+fn end(processes: &[Process], timeout: Duration) -> anyhow::Result<()> {
     for process in processes {
         process.signal(nix::libc::SIGTERM)?;
     }
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     while processes.iter().any(Process::is_alive) {
         if Instant::now() >= end {
             for process in processes {
@@ -332,8 +341,8 @@ fn dns_address(node: &Path) -> Option<IpAddr> {
     identity["dns_ip"].as_str()?.parse().ok()
 }
 
-/// Links in the directory that log collectors read, where they led to pods' logs that are removed.
-fn links_to_logs() -> anyhow::Result<()> {
+/// Removes the links in `/var/log/containers` that point to deleted pod logs.
+fn remove_dangling_log_links() -> anyhow::Result<()> {
     for entry in fs::read_dir(LOG_LINKS).into_iter().flatten().flatten() {
         if fs::read_link(entry.path()).is_ok_and(|to| to.starts_with(POD_LOGS) && !to.exists()) {
             fs::remove_file(entry.path())?;
@@ -351,7 +360,7 @@ fn remove(path: &Path) -> anyhow::Result<()> {
         fs::remove_file(path)
     };
     match removed {
-        // A mount point of a person's own, or of the lab's host, is emptied and stays.
+        // A mount point, whether the user's or a lab host's, is emptied but cannot be removed.
         Err(error) if error.raw_os_error() == Some(nix::libc::EBUSY) => Ok(()),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         removed => removed.with_context(|| format!("remove {}", path.display())),

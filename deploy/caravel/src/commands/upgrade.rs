@@ -22,8 +22,8 @@ pub async fn run(command: UpgradeCommand, config_file: &Path) -> anyhow::Result<
     }
 }
 
-/// Whether this program can take over a running cluster, and what would change. It only reads, and uses only requests that every
-/// release serves.
+/// Checks whether this binary can upgrade a running cluster, and reports what would change. It only
+/// reads, and uses only requests that every release serves.
 async fn run_check(
     admin: &AdminArgs,
     output: Output,

@@ -104,7 +104,7 @@ pub async fn run(command: VolumeCommand) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Nodes supply parts of the text.
+/// Prints `text` with control characters escaped, because nodes supply parts of it.
 fn show(text: &str) {
     for line in text.lines() {
         println!("{}", plain(line));

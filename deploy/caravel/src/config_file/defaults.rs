@@ -1,4 +1,5 @@
-//! Gives commands the paths of this machine's daemons, and chooses their kubeconfig.
+//! Supplies defaults to the commands that are not daemons: the paths that this machine's daemons
+//! use, and the kubeconfig.
 //!
 //! Flags and variables take precedence. Unlike a daemon, a command reads only the keys that it needs, and only warns about a
 //! broken file: `doctor` and `snapshot` are needed most when something is wrong.
@@ -92,7 +93,8 @@ impl Defaults<'_> {
         flags
     }
 
-    /// Root on a server acts on that server's cluster, wherever ~/.kube/config points, unless it names a context.
+    /// Chooses the kubeconfig. Root on a server acts on that server's cluster, wherever
+    /// ~/.kube/config points, unless `--context` is set.
     fn kubeconfig(&self, default: PathBuf) -> PathBuf {
         let is_readable = |path: &PathBuf| (self.host.is_readable)(path);
         let home = (self.host.variable)("HOME").filter(|home| !home.is_empty());
@@ -135,7 +137,8 @@ impl Defaults<'_> {
         flags.flatten().map(OsString::from).collect()
     }
 
-    /// A path as a server would have it: from its variable, its key or its default.
+    /// Resolves a path setting as a server would: from its environment variable, the file, or its
+    /// default.
     fn server_path(&self, key: &str) -> Option<PathBuf> {
         let arg = flag(self.cli.find_subcommand("server")?, key)?;
         let variable = arg

@@ -9,7 +9,8 @@ use serde_json::Value;
 use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
-/// k3s joins a server with `server` and `token`. Here those are a node's keys, so the server would create a second cluster.
+/// Refuses a k3s-style configuration for a joining server. k3s joins a server with `server` and
+/// `token`. In Caravel those are a node's keys, so the server would create a second cluster.
 pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result<()> {
     let Some(args) = server_args(command) else {
         return Ok(());
@@ -45,7 +46,7 @@ pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result
     }
 }
 
-/// Raises a lasting warning for each setting that has no effect.
+/// Raises a warning, which lasts until a restart, for each setting that has no effect.
 pub fn warn(command: &Command, path: &Path, file: &Merged) {
     let drop_ins = path.with_added_extension("d");
     let reads_file = matches!(
@@ -122,10 +123,11 @@ pub fn warn(command: &Command, path: &Path, file: &Merged) {
 }
 
 fn warn_node(node: &NodeSettings, file: &Merged) {
-    // A file that all machines share has it too, and then the node has a key.
+    // A file that all machines share also has this setting. Then it is in effect and the node has a
+    // WireGuard key, so there is no warning.
     let encryption = file
         .get("pod-encryption")
-        .filter(|it| it.value == "wireguard");
+        .filter(|setting| setting.value == "wireguard");
     if let Some(setting) = encryption.filter(|_| !node.node_data_dir.join("wireguard").exists()) {
         let message = format!("{}: a node ignores \"pod-encryption\"", setting.place);
         let remedy =
@@ -164,7 +166,8 @@ fn is_this_server(url: &str, args: &ServerArgs) -> bool {
         return false;
     };
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    // A further k3s server lists the cluster's load balancer in tls-san too, so that does not count.
+    // tls-san is not consulted, because a joining k3s server also lists the cluster's load balancer
+    // there.
     let is_local = match host.parse::<IpAddr>() {
         Ok(ip) => {
             args.api_address == Some(ip)

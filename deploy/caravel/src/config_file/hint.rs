@@ -11,7 +11,8 @@ fn known(cli: &Command) -> BTreeSet<&str> {
         .collect()
 }
 
-/// A usage error of `caravel <role>` in one line with its hint, if it has one.
+/// Returns a usage error of `caravel <role>` in one line with a hint, or `None` if there is no
+/// hint.
 pub fn for_flag(cli: &Command, role: &str, error: &clap::Error) -> Option<String> {
     let flag = error.get(ContextKind::InvalidArg)?.to_string();
     let key = flag.strip_prefix("--")?.split([' ', '=']).next()?;
@@ -35,7 +36,7 @@ pub fn for_flag(cli: &Command, role: &str, error: &clap::Error) -> Option<String
     Some(format!("{} ({hint})", super::one_line(error)))
 }
 
-/// Text to append to the error.
+/// Returns the hint to append to the error about an unknown `key`.
 pub(super) fn for_unknown(cli: &Command, key: &str) -> String {
     let known = known(cli);
     if let Some(advice) = super::k3s::equivalent(key, &known) {

@@ -64,7 +64,7 @@ pub(super) fn equivalent(key: &str, known: &BTreeSet<&str>) -> Option<String> {
     Some((*advice).to_owned())
 }
 
-/// For a key that both have, with a value that only k3s takes.
+/// Returns a hint for a key that k3s and Caravel share, with a value that only k3s accepts.
 pub(super) fn value_hint(key: &str, value: &str) -> Option<&'static str> {
     match (key, value) {
         ("disable", "traefik") => Some("k3s's traefik is \"ingress\" here"),

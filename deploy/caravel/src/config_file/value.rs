@@ -5,7 +5,8 @@ use serde_json::Value;
 use std::error::Error as _;
 use std::num::{IntErrorKind, ParseIntError};
 
-/// The flags for `key: value`, or everything that is wrong, each as the rest of a sentence that begins with the key.
+/// Returns the flags for `key: value`, or all errors. Each error is the rest of a sentence that
+/// begins with the key, such as "must be a single value, not a list".
 pub(super) fn flags(arg: &Arg, key: &str, value: &Value) -> Result<Vec<String>, Vec<String>> {
     let is_switch = matches!(arg.get_action(), ArgAction::SetTrue);
     // `yes` and `off` are booleans only for a flag that takes one: a node may be named `no`.

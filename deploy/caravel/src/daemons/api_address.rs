@@ -1,4 +1,5 @@
-//! `--api-address`: makes this server a candidate for the API's virtual IP while it can reach the quorum. The highest generation wins.
+//! `--api-address`: makes this server a candidate for the API's virtual IP while it is in contact
+//! with the quorum. The candidate whose contact has the highest generation holds the address.
 
 use caravel_network::announce::{Announcements, Delivery, announce};
 use caravel_network::links::Links;
@@ -12,11 +13,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Longer than the election of a new leader, which must not move the address. The rest of three seconds is for the next holder.
-const CONTACT: Duration = Duration::from_millis(1600);
+/// How long a server stays a candidate after its last contact with the quorum. It is longer than a
+/// leader election, which must not move the address, and leaves the next holder time to take over
+/// within three seconds.
+const CONTACT_TIMEOUT: Duration = Duration::from_millis(1600);
 const TICK: Duration = Duration::from_millis(50);
 
-/// Runs a server until `shutdown`, with the address if it has one. A server that has just joined starts over.
+/// Runs a server until `shutdown`, and announces the API's virtual IP if one is configured.
+/// Re-executes the process if the server needs a restart after it has joined.
 pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
     match Box::pin(run_with_address(config, shutdown.clone())).await {
         Err(error) if error.is::<RestartNeeded>() && !shutdown.is_cancelled() => {
@@ -37,10 +41,10 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
     };
     let links = Links::open()?.interfaces().await?;
     anyhow::ensure!(
-        !links.iter().any(|it| it.addresses.contains(&address)),
+        !links.iter().any(|link| link.addresses.contains(&address)),
         "api-address {address} is already configured on an interface of this machine: choose an unused address"
     );
-    if !links.iter().any(|it| it.is_neighbour_of(address)) {
+    if !links.iter().any(|link| link.is_neighbour_of(address)) {
         let message = format!(
             "api-address {address} is on no network segment of this machine, which therefore cannot hold it"
         );
@@ -55,7 +59,8 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
         name: format!("server {}", config.name),
         address,
         contact: config.quorum_contact.subscribe(),
-        longest: CONTACT.max(Duration::from_millis(config.election_ms.saturating_mul(4))),
+        max_contact_age: CONTACT_TIMEOUT
+            .max(Duration::from_millis(config.election_ms.saturating_mul(4))),
         stop: stop.clone(),
     };
     let component = Component::restarting("api-address", candidate, Candidate::run).graceful();
@@ -73,8 +78,8 @@ struct Candidate {
     name: String,
     address: IpAddr,
     contact: watch::Receiver<Option<QuorumContact>>,
-    /// The age at which a contact no longer counts.
-    longest: Duration,
+    /// The age at which the last contact with the quorum expires.
+    max_contact_age: Duration,
     stop: CancellationToken,
 }
 
@@ -84,7 +89,7 @@ impl Candidate {
             name,
             address,
             contact,
-            longest,
+            max_contact_age,
             stop,
         } = self;
         let (wanted, owned) = (
@@ -95,8 +100,9 @@ impl Candidate {
             let mut holds = false;
             loop {
                 let last = *contact.borrow();
-                let is_in_touch =
-                    last.is_some_and(|last| last.began.elapsed() < longest + last.allowance * 2);
+                let is_in_touch = last.is_some_and(|last| {
+                    last.began.elapsed() < max_contact_age + last.allowance * 2
+                });
                 let addresses = is_in_touch.then_some((address, None)).into_iter().collect();
                 let new = Announcements {
                     addresses,

@@ -17,14 +17,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// How often it is looked whether the list of servers is another one.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often the list of servers is read again.
+const SERVERS_PERIOD: Duration = Duration::from_secs(1);
 /// How often the CA is read again. There is no hurry: the old CA still verifies the servers.
 const CA_PERIOD: Duration = Duration::from_secs(30);
-/// How long it goes on with the connections that it has, once a successor takes the new ones.
+/// How long the process keeps serving its open connections once a successor accepts the new ones.
 pub const DRAIN: Duration = Duration::from_secs(60);
 
-/// Several times what the connections that it accepts can buffer.
+/// Several times the memory that the maximum number of connections can buffer.
 pub const MEMORY_LIMIT: u64 = 512 << 20;
 
 pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
@@ -46,7 +46,7 @@ pub async fn run(args: BalancerArgs) -> anyhow::Result<()> {
     tokio::select! {
         () = balance::run_with_changing_ca(listeners, list.subscribe(), ca.subscribe(), fence.clone(), end.clone()) => {}
         () = pinned_cluster::report(&fence, &pinned, &status, ca.subscribe()) => {}
-        () = follow(|| servers::read(&args.servers), &list, LOOK) => {}
+        () = follow(|| servers::read(&args.servers), &list, SERVERS_PERIOD) => {}
         () = follow(|| read_ca(&args.kubeconfig), &ca, CA_PERIOD) => {}
         () = async { end.cancelled().await; tokio::time::sleep(DRAIN).await } => {}
     }

@@ -23,9 +23,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Of each kind.
+/// The most problems that are reported for the ConfigMap, and again for resolv.conf.
 const MAX_PROBLEMS: usize = 10;
-/// The copy in the process's working directory.
+/// The name of the copy of the node's resolv.conf in the process's working directory.
 const RESOLV_CONF: &str = "resolv.conf";
 
 /// `dns.status` in the run directory, written by a process once it listens.
@@ -53,7 +53,8 @@ pub async fn run(args: DnsArgs) -> anyhow::Result<()> {
         ),
         source: caravel_endpoints::Source {
             socket: args.kubeconfig.with_file_name(caravel_endpoints::SOCKET),
-            // Not asked whether it answers: the server may be away just now, and the watch tries again.
+            // The connection is not tested here: the server may be down right now, and the watch
+            // retries.
             client: connect::multiplexed_client(&config, &config.servers[0])?,
         },
         has_predecessor: predecessor.is_some(),
@@ -122,7 +123,8 @@ fn is_newest(status: &Path, serving: &Serving) -> bool {
         .is_some_and(|newest| newest.pid.unsigned_abs() == serving.pid)
 }
 
-/// The ports that the rules must lead to: the predecessor's, until its successor listens.
+/// Returns the ports that the firewall rules must route to: the predecessor's, until its successor
+/// listens. The flag in `listening` says whether the newest process wrote that status.
 fn serving_ports(
     wanted: DnsPorts,
     predecessor: Option<u32>,
@@ -212,7 +214,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rules_lead_to_the_process_that_listens() {
+    fn firewall_rules_route_to_the_process_that_listens() {
         let wanted = DnsPorts {
             dns: 7000,
             metrics: 7001,

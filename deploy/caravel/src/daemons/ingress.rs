@@ -32,7 +32,7 @@ pub async fn run(args: IngressArgs) -> anyhow::Result<()> {
     let shutdown = async {
         caravel_bootstrap::signals::terminated().await;
         let newest = OwnFiles(&args.kubeconfig).newest();
-        newest.is_some_and(|it| it.pid.unsigned_abs() != std::process::id())
+        newest.is_some_and(|newest| newest.pid.unsigned_abs() != std::process::id())
     };
     Box::pin(caravel_ingress::run(config, shutdown)).await
 }
@@ -90,7 +90,8 @@ async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, Strin
     }
 }
 
-/// For a node that the class does not select. The proxy and its predecessor close their ports, and let open requests finish.
+/// Stops the proxy on a node that the selector for Ingress nodes excludes. The proxy and its
+/// predecessor close their ports, and let open requests finish.
 fn terminate(run_dir: &std::path::Path) {
     let load = |file| caravel_lab::process::Process::load(&run_dir.join(file));
     let running = ["ingress.pid", "ingress.old"].map(load);

@@ -1,4 +1,5 @@
-//! Decodes static pod manifests by the API server's rules, which the node agent does not depend on.
+//! Decodes static pod manifests with the API server's defaulting and validation. This lives here
+//! because the node agent does not depend on that code.
 
 use anyhow::{Context as _, bail};
 use caravel_api::Kind;
@@ -65,7 +66,7 @@ mod tests {
     const POD: &str = "apiVersion: v1\nkind: Pod\nmetadata: {name: web}\nspec:\n  containers: [{name: c, image: nginx}]\n";
 
     #[test]
-    fn manifests_as_people_save_them() {
+    fn common_manifest_formats_are_decoded() {
         let list = r#"{"kind": "PodList", "items": [{"metadata": {"name": "a"}, "spec": {"containers": [{"name": "c", "image": "i"}]}}]}"#;
         for (text, count) in [
             (format!("\u{feff}{}", POD.replace('\n', "\r\n")), 1),

@@ -1,4 +1,4 @@
-//! Keeps a server within its memory: the machine's, or less if a cgroup limits it (ADR 47).
+//! Keeps a server within its memory limit: the machine's memory, or a lower cgroup limit (ADR 47).
 #![allow(unsafe_code)]
 
 use std::path::Path;
@@ -6,7 +6,8 @@ use std::ptr::null_mut;
 use std::time::Duration;
 
 const TICK: Duration = Duration::from_millis(500);
-/// The limit is read again after this many. It can change while the server runs, as with `systemctl set-property`.
+/// The number of ticks between reads of the limit, which can change while the server runs, as with
+/// `systemctl set-property`.
 const TICKS: usize = 20;
 
 /// jemalloc's options. Its default of four arenas for each core leaves more pages partly used.
@@ -39,7 +40,8 @@ pub fn follow_limit() {
     }
 }
 
-/// Each of jemalloc's arenas keeps its freed pages for 10 s, and for longer if it is not used again.
+/// Returns freed pages to the kernel. Otherwise each of jemalloc's arenas keeps them for 10 s, and
+/// for longer if the arena is idle.
 fn purge() {
     // 4096 is MALLCTL_ARENAS_ALL.
     let name = c"arena.4096.purge";
@@ -65,7 +67,8 @@ fn limit(read: &dyn Fn(&Path) -> Option<String>) -> Option<usize> {
             "memory" => ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"]),
             _ => continue,
         };
-        // Up to the root, which is the own cgroup in a container.
+        // Any ancestor may set a limit. That includes the root, which in a container is the
+        // container's own cgroup.
         for cgroup in Path::new(own).ancestors() {
             let directory = Path::new(root).join(cgroup);
             let limits = files
@@ -88,7 +91,7 @@ mod tests {
         // SAFETY: this control writes one unsigned integer.
         unsafe { tikv_jemalloc_sys::mallctl(name, value, &raw mut size, null_mut(), 0) };
         let cpuinfo = std::fs::read_to_string("/proc/cpuinfo").unwrap();
-        let cores = cpuinfo.lines().filter(|it| it.starts_with("processor"));
+        let cores = cpuinfo.lines().filter(|line| line.starts_with("processor"));
         assert!((1..=cores.count()).contains(&(arenas as usize)), "{arenas}");
     }
 

@@ -1,4 +1,4 @@
-//! Tells `caravel doctor` whether this daemon would start again (ADR 71).
+//! Checks for `caravel doctor` whether this daemon's next start would succeed (ADR 71).
 //!
 //! The check runs in a new process of the program on disk, as the next start does, so it leaves nothing behind in this one.
 
@@ -9,7 +9,7 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// `doctor` waits 5 seconds for a daemon.
+/// Shorter than the 5 seconds that `doctor` waits for a daemon.
 const TIMEOUT: Duration = Duration::from_secs(4);
 
 pub fn check_on_request() {

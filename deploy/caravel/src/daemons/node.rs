@@ -26,8 +26,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How long the way to the servers may take to be open before the daemon tries all the same.
-const WAY_WITHIN: Duration = Duration::from_secs(5);
+/// How long the daemon waits for the local API server load balancer to listen, before it continues
+/// anyway.
+const BALANCER_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     args.settings.embedded_registry = args.embedded_registry;
@@ -40,12 +41,12 @@ pub async fn run(mut args: NodeArgs, state: DaemonState) -> anyhow::Result<()> {
     );
     tokio::select! {
         result = join_and_run(args.settings, &args.server, token, drain, &state, shutdown.clone()) => result,
-        // Only while joining; the daemon itself ends in order.
-        () = ended_while_joining(shutdown) => Ok(()),
+        // A backstop for a start that is stuck. A running daemon shuts down by itself.
+        () = shutdown_deadline(shutdown) => Ok(()),
     }
 }
 
-/// The steps of [`join_and_run`] that change nothing.
+/// Runs only the validating steps of [`join_and_run`], and changes nothing.
 pub async fn check(settings: &NodeSettings, servers: &[String]) -> anyhow::Result<()> {
     let inputs::Inputs { name, address, .. } = inputs::read(settings, servers).await?;
     if let Some(identity) = inputs::identity(settings)? {
@@ -58,13 +59,14 @@ pub async fn check(settings: &NodeSettings, servers: &[String]) -> anyhow::Resul
     Ok(())
 }
 
-async fn ended_while_joining(shutdown: CancellationToken) {
+async fn shutdown_deadline(shutdown: CancellationToken) {
     shutdown.cancelled().await;
-    // The daemon has its own order of ending, and a minute for it.
+    // The daemon gets a minute for its orderly shutdown.
     tokio::time::sleep(Duration::from_secs(60)).await;
 }
 
-/// The daemon of this machine, until `shutdown`. `token` is for the first start, and for a certificate that is refused.
+/// Joins the cluster if necessary, and runs the node until `shutdown`. `token` is used for the
+/// first join, and to join again if the node's certificate is refused.
 pub async fn join_and_run(
     settings: NodeSettings,
     servers: &[String],
@@ -92,7 +94,8 @@ pub async fn join_and_run(
         identity = identity(&tls, joining) => identity?,
         () = shutdown.cancelled() => return Ok(()),
     };
-    // With new certificates or a new address the daemon begins anew in this process: its containers do not notice.
+    // New certificates or a new address restart the agent within this process. Containers keep
+    // running.
     loop {
         let (reload, mut reloads) = tokio::sync::mpsc::channel(2);
         let rotation = CertificateRotation {
@@ -111,7 +114,7 @@ pub async fn join_and_run(
         };
         let ranges = identity.cluster_cidr.parse::<Cidrs>().ok();
         let detects = settings.node_ip.len() < 2
-            && ranges.is_some_and(|it| it.of(Family::of(address).other()).is_some());
+            && ranges.is_some_and(|ranges| ranges.of(Family::of(address).other()).is_some());
         let second_ip = (settings.node_ip.get(1).copied())
             .or(lasting(address, false).await.filter(|_| detects));
         let address_watch = AddressWatch {
@@ -168,7 +171,7 @@ pub async fn join_and_run(
     }
 }
 
-/// Supervises `components` for as long as `work` runs. The end of an essential one cancels `work`.
+/// Supervises `components` while `work` runs. If an essential component exits, `work` is cancelled.
 pub async fn beside<T>(
     components: Vec<Component>,
     statuses: &Statuses,
@@ -177,7 +180,8 @@ pub async fn beside<T>(
     beside_until(&CancellationToken::new(), components, statuses, work).await
 }
 
-/// As [`beside`], but the components also end at `stop`, so that they restart no process while `work` shuts down.
+/// Like [`beside`], but the components also stop at `stop`, so that they restart no process while
+/// `work` shuts down.
 async fn beside_until<T>(
     stop: &CancellationToken,
     components: Vec<Component>,
@@ -194,7 +198,7 @@ async fn beside_until<T>(
     result
 }
 
-/// The daemon under one identity, until `shutdown`.
+/// Runs the node with one set of certificates, until `shutdown`.
 async fn run_as(
     settings: &NodeSettings,
     mut config: NodeConfig,
@@ -206,7 +210,7 @@ async fn run_as(
     let (services, limits) = (identity.services.clone(), &settings.memory_limits);
     let has_offline_cache = settings.offline_cache;
     let statuses = config.daemon.statuses.clone();
-    if config.node_ips().any(|it| it.is_ipv6()) {
+    if config.node_ips().any(|ip| ip.is_ipv6()) {
         config.listen.set_ip(Family::V6.unspecified());
     }
     caravel_agent::close_directories(&config)?;
@@ -223,13 +227,14 @@ async fn run_as(
         None => [client.clone(), client.clone()],
     };
     if crate::daemons::balancer::is_port_taken(way, &config.run_dir) {
-        // The node can then say why it is not Ready.
+        // Bypass the load balancer, so that the node can still report why it is not Ready.
         config.client.servers = direct;
     }
     if !has_offline_cache {
         offline::delete_cache(&config.data_dir);
     }
-    // Only now, because an unfinished cache is what shows that its key must be deleted.
+    // This must follow `delete_cache`, which uses a partly written cache file to detect that the
+    // cache's key must be deleted.
     caravel_agent::remove_leftovers(&config.data_dir);
     let parts = Parts {
         agent: config,
@@ -241,7 +246,7 @@ async fn run_as(
     let mut components = vec![balancer];
     components.extend(servers.components(&client, port, balancer_status));
     let clients = async {
-        until_open(way).await;
+        wait_for_balancer(way).await;
         if has_offline_cache {
             Box::pin(offline::run(parts, pinned, shutdown.clone())).await
         } else {
@@ -261,7 +266,8 @@ struct Parts {
 }
 
 impl Parts {
-    /// Until `stop`, which it also cancels if the agent fails. The DNS server and the proxy keep running.
+    /// Runs the agent until `stop`, and cancels `stop` if the agent fails. The DNS server and the
+    /// proxy keep running afterwards.
     async fn run(self, stop: CancellationToken) -> anyhow::Result<()> {
         let (config, limits) = (self.agent, self.limits);
         let _stop = stop.clone().drop_guard();
@@ -292,7 +298,8 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Componen
         arguments: Box::new(move || arguments.clone()),
         program: config.program.clone(),
         run_dir: config.run_dir.clone(),
-        // It looks into nothing that passes, and lives on when this node gets new certificates.
+        // The load balancer does not inspect the traffic, so it needs no credentials, and keeps
+        // running when the node gets new certificates.
         client: Config {
             credential: Credential::Anonymous,
             ..config.client.clone()
@@ -313,14 +320,15 @@ fn balancer(config: &NodeConfig, way: SocketAddr, servers: &Servers) -> Componen
     })
 }
 
-/// The daemon's first request shall not come too early, and then wait for its second try.
-async fn until_open(way: SocketAddr) {
+/// Waits until the load balancer listens, so that the daemon's first request does not fail and back
+/// off.
+async fn wait_for_balancer(way: SocketAddr) {
     let open = async {
         while caravel_host::net::connect(way).await.is_err() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    if tokio::time::timeout(WAY_WITHIN, open).await.is_err() {
+    if tokio::time::timeout(BALANCER_TIMEOUT, open).await.is_err() {
         tracing::warn!(%way, "the API server load balancer is not listening yet");
     }
 }
@@ -333,7 +341,7 @@ fn config(
     servers: &[String],
     drain: Drain,
 ) -> anyhow::Result<NodeConfig> {
-    // Given servers first: an administrator may have moved one.
+    // Configured servers come before stored ones, because an administrator may have moved a server.
     let mut all: Vec<String> = servers.to_vec();
     all.extend(
         identity

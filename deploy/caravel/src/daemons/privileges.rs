@@ -11,10 +11,11 @@ use socket2::Type;
 use std::net::SocketAddr;
 
 const FIRST_UNPRIVILEGED_PORT: u16 = 1024;
-/// As `kubepods` weighs for each allocatable CPU.
+/// The CPU shares that `kubepods` gets for each allocatable CPU.
 const SHARES_PER_CPU: u64 = 1024;
 
-/// A node's daemon, alone or in `caravel up`, keeps everything: containers can have only what it has.
+/// Drops the privileges that `command` does not need. The node daemon, also within `caravel up`,
+/// keeps all of them, because it cannot give a container a privilege that it lacks.
 pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
     let tcp = |address: &SocketAddr| (*address, Type::STREAM);
     match command {
@@ -37,7 +38,8 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
         ),
         Command::Ingress(args) => {
             if OwnFiles(&args.kubeconfig).predecessor().is_some() {
-                // Connections that wait for the predecessor's listeners then move to ours when it closes them (Linux 5.14).
+                // When the predecessor closes its listeners, their queued connections then migrate
+                // to ours (Linux 5.14 and later).
                 _ = std::fs::write("/proc/sys/net/ipv4/tcp_migrate_req", "1");
             }
             let listeners = INGRESS_PORTS.map(|port| tcp(&(args.listen, port.number).into()));
@@ -61,7 +63,8 @@ fn of_server(args: &ServerArgs) -> Vec<Capability> {
     keep
 }
 
-/// Port 0 is the kernel's choice.
+/// Returns the capability that binding `ports` needs, if any. Port 0 lets the kernel choose, and
+/// needs none.
 fn to_bind(ports: impl IntoIterator<Item = u16>) -> Option<Capability> {
     let is_privileged = |port| (1..FIRST_UNPRIVILEGED_PORT).contains(&port);
     ports
@@ -77,14 +80,15 @@ pub(super) fn confine(
     also_keep: Option<Capability>,
 ) -> anyhow::Result<()> {
     raise_open_files();
-    // The daemon of an earlier release names none, and its files are root's alone.
+    // A node daemon of an earlier release passes no cgroup, and only root can read its files, so
+    // the process stays unconfined.
     let Some(cgroup) = &args.cgroup else {
         return Ok(());
     };
     if let Err(error) = enter_cgroup(cgroup, args.memory_limit) {
         tracing::warn!(?service, %error, "the cgroup's limits are not all in force");
     }
-    // The daemon's score would have the kernel kill pods first.
+    // With the OOM score inherited from the node daemon, the kernel would kill pods first.
     if let Err(error) = std::fs::write("/proc/self/oom_score_adj", "0") {
         tracing::warn!(?service, %error, "cannot set the OOM score");
     }
@@ -114,7 +118,7 @@ fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
             ..Resources::default()
         },
     );
-    // Together, the services weigh as much as all pods.
+    // Together, the resident processes get the same CPU weight as all pods.
     let cpu_shares = Some(caravel_host::cores() as u64 * SHARES_PER_CPU);
     let services = cgroup.rsplit_once('/').map_or(cgroup, |(parent, _)| parent);
     let weighed = hierarchy.limit(
@@ -130,7 +134,8 @@ fn enter_cgroup(cgroup: &str, memory_limit: Option<i64>) -> std::io::Result<()> 
         .and(weighed)
 }
 
-/// A proxy needs two for each connection, and a shell's usual limit is 1,024.
+/// Raises the soft limit of open files. A proxy needs two for each connection, and a shell's usual
+/// limit is 1,024.
 fn raise_open_files() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};
     let raised = getrlimit(Resource::RLIMIT_NOFILE)

@@ -22,7 +22,7 @@ pub async fn run(
     caravel_bootstrap::address::restart_on_move(detected, None, shutdown, server).await
 }
 
-/// Whether no flag gives the server's address.
+/// Whether the server detects its address, because no flag sets it.
 pub fn detects_address(args: &ServerArgs) -> bool {
     args.advertise_address.is_none() && args.bind_address.is_unspecified()
 }
@@ -51,7 +51,8 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
     let ranges = |flag: &str, given: &[ipnet::IpNet]| {
         Cidrs::new(given).map_err(|why| anyhow::anyhow!("{flag}: {why}"))
     };
-    let needs_ipv6 = advertise.is_ipv6() || args.api_address.is_some_and(|it| it.is_ipv6());
+    let needs_ipv6 =
+        advertise.is_ipv6() || args.api_address.is_some_and(|address| address.is_ipv6());
     let bind = match args.bind_address {
         any if any.is_unspecified() && needs_ipv6 => std::net::Ipv6Addr::UNSPECIFIED.into(),
         given => given,
@@ -108,7 +109,7 @@ pub fn config(args: ServerArgs) -> anyhow::Result<ServerConfig> {
     Ok(config)
 }
 
-/// The machine's name, as a node's or server's: lower case.
+/// Returns the hostname in lower case, which is the default name of a node or a server.
 pub fn host_name() -> anyhow::Result<String> {
     let name = nix::unistd::gethostname().context("read the hostname")?;
     Ok(name.to_string_lossy().to_ascii_lowercase())

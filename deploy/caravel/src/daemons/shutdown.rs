@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const SYSTEMD_TIMEOUT: Duration = Duration::from_secs(10);
-/// What the daemon needs beyond the pods' time.
+/// The time that the daemon needs to exit after its pods' grace period.
 const EXIT_TIME: Duration = Duration::from_secs(30);
 
 /// Returns when the daemon is to exit. If the machine shuts down, its pods have stopped by then.
@@ -42,7 +42,8 @@ fn extend_stop_timeout(by: Duration) {
         return;
     };
     let message = format!("EXTEND_TIMEOUT_USEC={}", by.as_micros());
-    let sent = UnixDatagram::unbound().and_then(|it| it.send_to(message.as_bytes(), address));
+    let sent =
+        UnixDatagram::unbound().and_then(|socket| socket.send_to(message.as_bytes(), address));
     if let Err(error) = sent {
         tracing::warn!(%error, "systemd's stop timeout is not extended");
     }

@@ -45,7 +45,8 @@ pub struct NodeStatus {
     pub taints: Vec<Taint>,
 }
 
-/// Uses the codec, since a derived decoder would be a second copy.
+/// Decodes taints with `caravel_codec`, because a derived decoder would duplicate its code in the
+/// binary.
 fn taints<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Taint>, D::Error> {
     let values = Vec::<serde_json::Value>::deserialize(deserializer)?;
     let taints: Result<_, _> = values.iter().map(caravel_codec::from_value).collect();
@@ -77,7 +78,8 @@ fn installer() -> MutexGuard<'static, Option<UnixDatagram>> {
     INSTALLER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns whether an installer waits. Call it before the configuration is read, so that a process with an older one stays silent.
+/// Connects to a waiting installer, and returns whether there is one. Call it before the
+/// configuration is read, so that a process with an older configuration never reports.
 pub fn connect(role: &str) -> bool {
     let socket = UnixDatagram::unbound().and_then(|socket| {
         socket.set_nonblocking(true)?;
@@ -121,7 +123,8 @@ pub async fn during<T>(state: &caravel_agent::DaemonState, daemon: impl Future<O
     }
 }
 
-/// Forwards the log's warnings, which say what a start waits for.
+/// Forwards logged warnings and errors to the installer. They explain what a slow start is waiting
+/// for.
 pub struct LogLayer;
 
 impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for LogLayer {

@@ -16,18 +16,19 @@ use tokio_util::sync::CancellationToken;
 
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
-/// The server's configuration, with what follows from the node's flags.
+/// Builds the server's configuration, including the settings that follow from the node's flags.
 pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::ServerConfig> {
     let mut args = args.clone();
     let detects = server::detects_address(&args.server);
     if let Some(name) = args.node.node_interface.as_deref().filter(|_| detects) {
-        // The primary IP family may be inherited, and the configuration that tells it needs some address.
+        // The address must be of the primary IP family, which may be inherited from the cluster.
+        // Building the configuration reveals it, but needs a provisional address first.
         args.server.advertise_address = Some(of_interface(name, false).await?);
         let services = server::config(args.server.clone())?.service_cidr;
         let address = of_interface(name, services.primary().addr().is_ipv6()).await?;
         args.server.advertise_address = Some(address);
     }
-    // Nodes outside this network connect to these.
+    // Nodes outside this network connect to the external IPs, so the certificate must name them.
     (args.server.tls_san).extend(args.node.node_external_ip.iter().map(ToString::to_string));
     if args.server.bind_address.is_unspecified()
         && args.node.node_external_ip.iter().any(IpAddr::is_ipv6)
@@ -89,7 +90,7 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
         ));
         node::beside(vec![label.auxiliary()], &state.statuses, node).await
     };
-    // Either's failure ends both.
+    // If the server or the node exits, the other shuts down too.
     let both = async {
         let (server, node) = tokio::join!(
             async {
@@ -128,7 +129,8 @@ async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow:
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    // A slow machine would start over forever if this gave up. A server that fails cancels it.
+    // There is no timeout, because a slow machine would then restart forever. If the server fails,
+    // the caller cancels this wait.
     let mut wait = std::pin::pin!(wait);
     while tokio::time::timeout(WARN_EVERY, &mut wait).await.is_err() {
         let cause = cause.borrow().clone();
@@ -139,7 +141,7 @@ async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow:
     text.parse().with_context(|| format!("{}", token.display()))
 }
 
-/// `own` is the URL of this machine's server: no other's answer counts.
+/// Checks that this machine's own server, at the URL `own`, responds.
 async fn ready(path: &Path, own: &str) -> anyhow::Result<()> {
     let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(path)?)?;
     connect::connect(&kubeconfig.at(own).config())

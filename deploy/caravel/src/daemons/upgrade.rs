@@ -1,4 +1,5 @@
-//! Connects a server's or node's process to `caravel upgrade apply`: it accepts a program, and shuts down to run it on trial.
+//! Connects a server or node daemon to `caravel upgrade apply`. The daemon accepts a new binary,
+//! and shuts down to run it on trial: it rolls back unless the upgrade is confirmed in time.
 
 use crate::cli::Command;
 use anyhow::Context as _;
@@ -8,7 +9,8 @@ use caravel_exporter::warnings::Warning;
 use caravel_upgrade::installer::{self, INSTALL_PATH, Installer, Settings};
 use std::process::ExitCode;
 
-/// `None` for commands other than those daemons.
+/// Starts the installer that receives new binaries. Returns `None` unless `command` is a server or
+/// node daemon.
 pub fn start(command: &Command) -> anyhow::Result<Option<&'static Installer>> {
     let (daemon, flags) = match command {
         Command::Server(args) if !args.cluster_reset => ("server", &args.upgrade),

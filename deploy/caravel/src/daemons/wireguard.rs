@@ -13,14 +13,14 @@ use nix::sys::signal::Signal;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// In the process's working directory.
+/// The file names of the configuration and the key in the process's working directory.
 const CONFIG: &str = "config.json";
 const KEY: &str = "key";
-/// Its buffers take 30 MiB at most, and a peer about 4 KiB.
+/// The process's buffers take at most 30 MiB, and each peer about 4 KiB.
 const MEMORY_LIMIT: u64 = 512 << 20;
-const EXIT_WITHIN: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// It has threads of its own, and no async runtime.
+/// Runs the WireGuard process, which uses its own threads and no async runtime.
 pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
     let files = OwnFiles(&args.kubeconfig);
     let [config_file, key_file] = [CONFIG, KEY].map(|name| args.kubeconfig.with_file_name(name));
@@ -31,9 +31,9 @@ pub fn run(args: &WireGuardArgs) -> anyhow::Result<()> {
         key.public() == config.key,
         "the node's WireGuard key has changed"
     );
-    // Two processes cannot share the sessions, so they do not overlap.
+    // Two processes cannot share WireGuard sessions, so the predecessor must exit first.
     if let Some(predecessor) = files.predecessor() {
-        predecessor.end(Signal::SIGKILL, EXIT_WITHIN)?;
+        predecessor.end(Signal::SIGKILL, EXIT_TIMEOUT)?;
     }
     let (implementation, port) = (config.implementation, config.port);
     let service = caravel_wireguard::Service::open(config, key)
@@ -74,7 +74,7 @@ pub fn component(config: &NodeConfig) -> Component {
         },
         reloads_ca: false,
         residents: config.residents.clone(),
-        grace: EXIT_WITHIN,
+        grace: EXIT_TIMEOUT,
     };
     let inputs = (Arc::new(resident), config_file);
     Component::restarting("wireguard", inputs, |(resident, config_file)| async move {

@@ -14,9 +14,9 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const POLL: Duration = Duration::from_millis(500);
-const RESPONSE_WITHIN: Duration = Duration::from_secs(30);
-/// Names in a line of progress.
-const NAMED: usize = 5;
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most servers and nodes that a progress line lists by name.
+const MAX_NAMES: usize = 5;
 
 pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> anyhow::Result<()> {
     let (_, mut client) = member::connect(admin).await?;
@@ -41,7 +41,7 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
         return Ok(());
     }
     let deadline = Instant::now() + Duration::from_secs(wait.into());
-    let mut said = String::new();
+    let mut last_printed = String::new();
     loop {
         let now = match status(admin).await {
             Ok(status) => pending(&status, finish),
@@ -56,9 +56,9 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
                 "still {now}. They follow when they can; `caravel certificate ca` shows the progress"
             );
         }
-        if now != said {
+        if now != last_printed {
             eprintln!("{now}");
-            said = now;
+            last_printed = now;
         }
         sleep(POLL).await;
     }
@@ -73,10 +73,11 @@ pub async fn show(admin: &AdminArgs, output: Output) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// On a new connection each time: a server may die, and the kubeconfig is rewritten meanwhile.
+/// Fetches the rotation's status over a new connection, because a server may fail and the
+/// kubeconfig is rewritten during a rotation.
 async fn status(admin: &AdminArgs) -> anyhow::Result<CaStatusResponse> {
     let (_, mut client) = member::connect(admin).await?;
-    let response = timeout(RESPONSE_WITHIN, client.ca_status(CaStatusRequest {})).await?;
+    let response = timeout(RESPONSE_TIMEOUT, client.ca_status(CaStatusRequest {})).await?;
     Ok(response.map_err(|status| explained(&status))?.into_inner())
 }
 
@@ -92,26 +93,28 @@ fn explained(status: &tonic::Status) -> anyhow::Error {
 }
 
 fn holders(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &CaHolder)> {
-    let servers = status.servers.iter().map(|it| ("server", it));
-    servers.chain(status.nodes.iter().map(|it| ("node", it)))
+    let servers = status.servers.iter().map(|holder| ("server", holder));
+    servers.chain(status.nodes.iter().map(|holder| ("node", holder)))
 }
 
-/// What the step still waits for. After the last one, a node with old certificates is locked out and never follows.
+/// Describes the servers and nodes that the step still waits for, if any. After `--finish`, a node
+/// with old certificates is locked out and cannot catch up, so it is not waited for.
 fn pending(status: &CaStatusResponse, finished: bool) -> Option<String> {
-    let behind = holders(status).filter(|(_, it)| match it.state() {
+    let behind = holders(status).filter(|(_, holder)| match holder.state() {
         State::Current => false,
         State::OldCertificates => !finished,
         _ => true,
     });
-    let names = Vec::from_iter(behind.map(|(role, it)| format!("{role} {}", plain(&it.name))));
+    let names =
+        Vec::from_iter(behind.map(|(role, holder)| format!("{role} {}", plain(&holder.name))));
     match names.len() {
         0 => None,
-        1..=NAMED => Some(format!("waiting for {}", names.join(", "))),
+        1..=MAX_NAMES => Some(format!("waiting for {}", names.join(", "))),
         all => Some(format!("waiting for {all} servers and nodes")),
     }
 }
 
-fn word(state: State) -> &'static str {
+fn state_name(state: State) -> &'static str {
     match state {
         State::Current => "Current",
         State::OldCertificates => "OldCertificates",
@@ -130,8 +133,12 @@ fn table(status: &CaStatusResponse) -> String {
             &format!("Old CA: {old} (trusted until `caravel certificate rotate-ca --finish`)\n");
     }
     text += &format!("\n{:<7} {:<24} STATE\n", "ROLE", "NAME");
-    for (role, it) in holders(status) {
-        text += &format!("{role:<7} {:<24} {}\n", plain(&it.name), word(it.state()));
+    for (role, holder) in holders(status) {
+        text += &format!(
+            "{role:<7} {:<24} {}\n",
+            plain(&holder.name),
+            state_name(holder.state())
+        );
     }
     text
 }
@@ -140,12 +147,12 @@ fn document(status: &CaStatusResponse) -> serde_json::Value {
     let list = |all: &[CaHolder]| {
         Vec::from_iter(
             all.iter()
-                .map(|it| json!({"name": it.name, "state": word(it.state())})),
+                .map(|holder| json!({"name": holder.name, "state": state_name(holder.state())})),
         )
     };
     json!({
         "ca": status.ca,
-        "previousCA": Some(&status.previous_ca).filter(|it| !it.is_empty()),
+        "previousCA": Some(&status.previous_ca).filter(|ca| !ca.is_empty()),
         "servers": list(&status.servers),
         "nodes": list(&status.nodes),
     })

@@ -1,4 +1,4 @@
-//! `caravel certificate revoke`: shuts a machine out of the cluster.
+//! `caravel certificate revoke`: revokes a machine's credentials and deletes its Node.
 
 use crate::cli::AdminArgs;
 use crate::commands::member;

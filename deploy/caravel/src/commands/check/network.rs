@@ -24,11 +24,12 @@ const DEFAULT_RANGES: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
 pub struct Outcome {
     pub name: &'static str,
     pub found: String,
-    /// `None` if all is well.
+    /// How to fix the problem, or `None` if the check passed.
     pub remedy: Option<String>,
 }
 
-/// For a machine that is to run `daemon`. Nothing without one: another check reports an invalid configuration file.
+/// Runs the network checks for a machine that will run `daemon`. Returns nothing if there is no
+/// daemon with a node; another check reports an invalid configuration file.
 pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     let (node, server) = match &daemon {
         Some(Command::Node(args)) => (&args.settings, None),
@@ -56,7 +57,8 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         dns: nth(services.primary(), 10),
         api_port: node.balancer_port,
     };
-    // A plugin's own routes cannot be told from the host's.
+    // The pod ranges are skipped with a CNI plugin, because its routes cannot be distinguished from
+    // the host's.
     let own = pods
         .iter()
         .filter(|_| node.cni.pod_network != PodNetwork::Cni);
@@ -70,7 +72,7 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     all
 }
 
-/// `None` for a node that calls no plugins.
+/// Checks the CNI configuration and its plugins. Returns `None` if the node calls no plugins.
 fn cni(args: &CniArgs) -> Option<Outcome> {
     let directory = &args.cni_conf_dir;
     let outcome = |found: String, remedy: Option<&str>| {
@@ -127,7 +129,8 @@ fn ports(node: &NodeSettings, needs: &Needs) -> Outcome {
     let runs = |command: &str| {
         Process::load(&Path::new("/run/caravel").join(format!("{command}.pid"))).is_some()
     };
-    // The load balancer is the daemon's first process, so it stands for the daemon.
+    // Each row has a port, its setting, and the process that may hold it. The load balancer is the
+    // first process that the daemon starts, so its PID file stands in for the daemon.
     let wanted = [
         (Port::udp(node.dns.dns_port), "dns-port", "dns"),
         (Port::tcp(node.dns.dns_port), "dns-port", "dns"),

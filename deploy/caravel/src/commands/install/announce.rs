@@ -61,7 +61,8 @@ pub fn join_commands(config: &ServerConfig, token: Option<&str>) {
     if token.is_none() {
         println!("\nFor a TOKEN, run this on a running server: caravel token create");
     }
-    // An administrator chooses the secret of `server-token`, and an IPv6 address has brackets.
+    // Both need shell quoting: an administrator chooses the secret of `server-token`, and an IPv6
+    // address has brackets.
     let token = shell_word(token.unwrap_or("TOKEN"));
     let url = shell_word(&config.shared_url().unwrap_or_else(|| config.node_url()));
     println!(

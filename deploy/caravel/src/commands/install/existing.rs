@@ -44,7 +44,8 @@ pub fn is_installed(part: Part) -> bool {
     })
 }
 
-/// A server and a node can share a machine. `up` needs the ports of both.
+/// Refuses a role that conflicts with an installed one. `server` and `node` can share a machine,
+/// but `up` needs the ports of both.
 pub fn check_role(part: Part) -> Result<(), Conflict> {
     let rivals: &[Part] = match part {
         Part::Up => &[Part::Server, Part::Node],
@@ -59,7 +60,8 @@ pub fn check_role(part: Part) -> Result<(), Conflict> {
     }
 }
 
-/// `new` has the settings that this run adds to the file.
+/// Refuses settings that would join or create a cluster other than this machine's. `new` holds the
+/// settings that this run adds to the file.
 pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()> {
     let (server, node) = match daemon {
         Command::Server(args) => (Some(args.as_ref()), None),
@@ -87,7 +89,8 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
     let is_new = ["server", "join", "token", "token-file"]
         .iter()
         .any(|key| new.contains_key(*key));
-    // Settings of the first start may name a server that is gone, and a CA that was rotated.
+    // Join settings left from the first start may name a removed server or a rotated CA, so they
+    // are checked only if there is a token and a server is listening.
     if !is_new && (token.is_none() || !is_any_listening(urls).await) {
         return Ok(());
     }
@@ -103,7 +106,8 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
     Ok(())
 }
 
-/// A server without data joins anew. A restored one has no CA file until it starts.
+/// Returns the CA of the server's cluster. Returns `None` for a server without a datastore, which
+/// will join again, and for a restored one, which has no CA file until it starts.
 fn server_ca(args: &ServerArgs) -> Option<String> {
     let ca = std::fs::read_to_string(args.etc_dir.join("peer/ca.pem"));
     ca.ok().filter(|_| has_datastore(&args.server_data_dir))

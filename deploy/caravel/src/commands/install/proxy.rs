@@ -1,9 +1,11 @@
-//! Carries the installer's proxy variables into the environment file of the units, which inherit nothing.
+//! Copies the installer's proxy variables into the units' environment file, because a systemd unit
+//! does not inherit them.
 
 /// The units' `EnvironmentFile`.
 pub const FILE: &str = "/etc/default/caravel";
 
-/// The file's text with the proxy variables that it does not set yet, except SOCKS proxies. `None` if there are none.
+/// Appends to the file's text the proxy variables that it does not set yet, except SOCKS proxies.
+/// Returns `None` if there is nothing to add.
 pub fn added(before: &str, variable: impl Fn(&str) -> Option<String>) -> Option<String> {
     let mut lines = String::new();
     for name in caravel_http::PROXY_VARIABLES {

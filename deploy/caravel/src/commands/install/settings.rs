@@ -12,7 +12,8 @@ use std::path::Path;
 
 pub type Mapping = Map<String, Value>;
 
-/// What a failed first join may have got wrong, each with the key that says the same in another way.
+/// The settings that may be wrong after a failed first join. Each is paired with its alternative
+/// key, or with itself if it has none.
 const JOIN_KEYS: [(&str, &str); 8] = [
     ("server", "server"),
     ("join", "join"),
@@ -24,7 +25,7 @@ const JOIN_KEYS: [(&str, &str); 8] = [
     ("node-interface", "flannel-iface"),
 ];
 
-/// The daemon that a command line runs, if any.
+/// Returns the daemon that a command line runs, if any: `server`, `node` or `up`.
 pub fn role(words: &[OsString]) -> Option<&'static str> {
     let is_value_next = |word: &OsString| {
         ["--config", "--log", "--worker-threads"]
@@ -40,7 +41,8 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
         .find(|role| command == role)
 }
 
-/// The settings in the command line `words` of `caravel <command>`, and in the environment, which a unit does not inherit.
+/// Collects the settings from the command line `words` of `caravel <command>`. Settings from the
+/// environment are included, because a systemd unit does not inherit it.
 pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
     let matches = cli.clone().try_get_matches_from(words).map_err(|error| {
@@ -57,7 +59,7 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
         else {
             continue;
         };
-        // `CARAVEL_LOG` and the like are meant for this command.
+        // Global variables such as `CARAVEL_LOG` apply to this run only, and are not saved.
         if arg.is_global_set()
             && long != "config"
             && given.value_source(id) == Some(ValueSource::EnvVariable)
@@ -104,7 +106,7 @@ fn saved(arg: &Arg, text: &str) -> anyhow::Result<Value> {
     Ok(format!("{prefix}{}", absolute.display()).into())
 }
 
-/// The file's text without the join settings that `settings` gives anew.
+/// Removes from the file's text the join settings for which `settings` has a different value.
 pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
     let Ok(mut expected) = caravel_yaml::from_str::<Mapping>(before) else {
         return before.to_owned();
@@ -128,7 +130,8 @@ pub fn without_earlier_join(before: &str, settings: &Mapping) -> String {
         !dropping
     });
     let text: String = kept.collect();
-    // A file in another layout stays as it is, and `added` reports the conflict.
+    // If removing lines did not give the expected mapping, the file is left unchanged, and `added`
+    // reports the conflict.
     match caravel_yaml::from_str(&text) == Ok(expected) {
         true => text,
         false => before.to_owned(),
@@ -143,7 +146,7 @@ pub fn new_in(before: &str, settings: &Mapping) -> Mapping {
     new
 }
 
-/// The settings without those that a daemon's error locates in the file.
+/// Returns `settings` without those that a daemon's `error` names as "KEY is set in FILE".
 pub fn without_refused(settings: &Mapping, error: &str) -> Mapping {
     let mut kept = settings.clone();
     kept.retain(|key, _| {
@@ -167,7 +170,7 @@ pub fn has_joined(daemon: &Command) -> bool {
     }
 }
 
-/// Numbers as numbers, where they read back as they were written.
+/// Converts `text` to a number if that prints as the same text, and to a string otherwise.
 fn scalar(text: &str) -> Value {
     match text.parse::<i64>() {
         Ok(number) if number.to_string() == text => Value::from(number),
@@ -175,7 +178,8 @@ fn scalar(text: &str) -> Value {
     }
 }
 
-/// The file's text with `settings` added to what a person wrote.
+/// Appends `settings` to the file's existing text. Fails if the file sets a different value for one
+/// of them.
 pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<String> {
     let name = path.display();
     let there: Option<Mapping> =
@@ -200,12 +204,14 @@ pub fn added(before: &str, settings: &Mapping, path: &Path) -> anyhow::Result<St
     Ok(text)
 }
 
-/// `caravel <command>` as the configuration makes it. `path` is where `config` is from, for messages.
+/// Parses `caravel <command>` with the settings in the text `config`. `path` names that file in
+/// error messages.
 pub fn daemon(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
     Ok(parse(command, config, path)?.0)
 }
 
-/// As [`daemon`], for one that is about to start.
+/// Like [`daemon`], for a daemon that is about to start: also refuses settings that would create a
+/// second cluster by mistake.
 pub fn starting(command: &str, config: &str, path: &Path) -> anyhow::Result<Command> {
     let (command, file) = parse(command, config, path)?;
     config_file::hazards::refuse_second_cluster(&command, &file)?;
@@ -245,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_become_lines_and_what_is_there_stays() {
+    fn flags_are_appended_to_the_existing_configuration() {
         for (before, flags, expected) in [
             (
                 "",

@@ -1,4 +1,4 @@
-//! Follows the reports of a starting daemon, until it runs with the given settings or says why it does not.
+//! Reads the reports of a starting daemon until it runs with the requested settings or fails.
 
 use super::settings::Mapping;
 use crate::cli::Part;
@@ -15,13 +15,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::net::UnixDatagram;
 
-/// The first start creates keys, or waits for a server that is being installed too.
+/// The first start may be slow: it generates keys, or waits for a server that is also being
+/// installed.
 const TIMEOUT: Duration = Duration::from_secs(120);
-/// A start that is this quick has overcome what it warned of.
+/// Warnings are printed only after this long, because a quicker start has recovered from them.
 const QUIET: Duration = Duration::from_secs(3);
-/// The daemon's last steps may still fail.
+/// How long the daemon must keep running, because its last start-up steps may still fail.
 const SETTLE: Duration = Duration::from_millis(500);
-/// A node may stay NotReady for a good reason, such as a CNI plugin that is installed next.
+/// How long to wait for the node to be Ready. It may stay NotReady for a good reason, such as a CNI
+/// plugin that is installed next.
 const NODE_READY: Duration = Duration::from_secs(15);
 const MAX_STARTS: u32 = 3;
 const MAX_REPORT: usize = 256 << 10;
@@ -43,7 +45,7 @@ pub enum StartError {
     Timeout(String),
 }
 
-/// What `install` was asked for.
+/// The role and settings that the started daemon must have.
 pub struct Expected<'a> {
     pub part: Part,
     pub config: &'a Path,
@@ -53,7 +55,8 @@ pub struct Expected<'a> {
 }
 
 impl Expected<'_> {
-    /// The daemon's flags and environment take precedence over the file.
+    /// Fails if the daemon's flags or environment, which take precedence over the file, contradict
+    /// a requested setting.
     fn check_overrides(&self, overrides: &Mapping) -> Result<(), StartError> {
         let overridden = |key: &str| Err(StartError::Overridden(key.to_owned(), self.part.unit()));
         let config = overrides.get("config").and_then(|path| path.as_str());

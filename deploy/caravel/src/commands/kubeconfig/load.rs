@@ -32,7 +32,9 @@ pub fn with_ca(admin: &AdminArgs) -> anyhow::Result<Kubeconfig> {
     Ok(kubeconfig)
 }
 
-/// Renews the credentials of a long-running command. `kubectl config use-context` must not move it to another cluster.
+/// Reloads the kubeconfig to renew a long-running command's credentials. Fails if the user or
+/// server has changed, so that `kubectl config use-context` cannot move the command to another
+/// cluster.
 pub fn again(admin: &AdminArgs, first: &Kubeconfig) -> anyhow::Result<Kubeconfig> {
     let current = context(admin)?;
     ensure!(

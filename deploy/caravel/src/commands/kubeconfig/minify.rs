@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-/// A text with nothing else in it stays as it is.
+/// Removes the other contexts, clusters and users. If there are none, `text` is returned unchanged.
 pub fn minify(text: String) -> anyhow::Result<String> {
     let whole: Value = caravel_yaml::from_str(&text)?;
     let current = &whole["current-context"];

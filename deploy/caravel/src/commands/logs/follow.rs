@@ -29,7 +29,7 @@ pub async fn run(
     let args = search.args;
     let mut kubeconfig = kubeconfig.clone();
     let mut positions = Positions::default();
-    // Each node or namespace whose lines are missing, and since when.
+    // Maps each node or namespace whose lines are missing to the time when its outage began.
     let mut outages = BTreeMap::new();
     let mut since = started;
     let before_tail = matches.truncated.map(|truncated| truncated.until);
@@ -65,7 +65,8 @@ pub async fn run(
             let missed = retry(&mut search, &mut kubeconfig, start).await?;
             search.only = None;
             if missed.gaps().contains_key(&source) {
-                // Its newest lines must wait, or the older ones would count as printed.
+                // Hold back this source's newest lines, or its older, missed lines would count as
+                // printed.
                 matches.lines.retain(|entry| !source.has(entry));
                 continue;
             }
@@ -90,7 +91,8 @@ pub async fn run(
     }
 }
 
-/// Moves to another server if this one fails, and reads the kubeconfig again once if the credentials have expired.
+/// Searches, and retries transient errors on a random server. Reloads the kubeconfig once if the
+/// credentials have expired.
 async fn retry(
     search: &mut Search<'_>,
     kubeconfig: &mut Kubeconfig,

@@ -1,4 +1,14 @@
-//! Remembers how far each container's log was printed, so that overlapping searches print every line once. Pure.
+//! Remembers how far each container's log was printed, so that overlapping searches print every
+//! line once. Does no I/O.
+//!
+//! A *log* is one output stream of one run of a container. A line's *position* is its timestamp and
+//! its index among that log's lines with the same timestamp. A line is new if its position is after
+//! the last printed one:
+//!
+//! ```text
+//! first search:   (10:00, 0) (10:01, 0)             prints both
+//! second search:             (10:01, 0) (10:01, 1)  prints only (10:01, 1)
+//! ```
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -8,22 +18,24 @@ use jiff::Timestamp;
 
 use super::search::{Entry, MAX_AGE, Matches};
 
-/// The node, namespace, pod and container; the restart count; and whether the stream is stderr. Times rise within one log.
+/// Identifies a log: the node, namespace, pod and container; the restart count; and whether the
+/// stream is stderr. Timestamps never decrease within one log.
 type Log = ([String; 4], u32, bool);
-/// A time, and a line's number among those of its log with that time.
+/// A line's timestamp, and its index among the lines of its log with that timestamp.
 type Position = (Timestamp, usize);
 
 #[derive(Default)]
 pub struct Positions {
     /// The last printed line of each log, and when it was printed.
     printed: HashMap<Log, (Position, Instant)>,
-    /// Lines up to this time were left out, as by `--tail`, and stay so.
+    /// Lines up to this time were skipped, for example because of `--tail`. Later searches skip
+    /// them too.
     skipped_until: Option<Timestamp>,
     newest: Option<Timestamp>,
 }
 
 impl Positions {
-    /// Whether the search was cut short before it reached the known lines.
+    /// Whether the search was truncated before it reached back to the lines already seen.
     pub fn has_gap(&self, matches: &Matches) -> bool {
         matches.truncated.map(|truncated| truncated.until) > self.newest.max(self.skipped_until)
     }
@@ -40,7 +52,8 @@ impl Positions {
         lines
     }
 
-    /// Returns the new lines later than `after`, even if searches that lacked their source were cut short at a later time.
+    /// Returns the unprinted lines later than `after`. It ignores `skipped_until`, which may come
+    /// from searches that did not include the source of these lines.
     pub fn catch_up(
         &mut self,
         mut lines: Vec<Entry>,

@@ -12,9 +12,9 @@ use serde::Serialize;
 
 use crate::cli::logs::{LogsArgs, Target};
 
-/// A server runs four searches for a user, who may have a second terminal.
+/// A server runs up to four searches at once for a user. Half are left for a second terminal.
 const NAMESPACES_AT_ONCE: usize = 2;
-/// A server gives up after 45 seconds.
+/// Longer than the server's own timeout of 45 seconds.
 const DEADLINE: Duration = Duration::from_secs(60);
 /// Successive searches overlap by this much, for slow requests and for nodes whose clocks are behind.
 const OVERLAP: Duration = Duration::from_secs(10);
@@ -149,7 +149,7 @@ impl Search<'_> {
         while let Some((namespace, results)) = responses.next().await {
             match results {
                 Ok(results) => matches.merge(&namespace, results, self.limit(window)),
-                // The outage ended because the node was deleted.
+                // The node was deleted, so there is nothing to catch up on.
                 Err(SearchError::NodeNotFound(_)) if self.only.is_some() => {}
                 Err(error) if !self.args.all_namespaces => return Err(error),
                 Err(SearchError::Refused { code: 403, .. }) => {

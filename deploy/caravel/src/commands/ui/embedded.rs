@@ -38,7 +38,7 @@ pub fn config() -> UiConfig {
     }
 }
 
-/// A daemon never runs an exec plugin.
+/// Reads a kubeconfig without running its exec plugins, which a daemon must never do.
 fn read(path: &Path) -> Result<Kubeconfig, KubeconfigError> {
     Files::read(path, None)?.without_plugins()
 }

@@ -1,4 +1,5 @@
-//! The connections of `caravel ui`, each a task that ends with its connection or with the command.
+//! Accepts the browser's connections to `caravel ui`. Each is served by a task, which exits when
+//! the connection closes or the command exits.
 
 use super::relay::{Relay, Tunnel};
 use hyper::server::conn::http1;
@@ -31,7 +32,7 @@ pub(super) async fn serve(listener: TcpListener, relay: Arc<Relay>) {
 }
 
 async fn connection(stream: TcpStream, relay: Arc<Relay>) {
-    // Keystrokes in a terminal.
+    // Keystrokes in the UI's terminal must not be delayed.
     stream.set_nodelay(true).ok();
     let tunnel: Mutex<Option<Tunnel>> = Mutex::default();
     let service = service_fn(|request| async {

@@ -15,9 +15,10 @@ use kube::client::Body;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::RwLock;
 
-/// More than the API accepts.
+/// Larger than any request body that the API server accepts.
 const MAX_BODY: usize = 4 << 20;
-/// Everything else, such as cookies of other programs on 127.0.0.1, stays here.
+/// The request headers that are forwarded. All others, such as the cookies of other programs on
+/// 127.0.0.1, are dropped.
 const RELAYED: [&str; 9] = [
     "accept",
     "accept-encoding",
@@ -30,7 +31,7 @@ const RELAYED: [&str; 9] = [
     "sec-websocket-version",
 ];
 
-/// Makes a client from the kubeconfig as it is now.
+/// Creates a client from the current contents of the kubeconfig.
 type Connect = Box<dyn Fn() -> anyhow::Result<kube::Client> + Send + Sync>;
 
 pub(super) struct Relay {
@@ -39,7 +40,8 @@ pub(super) struct Relay {
     /// The name that the UI shows, since the browser sees only a loopback address.
     cluster: String,
     key: String,
-    /// Exchanged for the key, once: any user can read a browser's command line.
+    /// A one-time secret that the browser exchanges for the key. The browser is started with this
+    /// instead of the key, because any user can read its command line.
     ticket: String,
     is_redeemed: AtomicBool,
 }
@@ -115,7 +117,7 @@ impl Relay {
     ) -> anyhow::Result<(Response<Body>, Option<Tunnel>)> {
         let browser = hyper::upgrade::on(&mut request);
         let (head, body) = request.into_parts();
-        let target = head.uri.path_and_query().map_or("/", |it| it.as_str());
+        let target = head.uri.path_and_query().map_or("/", |path| path.as_str());
         let mut relayed = Request::builder().method(&head.method).uri(target);
         for name in RELAYED {
             if let Some(value) = head.headers.get(name) {
@@ -123,7 +125,7 @@ impl Relay {
             }
         }
         let others: Vec<&str> = protocols(&head.headers)
-            .filter(|it| !it.starts_with(TOKEN_PROTOCOL))
+            .filter(|protocol| !protocol.starts_with(TOKEN_PROTOCOL))
             .collect();
         if !others.is_empty() {
             relayed = relayed.header(header::SEC_WEBSOCKET_PROTOCOL, others.join(", "));
@@ -134,7 +136,8 @@ impl Relay {
         let client = self.client.read().await.clone();
         let mut response = client.send(relayed.clone().map(Body::from)).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            // The file has a new certificate after a CA rotation, or a new token.
+            // Reload the kubeconfig: it may have a new token, or a new certificate after a CA
+            // rotation.
             let client = (self.connect)()?;
             *self.client.write().await = client.clone();
             response = client.send(relayed.map(Body::from)).await?;
@@ -153,14 +156,14 @@ impl Relay {
 fn is_file(path: &str) -> bool {
     let name = path.strip_prefix("/ui/");
     path == "/ui"
-        || name.is_some_and(|name| name.is_empty() || FILES.iter().any(|it| it.name == name))
+        || name.is_some_and(|name| name.is_empty() || FILES.iter().any(|file| file.name == name))
 }
 
 fn protocols(headers: &HeaderMap) -> impl Iterator<Item = &str> {
     let lists = headers.get_all(header::SEC_WEBSOCKET_PROTOCOL).iter();
     lists
-        .filter_map(|it| it.to_str().ok())
-        .flat_map(|it| it.split(','))
+        .filter_map(|value| value.to_str().ok())
+        .flat_map(|list| list.split(','))
         .map(str::trim)
 }
 
@@ -169,7 +172,7 @@ fn token(headers: &HeaderMap) -> String {
     bearer(headers).ok().flatten().unwrap_or_default()
 }
 
-/// Takes the same time wherever they differ.
+/// Compares in constant time, so that timing does not reveal the secret.
 fn is_same(given: &str, secret: &str) -> bool {
     let differences = given
         .bytes()

@@ -68,7 +68,8 @@ pub(super) const SERVER: &[&str] = &[
     "snapshots/caravel-*.snapshot",
     "snapshots/caravel-*.snapshot.part",
 ];
-/// Below `etc-dir`. The configuration is last: an uninstall that broke off needs it to find the rest.
+/// Below `etc-dir`. The configuration file is last, because an interrupted uninstall needs it to
+/// find the rest.
 pub(super) const ETC: &[&str] = &[
     "keys/.caravel-*.part",
     "keys/current",
@@ -95,7 +96,8 @@ pub(super) const ETC: &[&str] = &[
 pub(super) struct Owned {
     pub root: PathBuf,
     pub pattern: &'static str,
-    /// If there are any: an entry matches only if one of these directories has an entry named as its pod's UID.
+    /// Directories that list Caravel's pods by UID. If this is not empty, an entry matches only if
+    /// one of them lists its pod.
     pub pod_records: Vec<PathBuf>,
 }
 
@@ -124,7 +126,7 @@ impl Owned {
                     .is_some_and(|name| matches(last, name) && self.is_recorded(name))
             })
             .map(|entry| entry.path())
-            // Docker names its containers alike, and may share the directory.
+            // Skip Docker's containers, which have similar names and may share the directory.
             .filter(|path| !path.join("config.v2.json").exists())
             .collect()
     }

@@ -1,6 +1,8 @@
 //! `caravel upgrade apply`: upgrades every machine through the API (ADR 57). [`run`] lists the steps.
 //!
-//! It stores nothing. Each run asks the machines which program they run, so running it again resumes.
+//! A machine first runs the new binary *on trial*, and rolls back unless this command confirms it
+//! in time. The command stores no state: each run queries the machines for the binary that they
+//! run, so running it again resumes.
 
 mod client;
 mod distribute;
@@ -27,7 +29,7 @@ const RESUME: &str = "run the same command again to resume";
 const INTERRUPTED: &str = "interrupted. Run the same command again to resume, and keep this first snapshot. \
     Otherwise a machine that is on trial rolls back to its old binary after --timeout";
 
-/// What the steps share.
+/// The state that the steps of an upgrade share.
 struct Upgrade {
     args: ApplyArgs,
     client: Client,
@@ -50,7 +52,8 @@ pub async fn run(args: ApplyArgs) -> anyhow::Result<ExitCode> {
     let pending = plan.pending();
     if !pending.is_empty() {
         confirm(&args, pending.len())?;
-        // That of an interrupted run is the only one which the old program is sure to read.
+        // Never overwrite the snapshot of an interrupted run: it is the only one that the old
+        // binary is sure to read.
         let mut file = args.snapshot.clone();
         if let Some(earlier) = file.take_if(|file| file.exists()) {
             println!("{} exists, and is kept", earlier.display());
@@ -93,7 +96,8 @@ impl Upgrade {
         println!("{line}");
     }
 
-    /// Followers, the leader, and then the nodes. After a failure, only the restarts in progress are completed.
+    /// Restarts the followers, then the leader, then the nodes. After a failure, only the restarts
+    /// in progress are completed.
     async fn restart_all(&self, pending: Vec<&Machine>) -> anyhow::Result<()> {
         let (total, done) = (pending.len(), Cell::new(0));
         let restart = async |machine: &Machine| {
@@ -115,8 +119,9 @@ impl Upgrade {
                 describe(&error)
             )
         };
-        let (mut servers, nodes): (Vec<_>, Vec<_>) =
-            pending.into_iter().partition(|it| it.server.is_some());
+        let (mut servers, nodes): (Vec<_>, Vec<_>) = pending
+            .into_iter()
+            .partition(|machine| machine.server.is_some());
         while !servers.is_empty() {
             let next = restart::next_server(self, &servers).await;
             let next = servers.remove(next.map_err(stopped)?);

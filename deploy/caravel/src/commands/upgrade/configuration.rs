@@ -7,7 +7,8 @@ use clap::{CommandFactory as _, Parser as _};
 use std::ffi::OsString;
 use std::path::Path;
 
-/// The file does not say which daemon reads it. A bad value counts for any of them, a missing key only for all.
+/// Checks the file for `up`, `node` and `server`, because it does not say which daemon reads it. An
+/// invalid value fails if any of them rejects it; a missing key fails only if all need it.
 pub fn check(path: &Path) -> Result<(), String> {
     mistakes(path).map_err(|lines| lines.replace('\n', "; "))
 }
@@ -21,7 +22,8 @@ pub fn mistakes(path: &Path) -> Result<(), String> {
             .into_iter()
             .chain([path.into()]);
         let read = |name: &str| match caravel_yaml::read_file(name) {
-            // A node reads registries.yaml even so.
+            // Without a configuration file the check continues, because a node still reads
+            // registries.yaml.
             Err(error)
                 if name == config_file::DEFAULT && error.kind() == std::io::ErrorKind::NotFound =>
             {
@@ -64,7 +66,7 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
     loaded.map_err(|error| anyhow::anyhow!(merged.locate(&describe(&error))))
 }
 
-/// The files that a daemon reads at its start.
+/// Loads the files that a daemon reads when it starts, to validate them.
 fn load_files(command: Command) -> anyhow::Result<()> {
     match command {
         Command::Server(args) => load_server_files(*args),

@@ -20,8 +20,9 @@ use tokio::time::{Instant, sleep, timeout};
 
 const POLL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-/// For a claim to be bound, for the leader to begin, and for the servers to return.
-const PATIENCE: Duration = Duration::from_secs(120);
+/// How long to wait for a claim to be bound, for the leader to start an operation, or for the
+/// servers to respond again.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const MAX_CONFLICTS: usize = 8;
 
 pub(super) struct Claim {
@@ -54,7 +55,7 @@ pub(super) async fn users(client: &kube::Client, namespace: &str, claim: &str) -
     Ok(pods)
 }
 
-/// Accepts a claim as kubectl names it.
+/// Strips a prefix such as `pvc/`, so that a claim can be named as in kubectl.
 fn without_kind(claim: &str) -> &str {
     match claim.split_once('/') {
         Some(("pvc" | "persistentvolumeclaim" | "persistentvolumeclaims", name)) => name,
@@ -75,7 +76,8 @@ impl Claim {
         Box::pin(Self::bind(client, name, bind_to)).await
     }
 
-    /// A claim that waits for its first pod gets an empty volume on `bind_to`.
+    /// Finds the claim's volume. A claim that is waiting for its first consumer gets an empty
+    /// volume on the node `bind_to`.
     pub async fn bind(
         client: kube::Client,
         name: ObjectName,
@@ -83,12 +85,13 @@ impl Claim {
     ) -> Result<Self> {
         let ObjectName { namespace, name } = name;
         let claims = Api::<PersistentVolumeClaim>::namespaced(client.clone(), &namespace);
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + WAIT_TIMEOUT;
         let mut is_selected = false;
         let volume = loop {
             let claim = call(claims.get_opt(&name)).await?;
             let claim = claim.with_context(|| format!("claim {name:?} not found in namespace {namespace:?}. `caravel volume recover` brings back a deleted claim"))?;
-            // Until then, `volumeName` is only a tenant's wish, and may name another namespace's volume.
+            // Before the claim is bound, `volumeName` is unchecked user input, and may name another
+            // namespace's volume.
             if claim.status.and_then(|status| status.phase).as_deref() == Some("Bound") {
                 break claim
                     .spec
@@ -166,7 +169,8 @@ impl Claim {
         let key = request.annotation();
         let is_ready = self.ready_nodes().await?.iter().any(|ready| ready == node);
         let started = self.update(key, |active| match active {
-            // A running backup may be of an instant before this command, so it is not joined.
+            // A running backup may have captured the data before this command began, so it is not
+            // joined.
             Some(active) if !matches!(active.request, Request::Backup | Request::List) => {
                 ensure!(
                     active.request == request && active.node == node,
@@ -185,7 +189,7 @@ impl Claim {
         });
         let id = started.await?.id;
         let mut progress = Progress::begin();
-        let mut deadline = Instant::now() + PATIENCE;
+        let mut deadline = Instant::now() + WAIT_TIMEOUT;
         while Instant::now() < deadline {
             sleep(POLL).await;
             let Ok(volume) = call(self.volumes().get_opt(&self.volume)).await else {
@@ -202,7 +206,7 @@ impl Claim {
                 _ => progress.at(|| plain(&operation.message).to_string()),
             }
             if operation.updated.is_some() {
-                deadline = Instant::now() + PATIENCE;
+                deadline = Instant::now() + WAIT_TIMEOUT;
             }
         }
         bail!(
@@ -223,7 +227,8 @@ impl Claim {
         cancelled.await
     }
 
-    /// Records what `decide` makes of the active operation, unless that has changed meanwhile.
+    /// Passes the active operation to `decide`, and stores the result in the annotation `key`.
+    /// Retries on a conflict.
     async fn update(
         &self,
         key: &str,

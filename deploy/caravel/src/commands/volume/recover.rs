@@ -1,6 +1,8 @@
-//! `caravel volume recover`: lists the claims of a backup repository, and brings the selected ones back, one at a time.
+//! `caravel volume recover`: lists the claims in a backup repository, and restores the selected
+//! ones, one at a time.
 //!
-//! The listing needs no cluster. Names and tags come from the store, so they are printed as plain text.
+//! Listing needs no cluster. Names and tags come from the repository, so control characters in them
+//! are escaped.
 
 mod choice;
 mod cluster;

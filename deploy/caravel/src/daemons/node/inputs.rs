@@ -1,5 +1,5 @@
-//! Reads and validates what a node starts from, and changes nothing. Once the node has joined, its stored identity replaces the
-//! hostname, the server's URL and the token.
+//! Reads and validates a node's start-up inputs, and changes nothing. Once the node has joined, its
+//! stored identity replaces the hostname, the server's URL and the token.
 
 use crate::cli::{NodeArgs, NodeSettings};
 use crate::daemons::join_token;
@@ -61,7 +61,8 @@ pub fn name(settings: &NodeSettings) -> anyhow::Result<String> {
     Ok(identity.node)
 }
 
-/// A node that has joined uses the token only if its certificate is refused, so it starts without a usable one.
+/// Reads the join token. A node that has already joined needs it only if its certificate is
+/// refused, so it may start without a valid one.
 pub fn token(args: &NodeArgs) -> anyhow::Result<Option<JoinToken>> {
     let text = join_token::read(args.token.as_deref(), args.token_file.as_deref());
     let token = text.and_then(|text| Ok(text.map(|text| text.parse::<JoinToken>()).transpose()?));
@@ -83,7 +84,7 @@ pub fn token(args: &NodeArgs) -> anyhow::Result<Option<JoinToken>> {
     Ok(token)
 }
 
-/// A node that cannot run must fail before it joins.
+/// Validates the settings, so that a node that cannot run fails before it joins.
 fn validate(settings: &NodeSettings) -> anyhow::Result<()> {
     for (flag, given) in [
         ("node-ip", &settings.node_ip),

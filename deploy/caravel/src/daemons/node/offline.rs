@@ -1,6 +1,8 @@
-//! `--offline-cache`: runs the node against its cluster or against its cache, and reloads it to change between the two (ADR 55).
+//! `--offline-cache`: runs the node from the API servers or from its local cache, and restarts the
+//! agent to switch between the two (ADR 55).
 //!
-//! A node that has synchronized with a server stays with it through a later outage, and so keeps the endpoints on other nodes.
+//! A node that has synchronized with a server does not switch to the cache in a later outage, and
+//! so keeps the endpoints on other nodes.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,13 +23,16 @@ use tokio_util::sync::CancellationToken;
 
 use super::{Parts, beside};
 
-/// Less than static pods wait, so that they start with the variables of Services.
+/// How long to wait for a server after a boot. It is shorter than the wait of static pods, so that
+/// they start with the environment variables of Services.
 const WAIT_AT_BOOT: Duration = Duration::from_secs(8);
-/// After a restart of the daemon alone. The previous one's rules still reach other nodes' pods, which the cache does not.
+/// How long to wait for a server after a restart of only the daemon. It is long because the
+/// existing firewall rules still reach pods on other nodes, which the cache does not.
 const WAIT_AFTER_RESTART: Duration = Duration::from_secs(300);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(7);
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
-/// In the run directory, while the node's rules are from a server.
+/// A marker file in the run directory. It exists while the node's firewall rules come from a
+/// server.
 const SYNCED: &str = "offline-cache.synced";
 
 fn cache_file(data_dir: &Path) -> CacheFile {
@@ -37,7 +42,7 @@ fn cache_file(data_dir: &Path) -> CacheFile {
     }
 }
 
-/// For a node without the setting.
+/// Deletes the cache of a node on which `--offline-cache` is off.
 pub(super) fn delete_cache(data_dir: &Path) {
     if let Err(error) = cache_file(data_dir).delete() {
         tracing::warn!(%error, "the offline cache is switched off, but could not be deleted");
@@ -50,12 +55,13 @@ struct Switch {
     cluster: Arc<dyn Fn() -> Option<Cluster> + Send + Sync>,
     probe: kube::Client,
     synced_marker: PathBuf,
-    /// For the recorder and the local server.
+    /// The thread that runs the cache's recorder and the local API server.
     thread: Arc<DedicatedThread>,
     shutdown: CancellationToken,
 }
 
-/// As [`Parts::run`]. `pinned` is the file with the node's cluster.
+/// Like [`Parts::run`], with the offline cache. `pinned` is the file that identifies the node's
+/// cluster.
 pub(super) async fn run(
     parts: Parts,
     pinned: PathBuf,
@@ -91,7 +97,8 @@ impl Switch {
         &self.parts.agent
     }
 
-    /// Returns the cache if the node is to run from it: the servers were lost before they had sent everything.
+    /// Runs the node from the API servers. Returns the cache if the node must switch to it, because
+    /// the servers became unreachable before the first synchronization finished.
     async fn run_online(&self) -> anyhow::Result<Option<Snapshot>> {
         let stop = self.shutdown.child_token();
         let (sender, mut synced) = watch::channel(None::<Snapshot>);
@@ -158,7 +165,7 @@ impl Switch {
         result.map(|()| cache.flatten())
     }
 
-    /// Until a server is reachable.
+    /// Runs the node from the cache until a server is reachable.
     async fn run_offline(&self, snapshot: Snapshot) -> anyhow::Result<()> {
         tracing::warn!("no server is reachable: running this node from its offline cache");
         drop(std::fs::remove_file(&self.synced_marker));
@@ -185,7 +192,8 @@ impl Switch {
         }
     }
 
-    /// A daemon that is stopping its pods is not interrupted.
+    /// Stops the agent so that it restarts, unless the node is already stopping its pods for a
+    /// shutdown.
     async fn reload(&self, stop: &CancellationToken) {
         if self.config().drain.is_requested() {
             std::future::pending::<()>().await;
@@ -212,7 +220,8 @@ impl Switch {
         })
     }
 
-    /// A server that refuses the node counts: the cache must not overrule it.
+    /// Waits until a server responds. A response that refuses the node also counts, because the
+    /// cache must not override it.
     async fn until_reachable(&self) {
         let nodes = Api::<Node>::all(self.probe.clone());
         loop {

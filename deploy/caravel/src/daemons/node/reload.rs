@@ -40,7 +40,7 @@ impl CertificateRotation {
     }
 
     pub fn component(self, identity: Identity) -> Component {
-        // It generates keys and flushes files.
+        // The rotation blocks while it generates keys and flushes files.
         let run = move |rotation: Self| caravel_host::offload(rotation.run(identity.clone()));
         Component::restarting("certificate-rotation", self, run)
             .finite()
@@ -61,7 +61,7 @@ impl CertificateRotation {
 pub(super) struct AddressWatch {
     pub address: IpAddr,
     pub second_ip: Option<IpAddr>,
-    /// Whether each address was detected. A configured one never moves.
+    /// Whether each address was detected rather than configured. Only detected ones are watched.
     pub detects_address: bool,
     pub detects_second_ip: bool,
     /// The address with which the process started.

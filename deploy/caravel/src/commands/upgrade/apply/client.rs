@@ -1,4 +1,5 @@
-//! Sends an upgrade's calls through whichever server is up. Every server passes them on to any machine.
+//! Sends an upgrade's calls through any server that is up. Every server can forward them to any
+//! machine.
 
 use crate::commands::member;
 use anyhow::Context as _;
@@ -11,11 +12,12 @@ use http_body_util::{BodyExt as _, Limited};
 use std::cell::Cell;
 use std::time::Duration;
 
-/// For calls that return at once. A server's own limit ends the others after a minute.
+/// The timeout for status calls, which return at once. The server times out other calls after a
+/// minute.
 const QUICK: Duration = Duration::from_secs(15);
 const SLOW: Duration = Duration::from_secs(70);
 
-/// A daemon's server or node API.
+/// The target of a call: a server by member ID, or a node by name.
 #[derive(Clone, Copy)]
 pub enum Daemon<'a> {
     Server(u64),
@@ -37,7 +39,7 @@ pub enum Failure {
 pub struct Client {
     config: Config,
     clients: Vec<kube::Client>,
-    /// The server that last responded.
+    /// The index of the server that last responded.
     current: Cell<usize>,
 }
 
@@ -69,7 +71,7 @@ impl Client {
         members(&self.config).await
     }
 
-    /// Tries each server once. Another may reach a machine that one does not.
+    /// Tries each server once, because one server may reach a machine that another cannot.
     pub async fn call(
         &self,
         daemon: Daemon<'_>,
@@ -82,7 +84,8 @@ impl Client {
         };
         let timeout = if *call == Call::Status { QUICK } else { SLOW };
         let first = self.current.get();
-        // What a server says of the machine is more useful than why another server is down.
+        // The failure with the lowest rank is reported. A server's response about the machine is
+        // more useful than the reason why another server is down.
         let mut failures = Vec::new();
         for index in (first..self.clients.len()).chain(0..first) {
             let sent = send(&self.clients[index], call, &uri, body);
@@ -128,7 +131,8 @@ async fn send(
     let code = response.status().as_u16();
     let body = Limited::new(response.into_body(), 2 * MAX_RESPONSE).collect();
     let body = body.await.map_err(anyhow::Error::from_boxed)?.to_bytes();
-    // A Node that was deleted is not a server without this API.
+    // A 404 for a deleted Node becomes a 409, so that it is not mistaken for a server without this
+    // API.
     let is_gone = code == 404 && message(&body).ends_with("\" not found");
     Ok((if is_gone { 409 } else { code }, body.into()))
 }
@@ -146,6 +150,9 @@ fn interpret(code: u16, body: &[u8]) -> Result<Status, Failure> {
 
 fn message(body: &[u8]) -> String {
     let status = serde_json::from_slice::<kube::core::Status>(body);
-    let text = status.map_or_else(|_| String::from_utf8_lossy(body).into(), |it| it.message);
+    let text = status.map_or_else(
+        |_| String::from_utf8_lossy(body).into(),
+        |status| status.message,
+    );
     plain(&text).chars().take(1200).collect()
 }

@@ -38,7 +38,8 @@ pub async fn to_all(upgrade: &Upgrade, machines: &[&Machine]) -> anyhow::Result<
     Ok(())
 }
 
-/// Sends only what the machine lacks. `advance` is told the bytes that it has got.
+/// Uploads the part of the binary that the machine does not have yet. `advance` is called with each
+/// number of bytes that the machine has received.
 pub async fn to_one(
     upgrade: &Upgrade,
     machine: &Machine,
@@ -51,8 +52,10 @@ pub async fn to_one(
         advance(size);
         return Ok(());
     }
-    let mut upload = status.upload.filter(|it| it.sha256 == checksum.as_str());
-    let present = upload.as_ref().map_or(0, |it| it.bytes.min(size));
+    let mut upload = status
+        .upload
+        .filter(|upload| upload.sha256 == checksum.as_str());
+    let present = upload.as_ref().map_or(0, |upload| upload.bytes.min(size));
     advance(present);
     for offset in (present..size).step_by(CHUNK) {
         let mut chunk = vec![0; CHUNK.min(usize::try_from(size - offset)?)];
@@ -66,11 +69,14 @@ pub async fn to_one(
         call(upgrade, machine, part, &chunk).await?;
         advance(chunk.len() as u64);
     }
-    if upload.as_ref().is_none_or(|it| it.version.is_none()) {
+    if upload
+        .as_ref()
+        .is_none_or(|upload| upload.version.is_none())
+    {
         let verify = Call::Verify(checksum.clone());
         upload = call(upgrade, machine, verify, &[]).await?.upload;
     }
-    let version = upload.and_then(|it| it.version).unwrap_or_default();
+    let version = upload.and_then(|upload| upload.version).unwrap_or_default();
     anyhow::ensure!(
         version == upgrade.programs.version,
         "the file for its architecture is of release {}, not {}",

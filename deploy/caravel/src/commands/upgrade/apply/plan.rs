@@ -1,4 +1,4 @@
-//! Decides what an upgrade does with each machine. Pure.
+//! Decides what an upgrade does with each machine. Does no I/O.
 
 use super::client::Daemon;
 use caravel_diagnostics::plain::plain;
@@ -8,19 +8,20 @@ use std::fmt::Write as _;
 
 pub struct Target {
     pub version: String,
-    /// By architecture.
+    /// The SHA-256 of the new binary for each architecture.
     pub checksums: BTreeMap<&'static str, String>,
 }
 
 #[derive(Debug)]
 pub struct Machine {
     pub name: String,
-    /// Its member ID.
+    /// The Raft member ID, if the machine is a server.
     pub server: Option<u64>,
     pub node: Option<String>,
-    /// A node that was not Ready need not be afterwards: the upgrade may be the repair.
+    /// Whether the node was Ready before the upgrade. If not, it need not be Ready afterwards,
+    /// because the upgrade may be part of its repair.
     pub was_ready: bool,
-    /// Or why it is not known.
+    /// The machine's upgrade status, or the reason why it is unknown.
     pub status: Result<Status, String>,
 }
 
@@ -29,9 +30,9 @@ enum Action {
     Upgrade,
     Current,
     Skip(String),
-    /// A node must not be newer than a server.
+    /// The node waits for a skipped server, because a node must not be newer than a server.
     Wait,
-    /// Nothing is upgraded while any machine has this.
+    /// The machine cannot be upgraded, for this reason. That blocks the whole upgrade.
     Blocked(String),
 }
 
@@ -62,15 +63,19 @@ impl Machine {
     }
 
     pub fn architecture(&self) -> &str {
-        self.status.as_ref().map_or("", |it| &it.architecture)
+        self.status
+            .as_ref()
+            .map_or("", |status| &status.architecture)
     }
 
     pub fn is_on_trial(&self) -> bool {
-        self.status.as_ref().is_ok_and(|it| it.on_trial)
+        self.status.as_ref().is_ok_and(|status| status.on_trial)
     }
 
     fn runs(&self, version: &str) -> bool {
-        self.status.as_ref().is_ok_and(|it| it.version == version)
+        self.status
+            .as_ref()
+            .is_ok_and(|status| status.version == version)
     }
 
     fn role(&self) -> &'static str {
@@ -130,18 +135,19 @@ impl Plan {
         plan
     }
 
-    /// A server that stays on an earlier release.
+    /// Returns a skipped server that does not run the target release.
     fn old_server(&self) -> Option<&Machine> {
         let mut skipped = self.with(|action| matches!(action, Action::Skip(_)));
         skipped.find(|machine| machine.server.is_some() && !machine.runs(&self.version))
     }
 
     fn with(&self, matches: fn(&Action) -> bool) -> impl Iterator<Item = &Machine> {
-        let found = self.machines.iter().filter(move |it| matches(&it.1));
+        let found = self.machines.iter().filter(move |entry| matches(&entry.1));
         found.map(|(machine, _)| machine)
     }
 
-    /// A trial that an interrupted run has left comes first, as its time is running out.
+    /// Returns the machines to upgrade. Those that an interrupted run left on trial come first,
+    /// because their trials are about to time out.
     pub fn pending(&self) -> Vec<&Machine> {
         let mut pending = Vec::from_iter(self.with(|action| *action == Action::Upgrade));
         pending.sort_by_key(|machine| !machine.is_on_trial());
@@ -160,11 +166,14 @@ impl Plan {
     }
 
     pub fn table(&self) -> String {
-        let names = self.machines.iter().map(|(it, _)| it.name.len());
+        let names = self.machines.iter().map(|(machine, _)| machine.name.len());
         let width = names.max().unwrap_or(0).clamp(7, 64);
         let mut text = format!("{:<width$}  {:<15}  VERSION   PLAN\n", "MACHINE", "ROLE");
         for (machine, action) in &self.machines {
-            let version = machine.status.as_ref().map_or("-", |it| &it.version);
+            let version = machine
+                .status
+                .as_ref()
+                .map_or("-", |status| &status.version);
             let version: String = plain(version).chars().take(32).collect();
             let action = match action {
                 Action::Upgrade => "upgrade".to_owned(),
@@ -180,7 +189,7 @@ impl Plan {
         text
     }
 
-    /// The last line, once the pending machines are upgraded. An error if the upgrade needs another step.
+    /// Returns the command's last line of output, or an error if the upgrade needs another step.
     pub fn summary(&self) -> anyhow::Result<String> {
         let version = &self.version;
         if let Some(server) = self.old_server()
@@ -190,7 +199,9 @@ impl Plan {
                 "the nodes wait for {server}: upgrade it to {version} on that machine, and run this command again"
             );
         }
-        let skipped = self.with(|it| matches!(it, Action::Skip(_))).count();
+        let skipped = self
+            .with(|action| matches!(action, Action::Skip(_)))
+            .count();
         match self.machines.len() - skipped {
             0 => anyhow::bail!(
                 "every machine is skipped: on each one, install the newer package or replace the binary"
@@ -209,7 +220,7 @@ mod tests {
     use caravel_upgrade::protocol::Obstacle;
 
     fn machine(server: Option<u64>, traits: &str) -> Machine {
-        let has = |word| traits.split('+').any(|it| it == word);
+        let has = |word| traits.split('+').any(|name| name == word);
         let pick = |word, yes: &str, no: &str| if has(word) { yes } else { no }.to_owned();
         let status = Status {
             version: pick("2.0", "2.0", "1.0"),
@@ -256,7 +267,7 @@ mod tests {
             let machines = vec![machine(Some(1), server), machine(None, node)];
             let plan = Plan::new(machines, &target, &["skipped".to_owned()]);
             let actions = plan.machines.iter().map(|(_, it)| format!("{it:?}"));
-            let actions = actions.map(|it| it.split('(').next().unwrap().to_owned());
+            let actions = actions.map(|action| action.split('(').next().unwrap().to_owned());
             let found = Vec::from_iter(actions).join(" ");
             let is_ok = plan.refuse_if_blocked().is_ok() && plan.summary().is_ok();
             assert_eq!((&*found, is_ok), (expected, succeeds), "{server} {node}");

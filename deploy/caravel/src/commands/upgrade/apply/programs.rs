@@ -69,7 +69,9 @@ impl Programs {
             }
         }
         let here = std::env::consts::ARCH;
-        let local = by_architecture.get(here).map(|it| it.path.clone());
+        let local = by_architecture
+            .get(here)
+            .map(|program| program.path.clone());
         let local = local.with_context(|| {
             format!("the new binary runs the check here, so also name its file for {here}")
         })?;
@@ -91,7 +93,7 @@ impl Programs {
         Target {
             version: self.version.clone(),
             checksums: programs
-                .map(|(architecture, it)| (*architecture, it.checksum.to_string()))
+                .map(|(architecture, program)| (*architecture, program.checksum.to_string()))
                 .collect(),
         }
     }

@@ -1,4 +1,11 @@
-//! Takes one machine through its trial: start, wait until it works, confirm, and wait for it to return as installed.
+//! Restarts one machine with the new binary.
+//!
+//! The binary first runs *on trial*: the machine rolls back to its old binary unless the trial is
+//! confirmed in time. A server may also have to work as the leader first.
+//!
+//! ```text
+//! Start -> Wait (until healthy for 5 s) -> Confirm -> Wait (until installed) -> Done
+//! ```
 
 use super::client::{Daemon, Failure};
 use super::plan::Machine;
@@ -12,7 +19,7 @@ use std::time::{Duration, Instant};
 const POLL: Duration = Duration::from_millis(250);
 /// How long the new program must work before it is confirmed.
 const SETTLE: Duration = Duration::from_secs(5);
-/// Beyond the timeout of a trial: two shutdowns, and the old program's start.
+/// Time added to the trial's timeout for a rollback: two shutdowns, and the old binary's start.
 const ROLLBACK: Duration = Duration::from_secs(120);
 
 #[derive(Debug, PartialEq, Eq)]
@@ -24,7 +31,8 @@ enum Step {
     RolledBack,
 }
 
-/// `old` is the instance that was told to restart. `working` is how long the current one has worked.
+/// Decides the next step. `old` is the daemon instance that ran before the restart. `working` is
+/// how long the new binary has been healthy, if it is.
 fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -> Step {
     match working {
         _ if status.sha256 != checksum && status.instance == old => Step::Start,
@@ -35,17 +43,18 @@ fn next(status: &Status, checksum: &str, old: &str, working: Option<Duration>) -
     }
 }
 
-/// `position` starts the progress line.
+/// Restarts `machine` and waits until it is upgraded. `position`, such as `[2/5]`, starts the
+/// progress line.
 pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow::Result<()> {
     let program = upgrade.programs.for_architecture(machine.architecture())?;
     let (checksum, timeout) = (&program.checksum, upgrade.args.timeout);
-    // It may have restarted since the upload, and lost it.
+    // The machine may have restarted since the upload, and lost the uploaded binary.
     distribute::to_one(upgrade, machine, &|_| ()).await?;
     let call = async |call| upgrade.client.call(machine.daemon(), &call, &[]).await;
     let mut deadline = Instant::now() + timeout + ROLLBACK;
     let (mut old, mut working_since, mut is_confirmed) = (None, None, false);
     let mut state = "restarting".to_owned();
-    // Why the new program was last seen not to work.
+    // The latest reason why the new binary was not healthy.
     let mut complaint = None;
     while Instant::now() < deadline {
         let text = || format!("{position} {machine}: {state}");
@@ -86,7 +95,8 @@ pub async fn run(upgrade: &Upgrade, machine: &Machine, position: &str) -> anyhow
                 continue;
             }
         };
-        // A daemon that obeys may exit before it responds.
+        // Other failures are ignored, because a daemon that accepts the call may exit before it
+        // responds.
         if let Err(failure @ (Failure::Refused(_) | Failure::Forbidden(_))) = sent {
             return Err(failure.into());
         }
@@ -107,7 +117,8 @@ fn rolled_back(status: &Status, state: &str) -> String {
     format!("{reason}. It runs its old binary again (last state: {state})")
 }
 
-/// A server that responds works. A node must also run containers, and report that it is Ready.
+/// Returns why the machine's node is unhealthy, if it is. A server only has to respond, but a node
+/// must also run containers and be Ready.
 async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> Option<String> {
     let node = machine.node.as_deref()?;
     if machine.was_ready && !status.node_ready {
@@ -118,7 +129,8 @@ async fn node_problem(upgrade: &Upgrade, machine: &Machine, status: &Status) -> 
     status.await.err().map(|failure| failure.to_string())
 }
 
-/// Waits until all voters are up to date, so that the quorum survives a restart. Returns the index of a follower, if one is left.
+/// Waits until all voters are up to date, so that the quorum survives a restart. Returns the index
+/// in `servers` of the one to restart next: one on trial, else a follower, else the leader.
 pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Result<usize> {
     if let Some(index) = servers.iter().position(|server| server.is_on_trial()) {
         return Ok(index);
@@ -127,7 +139,9 @@ pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Res
     loop {
         match leader_of_whole_quorum(upgrade).await {
             Ok(leader) => {
-                let follower = servers.iter().position(|it| it.server != Some(leader));
+                let follower = servers
+                    .iter()
+                    .position(|machine| machine.server != Some(leader));
                 return Ok(follower.unwrap_or(0));
             }
             Err(error) if Instant::now() >= deadline => {
@@ -145,12 +159,16 @@ pub async fn next_server(upgrade: &Upgrade, servers: &[&Machine]) -> anyhow::Res
 async fn leader_of_whole_quorum(upgrade: &Upgrade) -> anyhow::Result<u64> {
     let members = upgrade.client.members().await?;
     anyhow::ensure!(members.leader != 0, "there is no leader");
-    for voter in members.members.iter().filter(|it| it.role() == Role::Voter) {
+    for voter in members
+        .members
+        .iter()
+        .filter(|member| member.role() == Role::Voter)
+    {
         let name = plain(&voter.name);
         let server = Daemon::Server(voter.id);
         match upgrade.client.call(server, &Call::Status, &[]).await {
             Ok(status) => anyhow::ensure!(!status.on_trial, "server {name} is on trial"),
-            // It responded, but only to say so.
+            // The server is up, although its release has no upgrade API.
             Err(Failure::TooOld) => {}
             Err(failure) => anyhow::bail!("server {name}: {failure}"),
         }

@@ -1,4 +1,4 @@
-//! Asks every server and node which program it runs, and whether it accepts another.
+//! Queries every server and node for the binary that it runs, and whether it accepts an upgrade.
 
 use super::client::{Client, Daemon, Failure};
 use super::plan::Machine;
@@ -13,11 +13,14 @@ use kube::api::ListParams;
 const CONCURRENCY: usize = 32;
 const PAGE: u32 = 500;
 
-/// Followers, the leader, and the nodes by name. A process that is a server and a node is one machine.
+/// Returns the followers, then the leader, then the nodes by name. A process that is both a server
+/// and a node counts as one machine.
 pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec<Machine>> {
     let mut members = client.members().await?;
     members.members.retain(is_there);
-    members.members.sort_by_key(|it| it.id == members.leader);
+    members
+        .members
+        .sort_by_key(|member| member.id == members.leader);
     let mut machines = Vec::new();
     for member in members.members {
         machines.push(Machine {
@@ -36,8 +39,9 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
         } else {
             inspect(client, Daemon::Node(&name)).await?
         };
-        // The program on trial may be why it is not Ready.
-        let was_ready = is_ready || status.as_ref().is_ok_and(|it| it.on_trial);
+        // A node on trial must become Ready, because the new binary may be the reason why it is
+        // not.
+        let was_ready = is_ready || status.as_ref().is_ok_and(|status| status.on_trial);
         anyhow::Ok(Machine {
             status,
             node: Some(name.clone()),
@@ -48,7 +52,13 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
     });
     let mut inspected = futures::stream::iter(inspected).buffered(CONCURRENCY);
     while let Some(node) = inspected.next().await.transpose()? {
-        let instance = |it: &Machine| it.status.as_ref().ok().map(|it| it.instance.clone());
+        let instance = |machine: &Machine| {
+            machine
+                .status
+                .as_ref()
+                .ok()
+                .map(|status| status.instance.clone())
+        };
         let same = machines[..servers]
             .iter_mut()
             .find(|server| instance(server).is_some() && instance(server) == instance(&node));
@@ -60,7 +70,7 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
     }
     if let Some(unknown) = skipped
         .iter()
-        .find(|name| !machines.iter().any(|it| it.is_named(name)))
+        .find(|name| !machines.iter().any(|machine| machine.is_named(name)))
     {
         anyhow::bail!("--skip: no server or node is named {unknown:?}");
     }
@@ -74,7 +84,7 @@ async fn inspect(client: &Client, daemon: Daemon<'_>) -> anyhow::Result<Result<S
     }
 }
 
-/// Their names, and whether they are Ready.
+/// Returns each node's name, and whether it is Ready.
 async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool)>> {
     let api = caravel_client::Api::<Node>::all(client.api());
     let mut parameters = ListParams::default().limit(PAGE);
@@ -85,7 +95,7 @@ async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool)>> {
             let is_ready = caravel_net::node::is_ready(&node);
             nodes.push((node.metadata.name.unwrap_or_default(), is_ready));
         }
-        parameters.continue_token = page.metadata.continue_.filter(|it| !it.is_empty());
+        parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {
             return Ok(nodes);
         }

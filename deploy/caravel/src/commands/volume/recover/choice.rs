@@ -1,4 +1,5 @@
-//! Decides which claims a recovery restores, from which backups, with which sizes and on which nodes. Pure.
+//! Decides which claims a recovery restores, from which backups, with which sizes and on which
+//! nodes. Does no I/O.
 
 use crate::commands::volume::claim::node_of;
 use anyhow::{Context as _, Result, bail, ensure};
@@ -13,7 +14,8 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 use std::collections::BTreeSet;
 
-/// On a claim: [`STARTED`] from before it has a volume, and [`FINISHED`] once a recovery has restored it.
+/// An annotation on a claim. It is set to [`STARTED`] before the claim has a volume, and to
+/// [`FINISHED`] once the volume is restored.
 pub(super) const RECOVERY: &str = "caravel.io/recovery";
 pub(super) const STARTED: &str = "started";
 pub(super) const FINISHED: &str = "finished";
@@ -49,7 +51,8 @@ pub(super) fn selected(
     Ok(claims)
 }
 
-/// A claim that was created again has backups of several volumes. `backups` begins with the newest.
+/// Returns the newest backup of each volume; a claim that was re-created has several. `backups`
+/// must be sorted newest first.
 pub(super) fn newest_of_each_volume(backups: &[Backup]) -> Vec<&Backup> {
     let mut seen = BTreeSet::new();
     let newest = backups
@@ -82,7 +85,8 @@ pub(super) fn backup<'a>(backups: &'a [Backup], id: Option<&str>) -> Result<&'a 
     Ok(newest)
 }
 
-/// The recorded size, or else little more than the data: a manifest can later raise a claim's size, but not lower it.
+/// Returns the size to request for the claim: the recorded capacity, or else the data's size plus a
+/// tenth. The estimate is low because a claim can be expanded later, but not shrunk.
 pub(super) fn size(backup: &Backup) -> String {
     let estimate = (backup.bytes.saturating_add(backup.bytes / 10) >> 20) + 1;
     let bytes = backup.capacity.unwrap_or(estimate.saturating_mul(1 << 20));
@@ -92,7 +96,8 @@ pub(super) fn size(backup: &Backup) -> String {
     std::cmp::min_by_key(binary, decimal, String::len)
 }
 
-/// The state of a claim that names this volume. A restore or a move gives the volume another directory than its first.
+/// Returns the recovery state of a claim whose volume is `volume`. A restore or a move shows in the
+/// volume's path, which then differs from the directory that it was provisioned with.
 pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) -> State {
     let name = volume.metadata.name();
     let local = volume.spec.as_ref().and_then(|spec| spec.local.as_ref());
@@ -114,7 +119,8 @@ pub(super) fn state(claim: &PersistentVolumeClaim, volume: &PersistentVolume) ->
     }
 }
 
-/// Any other volume existed before the claim, and may have data.
+/// Whether `volume` was provisioned for this claim. Any other volume existed before the claim, and
+/// may have data.
 pub(super) fn is_provisioned_for(claim: &PersistentVolumeClaim, volume: &str) -> bool {
     volume.strip_prefix("pvc-") == Some(claim.metadata.uid())
 }

@@ -95,7 +95,7 @@ impl<'a> Cluster<'a> {
         let node = self.node(name, &class, backup).await?;
         Box::pin(self.configure(name, &class)).await?;
         let claim = match existing {
-            // The version keeps the mark off a claim that has got a volume meanwhile.
+            // The resourceVersion makes the patch fail if the claim has been bound in the meantime.
             Some(claim) => {
                 let version = claim.metadata.resource_version;
                 let metadata =
@@ -128,7 +128,8 @@ impl<'a> Cluster<'a> {
         Ok(Recovered::Now)
     }
 
-    /// `--size` and `--class` apply only to a claim that is created.
+    /// Fails if `--size` or `--class` differs from an existing claim, because they apply only to a
+    /// new one.
     fn check_options(&self, claim: &PersistentVolumeClaim) -> Result<()> {
         let RecoverArgs { size, class, .. } = &self.args;
         ensure!(
@@ -192,7 +193,8 @@ impl<'a> Cluster<'a> {
         Ok(node.to_owned())
     }
 
-    /// Points the class to the repository, because a restore reads from where its class points.
+    /// Points the StorageClass at the repository, because a restore reads from the class's
+    /// repository.
     async fn configure(&self, claim: &ObjectName, class: &StorageClass) -> Result<()> {
         let name = class.metadata.name();
         let repository = self.source.policy.repository.as_str();

@@ -6,12 +6,13 @@ use std::io::Read as _;
 use std::path::Path;
 
 const VARIABLE: &str = "CARAVEL_BACKUP_PASSWORD";
-/// The limit of a Secret.
+/// The maximum size of a Secret.
 const MAX_BYTES: u64 = 1 << 20;
 
 pub(super) struct Password {
     pub text: String,
-    /// A file's content with its byte order mark and white space, if that differs. A Secret that was created from the file kept them.
+    /// The file's untrimmed content, if it differs from `text` by a byte order mark or white space.
+    /// A Secret that was created from the file would have kept those.
     pub exact: Option<String>,
 }
 

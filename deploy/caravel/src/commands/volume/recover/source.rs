@@ -45,7 +45,7 @@ pub(super) struct Source {
 
 pub(super) struct StoredClaim {
     pub name: ObjectName,
-    /// The newest comes first.
+    /// The claim's backups, newest first.
     pub backups: Result<Vec<Backup>>,
 }
 
@@ -101,7 +101,7 @@ impl Source {
         })
     }
 
-    /// Takes the password file's exact content if only that opens the claim's backups.
+    /// Switches to the password file's untrimmed content if only that opens the claim's backups.
     pub async fn choose_password(&mut self, claim: &ObjectName) {
         let Some(exact) = self.exact_password.take() else {
             return;
@@ -145,7 +145,7 @@ impl Source {
         Ok(claims)
     }
 
-    /// `path` is empty or ends with a slash.
+    /// Lists the folders below `path`, which is empty or ends with a slash.
     async fn folders(&self, path: &str) -> Result<Vec<String>> {
         if let Some(bucket) = &self.bucket {
             let listing = timeout(TIMEOUT, Box::pin(bucket.folders(path))).await;
@@ -241,7 +241,7 @@ fn s3_config(url: &str, ca_file: Option<PathBuf>) -> Result<S3Config> {
         skip_verify: false,
         credentials_file: None,
         retention: 0,
-        // The deadline of the whole listing comes first.
+        // Longer than the timeout of the whole listing, so that the latter expires first.
         timeout: TIMEOUT * 2,
     })
 }
