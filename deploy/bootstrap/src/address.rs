@@ -9,16 +9,18 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const PERIOD: Duration = Duration::from_secs(30);
-/// A network service that restarts removes the address and adds it again.
+/// The delay after a link change. A network service that restarts removes the address and adds it
+/// again.
 const SETTLE: Duration = Duration::from_secs(2);
 
-/// Carries `first` across the restart of a server.
+/// The environment variable that carries the process's first address across a server's restart.
 const FIRST_ADDRESS: &str = "CARAVEL_FIRST_ADDRESS";
 
-/// The address from which this machine reaches `towards` (or the world beyond its default route). Sends nothing.
+/// Returns the source address for traffic to `towards`, or that of the default route. Sends no
+/// packets.
 pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
     let Some(towards) = towards else {
-        // Addresses of networks that are kept for documentation: only the route to them matters.
+        // These addresses are reserved for documentation. Only the route to them matters.
         let four = own_address(Some(([198, 51, 100, 1], 9).into()));
         return four.or_else(|error| {
             own_address(Some(([0x2001, 0xdb8, 0, 0, 0, 0, 0, 1], 9).into())).map_err(|_| error)
@@ -44,47 +46,52 @@ pub fn own_address(towards: Option<SocketAddr>) -> anyhow::Result<IpAddr> {
 /// The first address of the interface, in the preferred family if it has one.
 pub async fn of_interface(name: &str, prefers_ipv6: bool) -> anyhow::Result<IpAddr> {
     let all = Links::open()?.interfaces().await?;
-    let interface = all.iter().find(|it| it.name == name).with_context(|| {
+    let interface = all.iter().find(|link| link.name == name).with_context(|| {
         let addressed = all
             .iter()
-            .filter(|it| it.addresses.len() + it.transient.len() > 0);
-        let names = Vec::from_iter(addressed.map(|it| it.name.as_str())).join(", ");
+            .filter(|link| link.addresses.len() + link.transient.len() > 0);
+        let names = Vec::from_iter(addressed.map(|link| link.name.as_str())).join(", ");
         format!("--node-interface: this machine has no interface {name:?}; it has {names}")
     })?;
     let addresses = interface.addresses.iter().chain(&interface.transient);
     (addresses
         .copied()
-        .min_by_key(|it| it.is_ipv6() != prefers_ipv6))
+        .min_by_key(|ip| ip.is_ipv6() != prefers_ipv6))
     .with_context(|| format!("--node-interface: {name} has no address"))
 }
 
-/// The address of `interface`, or else a lasting one from which this machine reaches `towards`.
+/// Returns the address of `interface`, or else a stable address from which this machine reaches
+/// `towards`.
 pub async fn detect(
     interface: Option<&str>,
     towards: impl Fn() -> Option<SocketAddr>,
 ) -> anyhow::Result<IpAddr> {
     if let Some(name) = interface {
-        return of_interface(name, towards().is_some_and(|it| it.is_ipv6())).await;
+        return of_interface(name, towards().is_some_and(|target| target.is_ipv6())).await;
     }
     let source = own_address(towards()).context("--node-ip is not given, and")?;
     Ok(lasting(source, true).await.unwrap_or(source))
 }
 
-/// An address that lasts, on the link that has `address`: of the same family, which may be `address` itself, or of the other. The
-/// kernel prefers a privacy address as a source, and a server that holds the API's address reaches that from the address itself.
+/// Returns a stable address of the link that has `address`: of the same IP family (possibly
+/// `address` itself), or of the other.
+///
+/// The source address that the kernel picks may be temporary: an IPv6 privacy address, or the API's
+/// virtual IP while this server holds it.
 pub async fn lasting(address: IpAddr, same_family: bool) -> Option<IpAddr> {
     let links = Links::open().ok()?.interfaces().await.ok()?;
     let all = links
         .into_iter()
-        .find(|it| it.has(address))?
+        .find(|link| link.has(address))?
         .addresses
         .into_iter();
-    let of_family = all.filter(|it| (it.is_ipv4() == address.is_ipv4()) == same_family);
-    of_family.min_by_key(|it| (*it != address, it.is_ipv6().then_some(*it)))
+    let of_family = all.filter(|ip| (ip.is_ipv4() == address.is_ipv4()) == same_family);
+    of_family.min_by_key(|ip| (*ip != address, ip.is_ipv6().then_some(*ip)))
 }
 
-/// Waits until `current` is gone and another address leads `towards` the cluster. A new default route alone changes nothing, except
-/// that a machine that fell back to a second interface returns to the `first` address that it had.
+/// Waits until `current` is removed and another address has a route `towards` the cluster, and
+/// returns that address. A new default route alone changes nothing, except that a machine that fell
+/// back to a second interface returns to its `first` address.
 pub async fn moved(
     current: IpAddr,
     first: IpAddr,
@@ -118,7 +125,8 @@ pub async fn moved(
     }
 }
 
-/// Waits until the link of `address` has an address of the other family, and that is not `current` any more.
+/// Waits until the link of `address` has lost `current`, its address of the other IP family, and
+/// has a new one. Without a `current`, any address of that family counts as new.
 pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
     loop {
         tokio::time::sleep(2 * SETTLE).await;
@@ -130,7 +138,7 @@ pub async fn second_moved(address: IpAddr, current: Option<IpAddr>) {
         if is_lost
             && let Some(new) = lasting(address, false)
                 .await
-                .filter(|it| Some(*it) != current)
+                .filter(|ip| Some(*ip) != current)
         {
             return tracing::warn!(%new, "the machine's second address has changed");
         }
@@ -152,8 +160,8 @@ async fn is_gone(address: IpAddr) -> bool {
     }
 }
 
-/// Runs a server, which stops on `shutdown`. If its `detected` address changes, it is stopped and the program starts over:
-/// certificates, the kubeconfig and the Raft membership all follow from a start.
+/// Runs a server until `shutdown`. If its `detected` address changes, stops it and re-executes the
+/// program, because a start updates the certificates, the kubeconfig and the Raft membership.
 pub async fn restart_on_move(
     detected: Option<IpAddr>,
     interface: Option<&str>,
@@ -165,7 +173,7 @@ pub async fn restart_on_move(
         return server.await;
     };
     let first = std::env::var(FIRST_ADDRESS).ok();
-    let first = first.and_then(|it| it.parse().ok()).unwrap_or(current);
+    let first = first.and_then(|text| text.parse().ok()).unwrap_or(current);
     let moved = Box::pin(moved(current, first, interface, || None));
     if !run_until_moved(server, &shutdown, moved, crate::signals::received()).await? {
         return Ok(());
@@ -177,7 +185,7 @@ pub async fn restart_on_move(
     Err(error).context("restart with the new address")
 }
 
-/// Returns whether the server is to start again.
+/// Runs `server`, and shuts it down if `moved` completes. Returns whether it must be restarted.
 async fn run_until_moved(
     mut server: impl Future<Output = anyhow::Result<()>> + Unpin,
     shutdown: &CancellationToken,

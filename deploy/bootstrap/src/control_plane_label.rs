@@ -12,12 +12,13 @@ use k8s_openapi::api::core::v1::Node;
 use kube::api::{Patch, PatchParams};
 
 const LABEL: &str = "node-role.kubernetes.io/control-plane";
-/// The first retry; doubled up to `PERIOD`.
+/// The first retry delay. It doubles up to `PERIOD`.
 const RETRY: Duration = Duration::from_millis(100);
-/// The Node may be deleted and registered again.
+/// How often the label is checked, because the Node may be deleted and registered again.
 const PERIOD: Duration = Duration::from_secs(30);
 
-/// `server` is the URL of this machine's server. Waits for the file `identity`: until the node has joined, its name may be another's.
+/// Keeps the label on `node`, through this machine's server at the URL `server`. It first waits for
+/// the file `identity`: until the node has joined, a Node of that name may be another machine's.
 pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -> Infallible {
     while !identity.exists() {
         tokio::time::sleep(RETRY).await;
@@ -40,7 +41,7 @@ pub async fn run(kubeconfig: &Path, server: &str, node: &str, identity: &Path) -
     }
 }
 
-/// Any value is kept. The value is k3s's; kubeadm's is empty.
+/// Sets the label unless it exists with any value. k3s also uses "true"; kubeadm's value is empty.
 async fn label(kubeconfig: &Path, server: &str, name: &str) -> anyhow::Result<()> {
     let kubeconfig = Kubeconfig::parse(&std::fs::read_to_string(kubeconfig)?)?;
     let nodes = Api::<Node>::all(connect::connect(&kubeconfig.at(server).config()).await?);

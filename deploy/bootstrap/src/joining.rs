@@ -17,7 +17,8 @@ const FILE: &str = "identity.json";
 const RETRY: Duration = Duration::from_secs(1);
 const LOG_PERIOD: Duration = Duration::from_secs(10);
 
-/// All that a node has from its cluster. Everything is PEM text.
+/// What a node receives when it joins: its certificates, keys and CA in PEM, the cluster's network
+/// settings, and the servers' URLs.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Identity {
     pub node: String,
@@ -31,12 +32,13 @@ pub struct Identity {
     pub dns_ip: String,
     pub domain: String,
     pub servers: Vec<String>,
-    /// Absent until every server is of a release that knows them.
+    /// The credentials of the DNS server and the Ingress proxy. They are absent until every server
+    /// runs a release that supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<ServiceCredentials>,
 }
 
-/// What a first start needs.
+/// The inputs of a node's first join.
 pub struct Joining<'a> {
     pub node: &'a str,
     pub addresses: Vec<IpAddr>,
@@ -44,7 +46,7 @@ pub struct Joining<'a> {
     pub token: Option<JoinToken>,
 }
 
-/// Where a node with this data directory keeps who it is.
+/// Returns the path of the file that stores a node's [`Identity`].
 pub fn identity_file(node_data_dir: &Path) -> PathBuf {
     directory(node_data_dir).join(FILE)
 }
@@ -68,7 +70,8 @@ pub fn stored(dir: &Path) -> anyhow::Result<Option<Identity>> {
     }
 }
 
-/// The identity kept in `dir`, or a new one. Waits for a server as long as none answers.
+/// Loads the identity from `dir`, or joins the cluster and stores a new one. Retries for as long as
+/// no server responds.
 pub async fn identity(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity> {
     if let Some(identity) = stored(dir)? {
         return Ok(identity);
@@ -120,12 +123,12 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         ca_hash: token.ca_hash,
     };
     let mut logged: Option<Instant> = None;
-    let answer = loop {
+    let response = loop {
         if let Some(address) = joining.addresses.first() {
             request.address_is_local = crate::address::is_local(*address).await;
         }
         match join(&target, request.clone()).await {
-            Ok(answer) => break answer,
+            Ok(response) => break response,
             Err(error) if error.is_temporary() => {
                 if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
                     logged = Some(Instant::now());
@@ -136,11 +139,11 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
             Err(error) => return Err(error).context("join the cluster"),
         }
     };
-    pinned_cluster::pin(dir, &target.fence, &answer.ca_certificates)
+    pinned_cluster::pin(dir, &target.fence, &response.ca_certificates)
         .await
         .with_context(|| format!("write the cluster's ID to {}", dir.display()))?;
     tracing::info!(node = joining.node, "joined the cluster");
-    let services = service_keys.signed(&answer);
+    let services = service_keys.signed(&response);
     let ClusterConfig {
         cluster_cidr,
         service_cidr,
@@ -148,16 +151,16 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         domain,
         servers,
         ..
-    } = answer
+    } = response
         .cluster
         .context("the server's response lacks the cluster's settings")?;
     Ok(Identity {
         node: joining.node.to_owned(),
-        client_cert: answer.client_certificate,
+        client_cert: response.client_certificate,
         client_key,
-        server_cert: answer.server_certificate,
+        server_cert: response.server_certificate,
         server_key,
-        ca: answer.ca_certificates,
+        ca: response.ca_certificates,
         cluster_cidr,
         service_cidr,
         dns_ip,

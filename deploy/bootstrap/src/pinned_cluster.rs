@@ -1,6 +1,9 @@
-//! Stores the cluster ID and generation that a node belongs to, so that they outlast a reboot (ADR 52).
+//! Stores the cluster ID and generation that a node belongs to, so that they survive a reboot (ADR
+//! 52).
 //!
-//! The load balancer learns them from the servers and reports them. It is unprivileged, so the daemon writes the file.
+//! A restore or a reset gives a cluster a new *generation*. The node's load balancer holds the
+//! newest one that it has seen in a [`Fence`], and refuses servers of an older one. The load
+//! balancer is unprivileged, so it reports changes, and the daemon writes the file.
 
 use caravel_auth::certificate;
 use caravel_client::fence::{Cluster, Fence};
@@ -14,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Beside the list of servers.
+/// The file's name, in the same directory as the list of servers.
 pub const FILE: &str = "cluster.json";
 const PERIOD: Duration = Duration::from_secs(1);
 
@@ -34,7 +37,8 @@ impl PinnedCluster {
 
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 struct Report {
-    /// Only while it differs from the file, so that a deleted file does not come back with its old content.
+    /// The load balancer's cluster. It is reported only while it differs from the file, so that a
+    /// deleted file is not recreated with its old content.
     own: Option<PinnedCluster>,
     refused: Vec<String>,
 }
@@ -48,7 +52,7 @@ fn load_under(file: &Path, ca_hashes: &[String]) -> Option<Cluster> {
     read::<PinnedCluster>(file)?.under(ca_hashes)
 }
 
-/// For a join or a renewal of the node whose identity is in `dir`.
+/// Creates a fence from the cluster stored in `dir`, for a join or a renewal.
 pub(crate) fn fence(dir: &Path, ca_hashes: &[String]) -> watch::Sender<Fence> {
     watch::Sender::new(Fence::new(load_under(&dir.join(FILE), ca_hashes)))
 }
@@ -63,7 +67,8 @@ pub(crate) async fn pin(dir: &Path, fence: &watch::Sender<Fence>, ca: &str) -> i
     write(&dir.join(FILE), &PinnedCluster { cluster, ca }).await
 }
 
-/// The balancer's part: reports changes of `fence` in `status`, and resets it when `file` is deleted. Never returns.
+/// Runs in the load balancer: reports changes of `fence` in the file `status`, and resets the fence
+/// when `file` is deleted. Never returns.
 pub async fn report(
     fence: &watch::Sender<Fence>,
     file: &Path,
@@ -78,9 +83,10 @@ pub async fn report(
         let pinned: Option<PinnedCluster> = read(file);
         let stored = pinned
             .clone()
-            .and_then(|it| it.under(&certificate::hashes(&ca)));
+            .and_then(|record| record.under(&certificate::hashes(&ca)));
         let is_deleted = std::mem::replace(&mut was_stored, stored.is_some()) && stored.is_none();
-        let generation = |cluster: &Option<Cluster>| cluster.as_ref().map(|it| it.generation);
+        let generation =
+            |cluster: &Option<Cluster>| cluster.as_ref().map(|cluster| cluster.generation);
         if is_deleted || generation(&stored) > generation(&fence.borrow().own) {
             fence.send_modify(|fence| fence.own = stored);
         }
@@ -92,7 +98,7 @@ pub async fn report(
             .filter(|own| pinned.as_ref() != Some(own));
         let report = Report { own, refused };
         let has_news = report != Report::default();
-        // One empty report ends the daemon's warning.
+        // An empty report is sent once, to clear the daemon's warning.
         if (std::mem::replace(&mut had_news, has_news) || has_news)
             && let Err(error) = send(status, &report)
         {
@@ -102,7 +108,8 @@ pub async fn report(
     }
 }
 
-/// The daemon's part: stores the reported cluster in `file`, and publishes and warns of the `refused` servers. Never returns.
+/// Runs in the daemon: stores the reported cluster in `file`, publishes the `refused` servers, and
+/// warns about them. Never returns.
 pub async fn store(status: PathBuf, file: PathBuf, refused: watch::Sender<Vec<String>>) {
     let mut _warning = None;
     loop {
@@ -142,12 +149,12 @@ fn read<T: DeserializeOwned>(file: &Path) -> Option<T> {
     serde_json::from_slice(&fs::read(file).ok()?).ok()
 }
 
-/// Without fsync, which the balancer's seccomp filter denies.
+/// Writes the report without fsync, which the load balancer's seccomp filter denies.
 fn send(status: &Path, report: &Report) -> io::Result<()> {
     files::replace_unflushed(status, serde_json::to_vec(report)?, 0o644)
 }
 
-/// Atomic and durable.
+/// Replaces `file` atomically and durably.
 async fn write(file: &Path, value: &PinnedCluster) -> io::Result<()> {
     let content = serde_json::to_vec(value)?;
     let file = file.to_owned();

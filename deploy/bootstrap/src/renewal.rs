@@ -25,12 +25,14 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// The nodes' renewals in a CA rotation are spread over this time, after the same time for `kube-root-ca.crt` to be updated.
+/// In a CA rotation, a node waits this long for `kube-root-ca.crt` to be updated, plus a jitter of
+/// up to the same time.
 const ROTATION_SPREAD: Duration = Duration::from_secs(2);
 const LONGEST_ROTATION_WAIT: Duration = Duration::from_secs(30);
-/// How long each server has to show that it signs the credentials of the node's services.
-const SERVICES_WITHIN: Duration = Duration::from_secs(3);
-/// Longer than a replaced service drains, since new credentials replace it again.
+/// How long each server has to sign the credentials of the DNS server and the Ingress proxy.
+const SERVICES_TIMEOUT: Duration = Duration::from_secs(3);
+/// Longer than a replaced DNS server or proxy takes to drain, because new credentials replace the
+/// process again.
 const SERVICES_RETRY: Duration = Duration::from_secs(300);
 
 pub struct Renewal<'a> {
@@ -44,7 +46,7 @@ pub struct Renewal<'a> {
 }
 
 impl Renewal<'_> {
-    /// Those of the serving certificate, the node's own first.
+    /// The addresses that the serving certificate must cover, the node's own first.
     fn addresses(&self) -> impl Iterator<Item = IpAddr> {
         std::iter::once(self.address).chain(self.external_ips.iter().copied())
     }
@@ -53,7 +55,8 @@ impl Renewal<'_> {
         (self.addresses()).find(|address| !rotation::covers(certificate, *address))
     }
 
-    /// Tries once, if renewal is due or the node's services have no credentials.
+    /// Makes one attempt to renew at start-up, if renewal is due or the node's services have no
+    /// credentials. Returns the identity to use.
     pub async fn at_start(&self, old: Identity) -> Identity {
         let mut identity = old;
         if self.is_due(&identity, caravel_host::clock::machine()) {
@@ -77,7 +80,8 @@ impl Renewal<'_> {
         }
     }
 
-    /// Waits until the node's services can get credentials of their own. Never returns if they have some.
+    /// Waits until the node's services get their own credentials. Never returns if they already
+    /// have them.
     pub async fn when_services_are_signed(&self, old: &Identity) -> Identity {
         if old.services.is_some() {
             return std::future::pending().await;
@@ -94,10 +98,12 @@ impl Renewal<'_> {
         }
     }
 
-    /// Asks every server: one of an earlier release would refuse the Ingress proxy its certificates.
+    /// Requests the services' credentials from every server, and stores them only if all that
+    /// respond sign them. A server of an earlier release would deny the Ingress proxy access to its
+    /// certificates.
     async fn with_services(&self, old: &Identity) -> Option<Identity> {
         let requests = self.known_servers(old).into_iter().map(|server| {
-            tokio::time::timeout(SERVICES_WITHIN, self.request_from(vec![server], old, true))
+            tokio::time::timeout(SERVICES_TIMEOUT, self.request_from(vec![server], old, true))
         });
         let responses = futures::future::join_all(requests).await;
         let mut signed: Vec<Identity> = responses.into_iter().flatten().flatten().collect();
@@ -152,7 +158,7 @@ impl Renewal<'_> {
             drop(outdated.wait_for(|outdated| *outdated).await);
             tokio::time::sleep(backoff.next_delay()).await;
             let renewed = match self.request(old).await {
-                // That server has not switched yet.
+                // The server that responded has not switched to the new CA yet.
                 Ok(new) if new.ca == old.ca => continue,
                 result => result.and_then(|new| self.store(new)),
             };
@@ -171,7 +177,7 @@ impl Renewal<'_> {
         Ok(new)
     }
 
-    /// The servers that the node joined may have moved or left since.
+    /// Returns the current list of servers, since those known at the join may have moved or left.
     fn known_servers(&self, identity: &Identity) -> Vec<String> {
         crate::servers::current(self.dir, &[self.servers, &identity.servers].concat())
     }
@@ -193,7 +199,10 @@ impl Renewal<'_> {
             node_name: old.node.clone(),
             client_csr,
             server_csr,
-            addresses: self.addresses().map(|it| it.to_string()).collect(),
+            addresses: self
+                .addresses()
+                .map(|address| address.to_string())
+                .collect(),
             address_is_local: crate::address::is_local(self.address).await,
             backdate: true,
             boot_id: boot_id(),
@@ -252,7 +261,8 @@ async fn by_certificate(
     response.context("the cluster's CA cannot be read")
 }
 
-/// A token never moves a node, with its pods and volumes, to another cluster.
+/// Renews with the join token. Fails for a token of another cluster, so that a node never moves
+/// there with its pods and volumes.
 async fn by_token(
     target: JoinTarget,
     old: &Identity,
@@ -272,8 +282,8 @@ async fn by_token(
 }
 
 fn spread(identity: &Identity) -> Duration {
-    let chance = identity.client_key.bytes().fold(0, u8::wrapping_add);
-    ROTATION_SPREAD + ROTATION_SPREAD * u32::from(chance) / 255
+    let jitter = identity.client_key.bytes().fold(0, u8::wrapping_add);
+    ROTATION_SPREAD + ROTATION_SPREAD * u32::from(jitter) / 255
 }
 
 fn boot_id() -> String {

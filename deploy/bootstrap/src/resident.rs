@@ -1,8 +1,17 @@
 //! Supervises the processes that outlive the node daemon: the DNS server, the Ingress proxy, the API load balancer and WireGuard.
 //!
-//! A starting daemon adopts the running process if it is the same program with the same settings. Otherwise it starts a new one
-//! (both can listen, by SO_REUSEPORT) and then terminates the old one. The state is stored in files, so the daemon may be killed
-//! at any step.
+//! These are the *resident* processes. For each one, `COMMAND.pid` in the run directory names the
+//! *newest* process, and `COMMAND.old` the *predecessor* that it is replacing. All state is in
+//! files, so the daemon may be killed at any step.
+//!
+//! A starting daemon adopts the running process if it has the same binary and settings. Otherwise
+//! it replaces the process. Both can listen meanwhile, through SO_REUSEPORT:
+//!
+//! ```text
+//! Replace    dns.pid is renamed to dns.old, and a new process starts
+//! Ask        the new process has run for 2 s and taken over: SIGTERM to the old one
+//! Kill       the old one is still running after its grace period: SIGKILL
+//! ```
 
 pub mod confinement;
 mod directory;
@@ -36,29 +45,32 @@ pub fn inherit(flag: String) {
     INHERITED.get_or_init(|| flag);
 }
 
-/// In a resident process's working directory.
+/// The kubeconfig's file name in a resident process's working directory.
 const KUBECONFIG: &str = "kubeconfig";
 
 /// How often the process is checked.
 const PERIOD: Duration = Duration::from_secs(1);
-/// A new process has this long to read the cluster's state, or to fail, before its predecessor goes.
+/// A new process has this long to read the cluster's state, or to fail, before its predecessor is
+/// terminated.
 const OVERLAP: Duration = Duration::from_secs(2);
 
 pub struct Resident {
-    /// Which command of the program it runs; its files in `run_dir` are named after it.
+    /// The `caravel` subcommand to run. The process's files in `run_dir` are named after it.
     pub command: &'static str,
-    /// Beside `--kubeconfig`, which leads to `client`. Evaluated at every check: if they change, the process is replaced.
+    /// The arguments besides `--kubeconfig`, which is written from `client`. They are evaluated at
+    /// every check: if they change, the process is replaced.
     pub arguments: Box<dyn Fn() -> Vec<String> + Send + Sync>,
     pub program: PathBuf,
     /// `/run/caravel`.
     pub run_dir: PathBuf,
     pub client: Config,
     pub confinement: Confinement,
-    /// Whether the process reads the CA in its kubeconfig again, and so is kept when only that changes.
+    /// Whether the process reloads the CA from its kubeconfig, and so need not be replaced when
+    /// only the CA changes.
     pub reloads_ca: bool,
-    /// How long a predecessor may take to end.
+    /// How long a predecessor may take to exit after SIGTERM.
     pub grace: Duration,
-    /// Is told when the process keeps exiting.
+    /// State shared with the agent, where a crash loop of the process is reported.
     pub residents: Residents,
 }
 
@@ -66,7 +78,7 @@ pub struct Resident {
 #[derive(Clone, Copy, Debug)]
 struct Observed {
     newest: Newest,
-    /// One that `newest` shall replace, and since when it knows.
+    /// `Some` if a predecessor is running. The inner value is the time since it was sent SIGTERM.
     predecessor: Option<Option<Duration>>,
     /// Whether `newest` does the predecessor's work by now.
     has_taken_over: bool,
@@ -74,11 +86,11 @@ struct Observed {
 
 #[derive(Clone, Copy, Debug)]
 enum Newest {
-    /// None that runs.
+    /// No process is running.
     Ended,
-    /// Of another program, or with other settings.
+    /// The process has a different binary or different settings.
     Another,
-    /// As it shall be, for so long.
+    /// The process has the desired binary and settings, and has run for this long.
     Ours(Duration),
 }
 
@@ -86,15 +98,16 @@ enum Newest {
 enum Transition {
     Nothing,
     Start,
-    /// The newest becomes a predecessor.
+    /// The newest process becomes the predecessor, and a new one starts.
     Replace,
-    /// The predecessor is asked to end.
+    /// Sends SIGTERM to the predecessor.
     Ask,
-    /// It has had its time, or is in the way.
+    /// Sends SIGKILL to the predecessor: its grace period is over, or another replacement is due.
     Kill,
 }
 
-/// A predecessor goes only when the new one has shown that it lives.
+/// Decides the next step. A predecessor is terminated only once its successor has stayed up and
+/// taken over.
 fn plan(seen: Observed, grace: Duration) -> Transition {
     match (seen.newest, seen.predecessor) {
         (Newest::Ended, _) => Transition::Start,
@@ -103,21 +116,22 @@ fn plan(seen: Observed, grace: Duration) -> Transition {
         (Newest::Ours(lives), Some(None)) if lives >= OVERLAP && seen.has_taken_over => {
             Transition::Ask
         }
-        (Newest::Ours(_), Some(Some(asked))) if asked >= grace => Transition::Kill,
+        (Newest::Ours(_), Some(Some(terminated_at))) if terminated_at >= grace => Transition::Kill,
         (Newest::Ours(_), _) => Transition::Nothing,
     }
 }
 
 impl Resident {
-    /// Supervises the process, which outlives this future. None is started while it is not `needed`. A predecessor stays until its
-    /// successor `has_taken_over`, which is called after every check.
+    /// Supervises the process, which outlives this future. No process is started while `needed`
+    /// returns false. A predecessor keeps running until `has_taken_over`, which is called after
+    /// every check, returns true.
     pub async fn run(
         &self,
         needed: impl Fn() -> bool,
         mut has_taken_over: impl FnMut() -> bool,
     ) -> Infallible {
         let mut children = Vec::<Child>::new();
-        let mut asked = None;
+        let mut terminated_at = None;
         let mut failures = Failures::default();
         let mut warning = None;
         let mut is_serving = false;
@@ -127,7 +141,7 @@ impl Resident {
             tracing::warn!("`caravel {}`: {}", self.command, describe(&error));
         }
         loop {
-            // Children of ours that ended are taken note of, or they would stay as zombies.
+            // Reap the children that have exited, or they would remain as zombies.
             children.retain_mut(|child| match child.try_wait() {
                 Ok(Some(status)) if !status.success() => {
                     failures.failed(
@@ -144,7 +158,9 @@ impl Resident {
             {
                 failures.clear();
             }
-            if is_needed && let Err(error) = self.step(&mut children, &mut asked, is_serving) {
+            if is_needed
+                && let Err(error) = self.step(&mut children, &mut terminated_at, is_serving)
+            {
                 tracing::error!("`caravel {}`: {}", self.command, describe(&error));
                 if Process::load(&self.file(NEWEST)).is_none() {
                     failures.failed(describe(&error));
@@ -189,7 +205,8 @@ impl Resident {
             .map_or(Ok(()), |status| std::fs::write(self.file(STATUS), status))
     }
 
-    /// While a predecessor still serves, pods lack nothing, so the failure is only a warning.
+    /// Publishes a crash loop. While a predecessor still serves, pods are unaffected, so it is only
+    /// a warning.
     fn report(&self, mut failure: Option<&String>, warning: &mut Option<Warning>) {
         *warning = failure
             .take_if(|_| Process::load(&self.file(PREDECESSOR)).is_some())
@@ -212,25 +229,25 @@ impl Resident {
     fn step(
         &self,
         children: &mut Vec<Child>,
-        asked: &mut Option<Instant>,
+        terminated_at: &mut Option<Instant>,
         has_taken_over: bool,
     ) -> anyhow::Result<()> {
         let predecessor = Process::load(&self.file(PREDECESSOR));
         let seen = Observed {
             newest: self.newest()?,
-            predecessor: predecessor.map(|_| asked.map(|at| at.elapsed())),
+            predecessor: predecessor.map(|_| terminated_at.map(|at| at.elapsed())),
             has_taken_over,
         };
         match (plan(seen, self.grace), predecessor) {
             (Transition::Replace, _) => {
                 caravel_host::files::rename(self.file(NEWEST), self.file(PREDECESSOR))
                     .context("retire the old process")?;
-                *asked = None;
+                *terminated_at = None;
                 children.push(caravel_host::blocking(|| self.start())?);
             }
             (Transition::Start, _) => children.push(caravel_host::blocking(|| self.start())?),
             (Transition::Ask, Some(old)) => {
-                *asked = Some(Instant::now());
+                *terminated_at = Some(Instant::now());
                 old.send(Signal::SIGTERM)?;
             }
             (Transition::Kill, Some(old)) => old.send(Signal::SIGKILL)?,
@@ -253,7 +270,7 @@ impl Resident {
             return Ok(Newest::Another);
         }
         let begun = std::fs::metadata(&file).and_then(|file| file.modified())?;
-        // Where the clock was set back, it has lived long enough.
+        // If the clock was set back, the process counts as old enough.
         let age = caravel_host::clock::kernel().duration_since(begun);
         Ok(Newest::Ours(age.unwrap_or(OVERLAP)))
     }
@@ -269,7 +286,8 @@ impl Resident {
         arguments
     }
 
-    /// Program, its build, settings, where the API is and who it is there: with new certificates it is another process.
+    /// Identifies the binary's build, the arguments, the API servers and the credentials. A process
+    /// with a different fingerprint, such as after a certificate renewal, is replaced.
     fn fingerprint(&self) -> anyhow::Result<String> {
         let mut hasher = std::hash::DefaultHasher::new();
         let Config {
@@ -281,7 +299,7 @@ impl Resident {
         let ca = if self.reloads_ca { "" } else { ca };
         format!("{:?}", (servers, ca, credential)).hash(&mut hasher);
         let built = std::fs::metadata(&self.program)
-            // Not the path: an upgrade renames the program after its trial.
+            // The path is not used, because an upgrade renames the binary after its trial.
             .and_then(|file| Ok((file.ino(), file.modified()?)))
             .with_context(|| format!("inspect {}", self.program.display()))?;
         Ok(format!(
@@ -327,8 +345,8 @@ impl Resident {
             .process_group(0)
             .spawn()
             .with_context(|| format!("run {}", self.program.display()))?;
-        if let Err(error) = self.note(&child) {
-            // Nobody would know of it, and the next look would start another.
+        if let Err(error) = self.record(&child) {
+            // An unrecorded process would go unsupervised, and the next check would start another.
             let _ = (child.kill(), child.wait());
             return Err(error);
         }
@@ -336,18 +354,18 @@ impl Resident {
         Ok(child)
     }
 
-    /// Writes down which process it is.
-    fn note(&self, child: &Child) -> anyhow::Result<()> {
+    /// Records the new process's PID and fingerprint.
+    fn record(&self, child: &Child) -> anyhow::Result<()> {
         let process = i32::try_from(child.id())
             .ok()
             .and_then(Process::of)
             .context("it exited immediately")?;
         process.save(&self.file(NEWEST))?;
-        private(&self.file("args"), &self.fingerprint()?)
+        write_private(&self.file("args"), &self.fingerprint()?)
     }
 }
 
-fn private(path: &Path, text: &str) -> anyhow::Result<()> {
+fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
     use std::io::Write as _;
     let mut file = std::fs::OpenOptions::new()
         .create(true)
@@ -385,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn another_way_to_the_servers_is_another_process() {
+    fn changed_server_settings_change_the_fingerprint() {
         let mut dns = resident(Path::new("/run"), "dns");
         let before = dns.fingerprint().unwrap();
         assert_eq!(dns.fingerprint().unwrap(), before);
@@ -394,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_not_written_down_does_not_run() {
+    fn a_process_that_cannot_be_recorded_is_killed() {
         let dir = tempfile::tempdir().unwrap();
         // The shell's first argument is a script, and names the files of the resident, too.
         let script = dir.path().join("sleeper");
@@ -413,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn a_predecessor_goes_when_its_successor_lives() {
+    fn a_predecessor_is_terminated_once_its_successor_runs() {
         use Newest::{Another, Ended, Ours};
         let seconds = Duration::from_secs;
         let (young, grown) = (seconds(1), OVERLAP);

@@ -1,8 +1,10 @@
 //! A node's list of API servers. The daemon keeps it up to date in a file that the load balancer reads.
 //!
-//! It follows the endpoints of `default/kubernetes`, so servers can be added and removed without reconfiguring nodes. A server that
-//! has just joined or restarted is not among those yet, so previously known servers stay at the end of the list: one that is not
-//! ready costs nothing. As k3s's agent load balancer. A node outside the servers' network also learns their external IPs (ADR 64).
+//! The list follows the endpoints of `default/kubernetes`, as k3s's agent load balancer does, so
+//! servers can be added and removed without reconfiguring nodes. A server that has just joined or
+//! restarted is not an endpoint yet, so previously known servers stay at the end of the list; an
+//! unready server on the list does no harm. A node outside the servers' network also learns their
+//! external IPs (ADR 64).
 
 use crate::pinned_cluster;
 use crate::tunnels::Tunnels;
@@ -17,10 +19,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 
-/// Beside the node's certificates.
+/// The list's file name, in the directory of the node's certificates.
 const FILE: &str = "servers.json";
-/// Servers on the list; those known longest without being an endpoint leave first.
-const MOST: usize = 16;
+/// The limit for keeping former servers. Those that stopped being endpoints longest ago are dropped
+/// first.
+const MAX_SERVERS: usize = 16;
 
 #[derive(Clone)]
 pub struct Servers {
@@ -28,19 +31,19 @@ pub struct Servers {
     urls: Vec<String>,
 }
 
-/// What the file says; an error where it cannot be read whole.
+/// Reads the list of server URLs from `file`.
 pub fn read(file: &Path) -> anyhow::Result<Vec<String>> {
     let text = std::fs::read(file).with_context(|| format!("read {}", file.display()))?;
     serde_json::from_slice(&text).with_context(|| format!("{}", file.display()))
 }
 
-/// The servers as last learnt from the cluster, then the `known` ones.
+/// Returns the servers last learned from the cluster, followed by the `known` ones.
 pub fn current(dir: &Path, known: &[String]) -> Vec<String> {
     merged(read(&dir.join(FILE)).unwrap_or_default(), known)
 }
 
 impl Servers {
-    /// Those that are given now, and those of the last run.
+    /// Merges the `given` servers with those stored by the last run, and saves the result.
     pub fn open(dir: &Path, given: &[String]) -> Self {
         let file = dir.join(FILE);
         let last = read(&file).unwrap_or_default();
@@ -56,7 +59,8 @@ impl Servers {
         &self.file
     }
 
-    /// On a disk that is full the list stays what it was, and a node must start to make room there.
+    /// Saves the list. A failure is only logged, because a node with a full disk must still start
+    /// in order to free space.
     fn save(&self) {
         let text = serde_json::json!(self.urls).to_string();
         if let Err(error) = caravel_host::files::replace_unflushed(&self.file, text, 0o644) {
@@ -149,11 +153,11 @@ impl Servers {
     }
 }
 
-/// Those first, and whoever else was known.
+/// Returns `first`, followed by the other `known` servers up to the limit.
 fn merged(first: Vec<String>, known: &[String]) -> Vec<String> {
     let mut all = first;
     for url in known {
-        if all.len() < MOST && !all.contains(url) {
+        if all.len() < MAX_SERVERS && !all.contains(url) {
             all.push(url.clone());
         }
     }
@@ -201,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_that_is_no_endpoint_stays_behind_them() {
+    fn former_servers_are_listed_after_the_endpoints() {
         let list = |urls: &[&str]| urls.iter().map(|url| (*url).to_owned()).collect::<Vec<_>>();
         assert_eq!(
             merged(list(&["b"]), &list(&["a", "b", "c"])),
@@ -210,7 +214,7 @@ mod tests {
         assert_eq!(merged(list(&[]), &list(&["a"])), ["a"]);
         let many: Vec<String> = (0..20).map(|n| n.to_string()).collect();
         let kept = merged(list(&["new"]), &many);
-        assert_eq!((kept.len(), kept[0].as_str()), (MOST, "new"));
+        assert_eq!((kept.len(), kept[0].as_str()), (MAX_SERVERS, "new"));
     }
 
     #[test]
@@ -224,7 +228,9 @@ mod tests {
             read(second.file()).unwrap(),
             ["https://192.0.2.1:6443", "https://192.0.2.2:6443"]
         );
-        let many: Vec<String> = (0..MOST).map(|n| format!("https://old-{n}:6443")).collect();
+        let many: Vec<String> = (0..MAX_SERVERS)
+            .map(|n| format!("https://old-{n}:6443"))
+            .collect();
         std::fs::write(second.file(), serde_json::json!(many).to_string()).unwrap();
         let third = given("https://192.0.2.3:6443");
         assert_eq!(read(third.file()).unwrap()[0], "https://192.0.2.3:6443");

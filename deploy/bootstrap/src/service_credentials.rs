@@ -11,7 +11,7 @@ pub struct ServiceCredentials {
     pub ingress: KeyPair,
 }
 
-/// In PEM.
+/// A certificate and its private key, in PEM.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct KeyPair {
     pub cert: String,
@@ -27,14 +27,14 @@ impl KeyPair {
     }
 }
 
-/// New keys that wait for their certificates.
+/// Newly generated private keys whose certificates are not signed yet.
 pub(crate) struct Keys {
     dns: String,
     ingress: String,
 }
 
 impl Keys {
-    /// Adds their signing requests to the node's.
+    /// Generates the keys, and adds their signing requests to the node's `request`.
     pub fn request_with(request: &mut SignNodeRequest) -> anyhow::Result<Self> {
         let (dns, ingress);
         (dns, request.dns_csr) = certificate::signing_request(&request.node_name)?;
@@ -42,7 +42,8 @@ impl Keys {
         Ok(Self { dns, ingress })
     }
 
-    /// `None` if the server is of a release that does not sign them.
+    /// Pairs the keys with their certificates. Returns `None` if the server's release does not sign
+    /// them.
     pub fn signed(self, response: &SignNodeResponse) -> Option<ServiceCredentials> {
         let pair = |cert: &str, key| {
             (!cert.is_empty()).then(|| KeyPair {

@@ -15,7 +15,7 @@ pub async fn terminated_by() -> Signal {
     signal
 }
 
-/// Waits for the same signals, beside a task that logs them.
+/// Waits for the same signals as [`terminated`], without logging.
 pub async fn received() -> Signal {
     let listen = |which: Signal| signal(SignalKind::from_raw(which as i32));
     let [Ok(mut power), Ok(mut terminate), Ok(mut interrupt)] =
@@ -32,12 +32,14 @@ pub async fn received() -> Signal {
     }
 }
 
-/// Runs `work` on a thread of its own and waits: what it does to its namespaces ends with it.
+/// Runs `work` on a new thread and waits for it, so that namespace changes do not affect the
+/// caller.
 pub fn on_own_thread<T: Send + Default>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join().unwrap_or_default())
 }
 
-/// Cancels `token` when `end` is done. The task ends with the process.
+/// Spawns a task that cancels `token` when `end` completes. The task may run until the process
+/// exits.
 pub fn cancel_after(
     end: impl Future<Output = ()> + Send + 'static,
     token: tokio_util::sync::CancellationToken,

@@ -1,6 +1,9 @@
 //! Offers a tunnel to each of the node's servers, and keeps those that are accepted (ADR 64).
 //!
-//! Offers are repeated, since a path can break or heal at any time, and at once when a tunnel closes.
+//! A *tunnel* is a connection that the node opens to a server, and through which the server calls
+//! the node's API. A server accepts one only if it cannot reach the node directly, as behind NAT.
+//! Offers are repeated periodically, since a path can break or heal at any time, and at once when a
+//! tunnel closes.
 
 use anyhow::Context as _;
 use caravel_client::{Config, connect, describe};
@@ -20,10 +23,10 @@ use tokio_util::sync::CancellationToken;
 
 const CONNECT: Duration = Duration::from_secs(5);
 const RESPONSE: Duration = Duration::from_secs(10);
-/// After a failure; doubled each time.
+/// The first retry delay after a failure. It doubles up to `LAST_RETRY`.
 const FIRST_RETRY: Duration = Duration::from_millis(100);
 const LAST_RETRY: Duration = Duration::from_secs(3);
-/// For a server of a release without tunnels.
+/// The retry delay for a server that does not accept tunnels, such as one of an older release.
 const UNSUPPORTED_RETRY: Duration = Duration::from_secs(30);
 
 struct Open {
@@ -51,7 +54,8 @@ impl<'a> Tunnels<'a> {
         }
     }
 
-    /// Until the sender of `servers` is dropped. `refused` has the addresses of those that belong to a replaced cluster (ADR 52).
+    /// Offers tunnels until the sender of `servers` is dropped. `refused` has the addresses of the
+    /// servers from before a restore or reset, which get none (ADR 52).
     pub async fn run(
         &self,
         mut servers: watch::Receiver<Vec<String>>,
@@ -62,7 +66,7 @@ impl<'a> Tunnels<'a> {
         loop {
             let urls = admitted(&servers.borrow_and_update(), &refused.borrow_and_update());
             guards.retain(|url, _| urls.contains(url));
-            self.open.lock().retain(|it| urls.contains(&it.server));
+            self.open.lock().retain(|open| urls.contains(&open.server));
             for url in urls {
                 guards.entry(url.clone()).or_insert_with(|| {
                     let stop = CancellationToken::new();
@@ -83,7 +87,8 @@ impl<'a> Tunnels<'a> {
         let mut backoff = Backoff::new(FIRST_RETRY, LAST_RETRY);
         let mut reported = String::new();
         loop {
-            // A clone of another node never listens, and so cannot take its tunnels.
+            // Wait until the node's API listens. A cloned machine never gets that far, so it cannot
+            // take over the original's tunnels.
             while caravel_host::net::connect(self.api).await.is_err() {
                 sleep(FIRST_RETRY).await;
             }
@@ -116,13 +121,17 @@ impl<'a> Tunnels<'a> {
         }
     }
 
-    /// Returns the time until the next offer, and the tunnels on which the server may have relied.
+    /// Makes one offer. Returns the time until the next one, and a token for each tunnel that the
+    /// server may rely on, which is cancelled when that tunnel closes.
     async fn offer(&self, server: &str) -> anyhow::Result<(Duration, Vec<CancellationToken>)> {
         let stream = timeout(CONNECT, Box::pin(connect::tls(self.config, server))).await??;
         let (open, mut tunnels): (Vec<_>, Vec<_>) = {
             let mut open = self.open.lock();
-            open.retain(|it| !it.tunnel.closed().is_cancelled());
-            (open.iter().map(|it| (it.id, it.tunnel.closed().clone()))).unzip()
+            open.retain(|entry| !entry.tunnel.closed().is_cancelled());
+            (open
+                .iter()
+                .map(|entry| (entry.id, entry.tunnel.closed().clone())))
+            .unzip()
         };
         anyhow::ensure!(open.len() < MAX_TUNNELS, "too many tunnels are open");
         let id = caravel_host::random::value();
@@ -149,7 +158,8 @@ impl<'a> Tunnels<'a> {
 }
 
 fn admitted(urls: &[String], refused: &[String]) -> Vec<String> {
-    let is_refused = |url: &str| connect::authority(url).is_ok_and(|it| refused.contains(&it));
+    let is_refused =
+        |url: &str| connect::authority(url).is_ok_and(|authority| refused.contains(&authority));
     urls.iter()
         .filter(|url| !is_refused(url))
         .cloned()

@@ -1,4 +1,5 @@
-//! Reads the servers' clock from a response's `Date`. It decides when a node's certificates expire; the node's own may be wrong.
+//! Reads the servers' clock from a response's `Date` header. That clock decides when a node's
+//! certificates expire, because the node's own may be wrong.
 
 use anyhow::Context as _;
 use caravel_api::clock::{Reading, distance};
@@ -7,9 +8,10 @@ use std::time::{Duration, Instant, SystemTime};
 
 const DEADLINE: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_secs(1);
-/// Servers that were set together with this machine take this long to agree on the new time.
+/// How long servers whose clocks were set together with this machine's need to agree on the new
+/// time.
 const SETTLE: Duration = Duration::from_secs(4);
-/// The shortest life of a service account token.
+/// The clock jump that matters: the minimum lifetime of a service account token.
 const STEP: Duration = Duration::from_secs(caravel_auth::token::MIN_TTL);
 
 #[derive(Clone, Copy)]
@@ -35,9 +37,11 @@ impl Sample {
         })
     }
 
-    /// Whether a clock was set since `earlier`, so that the pods' tokens would be renewed too late.
+    /// Whether a clock has jumped since `earlier`, so that the pods' tokens would be renewed too
+    /// late.
     ///
-    /// Not if only this machine's went ahead: that renews them early, and new connections might then refuse the servers.
+    /// A forward jump of only this machine's clock does not count. It renews the tokens early, and
+    /// new connections might then reject the servers' certificates.
     pub fn stepped(&self, earlier: &Self) -> bool {
         let elapsed = self.at - earlier.at;
         distance(self.server, earlier.server + elapsed) > STEP
@@ -45,7 +49,7 @@ impl Sample {
     }
 }
 
-/// Sleeps for `period`, or until shortly after this machine's clock differs from `before`.
+/// Sleeps for `period`, or until shortly after this machine's clock jumps relative to `before`.
 pub(super) async fn sleep_unless_set(period: Duration, before: Reading) {
     let set = async {
         while distance(before.now(), caravel_host::clock::machine()) <= STEP {

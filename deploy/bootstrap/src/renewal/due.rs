@@ -12,16 +12,17 @@ use caravel_exporter::warnings::Warning;
 use std::time::{Duration, Instant, SystemTime};
 
 const PERIOD: Duration = Duration::from_secs(30);
-/// While the node cannot work: no server responds, or its certificates are unusable.
+/// The check interval while no server responds or the node's certificates are unusable.
 const RETRY: Duration = Duration::from_secs(5);
 const LOG_PERIOD: Duration = Duration::from_secs(60);
-/// New certificates restart the daemon, so they must last this much longer.
+/// New certificates restart the agent, so they are accepted only if they last this much longer.
 const MIN_GAIN: Duration = Duration::from_secs(86_400);
 
 impl Renewal<'_> {
-    /// Also for a certificate that cannot be read.
+    /// Whether a certificate is due for renewal, is unreadable, or lacks one of the node's
+    /// addresses.
     pub(super) fn is_due(&self, identity: &Identity, now: SystemTime) -> bool {
-        let is_due = |pem| Validity::of_pem(pem).is_none_or(|it| it.is_due(now));
+        let is_due = |pem| Validity::of_pem(pem).is_none_or(|validity| validity.is_due(now));
         is_due(&identity.client_cert) || is_due(&identity.server_cert) || self.has_moved(identity)
     }
 
@@ -29,7 +30,8 @@ impl Renewal<'_> {
         self.missing_address(&identity.server_cert).is_some()
     }
 
-    /// Returns new certificates; or the old ones after a clock was set, so that the daemon renews its pods' tokens.
+    /// Waits until renewal is due, and returns the new identity. After a clock jump it returns the
+    /// old one, so that the daemon reloads and renews its pods' tokens.
     pub(super) async fn when_due(
         &self,
         old: &Identity,
@@ -57,15 +59,15 @@ impl Renewal<'_> {
                 Err(_) => None,
             };
             let sample = sampled.as_ref().ok().copied();
-            let unauthorized = sample.is_some_and(|it| it.unauthorized);
+            let unauthorized = sample.is_some_and(|sample| sample.unauthorized);
             let mut failure = sampled.err().filter(|error| tls_remedy(error).is_some());
             if unauthorized
                 || self.is_due(
                     old,
-                    sample.map_or_else(caravel_host::clock::machine, |it| it.server),
+                    sample.map_or_else(caravel_host::clock::machine, |sample| sample.server),
                 )
             {
-                // The server whose clock was read comes first.
+                // Try the load balancer first, because it leads to the server whose clock was read.
                 let mut servers = Vec::from_iter(sample.map(|_| balancer.to_owned()));
                 servers.extend(self.known_servers(old));
                 match Box::pin(self.extend(servers, old)).await {
@@ -75,7 +77,7 @@ impl Renewal<'_> {
             } else if let Some(sample) = sample
                 && previous
                     .replace(sample)
-                    .is_some_and(|it| sample.stepped(&it))
+                    .is_some_and(|earlier| sample.stepped(&earlier))
             {
                 tracing::info!(
                     "this machine's clock or the server's was set: renewing the pods' tokens"
@@ -121,17 +123,17 @@ fn problem(
         "remove the cause; the node retries by itself"
     };
     let remedy = failure.as_ref().and_then(tls_remedy).unwrap_or(remedy);
-    let failure = failure.map(|it| {
+    let failure = failure.map(|error| {
         format!(
             "the node's certificates cannot be renewed: {}",
-            describe(&it)
+            describe(&error)
         )
     });
     let message = failure.or(cut_off)?;
     Some((message, remedy))
 }
 
-/// Changes when a revoked node joins again.
+/// Returns the UID in the client certificate, which changes when a revoked node joins again.
 fn machine_uid(identity: &Identity) -> Option<String> {
     let chain = caravel_auth::certificate::parse_pem(&identity.client_cert);
     Some(certificate_user(chain.first()?).ok()?.uid)

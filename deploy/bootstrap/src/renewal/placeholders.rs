@@ -1,4 +1,7 @@
-//! Replaces a placeholder in the node's certificate by the real address, once no other machine has that (ADR 64).
+//! Replaces a placeholder in the node's certificate with the real address (ADR 64).
+//!
+//! A server signs a *placeholder* instead of a requested address that another machine already has.
+//! The node repeats its request until that address is free.
 
 use super::Renewal;
 use crate::joining::Identity;
@@ -10,12 +13,15 @@ use std::time::Duration;
 const PERIOD: Duration = Duration::from_secs(600);
 
 impl Renewal<'_> {
-    /// Never returns if the certificate has no placeholder.
+    /// Waits for an identity with fewer placeholders. Never returns if the certificate has none.
     pub(super) async fn without_placeholder(&self, old: &Identity) -> Identity {
         let addresses = Vec::from_iter(self.addresses());
         let request = || Box::pin(self.request(old));
         loop {
-            let new = improved(&addresses, &old.server_cert, request, |it| &it.server_cert).await;
+            let new = improved(&addresses, &old.server_cert, request, |identity| {
+                &identity.server_cert
+            })
+            .await;
             match self.store(new) {
                 Ok(new) => return new,
                 Err(error) => tracing::warn!("{}", describe(&error)),
@@ -24,7 +30,8 @@ impl Renewal<'_> {
     }
 }
 
-/// Repeats `request` until its certificate has fewer placeholders than `old`. Others are dropped, since they would restart the daemon.
+/// Repeats `request` until its certificate has fewer placeholders than `old`. Other results are
+/// discarded, because they would restart the agent for nothing.
 async fn improved<T, F: Future<Output = anyhow::Result<T>>>(
     addresses: &[IpAddr],
     old: &str,
@@ -33,7 +40,7 @@ async fn improved<T, F: Future<Output = anyhow::Result<T>>>(
 ) -> T {
     let count = |pem: &str| {
         let all = addresses.iter();
-        all.filter(|it| rotation::has_placeholder(pem, **it))
+        all.filter(|address| rotation::has_placeholder(pem, **address))
             .count()
     };
     let before = count(old);

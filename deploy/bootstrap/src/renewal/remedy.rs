@@ -10,7 +10,7 @@ use rustls::CertificateError::{
 #[error("{0}; with its token")]
 pub(super) struct FirstAttempt(pub JoinError);
 
-/// Returns `None` if `error` has another cause.
+/// Returns the remedy for a rejected server certificate, or `None` if `error` has another cause.
 pub(super) fn tls_remedy(error: &anyhow::Error) -> Option<&'static str> {
     let first = error.downcast_ref::<FirstAttempt>();
     let attempts = [first.map(|first| &first.0), error.downcast_ref()];

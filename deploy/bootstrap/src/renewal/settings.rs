@@ -61,7 +61,8 @@ impl Renewal<'_> {
         }
     }
 
-    /// `None` if the server lags, or if the node must first get other pod ranges.
+    /// Renews the identity to get the new settings. Returns `None` if they are unchanged, because
+    /// the server lags or the node must first get other pod ranges.
     async fn refresh(&self, old: &Identity) -> anyhow::Result<Option<Identity>> {
         let new = self.request(old).await?;
         let (from, to) = (summary(old), summary(&new));
@@ -77,7 +78,8 @@ impl Renewal<'_> {
     }
 }
 
-/// A server of an earlier release responds with its own flags, which may be wrong.
+/// Applies the settings in a renewal's response to `old`, if they are authoritative. A server of an
+/// earlier release responds with its own flags, which may be wrong.
 pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Identity {
     match cluster {
         Some(cluster) if cluster.authoritative => Identity {

@@ -1,4 +1,5 @@
-//! A node's side of a CA rotation: it notices that the cluster publishes other CAs, and reports those that it has.
+//! A node's side of a CA rotation: it notices that the cluster publishes different CAs, and reports
+//! which CAs it trusts.
 //!
 //! The published bundle is only a signal. The node takes its CAs from the response to a renewal, never from an API object.
 
@@ -23,7 +24,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 const RETRY: Duration = Duration::from_secs(1);
-/// The report is repeated, in case the Node was deleted and registered again: this often during a rotation, and rarely otherwise.
+/// How often the report is repeated during a rotation, and otherwise. It is repeated because the
+/// Node may have been deleted and registered again.
 const REPEAT: Duration = Duration::from_secs(30);
 const REPEAT_RARELY: Duration = Duration::from_secs(900);
 
@@ -37,24 +39,27 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
     while let Some(event) = events.next().await {
         match event {
             Ok(Event::Init) => equal.clear(),
-            Ok(Event::Apply(it) | Event::InitApply(it)) => {
-                if it.spec.signer_name.as_deref() == Some(SERVING_SIGNER) {
-                    let key = it
+            Ok(Event::Apply(bundle) | Event::InitApply(bundle)) => {
+                if bundle.spec.signer_name.as_deref() == Some(SERVING_SIGNER) {
+                    let key = bundle
                         .metadata
                         .annotations
                         .and_then(|mut all| all.remove(KEY_ID));
-                    let before = token_keys.insert(it.metadata.name.clone(), key.clone());
+                    let before = token_keys.insert(bundle.metadata.name.clone(), key.clone());
                     if before.is_some_and(|before| before != key) {
                         return tracing::info!(
                             "the token key was rotated: renewing the pods' tokens"
                         );
                     }
-                    equal.insert(it.metadata.name, hashes(&it.spec.trust_bundle) == own);
+                    equal.insert(
+                        bundle.metadata.name,
+                        hashes(&bundle.spec.trust_bundle) == own,
+                    );
                 }
             }
-            Ok(Event::Delete(it)) => {
-                equal.remove(&it.metadata.name);
-                token_keys.remove(&it.metadata.name);
+            Ok(Event::Delete(bundle)) => {
+                equal.remove(&bundle.metadata.name);
+                token_keys.remove(&bundle.metadata.name);
             }
             Ok(Event::InitDone) => {}
             Err(error) => tracing::debug!(%error, "watch the cluster's CAs"),
@@ -66,7 +71,8 @@ pub async fn compare(client: kube::Client, identity: &Identity, outdated: &watch
 /// Annotates the Node with its certificate's expiry and, if the CA was ever replaced, with the CAs that it trusts.
 pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) -> ! {
     let trusted = hashes(&identity.ca);
-    let expiry = Validity::of_pem(&identity.client_cert).map(|it| it.expiry().to_string());
+    let expiry =
+        Validity::of_pem(&identity.client_cert).map(|validity| validity.expiry().to_string());
     let mut annotations = json!({CERTIFICATE_EXPIRY: expiry});
     if parse_pem(&identity.client_cert).len() > 1 {
         annotations[TRUSTED_CAS] = trusted.join(",").into();
@@ -90,7 +96,8 @@ pub async fn report(client: kube::Client, identity: &Identity, address: IpAddr) 
     }
 }
 
-/// A clone must not report for its original.
+/// Patches the Node only if it has this machine's address, so that a cloned machine cannot report
+/// for its original.
 async fn patch_own(
     nodes: &Api<Node>,
     name: &str,
@@ -100,7 +107,7 @@ async fn patch_own(
     let status = nodes.get(name).await?.status.unwrap_or_default();
     let mut reported = status.addresses.iter().flatten();
     anyhow::ensure!(
-        reported.any(|it| it.address.parse() == Ok(address)),
+        reported.any(|entry| entry.address.parse() == Ok(address)),
         "the Node has another address"
     );
     nodes

@@ -1,4 +1,5 @@
-//! What a resident process is limited to. The process applies it to itself, before it reads from the network.
+//! The user, cgroup and files that a resident process is confined to. The process confines itself
+//! before it reads from the network.
 
 use caravel_privileges::Service;
 use std::ffi::OsString;
@@ -6,7 +7,8 @@ use std::os::unix::process::ExitStatusExt as _;
 use std::path::PathBuf;
 use std::process::ExitStatus;
 
-/// Prefixes of the variables that it inherits. The others may hold a join token or a proxy's password.
+/// The prefixes of the environment variables that the process inherits. Other variables may hold a
+/// join token or a proxy's password.
 const INHERITED: [&str; 7] = [
     "CARAVEL_LOG",
     "CARAVEL_WORKER_THREADS",
@@ -19,13 +21,14 @@ const INHERITED: [&str; 7] = [
 
 pub struct Confinement {
     pub service: Service,
-    /// The cgroup of all the node's services.
+    /// The parent cgroup of all the node's resident processes.
     pub cgroup: String,
-    /// Bytes, for the process and its predecessor together.
+    /// The memory limit in bytes, for the process and its predecessor together.
     pub memory_limit: u64,
-    /// Root's files that it reads, and the names of their copies in its working directory.
+    /// The root-owned files that the process needs, each with the name of its copy in the working
+    /// directory.
     pub inputs: Vec<(PathBuf, &'static str)>,
-    /// Files that it creates in `out`, and that others find in the run directory.
+    /// The files that the process creates in `out`, and that are linked into the run directory.
     pub shared: &'static [&'static str],
 }
 
@@ -40,7 +43,7 @@ impl Confinement {
         }
     }
 
-    /// Of a process that left no error behind.
+    /// Describes the exit of a process that recorded no error.
     pub(super) fn explain(&self, status: ExitStatus) -> String {
         if status.signal() != Some(nix::libc::SIGKILL) {
             return status.to_string();
@@ -59,7 +62,7 @@ impl Confinement {
     }
 }
 
-/// The cgroup of a node's services, beside that of its pods.
+/// Returns the cgroup of a node's resident processes, a sibling of the pods' cgroup.
 pub fn cgroup(cgroup_parent: &str) -> String {
     format!("{}/services", cgroup_parent.trim_end_matches('/'))
 }

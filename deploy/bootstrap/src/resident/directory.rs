@@ -1,7 +1,8 @@
 //! The working directory of a resident process, which is all that its user can reach of the node's files (ADR 45).
 //!
-//! `COMMAND.d` holds what the daemon gives the process, and only root writes it. `COMMAND.d/out` is the process's own. The daemon trusts
-//! nothing in there, and never writes through it.
+//! `COMMAND.d` holds the files that the daemon gives the process, and only root can write there.
+//! `COMMAND.d/out` belongs to the process. The daemon trusts nothing in it, and never writes
+//! through it.
 
 use caravel_host::files::Replacement;
 use nix::libc::{O_NOFOLLOW, O_NONBLOCK};
@@ -12,17 +13,18 @@ use std::path::{Path, PathBuf};
 
 /// Relative to a resident process's working directory.
 pub(super) const OUT: &str = "out";
-/// Holds WireGuard's paths to 5,000 nodes.
+/// The size limit for a file read from `out`. It fits WireGuard's status for 5,000 nodes.
 const MAX_OUTPUT: u64 = 2 << 20;
 
 pub(super) struct Directory {
     pub path: PathBuf,
-    /// Also the group. `None` if the process keeps the daemon's.
+    /// The process's UID and GID, or `None` if it keeps the daemon's.
     pub user: Option<u32>,
 }
 
 impl Directory {
-    /// Makes each of `shared`, beside this directory, a link into `out`. What a process that ran as root has left there moves in.
+    /// Creates the directory, and next to it a symlink into `out` for each of `shared`. A real file
+    /// in a link's place, left by a process that ran as root, is moved into `out`.
     pub fn create(&self, shared: &[&str]) -> io::Result<()> {
         let out = self.path.join(OUT);
         fs::create_dir_all(&out)?;
@@ -36,7 +38,7 @@ impl Directory {
                 Ok(found) if found.is_symlink() => continue,
                 Ok(_) => {
                     lchown(&link, self.user, self.user)?;
-                    // After a rollback, an older one may be in the way.
+                    // After a rollback, `out` may still have an older copy.
                     drop(fs::remove_dir_all(out.join(name)));
                     caravel_host::files::rename(&link, out.join(name))?;
                 }
@@ -56,7 +58,7 @@ impl Directory {
         new.commit_unflushed()
     }
 
-    /// Makes `name` equal to `source`, also in its absence.
+    /// Copies `source` to `name`, or removes `name` if `source` cannot be read.
     pub fn copy_in(&self, source: &Path, name: &str) -> io::Result<()> {
         match (fs::read(source).ok(), fs::read(self.path.join(name)).ok()) {
             (new, old) if new == old => Ok(()),
@@ -94,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_process_writes_is_bounded_and_leads_nowhere() {
+    fn output_files_are_bounded_and_symlinks_are_not_followed() {
         let run = tempfile::tempdir().unwrap();
         let directory = directory(run.path());
         directory.create(&[]).unwrap();
@@ -146,7 +148,7 @@ mod tests {
         let (directory, source) = (directory(run.path()), run.path().join("source"));
         directory.create(&[]).unwrap();
         for content in [None, Some("a"), Some("b"), None] {
-            drop(content.map_or_else(|| fs::remove_file(&source), |it| fs::write(&source, it)));
+            drop(content.map_or_else(|| fs::remove_file(&source), |text| fs::write(&source, text)));
             directory.copy_in(&source, "copy").unwrap();
             let copy = fs::read_to_string(directory.path.join("copy")).ok();
             assert_eq!(copy.as_deref(), content);

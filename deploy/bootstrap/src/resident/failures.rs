@@ -8,19 +8,20 @@ use std::time::Duration;
 
 /// Set in a resident process's environment.
 pub(super) const SUPERVISED: &str = "CARAVEL_SUPERVISED";
-/// In `out`.
+/// The file in `out` that holds the process's last error.
 pub(super) const ERROR: &str = "error";
-/// A process that has run this long has started well.
+/// A process that has run this long counts as started successfully.
 pub const SETTLED: Duration = Duration::from_secs(5);
-/// Early failures in a row that are reported.
-const REPORTED: u32 = 4;
+/// The number of consecutive early failures that counts as a crash loop.
+const CRASH_LOOP_THRESHOLD: u32 = 4;
 const MAX_ERROR: usize = 500;
 
-/// Called with the error that ends this process.
+/// Records the error with which this process exits, if it is a resident process.
 pub fn record(error: &str) {
     if std::env::var_os(SUPERVISED).is_some() {
         let file = Path::new(OUT).join(ERROR);
-        // This may still be root, so it follows no link. The error is in the log as well.
+        // The process may still be root, so it must not follow a symlink. A failure is ignored,
+        // because the error is also logged.
         drop(std::fs::remove_file(&file));
         drop(File::create_new(file).and_then(|mut file| write!(file, "{error:.MAX_ERROR$}")));
     }
@@ -43,6 +44,6 @@ impl Failures {
     }
 
     pub fn lasting(&self) -> Option<&String> {
-        (self.in_a_row >= REPORTED).then_some(&self.last)
+        (self.in_a_row >= CRASH_LOOP_THRESHOLD).then_some(&self.last)
     }
 }

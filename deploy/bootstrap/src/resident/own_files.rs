@@ -4,13 +4,14 @@ use super::directory::OUT;
 use caravel_lab::process::Process;
 use std::path::{Path, PathBuf};
 
-/// The daemon's copies of `COMMAND.pid` and `COMMAND.old`: the newest process, and the one that this replaces.
+/// The names of the copies of `COMMAND.pid` and `COMMAND.old`, which identify the newest process
+/// and its predecessor.
 pub(super) const NEWEST: &str = "pid";
 pub(super) const PREDECESSOR: &str = "old";
-/// The daemon moves it from `out` to `COMMAND.status`.
+/// The process's status file, which the daemon moves from `out` to `COMMAND.status`.
 pub(super) const STATUS: &str = "status";
 
-/// Derived from the process's `--kubeconfig`.
+/// Locates a process's files from the path in its `--kubeconfig`.
 #[derive(Clone, Copy)]
 pub struct OwnFiles<'a>(pub &'a Path);
 
@@ -44,7 +45,9 @@ impl OwnFiles<'_> {
         }
     }
 
-    /// The daemon of an earlier release passes `COMMAND.kubeconfig` there. It runs this program from an upgrade until its own restart.
+    /// Whether the process was started by a daemon of an earlier release, which passes
+    /// `COMMAND.kubeconfig` in the run directory. Such a daemon starts the new binary between an
+    /// upgrade and its own restart.
     fn is_in_run_directory(self) -> bool {
         self.0.extension().is_some()
     }
