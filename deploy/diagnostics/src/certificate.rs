@@ -18,17 +18,18 @@ use std::time::Duration;
 use tokio::net::ToSocketAddrs;
 use tokio::time::timeout;
 
-/// Whoever does not show a certificate by then does not.
-const SHOW: Duration = Duration::from_secs(3);
-/// For a node that is up: longer than a server tries to connect, so that its reason arrives.
-const DIAL: Duration = Duration::from_secs(11);
+/// The timeout for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The timeout for a live node. It is longer than a server's connect timeout, so that the server's
+/// error arrives.
+const LIVE_NODE_TIMEOUT: Duration = Duration::from_secs(11);
 const NODES_AT_ONCE: usize = 64;
-/// The node's own port.
+/// The kubelet port.
 const NODE_PORT: u16 = 10250;
 /// Identifies the CA in JSON output, which scripts match.
 const CA: &str = "the cluster's authority";
 
-/// How long a certificate is good for, in seconds since 1970.
+/// A certificate's validity period, in Unix time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     pub from: i64,
@@ -57,8 +58,8 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     let mut urls = Vec::new();
     match caravel_client::grpc::channel(&config).await {
         Ok(channel) => match ClusterClient::new(channel).members(MembersRequest {}).await {
-            Ok(answer) => {
-                let members = answer.into_inner().members.into_iter();
+            Ok(response) => {
+                let members = response.into_inner().members.into_iter();
                 urls.extend(
                     members
                         .filter(member::is_there)
@@ -95,7 +96,7 @@ pub async fn all(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     shown
 }
 
-/// What the kubeconfig holds.
+/// Returns the validity of the kubeconfig's CA and client certificate.
 pub fn own(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     let mut shown = vec![CertificateStatus {
         whose: CA.to_owned(),
@@ -110,7 +111,7 @@ pub fn own(kubeconfig: &Kubeconfig) -> Vec<CertificateStatus> {
     shown
 }
 
-/// The certificate of each node, in their order.
+/// Returns the validity of each node's certificate, in the order of `nodes`.
 pub async fn of_nodes(
     client: &kube::Client,
     ca: &str,
@@ -121,14 +122,15 @@ pub async fn of_nodes(
     responses.collect().await
 }
 
-/// The certificate that the node shows to a server: from here, its private address may be another machine's. Only a server of an
-/// earlier release does not tell, and the node is then asked directly.
+/// Returns the validity of the certificate that the node presents to a server, because from here
+/// its private address may belong to another machine. If the server's release does not report it,
+/// this connects to the node directly.
 async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, String> {
     let address = address(node).ok_or("it has no address")?;
     let within = if caravel_net::node::is_alive(node) {
-        DIAL
+        LIVE_NODE_TIMEOUT
     } else {
-        SHOW
+        HANDSHAKE_TIMEOUT
     };
     let name = node.metadata.name.as_deref().unwrap_or_default();
     match timeout(within, node_route::of(client, name)).await {
@@ -142,7 +144,7 @@ async fn of_node(client: &kube::Client, ca: &str, node: &Node) -> Result<Span, S
     }
 }
 
-/// Where a node is reached.
+/// Returns the node's first InternalIP.
 pub fn address(node: &Node) -> Option<IpAddr> {
     let addresses = node.status.as_ref()?.addresses.as_ref()?;
     let internal = addresses.iter().find(|one| one.type_ == "InternalIP")?;
@@ -156,7 +158,7 @@ fn failed(whose: &str, why: &str) -> CertificateStatus {
     }
 }
 
-/// The certificate that a server of this URL shows.
+/// Returns the validity of the certificate that the server at `url` presents.
 pub async fn of_url(url: &str, ca: &str) -> Result<Span, String> {
     let address = url.strip_prefix("https://").unwrap_or(url);
     let address: std::net::SocketAddr = address
@@ -165,13 +167,20 @@ pub async fn of_url(url: &str, ca: &str) -> Result<Span, String> {
     at(address.ip(), address.port(), ca).await
 }
 
-/// The certificate shown at an address; it must be the cluster's.
+/// Returns the validity of the certificate presented at an address. It must be signed by `ca`.
 pub async fn at(ip: IpAddr, port: u16, ca: &str) -> Result<Span, String> {
-    let shown = timeout(SHOW, show((ip, port), ServerName::from(ip), ca)).await;
+    let shown = timeout(
+        HANDSHAKE_TIMEOUT,
+        handshake_with((ip, port), ServerName::from(ip), ca),
+    )
+    .await;
     match shown {
         Ok(Ok(span)) => Ok(span),
         Ok(Err(error)) => Err(describe(&error)),
-        Err(_) => Err(format!("no response within {} s", SHOW.as_secs())),
+        Err(_) => Err(format!(
+            "no response within {} s",
+            HANDSHAKE_TIMEOUT.as_secs()
+        )),
     }
 }
 
@@ -181,9 +190,9 @@ pub async fn lacks_name(url: &str, host: &str, ca: &str) -> bool {
         let url = url::Url::parse(url)?;
         let own = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
-        show((own, url.port().unwrap_or(443)), name, ca).await
+        handshake_with((own, url.port().unwrap_or(443)), name, ca).await
     };
-    let Ok(Err(error)) = timeout(SHOW, handshake).await else {
+    let Ok(Err(error)) = timeout(HANDSHAKE_TIMEOUT, handshake).await else {
         return false;
     };
     let cause = error.downcast_ref().and_then(std::io::Error::get_ref);
@@ -195,7 +204,7 @@ pub async fn lacks_name(url: &str, host: &str, ca: &str) -> bool {
     )
 }
 
-async fn show(
+async fn handshake_with(
     address: impl ToSocketAddrs,
     name: ServerName<'static>,
     ca: &str,

@@ -25,12 +25,13 @@ pub struct Finding {
     pub remedy: Option<String>,
 }
 
-/// What this machine lacks to run pods, and what to do. Starts no container.
+/// Returns the name and the remedy of each unmet requirement for running pods. Starts no container.
 pub fn lacking() -> Vec<(String, String)> {
     missing(all())
 }
 
-/// The same, with a container in the node's data directory, if there is a node.
+/// Like [`lacking`], and also runs a test container in `data`, the node's data directory. `data` is
+/// `None` for a machine without a node.
 pub async fn lacking_for(data: Option<PathBuf>) -> Vec<(String, String)> {
     let mut findings = all();
     if let Some(data) = data {
@@ -54,7 +55,7 @@ fn missing(findings: Vec<Finding>) -> Vec<(String, String)> {
         .collect()
 }
 
-/// Runs a container in the data directory. Only root can.
+/// Runs a test container in the data directory. Returns `None` unless run as root.
 pub async fn container(data: anyhow::Result<PathBuf>) -> Option<Finding> {
     if !nix::unistd::geteuid().is_root() {
         return None;
@@ -77,7 +78,7 @@ pub async fn container(data: anyhow::Result<PathBuf>) -> Option<Finding> {
     }
 }
 
-/// In the order in which a machine is set up.
+/// Runs every check except the test container, in the order in which a machine is set up.
 pub fn all() -> Vec<Finding> {
     let root = nix::unistd::geteuid().is_root();
     let mut findings = vec![finding(
@@ -215,7 +216,7 @@ fn cgroups() -> Finding {
     )
 }
 
-/// Only reported where the kernel has SELinux. It never keeps pods from running.
+/// Reports the SELinux mode, if the kernel has SELinux. It never keeps pods from running.
 fn selinux() -> Option<Finding> {
     let mode = match fs::read_to_string("/sys/fs/selinux/enforce").ok()?.trim() {
         "1" => "enforcing",
@@ -235,7 +236,7 @@ fn filesystem(name: &str) -> bool {
     listed() || (modprobe(name) && listed())
 }
 
-/// The kernel loads what is used; this only does it earlier.
+/// Loads a module that the kernel would otherwise load on first use.
 fn modprobe(name: &str) -> bool {
     Command::new("modprobe")
         .arg(name)
@@ -245,7 +246,7 @@ fn modprobe(name: &str) -> bool {
         .is_ok_and(|s| s.success())
 }
 
-/// Makes a link of this kind in a network namespace that ends with the thread.
+/// Checks that a link of this kind can be created, in a temporary network namespace.
 fn link(name: &'static str, kind: &str, required: bool, remedy: &'static str) -> Finding {
     let created = caravel_bootstrap::signals::on_own_thread(|| {
         Some(unshare(CloneFlags::CLONE_NEWNET).and_then(|()| link::create(kind)))

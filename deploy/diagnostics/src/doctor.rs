@@ -103,7 +103,8 @@ impl Diagnosis {
     }
 }
 
-/// What `caravel doctor -o json` prints, without the checks of this machine's kernel, and of objects, which depend on the viewer's rights.
+/// Returns the report of `caravel doctor -o json` for the web UI. It omits the checks of this
+/// machine's kernel, and those of objects, which depend on the viewer's permissions.
 pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
     let facts = facts::gather(kubeconfig).await;
     let (findings, components) = examine(kubeconfig, &facts).await;
@@ -112,7 +113,7 @@ pub async fn report(kubeconfig: &Kubeconfig) -> serde_json::Value {
 
 async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>, Components) {
     let mut findings = findings::findings(facts);
-    // First, since a wrong clock causes the others.
+    // Clock findings come first, since a wrong clock may cause the others.
     let clocks = Box::pin(clocks::findings(kubeconfig, facts)).await;
     findings.splice(..0, clocks);
     let mut components = Components::default();
@@ -134,7 +135,7 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>
     (findings, components)
 }
 
-/// The subjects of [`examine`], as far as the cluster responded.
+/// Describes what [`examine`] has checked, which depends on the requests that succeeded.
 fn checked(facts: &facts::Facts) -> Vec<String> {
     let mut checked = Vec::new();
     if facts.members.is_ok() {

@@ -3,7 +3,7 @@
 use caravel_rpc::cluster::v1::Member;
 use caravel_rpc::cluster::v1::member::Role;
 
-/// Is it a server of the cluster now?
+/// Whether `member` is a current server: a voter or a learner.
 pub fn is_there(member: &Member) -> bool {
     matches!(member.role(), Role::Voter | Role::Learner)
 }

@@ -5,20 +5,21 @@ use caravel_tunnel::protocol::{ROUTE, VALIDITY};
 use http_body_util::{BodyExt as _, Limited};
 use std::time::Duration;
 
-/// Longer than a server tries to connect.
-const WITHIN: Duration = Duration::from_secs(12);
+/// Longer than a server's connect timeout, so that the server's error arrives.
+const TIMEOUT: Duration = Duration::from_secs(12);
 const MAX_ERROR: usize = 16 << 10;
 
 pub(crate) enum Route {
     Reached {
         is_tunnelled: bool,
-        /// The start and the end of the node's certificate, in Unix time.
+        /// The validity period of the node's certificate, in Unix time.
         validity: (i64, i64),
     },
     Failed(String),
 }
 
-/// `None` if the server does not tell, as one of an earlier release.
+/// Returns the route to `node`, or `None` if the server does not report it, as one of an earlier
+/// release.
 pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
     let exchange = async {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"));
@@ -37,6 +38,6 @@ pub(crate) async fn of(client: &kube::Client, node: &str) -> Option<Route> {
         let (_, cause) = (status["message"].as_str()?).split_once(DIAL_ERROR)?;
         Some(Route::Failed(cause.to_owned()))
     };
-    let exchange = tokio::time::timeout(WITHIN, Box::pin(exchange));
+    let exchange = tokio::time::timeout(TIMEOUT, Box::pin(exchange));
     exchange.await.ok()?
 }

@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 use std::io::{self, Write};
 
-/// `text` without effect on a terminal: a line break becomes `\n`, the escape character `\u{1b}`.
+/// Escapes the control characters in `text`: a line break becomes `\n`, and the escape character
+/// `\u{1b}`.
 pub fn plain(text: &str) -> Cow<'_, str> {
     if !text.chars().any(char::is_control) {
         return Cow::Borrowed(text);
@@ -18,7 +19,8 @@ pub fn plain(text: &str) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// Writes each record of the log as one line. A record must come in one piece, as the subscriber writes it.
+/// A writer that escapes each log record into one line. A record must arrive in a single `write`,
+/// as it does from the `tracing` subscriber.
 pub struct Records<W>(pub W);
 
 impl<W: Write> Write for Records<W> {

@@ -12,7 +12,8 @@ const CONTROLLERS: [(&str, &str); 5] = [
     ("cpuset", "cgroup cpuset"),
     ("devices", "cgroup devices"),
 ];
-/// Newest first: Raspberry Pi OS 12 leaves a note at the old path.
+/// The locations of `cmdline.txt`, newest first, because Raspberry Pi OS 12 leaves a stub at the
+/// old path.
 const CMDLINE_FILES: [&str; 3] = [
     "boot/firmware/current/cmdline.txt",
     "boot/firmware/cmdline.txt",

@@ -11,7 +11,7 @@ use nix::sys::socket::{
 const IFLA_VXLAN_ID: u16 = 1;
 const HEADER: usize = 16;
 
-/// The kernel names the link, and loads the module of its kind.
+/// Creates a link of type `kind`. The kernel chooses its name, and loads the module for that type.
 pub fn create(kind: &str) -> nix::Result<()> {
     let mut info = attribute(libc::IFLA_INFO_KIND, kind.as_bytes());
     if kind == "vxlan" {

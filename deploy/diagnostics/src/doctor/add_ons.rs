@@ -1,4 +1,5 @@
-//! Names the add-ons that wait for something that their nodes do not offer: another runtime's socket, calls of a CNI plugin, or a kubelet process.
+//! Finds add-ons that depend on something their nodes do not provide: another runtime's socket,
+//! calls to a CNI plugin, or a kubelet process.
 //!
 //! Such an add-on installs without an error. It is recognized by the `hostPath` volumes or the command of its pods.
 
@@ -12,7 +13,7 @@ use std::path::Path;
 use std::time::Duration;
 
 const PAGE: u32 = 500;
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CRI_SOCKET: &str = "/run/caravel/cri/cri.sock";
 /// The file or directory of each runtime's socket, also in other distributions.
 const RUNTIMES: [(&str, &str); 11] = [
@@ -31,7 +32,7 @@ const RUNTIMES: [(&str, &str); 11] = [
     ("/run/cri-dockerd.sock", "Docker"),
     ("/run/podman", "Podman"),
 ];
-/// Parts of the image names of add-ons for which the CRI is not enough, and what replaces them.
+/// Image name fragments of add-ons that need more than the CRI, each with its remedy.
 const NEED_MORE: [(&str, &str); 3] = [
     (
         "spegel",
@@ -46,21 +47,22 @@ const NEED_MORE: [(&str, &str); 3] = [
         "use the device plugin with CDI instead (docs/workloads/scheduling.md)",
     ),
 ];
-/// Parts of the image names of plugins that add to a network.
+/// Image name fragments of CNI plugins that can be chained to an existing network.
 const CHAINED: [&str; 5] = ["multus", "istio", "linkerd", "kuma", "whereabouts"];
-/// Parts of the image names of plugins that can only be the whole network.
+/// Image name fragments of CNI plugins that must provide the whole pod network.
 const NETWORKS: [&str; 5] = ["flannel", "calico", "antrea", "kube-router", "kube-ovn"];
 
-/// Each node's `pod-network`, by its name.
+/// The `pod-network` setting of each node, by node name.
 type Modes = BTreeMap<String, String>;
 
-/// By code and subject, since a workload is named once for all its pods.
+/// Findings by code and subject, so that a workload is reported once for all its pods.
 type Findings = BTreeMap<(&'static str, String), Finding>;
 
-/// Nothing if the user may not list nodes and pods, which the search for unsupported fields reports.
+/// Returns nothing if the user may not list nodes and pods. The check for unsupported fields
+/// reports that.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let mut found = Findings::new();
-    let _ = tokio::time::timeout(WITHIN, Box::pin(search(kubeconfig, &mut found))).await;
+    let _ = tokio::time::timeout(TIMEOUT, Box::pin(search(kubeconfig, &mut found))).await;
     found.into_values().collect()
 }
 
@@ -162,7 +164,8 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
             let message = format!("installs a CNI plugin, but node {node} calls none");
             found.push(notice("addon-cni-unused", message, remedy.to_owned()));
         }
-        // The node is Ready as soon as the configuration is written, which an init container often does.
+        // The node is Ready as soon as the CNI configuration exists. An init container often writes
+        // it, so readiness does not show that the plugin works.
         Some((node, _)) if is_crashing(pod) => {
             let message = format!(
                 "installs a CNI plugin and keeps crashing on node {node}, where new pods may get no network"
@@ -203,7 +206,8 @@ fn is_crashing(pod: &Pod) -> bool {
     })
 }
 
-/// Unless it is told the kubelet's directory, Longhorn reads it from the arguments of a `kubelet` or `k3s` process.
+/// Whether this is Longhorn's driver deployer without a configured kubelet directory. It then reads
+/// the directory from the arguments of a `kubelet` or `k3s` process.
 fn searches_for_kubelet(container: &Container) -> bool {
     let words = Vec::from_iter(container.command.iter().chain(&container.args).flatten());
     let has_word = |start: &str| words.iter().any(|word| word.starts_with(start));
@@ -214,7 +218,8 @@ fn searches_for_kubelet(container: &Container) -> bool {
         && !variables.any(|variable| variable.name == "KUBELET_ROOT_DIR")
 }
 
-/// The first path that is a runtime's socket, and that runtime. Agents mount every socket that they know, so ours among them is enough.
+/// Returns the first of `paths` that is another runtime's socket, and that runtime. Returns `None`
+/// if Caravel's socket is also mounted, because agents mount every socket that they support.
 fn absent_runtime<'a>(
     paths: &[&'a HostPathVolumeSource],
     is_running: bool,
@@ -228,7 +233,8 @@ fn absent_runtime<'a>(
     }
     paths.iter().find_map(|source| {
         let (_, runtime) = RUNTIMES.iter().find(|(base, _)| is_below(source, base))?;
-        // The node has checked such a socket: the machine runs that daemon too, for builds perhaps.
+        // The node has verified a volume of type `Socket`, so the machine does run that daemon,
+        // perhaps for builds.
         let exists = is_running && source.type_.as_deref() == Some("Socket");
         (!exists).then_some((source.path.as_str(), *runtime))
     })

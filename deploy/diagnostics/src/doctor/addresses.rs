@@ -1,4 +1,4 @@
-//! Reports running nodes that have the same InternalIP. Only WireGuard can tell them apart.
+//! Reports running nodes that have the same InternalIP, which works only with WireGuard.
 
 use super::facts::Facts;
 use super::findings::{Finding, Severity};
@@ -9,16 +9,20 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Nothing if the user may not read the cluster's setting.
+/// Returns nothing if pod encryption is on, or if the user may not read that setting.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
-    let running = facts.nodes.iter().flatten().filter(|it| !it.is_silent());
-    let findings = duplicates(running.filter_map(|it| Some((it.name.as_str(), it.address?))));
+    let running = facts
+        .nodes
+        .iter()
+        .flatten()
+        .filter(|node| !node.is_silent());
+    let findings = duplicates(running.filter_map(|node| Some((node.name.as_str(), node.address?))));
     if findings.is_empty() {
         return findings;
     }
-    match tokio::time::timeout(WITHIN, is_encrypted(kubeconfig)).await {
+    match tokio::time::timeout(TIMEOUT, is_encrypted(kubeconfig)).await {
         Ok(Ok(false)) => findings,
         _ => Vec::new(),
     }
@@ -30,7 +34,7 @@ pub(super) async fn is_encrypted(kubeconfig: &Kubeconfig) -> anyhow::Result<bool
     let annotations = range.metadata.annotations.unwrap_or_default();
     Ok(annotations
         .get(POD_ENCRYPTION)
-        .is_some_and(|it| it == "wireguard"))
+        .is_some_and(|mode| mode == "wireguard"))
 }
 
 fn duplicates<'a>(nodes: impl Iterator<Item = (&'a str, IpAddr)>) -> Vec<Finding> {
@@ -64,7 +68,7 @@ mod tests {
         let nodes = nodes.map(|(name, host)| (name, IpAddr::from([10, 0, 0, host])));
         let found = duplicates(nodes.into_iter());
         assert_eq!(
-            Vec::from_iter(found.iter().map(|it| it.message.as_str())),
+            Vec::from_iter(found.iter().map(|finding| finding.message.as_str())),
             ["nodes a, c have the same InternalIP 10.0.0.1, so traffic to their pods is lost"]
         );
     }

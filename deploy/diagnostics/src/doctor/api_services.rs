@@ -1,13 +1,14 @@
-//! Names the aggregated APIs that are not available. One breaks discovery, `kubectl top` or the deletion of namespaces.
+//! Reports the aggregated APIs that are unavailable. Any of them can break discovery, `kubectl top`
+//! or the deletion of namespaces.
 
 use super::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Nothing if the user may not list them.
+/// Returns nothing if the user may not list APIServices.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let list = async {
         let client = connect::connect(&kubeconfig.config()).await?;
@@ -17,7 +18,7 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
                 .await?,
         )
     };
-    let lists = tokio::time::timeout(WITHIN, list)
+    let lists = tokio::time::timeout(TIMEOUT, list)
         .await
         .into_iter()
         .flatten();
@@ -30,7 +31,8 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
 fn finding(service: APIService) -> Option<Finding> {
     let name = service.metadata.name?;
     let mut conditions = service.status?.conditions?.into_iter();
-    let failed = conditions.find(|it| it.type_ == "Available" && it.status == "False")?;
+    let failed = conditions
+        .find(|condition| condition.type_ == "Available" && condition.status == "False")?;
     let why = failed.message.or(failed.reason).unwrap_or_default();
     Some(Finding {
         severity: Severity::Problem,

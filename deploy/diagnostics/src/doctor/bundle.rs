@@ -15,14 +15,15 @@ use std::process::Stdio;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Each question, each time.
-const WITHIN: Duration = Duration::from_secs(10);
-/// Lines of the journal, and most objects of one kind.
+/// The timeout for each API request, and for `journalctl`.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// The most journal lines, and the most objects of one kind, that a bundle holds.
 const LINES: &str = "5000";
 const OBJECTS: usize = 5000;
 
-/// What is asked of the API: file, path, and the fields that are kept.
-const ASKED: &[(&str, &str, &[&str])] = &[
+/// The API requests: the file in the bundle, the path, and the fields kept of each object. With no
+/// fields, the whole response is kept.
+const REQUESTS: &[(&str, &str, &[&str])] = &[
     ("version.json", "/version", &[]),
     ("readyz.txt", "/readyz?verbose", &[]),
     ("metrics.txt", "/metrics", &[]),
@@ -51,10 +52,10 @@ const ASKED: &[(&str, &str, &[&str])] = &[
     ),
 ];
 
-/// Writes it, for its owner only.
+/// Writes the bundle to `file`, which only its owner can read.
 ///
 /// # Errors
-/// A file that cannot be written. What cannot be asked is noted in the bundle.
+/// Fails if the file cannot be written. A failed request is only noted in the bundle.
 pub async fn write(
     file: &Path,
     kubeconfig: &Kubeconfig,
@@ -77,9 +78,9 @@ pub async fn write(
         ),
     ];
     let client = connect::connect(&kubeconfig.config()).await;
-    for (name, path, kept) in ASKED {
+    for (name, path, kept) in REQUESTS {
         let text = match &client {
-            Ok(client) => ask(client, path, kept).await,
+            Ok(client) => fetch(client, path, kept).await,
             Err(error) => format!("request not sent: {error}\n"),
         };
         files.push(((*name).to_owned(), text));
@@ -118,30 +119,31 @@ fn pack(file: &Path, files: &[(String, String)]) -> std::io::Result<()> {
     archive.into_inner()?.finish()?.sync_all()
 }
 
-async fn ask(client: &kube::Client, path: &str, kept: &[&str]) -> String {
+async fn fetch(client: &kube::Client, path: &str, kept: &[&str]) -> String {
     let request = http::Request::get(path).body(Vec::new());
     let request = match request {
         Ok(request) => request,
         Err(error) => return format!("request not sent: {error}\n"),
     };
-    let text = match timeout(WITHIN, client.request_text(request)).await {
+    let text = match timeout(TIMEOUT, client.request_text(request)).await {
         Ok(Ok(text)) => text,
         Ok(Err(error)) => return format!("request failed: {error}\n"),
-        Err(_) => return format!("no response within {} s\n", WITHIN.as_secs()),
+        Err(_) => return format!("no response within {} s\n", TIMEOUT.as_secs()),
     };
     if kept.is_empty() {
         return text;
     }
     match serde_json::from_str::<Value>(&text) {
-        Ok(list) => format!("{:#}\n", bare(&list, kept)),
+        Ok(list) => format!("{:#}\n", reduced(&list, kept)),
         Err(error) => format!("invalid response: {error}\n"),
     }
 }
 
-/// Of each object its name and the fields that are kept; nothing that a user wrote as a value.
-fn bare(list: &Value, kept: &[&str]) -> Value {
+/// Reduces each object of `list` to its name, its timestamps and the `kept` fields, which leaves
+/// out user-supplied values.
+fn reduced(list: &Value, kept: &[&str]) -> Value {
     let items = list["items"].as_array().map_or(&[][..], Vec::as_slice);
-    let bare = items.iter().take(OBJECTS).map(|item| {
+    let reduced = items.iter().take(OBJECTS).map(|item| {
         let mut object = serde_json::Map::new();
         for name in [
             "namespace",
@@ -156,18 +158,18 @@ fn bare(list: &Value, kept: &[&str]) -> Value {
         }
         for field in kept {
             let mut value = item[*field].clone();
-            // What a container said as it ended is its own.
-            forget(&mut value, "terminated", "message");
+            // A termination message is the container's own output, and may be confidential.
+            remove_nested_field(&mut value, "terminated", "message");
             if !value.is_null() {
                 object.insert((*field).to_owned(), value);
             }
         }
         Value::Object(object)
     });
-    json!({ "count": items.len(), "items": bare.collect::<Vec<_>>() })
+    json!({ "count": items.len(), "items": reduced.collect::<Vec<_>>() })
 }
 
-fn forget(value: &mut Value, within: &str, field: &str) {
+fn remove_nested_field(value: &mut Value, within: &str, field: &str) {
     match value {
         Value::Object(members) => {
             for (name, member) in members {
@@ -176,24 +178,25 @@ fn forget(value: &mut Value, within: &str, field: &str) {
                 {
                     inner.remove(field);
                 }
-                forget(member, within, field);
+                remove_nested_field(member, within, field);
             }
         }
         Value::Array(members) => members
             .iter_mut()
-            .for_each(|member| forget(member, within, field)),
+            .for_each(|member| remove_nested_field(member, within, field)),
         _ => {}
     }
 }
 
-/// The end of this machine's journal of Caravel, where there is one.
+/// Returns the last lines that Caravel's units wrote to this machine's journal, or why they cannot
+/// be read.
 async fn journal() -> String {
-    let asked = tokio::process::Command::new("journalctl")
+    let command = tokio::process::Command::new("journalctl")
         .args(["--unit", "caravel*", "--no-pager", "--lines", LINES])
         .stdin(Stdio::null())
         .kill_on_drop(true)
         .output();
-    match timeout(WITHIN, asked).await {
+    match timeout(TIMEOUT, command).await {
         Ok(Ok(output)) => String::from_utf8_lossy(&output.stdout).into_owned(),
         Ok(Err(error)) => format!("cannot read the journal: {error}\n"),
         Err(_) => "journalctl timed out\n".to_owned(),
@@ -205,14 +208,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_users_wrote_stays_out() {
+    fn user_supplied_values_are_left_out_of_a_bundle() {
         let pods = json!({ "items": [{
             "metadata": { "name": "a", "namespace": "b", "annotations": { "x": "hunter2" } },
             "spec": { "containers": [{ "env": [{ "name": "P", "value": "hunter2" }] }] },
             "status": { "phase": "Running", "containerStatuses": [{
                 "lastState": { "terminated": { "exitCode": 1, "message": "hunter2" } } }] },
         }] });
-        let kept = bare(&pods, &["status"]);
+        let kept = reduced(&pods, &["status"]);
         assert!(!kept.to_string().contains("hunter2"), "{kept}");
         assert_eq!(kept["items"][0]["name"], "a");
         assert_eq!(kept["items"][0]["status"]["phase"], "Running");

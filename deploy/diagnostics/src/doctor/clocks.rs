@@ -1,4 +1,5 @@
-//! Reads the clocks of the machines that cannot be examined otherwise: a wrong clock may be why.
+//! Reads the clocks of the machines that do not respond otherwise, since a wrong clock may be the
+//! cause.
 //!
 //! The request carries no credential and verifies no certificate, since either may seem expired. Only its `Date` is used.
 
@@ -17,7 +18,7 @@ const PER_MACHINE: Duration = Duration::from_secs(2);
 const ALL_MACHINES: Duration = Duration::from_secs(10);
 const PARALLEL: usize = 32;
 const MAX_HEAD: u64 = 8192;
-/// A smaller difference keeps nobody out.
+/// A smaller clock difference does not make certificates look invalid.
 const TOLERANCE_MS: i64 = 60_000;
 
 struct Machine {
@@ -47,14 +48,14 @@ fn silent(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Machine> {
             add("server", url.clone(), url);
         }
     }
-    for server in facts.servers.iter().filter(|it| it.health.is_err()) {
+    for server in facts.servers.iter().filter(|server| server.health.is_err()) {
         add(
             "server",
             server.member.name.clone(),
             server.member.api_url.clone(),
         );
     }
-    for node in facts.nodes.iter().flatten().filter(|it| it.is_silent()) {
+    for node in facts.nodes.iter().flatten().filter(|node| node.is_silent()) {
         if let Some(address) = node.address {
             add(
                 "node",

@@ -14,7 +14,7 @@ const MAX_COMPONENTS: usize = 256;
 #[derive(Default, Serialize)]
 pub(super) struct Components(BTreeMap<String, Report>);
 
-/// One daemon's list. It is cut short as it arrives, since a node is not trusted.
+/// One daemon's components. The list is truncated as it is decoded, because a node is not trusted.
 #[derive(Serialize, Deserialize)]
 #[serde(from = "Vec<Status>")]
 struct Report(Vec<Status>);

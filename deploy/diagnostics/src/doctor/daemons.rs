@@ -12,10 +12,11 @@ const PER_DAEMON: Duration = Duration::from_secs(5);
 const ALL_NODES: Duration = Duration::from_secs(30);
 const PARALLEL: usize = 32;
 const MAX_REPORT: usize = 1 << 20;
-/// Daemons that one finding names.
+/// The most daemons that one finding lists by name.
 const NAMED: usize = 5;
 
-/// The JSON at `path` of each daemon that serves it in time, with `server NAME` or `node NAME`.
+/// Fetches the JSON at `path` from each daemon that responds in time. Each result is labelled
+/// `server NAME` or `node NAME`.
 pub(super) async fn from_all<T: DeserializeOwned>(
     kubeconfig: &Kubeconfig,
     facts: &Facts,
@@ -41,7 +42,7 @@ pub(super) async fn from_all<T: DeserializeOwned>(
     reports
 }
 
-/// The JSON at `path` of each node that serves it in time, with `node NAME`.
+/// Like [`from_all`], for the nodes only.
 pub(super) async fn from_nodes<T: DeserializeOwned>(
     client: &kube::Client,
     facts: &Facts,

@@ -15,38 +15,40 @@ use kube::api::ListParams;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Whoever has not answered by then is not asked any more.
+/// The timeout for a request to a server.
 const WITHIN: Duration = Duration::from_secs(5);
 const LEASES: &str = "kube-node-lease";
 
-/// One server, asked by itself.
+/// The facts about one server, from direct requests to it.
 #[derive(Clone, Debug)]
 pub struct Server {
     pub member: Member,
     pub health: Result<HealthResponse, String>,
-    /// How far its clock is ahead of this machine's, and how surely: milliseconds.
+    /// How far the server's clock is ahead of this machine's, and the margin of error, in
+    /// milliseconds.
     pub skew: Option<(i64, i64)>,
     pub certificate: Result<Span, String>,
 }
 
-/// One node, as the API tells, with what it shows itself.
+/// The facts about one node, from its Node, its Lease and its serving certificate.
 #[derive(Clone, Debug)]
 pub struct NodeFacts {
     pub name: String,
     pub address: Option<std::net::IpAddr>,
-    /// The condition Ready: its status, reason and message.
+    /// The status, reason and message of the Ready condition.
     pub ready: Option<(String, String, String)>,
-    /// Pressures that it reports.
+    /// The other conditions that are true, such as DiskPressure.
     pub pressures: Vec<String>,
     pub version: String,
-    /// How far its clock is ahead of the servers', by the last renewal of its lease: milliseconds, up to one second less and, where
-    /// the renewal took long, more behind than it is.
+    /// How many milliseconds the node's clock is ahead of the servers', according to the last
+    /// renewal of its Lease. It is accurate to a second, and a slow renewal makes the clock seem
+    /// further behind.
     pub ahead_ms: Option<i64>,
     pub certificate: Result<Span, String>,
 }
 
 impl NodeFacts {
-    /// Its heartbeats have stopped.
+    /// Whether the node has stopped sending heartbeats.
     pub fn is_silent(&self) -> bool {
         self.ready
             .as_ref()
@@ -71,18 +73,18 @@ impl MembersError {
     }
 }
 
-/// Everything that was seen.
+/// The observed state of the cluster, from which findings are derived.
 #[derive(Debug)]
 pub struct Facts {
     /// Seconds since 1970.
     pub now: i64,
-    /// The members, by any server; or why nobody told.
+    /// The Raft members according to any one server, or why none listed them.
     pub members: Result<Vec<Member>, MembersError>,
     pub servers: Vec<Server>,
     pub nodes: Result<Vec<NodeFacts>, String>,
-    /// Of the authority and the administrator.
+    /// The certificates in the kubeconfig: the CA's and the administrator's.
     pub certificates: Vec<(String, Result<Span, String>)>,
-    /// What this machine lacks; empty when it was not looked at.
+    /// This machine's unmet requirements, with their remedies. Empty if it was not checked.
     pub lacking: Vec<(String, String)>,
 }
 
@@ -97,7 +99,7 @@ impl Facts {
     }
 }
 
-/// The members, and how each of them does.
+/// Lists the Raft members, and queries the health of each voter and learner.
 pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersError>, Vec<Server>) {
     let members = match timeout(WITHIN, members(kubeconfig)).await {
         Ok(members) => members,
@@ -108,7 +110,7 @@ pub async fn servers(kubeconfig: &Kubeconfig) -> (Result<Vec<Member>, MembersErr
     (members, servers)
 }
 
-/// Everything but what this machine lacks.
+/// Gathers all facts except [`Facts::lacking`].
 pub async fn gather(kubeconfig: &Kubeconfig) -> Facts {
     let nodes = async {
         let nodes = nodes(kubeconfig).await;
@@ -132,29 +134,35 @@ async fn members(kubeconfig: &Kubeconfig) -> Result<Vec<Member>, MembersError> {
     let channel = grpc::channel(&kubeconfig.config())
         .await
         .map_err(|error| MembersError::Connect(error.into()))?;
-    let answer = ClusterClient::new(channel).members(MembersRequest {}).await;
-    Ok(answer.map_err(MembersError::Refused)?.into_inner().members)
+    let response = ClusterClient::new(channel).members(MembersRequest {}).await;
+    Ok(response
+        .map_err(MembersError::Refused)?
+        .into_inner()
+        .members)
 }
 
 async fn server(kubeconfig: &Kubeconfig, member: &Member) -> Server {
     let mut config = kubeconfig.config();
     config.servers = vec![member.api_url.clone()];
-    let ask = async {
+    let query = async {
         let channel = grpc::channel(&config)
             .await
             .map_err(|error| error.to_string())?;
         let mut client = ClusterClient::new(channel);
         let asked = caravel_host::clock::machine_now().as_millisecond();
-        let answer = client.health(HealthRequest {}).await;
-        let answered = caravel_host::clock::machine_now().as_millisecond();
-        let health = answer.map_err(|status| status.message().to_owned())?;
+        let response = client.health(HealthRequest {}).await;
+        let received_at = caravel_host::clock::machine_now().as_millisecond();
+        let health = response.map_err(|status| status.message().to_owned())?;
         let health = health.into_inner();
         let theirs = i64::try_from(health.unix_ms).unwrap_or(0);
-        let between = answered - asked;
-        Ok((health, (theirs - asked - between / 2, between / 2 + 1)))
+        let round_trip = received_at - asked;
+        Ok((
+            health,
+            (theirs - asked - round_trip / 2, round_trip / 2 + 1),
+        ))
     };
     let (asked, certificate) = tokio::join!(
-        timeout(WITHIN, ask),
+        timeout(WITHIN, query),
         certificate::of_url(&member.api_url, &kubeconfig.ca)
     );
     let asked = asked.unwrap_or_else(|_| Err(format!("no response within {} s", WITHIN.as_secs())));
@@ -197,10 +205,11 @@ async fn nodes(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<NodeFacts>> {
     Ok(facts.collect())
 }
 
-/// The node says when it renewed its lease, and the server when it took that.
+/// Estimates the node's clock skew in milliseconds. `renewTime` comes from the node's clock, and
+/// the time in `managedFields` from the server's.
 fn ahead(lease: &Lease) -> Option<i64> {
     let spec = lease.spec.as_ref()?;
-    // A revocation clears the holder, and is no renewal even under the same field manager.
+    // A revocation clears the holder. That is not a renewal, even under the same field manager.
     spec.holder_identity.as_ref()?;
     let renewed = spec.renew_time.as_ref()?.0;
     let writes = lease.metadata.managed_fields.iter().flatten();
@@ -245,7 +254,8 @@ fn one_node(
     }
 }
 
-/// Only root can look; an administrator's own computer need run no pods.
+/// Returns this machine's unmet requirements. Only root can check them, and an administrator's
+/// workstation need not run pods.
 pub fn lacking() -> Vec<(String, String)> {
     if !nix::unistd::geteuid().is_root() {
         return Vec::new();

@@ -1,4 +1,4 @@
-//! Derives problems and their remedies from the gathered facts. Pure.
+//! Derives problems and their remedies from the gathered facts. Does no I/O.
 
 use super::facts::{Facts, NodeFacts, Server};
 use super::node_remedies;
@@ -9,16 +9,18 @@ use caravel_rpc::cluster::v1::member::Role;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A certificate that ends this soon should have been renewed: seconds, and a share of its whole life (one in).
+/// A certificate is overdue for renewal if it has less than `SOON` seconds left, and less than
+/// 1/`LAST_PART` of its lifetime.
 const SOON: i64 = 30 * 86_400;
 const LAST_PART: i64 = 5;
-/// Clocks may differ by this much: milliseconds.
-const SKEW: i64 = 1_000;
-/// A node's clock is known to a second, and a renewal of its lease may be ten under way: milliseconds.
-const NODE_AHEAD: i64 = SKEW + 1_000;
-const NODE_BEHIND: i64 = SKEW + 10_000;
-/// A backup should be younger than this: seconds.
-const BACKUP: u64 = 2 * 86_400;
+/// The tolerated clock skew, in milliseconds.
+const MAX_SKEW_MS: i64 = 1_000;
+/// The tolerated skew of a node, in milliseconds. Its clock is known only to a second, and a Lease
+/// renewal may take ten seconds to arrive.
+const NODE_AHEAD: i64 = MAX_SKEW_MS + 1_000;
+const NODE_BEHIND: i64 = MAX_SKEW_MS + 10_000;
+/// The age in seconds at which the newest snapshot is reported as old.
+const MAX_BACKUP_AGE: u64 = 2 * 86_400;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
@@ -32,16 +34,16 @@ pub enum Severity {
 #[derive(Clone, Debug, Serialize)]
 pub struct Finding {
     pub severity: Severity,
-    /// For programs.
+    /// A machine-readable identifier, such as `no-quorum`.
     pub code: &'static str,
-    /// Whom it concerns.
+    /// The server, node or object that the finding is about. Empty for the whole cluster.
     pub subject: String,
     pub message: String,
     /// What to do.
     pub remedy: String,
 }
 
-/// Problems first, each kind in the order of this list.
+/// Returns the findings by severity, and within a severity in the order of the checks below.
 pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = Findings(Vec::new());
     quorum(facts, &mut found);
@@ -157,7 +159,7 @@ fn quorum(facts: &Facts, found: &mut Findings) {
     }
 }
 
-/// How many voters answer, and how many there are.
+/// Returns the number of voters that respond, and the total number of voters.
 fn voters(facts: &Facts) -> (usize, usize) {
     let all = facts.servers.iter();
     let voters = all.filter(|server| server.member.role() == Role::Voter);
@@ -167,7 +169,8 @@ fn voters(facts: &Facts) -> (usize, usize) {
     (living.count(), voters.count())
 }
 
-/// Who is at the address of a server that lost its disk and joined again. Numbers only grow, and nobody else answers there.
+/// Returns the member ID that replaced `server`, if its machine lost its disk and joined again.
+/// That is a member with the same URL and a higher ID, since IDs only grow.
 fn successor(facts: &Facts, server: &Server) -> Option<u64> {
     let later = facts.servers.iter().map(|other| &other.member);
     later
@@ -220,8 +223,8 @@ fn servers(facts: &Facts, found: &mut Findings) {
             );
         }
     }
-    // Each server tells what it sees; the same thing is said once. One that has missed an election, as a leader that is cut off,
-    // knows nothing of the others.
+    // Every server reports its alarms, so they are deduplicated. A server in an old term, such as a
+    // partitioned leader, is trusted only about itself.
     let mut alarms = BTreeMap::new();
     let healths = || facts.servers.iter().flat_map(|server| &server.health);
     let newest = healths().map(|health| health.term).max();
@@ -243,7 +246,7 @@ fn servers(facts: &Facts, found: &mut Findings) {
                 .map_or_else(|| member.to_string(), |server| server.member.name.clone()),
         };
         let (severity, code, remedy) = match alarm.kind() {
-            // Said above, with more.
+            // These were reported above in more detail.
             Kind::NoQuorum => continue,
             Kind::MemberSilent if silent.contains(&member) => continue,
             Kind::MemberSilent => (
@@ -306,10 +309,10 @@ pub(super) const SET_CLOCK: &str = "synchronize its clock with NTP (systemd-time
 
 fn clocks(facts: &Facts, found: &mut Findings) {
     for server in &facts.servers {
-        let Some((ahead, unsure)) = server.skew else {
+        let Some((ahead, uncertainty)) = server.skew else {
             continue;
         };
-        if ahead.abs() - unsure > SKEW {
+        if ahead.abs() - uncertainty > MAX_SKEW_MS {
             found.problem(
                 "clock-skew",
                 &server.member.name,
@@ -465,7 +468,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
     for (whose, span, remedy) in own.chain(servers).chain(nodes) {
         let name = display_name(&whose);
         match span {
-            Ok(span) if is_ending(span, facts.now) => {
+            Ok(span) if is_overdue(span, facts.now) => {
                 let days = (span.until - facts.now).div_euclid(86_400);
                 let word = match days < 0 {
                     true => "has expired".to_owned(),
@@ -489,7 +492,7 @@ fn certificates(facts: &Facts, found: &mut Findings) {
     }
 }
 
-fn is_ending(span: &Span, now: i64) -> bool {
+fn is_overdue(span: &Span, now: i64) -> bool {
     let left = span.until - now;
     left < SOON && left < (span.until - span.from) / LAST_PART
 }
@@ -506,7 +509,7 @@ fn backups(facts: &Facts, found: &mut Findings) {
             "no snapshot of the cluster's datastore has been saved since it was created or restored"
                 .to_owned()
         }
-        Some(saved) if now.saturating_sub(saved.created) > BACKUP => format!(
+        Some(saved) if now.saturating_sub(saved.created) > MAX_BACKUP_AGE => format!(
             "the newest snapshot of the cluster's datastore is {} days old",
             now.saturating_sub(saved.created) / 86_400
         ),

@@ -9,18 +9,20 @@ use kube::api::ListParams;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const PAGE: u32 = 200;
-/// Missing classes that are reported.
+/// The most missing classes that are reported.
 const MAX_CLASSES: usize = 20;
-/// Characters of a class name that are shown. The annotation's value has no limit of its own.
+/// The most characters of a class name that are shown. The annotation's value has no limit of its
+/// own.
 const MAX_NAME: usize = 63;
 
 /// For each missing class: its first Ingress, and how many more it has.
 #[derive(Default)]
 struct MissingClasses(BTreeMap<String, (String, usize)>);
 
-/// Nothing if the user may not list them. After the deadline, what was found until then.
+/// Returns nothing if the user may not list Ingresses and their classes. On a timeout, returns the
+/// findings so far.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let mut missing = MissingClasses::default();
     let scan = async {
@@ -38,7 +40,7 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
             }
         }
     };
-    let _ = tokio::time::timeout(WITHIN, Box::pin(scan)).await;
+    let _ = tokio::time::timeout(TIMEOUT, Box::pin(scan)).await;
     missing.findings()
 }
 
@@ -60,7 +62,8 @@ impl MissingClasses {
         }
     }
 
-    /// Only notices: some controllers serve a class without an IngressClass object.
+    /// The findings are only notices, because some controllers serve a class without an
+    /// IngressClass object.
     fn findings(self) -> Vec<Finding> {
         let findings = self.0.into_iter().map(|(class, (first, more))| {
             let others = match more {
@@ -100,7 +103,12 @@ mod tests {
             &[ingress("c", Some("traefik")), ingress("d", Some("traefik"))],
             &classes,
         );
-        let messages = Vec::from_iter(missing.findings().into_iter().map(|it| it.message));
+        let messages = Vec::from_iter(
+            missing
+                .findings()
+                .into_iter()
+                .map(|finding| finding.message),
+        );
         let expected =
             r#"there is no IngressClass "traefik", so Ingress shop/c and 1 more may not be served"#;
         assert_eq!(messages, [expected]);

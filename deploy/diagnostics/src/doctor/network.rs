@@ -74,7 +74,7 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         .await?
         .items;
     nodes.retain(caravel_net::node::is_ready);
-    let names = Vec::from_iter(nodes.iter().filter_map(|it| it.metadata.name.clone()));
+    let names = Vec::from_iter(nodes.iter().filter_map(|node| node.metadata.name.clone()));
     let (api, post) = (
         Api::<Pod>::namespaced(client.clone(), namespace),
         PostParams::default(),
@@ -91,13 +91,13 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
             .await?;
     }
     let servers = settled(&api, "server", START, pods::is_serving).await?;
-    let serving = Vec::from_iter(servers.iter().filter(|it| pods::is_serving(it.1)));
+    let serving = Vec::from_iter(servers.iter().filter(|entry| pods::is_serving(entry.1)));
     let targets = pods::targets(&serving, &nodes, &service);
     for (node, _) in &serving {
         api.create(&post, &from_value(&pods::client(node, image, &targets))?)
             .await?;
     }
-    let clients = settled(&api, "client", RUN, |it| pods::report(it).is_some());
+    let clients = settled(&api, "client", RUN, |pod| pods::report(pod).is_some());
     let kubelet = async |node: &String| {
         let request = http::Request::get(format!("/api/v1/nodes/{node}/proxy/healthz/ping"))
             .body(Vec::new())
@@ -136,15 +136,19 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
         names
             .iter()
             .zip(&silent)
-            .filter(|it| it.1.is_none())
-            .map(|it| it.0),
+            .filter(|pair| pair.1.is_none())
+            .map(|pair| pair.0),
     );
     let tunnelled = futures::stream::iter(responding)
         .map(tunnelled)
         .buffered(32);
     let tunnelled = tunnelled.filter_map(std::future::ready).collect().await;
-    let waiting = servers.iter().filter(|it| !pods::is_serving(it.1));
-    let stuck = waiting.chain(clients.iter().filter(|it| pods::report(it.1).is_none()));
+    let waiting = servers.iter().filter(|entry| !pods::is_serving(entry.1));
+    let stuck = waiting.chain(
+        clients
+            .iter()
+            .filter(|entry| pods::report(entry.1).is_none()),
+    );
     Ok(Observed {
         stuck: stuck
             .map(|(node, pod)| (node.clone(), pods::obstacle(pod)))
@@ -159,20 +163,21 @@ async fn observe(client: &kube::Client, namespace: &str, image: &str) -> anyhow:
     })
 }
 
-/// The pods of a role by node, once each is `done` or cannot start, or after `patience`.
+/// Waits until every pod of `role` is `done` or has failed, or for `max_wait`. Returns the pods by
+/// node name.
 async fn settled(
     api: &Api<Pod>,
     role: &str,
-    patience: Duration,
+    max_wait: Duration,
     done: fn(&Pod) -> bool,
 ) -> kube::Result<BTreeMap<String, Pod>> {
     let (end, params) = (
-        Instant::now() + patience,
+        Instant::now() + max_wait,
         ListParams::default().labels(&format!("role={role}")),
     );
     loop {
         let all = api.list(&params).await?.items;
-        if Instant::now() >= end || all.iter().all(|it| done(it) || pods::has_failed(it)) {
+        if Instant::now() >= end || all.iter().all(|pod| done(pod) || pods::has_failed(pod)) {
             let by_node = |pod: Pod| Some((pod.spec.as_ref()?.node_name.clone()?, pod));
             return Ok(all.into_iter().filter_map(by_node).collect());
         }

@@ -3,7 +3,7 @@
 use caravel_node_state::health::NO_POD_RANGE;
 use caravel_node_state::phrases;
 
-/// For a Ready condition whose status is not True.
+/// Returns the remedy for a Ready condition whose status is not True.
 pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
     const BY_MESSAGE: &[(&str, &str)] = &[
         (

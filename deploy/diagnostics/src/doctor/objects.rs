@@ -7,10 +7,11 @@ use caravel_health::{Fix, Reference, Report};
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// A server without this report would list the pods, so the selector matches none.
+/// A server without this report would list pods instead, so the field selector matches none.
 const PATH: &str = "/api/v1/pods?report=problems&fieldSelector=spec.nodeName%3Dcaravel.io%2Fnone";
 const TIMEOUT: Duration = Duration::from_secs(30);
-/// The kinds about which doctor's own findings have better remedies, and their codes.
+/// Pairs of a kind and a finding's code. If doctor has that finding for an object, the server's
+/// finding is dropped, because doctor's has the better remedy.
 const COVERED: [(&str, &str); 4] = [
     ("Node", "node-not-ready"),
     ("Node", "node-pressure"),
@@ -18,7 +19,7 @@ const COVERED: [(&str, &str); 4] = [
     ("Secret", "site-certificate"),
 ];
 
-/// Adds to `findings`, and returns what was checked.
+/// Adds the servers' findings to `findings`, and returns a description of what was checked.
 pub async fn check(kubeconfig: &Kubeconfig, findings: &mut Vec<Finding>) -> Option<String> {
     match request(kubeconfig, PATH).await {
         Ok(report) => return Some(merge(report, findings)),

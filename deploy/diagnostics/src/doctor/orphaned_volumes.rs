@@ -1,4 +1,5 @@
-//! Names local-path directories that no PersistentVolume refers to, as after restoring a snapshot that is older than they are.
+//! Reports local-path directories that no PersistentVolume refers to, as after restoring a snapshot
+//! that is older than they are.
 
 use super::daemons::from_nodes;
 use super::facts::Facts;
@@ -13,10 +14,11 @@ use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 const PAGE: u32 = 500;
-/// Directories that are named for one node. The rest is counted.
+/// The most directories that are listed for one node. The rest are counted.
 const NAMED: usize = 10;
 
-/// Nothing if the user may not list volumes. A node of release 0.4.0 or earlier reports no directories.
+/// Returns nothing if the user may not list volumes. A node of release 0.4.0 or earlier reports no
+/// directories.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let found = tokio::time::timeout(TIMEOUT, search(kubeconfig, facts)).await;
     found.ok().and_then(Result::ok).unwrap_or_default()
@@ -28,7 +30,8 @@ async fn search(kubeconfig: &Kubeconfig, facts: &Facts) -> anyhow::Result<Vec<Fi
         .list(&ListParams::default())
         .await?;
     let nodes = from_nodes::<Vec<String>>(&client, facts, &request(&classes.items)).await;
-    // Afterwards, since a directory is created before its PersistentVolume.
+    // The volumes are listed after the directories, because a directory is created before its
+    // PersistentVolume.
     let volumes = Api::<PersistentVolume>::all(client);
     let mut parameters = ListParams::default().limit(PAGE);
     let mut used = BTreeSet::new();
@@ -66,7 +69,8 @@ fn directory(volume: PersistentVolume) -> Option<String> {
     Some(file_name(&path).to_owned())
 }
 
-/// Only this is compared: it has the claim's UID, and stays when the node's data directory is moved.
+/// Returns the last component of `path`. Only that is compared, because it contains the claim's UID
+/// and stays the same when the node's data directory is moved.
 fn file_name(path: &str) -> &str {
     path.rsplit('/')
         .find(|part| !part.is_empty())

@@ -7,20 +7,24 @@ use serde_json::{Value, json};
 pub async fn report(kubeconfig: &Kubeconfig) -> anyhow::Result<Value> {
     let (members, servers) = facts::servers(kubeconfig).await;
     members.map_err(|why| anyhow::anyhow!("list the servers: {why}"))?;
-    let healths = || servers.iter().filter_map(|it| it.health.as_ref().ok());
-    let newest = healths().max_by_key(|it| (it.term, it.leads));
+    let healths = || {
+        servers
+            .iter()
+            .filter_map(|server| server.health.as_ref().ok())
+    };
+    let newest = healths().max_by_key(|health| (health.term, health.leads));
     let backup = healths()
-        .filter_map(|it| Some(it.last_snapshot?.created))
+        .filter_map(|health| Some(health.last_snapshot?.created))
         .max();
-    let leader = newest.map_or(0, |it| it.leader);
+    let leader = newest.map_or(0, |health| health.leader);
     Ok(json!({
-        "voters": newest.map(|it| it.voters),
-        "quorum": newest.map(|it| it.quorum),
-        "term": newest.map(|it| it.term),
-        "objects": newest.map(|it| it.objects),
+        "voters": newest.map(|health| health.voters),
+        "quorum": newest.map(|health| health.quorum),
+        "term": newest.map(|health| health.term),
+        "objects": newest.map(|health| health.objects),
         "lastBackup": backup,
         "now": caravel_host::clock::machine_now().as_second(),
-        "servers": servers.iter().map(|it| server(it, leader)).collect::<Vec<_>>(),
+        "servers": servers.iter().map(|observed| server(observed, leader)).collect::<Vec<_>>(),
     }))
 }
 
@@ -33,9 +37,9 @@ fn server(server: &Server, leader: u64) -> Value {
         "leader": member.id == leader,
         "lag": member.lag,
         "error": server.health.as_ref().err(),
-        "version": health.map(|it| &it.version),
-        "diskBytes": health.map(|it| it.disk_bytes),
-        "diskFreeBytes": health.map(|it| it.disk_free_bytes),
-        "flushP99Seconds": health.and_then(|it| Some(it.flush?.p99_seconds)),
+        "version": health.map(|health| &health.version),
+        "diskBytes": health.map(|health| health.disk_bytes),
+        "diskFreeBytes": health.map(|health| health.disk_free_bytes),
+        "flushP99Seconds": health.and_then(|health| Some(health.flush?.p99_seconds)),
     })
 }

@@ -1,11 +1,11 @@
-//! Redacts text that looks like a secret. Pure.
+//! Redacts text that looks like a secret.
 //!
 //! Defence in depth: Secrets, ConfigMaps and pod specs are never put into a bundle.
 
-/// What stands in its place.
-const TAKEN: &str = "<redacted>";
-/// Words after which a value follows that nobody else may know.
-const BEFORE: &[&str] = &[
+/// The replacement for a secret.
+const REDACTED: &str = "<redacted>";
+/// The prefixes that mark the following value as a secret.
+const SECRET_PREFIXES: &[&str] = &[
     "authorization: bearer ",
     "token=",
     "token: ",
@@ -22,29 +22,29 @@ pub fn redact(text: &str) -> String {
     for line in text.split_inclusive('\n') {
         if line.contains("-----BEGIN") && line.contains("PRIVATE KEY") {
             in_key = !line.contains("-----END");
-            out.push_str(TAKEN);
+            out.push_str(REDACTED);
             out.push('\n');
         } else if in_key {
             in_key = !line.contains("-----END");
         } else {
-            out.push_str(&in_line(line));
+            out.push_str(&redact_line(line));
         }
     }
     out
 }
 
-fn in_line(line: &str) -> String {
+fn redact_line(line: &str) -> String {
     let lower = line.to_ascii_lowercase();
     let mut out = String::with_capacity(line.len());
     let mut at = 0;
     while at < line.len() {
         let rest = &lower[at..];
-        if let Some(word) = BEFORE.iter().find(|word| rest.starts_with(**word)) {
+        if let Some(word) = SECRET_PREFIXES.iter().find(|word| rest.starts_with(**word)) {
             out.push_str(&line[at..at + word.len()]);
             at += word.len();
             let value = value_length(&line[at..]);
             if value > 0 {
-                out.push_str(TAKEN);
+                out.push_str(REDACTED);
             }
             at += value;
             continue;
@@ -52,7 +52,7 @@ fn in_line(line: &str) -> String {
         let begins = at == 0 || !line.as_bytes()[at - 1].is_ascii_alphanumeric();
         let length = value_length(&line[at..]);
         if begins && is_token(&line[at..at + length]) {
-            out.push_str(TAKEN);
+            out.push_str(REDACTED);
             at += length;
             continue;
         }
@@ -70,7 +70,7 @@ fn value_length(text: &str) -> usize {
     text.find(ends).unwrap_or(text.len())
 }
 
-/// A JSON web token, or a token to join with.
+/// Whether `word` looks like a JWT or a join token.
 fn is_token(word: &str) -> bool {
     (word.starts_with("eyJ") && word.matches('.').count() == 2)
         || (word.starts_with("K10") && word.contains("::"))

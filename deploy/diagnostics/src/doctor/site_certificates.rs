@@ -1,4 +1,5 @@
-//! Names the certificates of Ingresses and Gateways that expire, and the ACME orders that fail.
+//! Reports the certificates of Ingresses and Gateways that are overdue for renewal, and the ACME
+//! orders that fail.
 
 use super::findings::{Finding, Severity};
 use caravel_client::{Kubeconfig, connect};
@@ -6,10 +7,10 @@ use jiff::Timestamp;
 use serde::Deserialize;
 use std::time::Duration;
 
-/// A server without this report would list the Secrets, so the selector matches none.
+/// A server without this report would list Secrets instead, so the field selector matches none.
 const PATH: &str = "/api/v1/secrets?report=certificates&fieldSelector=type%3Dcaravel.io%2Fnone";
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Of certificates, and of orders.
+/// The most certificates that are listed, and likewise the most orders.
 const MAX_NAMED: usize = 20;
 
 #[derive(Default, Deserialize)]
@@ -19,7 +20,7 @@ struct Report {
     failing_orders: Vec<FailingOrder>,
 }
 
-/// Times are seconds since 1970.
+/// The certificate in a TLS Secret that an Ingress or a Gateway uses. Times are Unix times.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Site {
@@ -36,7 +37,7 @@ struct FailingOrder {
     message: String,
 }
 
-/// Nothing if the user may not list Secrets.
+/// Returns nothing if the user may not list Secrets.
 pub async fn findings(kubeconfig: &Kubeconfig, now: i64) -> Vec<Finding> {
     let report = async {
         let client = connect::connect(&kubeconfig.config()).await?;

@@ -12,9 +12,9 @@ use std::time::Duration;
 const ALL_NODES: Duration = Duration::from_secs(30);
 const READ_SETTING: Duration = Duration::from_secs(5);
 const PARALLEL: usize = 32;
-/// For a node's daemon that is reloading.
+/// The delay before a second attempt, in case the node's daemon is reloading.
 const RETRY: Duration = Duration::from_secs(2);
-/// Nodes that the notice names.
+/// The most nodes that the notice lists by name.
 const NAMED: usize = 5;
 
 /// A node, a server, and the route between them.
@@ -28,7 +28,7 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     }));
     let mut requests = Vec::new();
     for node in facts.nodes.iter().flatten() {
-        if node.ready.as_ref().is_some_and(|it| it.0 == "True") {
+        if node.ready.as_ref().is_some_and(|ready| ready.0 == "True") {
             for (server, client) in clients.iter().cloned() {
                 requests.push(observe(node.name.clone(), server, client));
             }
@@ -115,11 +115,11 @@ mod tests {
         let found = grouped(
             routes
                 .into_iter()
-                .map(|it| (it.0.into(), it.1.into(), it.2)),
+                .map(|route| (route.0.into(), route.1.into(), route.2)),
             false,
         );
         assert_eq!(
-            Vec::from_iter(found.iter().map(|it| it.message.as_str())),
+            Vec::from_iter(found.iter().map(|finding| finding.message.as_str())),
             [
                 "s2 cannot reach node c, directly or through a tunnel: timeout",
                 "reached through a tunnel: b, c"

@@ -10,16 +10,17 @@ use serde_json::Value;
 use std::time::Duration;
 
 const PAGE: u32 = 500;
-const WITHIN: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 const CODE: &str = "unsupported-field";
 
-/// The findings so far, and a notice if the search did not finish.
+/// Returns a finding for each use of an unsupported field, and a notice if the search did not
+/// finish.
 pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
     let mut found = Vec::new();
-    let why = match tokio::time::timeout(WITHIN, search(kubeconfig, &mut found)).await {
+    let why = match tokio::time::timeout(TIMEOUT, search(kubeconfig, &mut found)).await {
         Ok(Ok(())) => return found,
         Ok(Err(error)) => describe(&error),
-        Err(_) => format!("not finished within {} s", WITHIN.as_secs()),
+        Err(_) => format!("not finished within {} s", TIMEOUT.as_secs()),
     };
     found.push(Finding {
         severity: Severity::Notice,
@@ -59,18 +60,19 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Vec<Finding>) -> anyhow::Re
     Ok(())
 }
 
-/// What a built-in controller made from a template is reported at that template.
+/// Returns the findings for one object. An object that a built-in controller created from a
+/// template is skipped, because the template is reported.
 fn of_object(resource_type: &ResourceType, object: &Value) -> Vec<Finding> {
     let mut owners = object["metadata"]["ownerReferences"]
         .as_array()
         .into_iter()
         .flatten();
     let from_template = owners.any(|owner| {
-        let is_it = |resource_type: &&ResourceType| {
+        let is_owner_type = |resource_type: &&ResourceType| {
             owner["kind"] == resource_type.kind.as_str()
                 && owner["apiVersion"] == resource_type.api_version()
         };
-        let resource_type = KINDS.iter().copied().find(is_it);
+        let resource_type = KINDS.iter().copied().find(is_owner_type);
         owner["controller"] == true && resource_type.and_then(support::pod_in).is_some()
     });
     if from_template {
@@ -115,11 +117,11 @@ mod tests {
             let pod = json!({"metadata": {"namespace": "a", "name": "b", "ownerReferences": owners}, "spec": {"schedulingGroup": {}}});
             let found = of_object(Pod::resource_type(), &pod);
             assert_eq!(found.len(), usize::from(listed));
-            assert!(
-                found
-                    .iter()
-                    .all(|it| it.message.starts_with("Pod a/b: spec.schedulingGroup: "))
-            );
+            assert!(found.iter().all(|finding| {
+                finding
+                    .message
+                    .starts_with("Pod a/b: spec.schedulingGroup: ")
+            }));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Names the admission and conversion webhooks that a server cannot call.
+//! Reports the admission and conversion webhooks that a server cannot call.
 
 use super::facts::Facts;
 use super::findings::{Finding, Severity};
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 #[derive(Deserialize)]
 struct Report {
@@ -25,12 +25,13 @@ struct Webhook {
     error: Option<String>,
 }
 
-/// Each server calls webhooks itself, so each is asked. One of an older release has no report.
+/// Queries every server, because each calls webhooks itself. A server of an older release has no
+/// report.
 pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let servers = facts.servers.iter().filter(|server| server.health.is_ok());
     let reports =
         join_all(servers.map(|server| {
-            tokio::time::timeout(WITHIN, report(kubeconfig, &server.member.api_url))
+            tokio::time::timeout(TIMEOUT, report(kubeconfig, &server.member.api_url))
         }))
         .await;
     let webhooks = reports
@@ -129,7 +130,10 @@ mod tests {
             ("d", None),
         ];
         let found = grouped(hooks.into_iter().map(hook));
-        let subjects: Vec<_> = found.iter().map(|it| it.subject.as_str()).collect();
+        let subjects: Vec<_> = found
+            .iter()
+            .map(|finding| finding.subject.as_str())
+            .collect();
         assert_eq!(subjects, ["webhook a, b of K n", "webhook c of K n"]);
     }
 }

@@ -6,12 +6,12 @@ use crate::plain::plain;
 use caravel_client::Kubeconfig;
 use caravel_health::failure::{Impact, MachineReport, Outcome, Report};
 
-/// A server without this report would list the nodes, so the selector matches none.
+/// A server without this report would list nodes instead, so the label selector matches none.
 const PATH: &str = "/api/v1/nodes?report=failure&labelSelector=caravel.io%2Fnone";
 const SUMMARIZED: usize = 10;
 const MAX_FINDINGS: usize = 100;
 
-/// For one machine, or for each.
+/// Requests the prediction for `machine`, or for every machine.
 pub async fn request(kubeconfig: &Kubeconfig, machine: Option<&str>) -> anyhow::Result<Report> {
     let Some(name) = machine else {
         return objects::request(kubeconfig, PATH).await;
@@ -83,7 +83,8 @@ pub(super) fn summary(report: &Report) -> String {
     Vec::from_iter(lines.lines().map(|line| format!("outlook  {line}\n"))).concat()
 }
 
-/// What failed machines have stranded. They are warnings, because the failure itself is the problem.
+/// Reports the objects that are affected by machines that are down. These are only warnings,
+/// because the machine's failure is already reported as a problem.
 pub(super) fn stranded(report: &Report) -> impl Iterator<Item = Finding> {
     let failed = report.machines.iter().filter(|machine| machine.is_down);
     let findings = failed.flat_map(|machine| {

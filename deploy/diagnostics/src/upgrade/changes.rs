@@ -1,5 +1,6 @@
-//! The entries of "Before you upgrade" in the changelog that one object can show. Those of a single field of a pod or a Service are in
-//! `control/registry/src/enforced_since.tsv`.
+//! The entries under "Before you upgrade" in the changelog that can be detected on a single object.
+//! Those that depend on one field of a pod or a Service are in
+//! `control/registry/src/enforced_since.tsv` instead.
 
 use super::discovery::{items, text};
 use caravel_api::storage::LOCAL_PATH;
@@ -7,27 +8,32 @@ use caravel_ingress_rules::Options;
 use serde_json::Value;
 use std::path::Path;
 
-/// A change that no single field of a pod or a Service shows: the release, the kind, which objects, and the new behaviour. The
-/// kind `Pod` includes templates.
+/// A change of behaviour: the release, the kind, a predicate for the affected objects, and a
+/// description. The kind `Pod` includes pod templates.
 pub type Change = (&'static str, &'static str, fn(&Value) -> bool, &'static str);
 
 pub const CHANGES: &[Change] = &[
     (
         "0.2.0",
         "Namespace",
-        |it| has_key(&it["metadata"]["labels"], "pod-security.kubernetes.io/"),
+        |namespace| {
+            has_key(
+                &namespace["metadata"]["labels"],
+                "pod-security.kubernetes.io/",
+            )
+        },
         "its Pod Security labels apply to new pods",
     ),
     (
         "0.2.0",
         "Pod",
-        |it| has_annotation(it, "kubernetes.io/config.mirror"),
+        |pod| has_annotation(pod, "kubernetes.io/config.mirror"),
         "its node deletes it unless it has that static pod",
     ),
     (
         "0.2.0",
         "Pod",
-        |it| has_limit(it, "ephemeral-storage"),
+        |pod| has_limit(pod, "ephemeral-storage"),
         "a pod above its ephemeral-storage limit is evicted",
     ),
     (
@@ -51,28 +57,30 @@ pub const CHANGES: &[Change] = &[
     (
         "0.3.0",
         "Pod",
-        |it| has_limit(it, "hugepages-"),
+        |pod| has_limit(pod, "hugepages-"),
         "the pod can use only the huge pages that it requests",
     ),
     (
         "0.3.0",
         "Pod",
-        |it| has_annotation(it, "container.apparmor.security.beta.kubernetes.io/"),
+        |pod| has_annotation(pod, "container.apparmor.security.beta.kubernetes.io/"),
         "its AppArmor annotations apply when it next starts, and cannot be changed",
     ),
     (
         "0.3.0",
         "ServiceAccount",
-        |it| it["metadata"]["annotations"]["kubernetes.io/enforce-mountable-secrets"] == "true",
+        |account| {
+            account["metadata"]["annotations"]["kubernetes.io/enforce-mountable-secrets"] == "true"
+        },
         "its pods may use only the Secrets that it lists",
     ),
     (
         "0.3.0",
         "Service",
-        |it| {
-            it["spec"]["type"] == "LoadBalancer"
-                && it["spec"]["loadBalancerClass"].is_null()
-                && it["status"]["loadBalancer"]["ingress"][0].is_null()
+        |service| {
+            service["spec"]["type"] == "LoadBalancer"
+                && service["spec"]["loadBalancerClass"].is_null()
+                && service["status"]["loadBalancer"]["ingress"][0].is_null()
         },
         "it gets the nodes' addresses, which opens its ports there, unless the servers have --disable load-balancer",
     ),
@@ -218,7 +226,8 @@ pub const CHANGES: &[Change] = &[
     ),
 ];
 
-/// Of a built-in Ingress: whether other controllers' annotations change it, and whether they close it.
+/// For an Ingress of the built-in controller, returns whether its annotations for other controllers
+/// have an effect, and whether they make it deny all requests.
 fn ingress_options(ingress: &Value) -> Option<(bool, bool)> {
     let ingress = caravel_codec::from_value(ingress)
         .ok()
@@ -239,7 +248,7 @@ fn contains_cri_socket(volume: &Value) -> bool {
 
 fn has_key(map: &Value, prefix: &str) -> bool {
     let map = map.as_object();
-    map.is_some_and(|it| it.keys().any(|key| key.starts_with(prefix)))
+    map.is_some_and(|map| map.keys().any(|key| key.starts_with(prefix)))
 }
 
 fn has_annotation(object: &Value, prefix: &str) -> bool {
@@ -282,7 +291,8 @@ fn has_class_in_pattern(schema: &Value) -> bool {
         || members.chain(items(schema)).any(has_class_in_pattern)
 }
 
-/// `$(NAME)` stays as it is unless the container has that variable.
+/// Whether variable expansion changes an exec probe. `$(NAME)` is expanded only if the container
+/// has that variable.
 fn has_expanded_probe(container: &Value) -> bool {
     let variables = std::collections::BTreeSet::from_iter(
         items(&container["env"]).map(|variable| text(variable, "/name")),
@@ -338,14 +348,15 @@ fn is_static_with_converted_key(pod: &Value) -> bool {
         })
 }
 
-/// Only of a template: every scheduled pod has a `nodeName`.
+/// Whether a template sets `nodeName` and uses a claim. Pods are excluded, because every scheduled
+/// pod has a `nodeName`.
 fn bypasses_scheduler_with_claim(pod: &Value) -> bool {
     pod["status"].is_null()
         && !text(pod, "/spec/nodeName").is_empty()
         && items(&pod["spec"]["volumes"]).any(|volume| volume["persistentVolumeClaim"].is_object())
 }
 
-/// A node with one of the built-in taints is reported as not Ready.
+/// Built-in taints are excluded, because a node that has one is already reported as not Ready.
 fn is_custom_no_execute(taint: &Value) -> bool {
     taint["effect"] == "NoExecute" && !text(taint, "/key").starts_with("node.kubernetes.io/")
 }

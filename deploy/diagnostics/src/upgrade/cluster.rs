@@ -1,4 +1,5 @@
-//! The servers before an upgrade: their versions, the datastore's level, the quorum, backups and rotations.
+//! Checks the servers before an upgrade: their versions, the datastore's format level, the quorum,
+//! backups, and key or CA rotations in progress.
 
 use super::release::Version;
 use super::report::Report;
@@ -15,40 +16,46 @@ use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-const WITHIN: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 const SILENT_MS: u64 = 3000;
 const RECENT_BACKUP_HOURS: u64 = 24;
 const MAX_SKEW_DAYS: u64 = 30;
-/// 2025, as Unix time. A server with an earlier clock takes the others' time when it starts.
+/// The start of 2025 in Unix time. A server with an earlier clock adopts the others' time when it
+/// starts, so it does not count as skewed.
 const CLOCK_IS_SET: u64 = 1_735_689_600;
 
 #[derive(Debug, Default)]
 pub struct Facts {
-    /// Each server by name, as it describes itself.
+    /// Each server's name and health response.
     servers: Vec<(String, Result<HealthResponse, String>)>,
     /// Names of the servers that the leader is in contact with.
     in_contact: BTreeSet<String>,
     rotates_key: bool,
     rotates_ca: bool,
-    /// The servers lack a call that this program has.
+    /// Whether the servers lack an RPC that this binary has, which reveals an older build.
     pub lacks_calls: bool,
 }
 
 impl Facts {
     fn healths(&self) -> impl Iterator<Item = &HealthResponse> {
-        self.servers.iter().filter_map(|(_, it)| it.as_ref().ok())
+        self.servers
+            .iter()
+            .filter_map(|(_, health)| health.as_ref().ok())
     }
 
     pub fn versions(&self) -> impl Iterator<Item = Version> {
-        self.healths().filter_map(|it| Version::parse(&it.version))
+        self.healths()
+            .filter_map(|health| Version::parse(&health.version))
     }
 }
 
 async fn call<T>(
     call: impl Future<Output = Result<tonic::Response<T>, tonic::Status>>,
 ) -> anyhow::Result<T> {
-    let response = tokio::time::timeout(WITHIN, call).await?;
-    Ok(response.map_err(|it| member::refused(&it))?.into_inner())
+    let response = tokio::time::timeout(TIMEOUT, call).await?;
+    Ok(response
+        .map_err(|status| member::refused(&status))?
+        .into_inner())
 }
 
 pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
@@ -56,9 +63,9 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
     let members = call(client.members(MembersRequest {})).await?;
     let connected = call(client.health(HealthRequest {})).await?;
     let mut in_contact = BTreeSet::new();
-    for it in &members.members {
-        if it.id == members.leader || it.silent_ms.is_some_and(|ms| ms < SILENT_MS) {
-            in_contact.insert(it.name.clone());
+    for member in &members.members {
+        if member.id == members.leader || member.silent_ms.is_some_and(|ms| ms < SILENT_MS) {
+            in_contact.insert(member.name.clone());
         }
     }
     let servers = members.members.into_iter().filter(member::is_there);
@@ -74,19 +81,21 @@ pub async fn observe(config: &Config) -> anyhow::Result<Facts> {
             let mut client = ClusterClient::new(grpc::channel(&config).await?);
             call(client.health(HealthRequest {})).await
         };
-        (member.name, health.await.map_err(|it| describe(&it)))
+        (member.name, health.await.map_err(|error| describe(&error)))
     });
     let servers = join_all(servers).await;
-    // A release without the call has no such rotation. Any other failure shows in the servers' health.
+    // Errors are ignored: a release without the RPC has no such rotation, and any other failure
+    // shows in the servers' health.
     let keys = call(client.sealing(SealingRequest {})).await;
-    let ca = tokio::time::timeout(WITHIN, client.ca_status(CaStatusRequest {})).await;
+    let ca = tokio::time::timeout(TIMEOUT, client.ca_status(CaStatusRequest {})).await;
     let ca = ca.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("")));
     Ok(Facts {
         servers,
         in_contact,
-        rotates_key: keys.is_ok_and(|it| it.next > 0 || it.members.iter().any(|it| it.resealing)),
-        lacks_calls: (ca.as_ref()).is_err_and(|it| it.code() == tonic::Code::Unimplemented),
-        rotates_ca: ca.is_ok_and(|it| !it.get_ref().previous_ca.is_empty()),
+        rotates_key: keys
+            .is_ok_and(|keys| keys.next > 0 || keys.members.iter().any(|member| member.resealing)),
+        lacks_calls: (ca.as_ref()).is_err_and(|status| status.code() == tonic::Code::Unimplemented),
+        rotates_ca: ca.is_ok_and(|response| !response.get_ref().previous_ca.is_empty()),
     })
 }
 
@@ -105,7 +114,7 @@ pub fn judge(facts: &Facts, report: &mut Report) {
             }
             Ok(health) => {
                 *report.servers.entry(health.version.clone()).or_default() += 1;
-                if Version::parse(&health.version).is_some_and(|it| it > Version::own()) {
+                if Version::parse(&health.version).is_some_and(|version| version > Version::own()) {
                     let why = format!("it runs the newer release {}", health.version);
                     report.add(Blocker, "downgrade", subject, why);
                 }
@@ -113,7 +122,13 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         }
     }
     let mut add = |severity, code, why: &str| report.add(severity, code, "cluster", why);
-    let level = Level::told(facts.healths().map(|it| it.level).max().unwrap_or(0));
+    let level = Level::told(
+        facts
+            .healths()
+            .map(|health| health.level)
+            .max()
+            .unwrap_or(0),
+    );
     if level > Level::HIGHEST {
         let most = Level::HIGHEST;
         let why = format!("the datastore is of level {level}, and this binary reads up to {most}");
@@ -122,16 +137,16 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         let why = "once all servers are upgraded, the datastore switches to a format that the running release cannot read";
         add(Warning, "datastore-level", why);
     }
-    let alarms = facts.healths().flat_map(|it| &it.alarms);
+    let alarms = facts.healths().flat_map(|health| &health.alarms);
     let mut seen = BTreeSet::new();
-    for alarm in alarms.filter(|it| seen.insert((it.kind, it.member))) {
+    for alarm in alarms.filter(|alarm| seen.insert((alarm.kind, alarm.member))) {
         let severity = match alarm.kind() {
             Kind::StoreStopped | Kind::NoQuorum | Kind::MemberSilent | Kind::MemberLags => Blocker,
             _ => Warning,
         };
         add(severity, "alarm", &alarm.message);
     }
-    if facts.healths().any(|it| it.voters < 3) {
+    if facts.healths().any(|health| health.voters < 3) {
         let why = "with fewer than three voters, the API is down while a server restarts; pods keep running";
         add(Warning, "api-downtime", why);
     }
@@ -142,11 +157,11 @@ pub fn judge(facts: &Facts, report: &mut Report) {
             "the servers run different releases",
         );
     }
-    let now = facts.healths().map(|it| it.unix_ms / 1000).max();
+    let now = facts.healths().map(|health| health.unix_ms / 1000).max();
     let set = facts
         .healths()
-        .map(|it| it.unix_ms / 1000)
-        .filter(|it| *it >= CLOCK_IS_SET);
+        .map(|health| health.unix_ms / 1000)
+        .filter(|seconds| *seconds >= CLOCK_IS_SET);
     if now
         .zip(set.min())
         .is_some_and(|(latest, earliest)| latest - earliest > MAX_SKEW_DAYS * 86_400)
@@ -156,8 +171,10 @@ pub fn judge(facts: &Facts, report: &mut Report) {
         );
         add(Blocker, "clock-skew", &why);
     }
-    let saved = facts.healths().filter_map(|it| it.last_snapshot.as_ref());
-    let age = now.zip(saved.map(|it| it.created).max());
+    let saved = facts
+        .healths()
+        .filter_map(|health| health.last_snapshot.as_ref());
+    let age = now.zip(saved.map(|snapshot| snapshot.created).max());
     if age.is_none_or(|(now, saved)| now.saturating_sub(saved) > RECENT_BACKUP_HOURS * 3600) {
         let why = format!(
             "no snapshot was saved in the last {RECENT_BACKUP_HOURS} hours: run `caravel snapshot save` with the running release"
@@ -215,13 +232,29 @@ mod tests {
         type Case = (fn(&mut HealthResponse), &'static [&'static str], bool);
         let cases: [Case; 8] = [
             (|_| (), &[], false),
-            (|it| it.version = "99.0.0".into(), &["downgrade"], true),
-            (|it| it.level += 1, &["datastore-level"], true),
-            (|it| it.level = 0, &["datastore-level"], false),
-            (|it| it.alarms = alarm(Kind::NoQuorum), &["alarm"], true),
-            (|it| it.alarms = alarm(Kind::DiskSlow), &["alarm"], false),
-            (|it| it.voters = 1, &["api-downtime"], false),
-            (|it| it.unix_ms = 90_000_000, &["no-recent-backup"], false),
+            (
+                |health| health.version = "99.0.0".into(),
+                &["downgrade"],
+                true,
+            ),
+            (|health| health.level += 1, &["datastore-level"], true),
+            (|health| health.level = 0, &["datastore-level"], false),
+            (
+                |health| health.alarms = alarm(Kind::NoQuorum),
+                &["alarm"],
+                true,
+            ),
+            (
+                |health| health.alarms = alarm(Kind::DiskSlow),
+                &["alarm"],
+                false,
+            ),
+            (|health| health.voters = 1, &["api-downtime"], false),
+            (
+                |health| health.unix_ms = 90_000_000,
+                &["no-recent-backup"],
+                false,
+            ),
         ];
         for (change, codes, blocked) in cases {
             let mut health = HealthResponse {
@@ -238,7 +271,7 @@ mod tests {
             };
             let mut report = Report::default();
             judge(&facts, &mut report);
-            let found = Vec::from_iter(report.findings.iter().map(|it| it.code));
+            let found = Vec::from_iter(report.findings.iter().map(|finding| finding.code));
             assert_eq!((&found[..], report.is_blocked()), (codes, blocked));
         }
     }

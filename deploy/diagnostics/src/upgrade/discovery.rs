@@ -1,4 +1,5 @@
-//! The resources that the running cluster serves, compared with this program's, and paged lists of them.
+//! Discovers the resources that the running cluster serves, compares them with this binary's, and
+//! lists their objects in pages.
 
 use super::report::{Report, Severity};
 use anyhow::Context as _;
@@ -7,9 +8,9 @@ use serde_json::Value;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Objects in memory at once. Each may be over a megabyte.
+/// The page size, which bounds memory: each object may be over a megabyte.
 const PAGE: usize = 100;
-const WITHIN: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const TRIES: u32 = 3;
 
 /// The API version and the plural of each resource.
@@ -34,7 +35,8 @@ pub fn items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-/// A server may close a connection as a request is sent on it. One of hundreds of reads must not stop an upgrade for that.
+/// Sends a GET, and retries on a connection error. A server may close a connection just as a
+/// request is sent, and one such failure among hundreds of reads must not stop an upgrade.
 async fn read(client: &kube::Client, path: &str) -> kube::Result<String> {
     let mut tries = 0;
     loop {
@@ -51,10 +53,10 @@ async fn read(client: &kube::Client, path: &str) -> kube::Result<String> {
 }
 
 async fn get(client: &kube::Client, path: &str) -> anyhow::Result<Value> {
-    let body = match tokio::time::timeout(WITHIN, read(client, path)).await {
+    let body = match tokio::time::timeout(TIMEOUT, read(client, path)).await {
         Ok(Err(kube::Error::Api(status))) => Err(anyhow::anyhow!("{}", status.message)),
         Ok(body) => body.map_err(anyhow::Error::from),
-        Err(_) => Err(anyhow::anyhow!("no response in {} s", WITHIN.as_secs())),
+        Err(_) => Err(anyhow::anyhow!("no response in {} s", TIMEOUT.as_secs())),
     };
     let path = path.split('?').next().unwrap_or_default();
     let value = body.and_then(|body| Ok(serde_json::from_str(&body)?));
@@ -119,8 +121,11 @@ pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
     let groups = get(client, "/apis").await?;
     let versions = items(&groups["groups"]).flat_map(|group| items(&group["versions"]));
     let mut served = Served::default();
-    for version in versions.map(|it| text(it, "/groupVersion")).chain(["v1"]) {
-        // Computed, never stored, and their lists change with the metrics.
+    for version in versions
+        .map(|entry| text(entry, "/groupVersion"))
+        .chain(["v1"])
+    {
+        // Metrics are computed and never stored, and their resource lists change with the metrics.
         if kinds::split_api_version(version)
             .0
             .ends_with("metrics.k8s.io")
@@ -139,7 +144,7 @@ pub async fn served(client: &kube::Client) -> anyhow::Result<Served> {
             }
             Err(error) => return Err(error),
         };
-        let names = items(&list["resources"]).map(|it| text(it, "/name"));
+        let names = items(&list["resources"]).map(|resource| text(resource, "/name"));
         let names = names.filter(|name| !name.contains('/'));
         (served.0).extend(names.map(|name| (version.to_owned(), name.to_owned())));
     }
@@ -173,7 +178,8 @@ pub async fn removed(
     Ok(())
 }
 
-/// Names of the CRDs that stay, and of the APIServices with a server of their own.
+/// The names of the CRDs that are still served after the upgrade, and of the APIServices that an
+/// aggregated server backs.
 #[derive(Default)]
 struct Extensions(BTreeSet<String>);
 
@@ -272,7 +278,7 @@ mod tests {
             }
             let served = Served([(api_version.to_owned(), plural.to_owned())].into());
             extensions.report_removed(&served, &mut report);
-            let codes: Vec<_> = report.findings.iter().map(|it| it.code).collect();
+            let codes: Vec<_> = report.findings.iter().map(|finding| finding.code).collect();
             assert_eq!(codes, expected, "{api_version} {plural} {behind}");
         }
     }

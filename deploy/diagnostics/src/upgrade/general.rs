@@ -1,4 +1,5 @@
-//! Changes of behaviour that no stored object shows. They are reported for the whole cluster.
+//! Behaviour changes that cannot be detected on a stored object. They are reported for the whole
+//! cluster.
 
 use super::report::{Report, Severity};
 

@@ -6,11 +6,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::discovery::{items, text};
 
-/// What an Ingress does to the others of its host.
+/// How an Ingress's annotations affect the other Ingresses of its host, strongest first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Effect {
     Closes,
-    /// Guards, expressions and canaries match requests that another rule served.
+    /// Access rules, regular expressions and canaries may match requests that another rule served.
     MayReroute,
     None,
 }
@@ -40,7 +40,8 @@ impl IngressHosts {
         }
     }
 
-    /// Subjects and messages. An Ingress whose own annotations have the same effect is reported for those.
+    /// Returns each affected Ingress with a message. One whose own annotations have the same effect
+    /// is left out, because it is already reported for those.
     pub fn changes(&self) -> Vec<(&str, String)> {
         let mut changes = Vec::new();
         for ((_, host), ingresses) in &self.0 {

@@ -1,4 +1,5 @@
-//! Stored objects under this program: those that it would refuse to update, and those that would behave differently.
+//! Finds the stored objects that this binary would refuse to update, or that would behave
+//! differently.
 
 use super::changes::CHANGES;
 use super::discovery::{Served, each, items, text};
@@ -30,7 +31,10 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
     let visit = |node: Value| {
         let subject = subject(Node::resource_type(), &node);
         let version = Version::parse(text(&node, "/status/nodeInfo/kubeletVersion"));
-        let shown = version.map_or_else(|| "another program".to_owned(), |it| it.to_string());
+        let shown = version.map_or_else(
+            || "another program".to_owned(),
+            |version| version.to_string(),
+        );
         if version > Some(Version::own()) {
             let why = format!("it runs {shown}, and no node may be newer than the servers");
             report.add(Severity::Blocker, "downgrade", &subject, why);
@@ -38,7 +42,9 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
         *report.nodes.entry(shown).or_default() += 1;
         oldest = oldest.into_iter().chain(version).min();
         let mut conditions = items(&node["status"]["conditions"]);
-        if !conditions.any(|it| it["type"] == "Ready" && it["status"] == "True") {
+        if !conditions
+            .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
+        {
             let why = "it is not Ready: fix that first, or it hides what the upgrade does there";
             report.add(Severity::Warning, "node-not-ready", subject, why);
         }
@@ -47,7 +53,7 @@ pub async fn nodes(client: &kube::Client, report: &mut Report) -> anyhow::Result
     Ok(oldest)
 }
 
-/// `releases` are those whose changes the cluster lacks.
+/// Checks every stored object except Events. `releases` are those that the upgrade applies.
 pub async fn check(
     client: &kube::Client,
     served: &Served,
@@ -144,7 +150,7 @@ fn changes(
     found
 }
 
-/// Such an object is reported at its controller's template.
+/// Whether a controller created `object` from a pod template. The template is reported instead.
 pub fn is_from_template(object: &Value) -> bool {
     items(&object["metadata"]["ownerReferences"]).any(|owner| {
         let resource_type = kinds::by_api_version(text(owner, "/apiVersion"), text(owner, "/kind"));
@@ -152,10 +158,12 @@ pub fn is_from_template(object: &Value) -> bool {
     })
 }
 
-/// As an update that changes nothing.
+/// Validates `object` as this binary would validate an update that changes nothing.
 fn validate(resource_type: &'static ResourceType, object: Value) -> Result<(), String> {
     let rules = caravel_registry::resource(resource_type);
-    let mut object = rules.from_value(object).map_err(|it| it.to_string())?;
+    let mut object = rules
+        .from_value(object)
+        .map_err(|error| error.to_string())?;
     rules.apply_defaults(&mut *object);
     let errors = rules.validate_update(&*object, &*object);
     if errors.is_empty() {

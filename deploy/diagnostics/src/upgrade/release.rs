@@ -16,8 +16,10 @@ impl Version {
 
     /// A server's `0.3.0`, or a node's `v1.37.0+caravel-0.3.0`.
     pub fn parse(text: &str) -> Option<Self> {
-        let text = text.split_once("+caravel-").map_or(text, |(_, it)| it);
-        let mut parts = text.split(['.', '-', '+']).map(|it| it.parse().ok());
+        let text = text
+            .split_once("+caravel-")
+            .map_or(text, |(_, release)| release);
+        let mut parts = text.split(['.', '-', '+']).map(|part| part.parse().ok());
         Some(Self(parts.next()??, parts.next()??, parts.next()??))
     }
 }
@@ -28,7 +30,7 @@ impl std::fmt::Display for Version {
     }
 }
 
-/// The releases whose changes the oldest server or node lacks.
+/// Returns the releases whose changes the oldest server or node does not have yet.
 pub fn after(
     oldest: Option<Version>,
     lacks_calls: bool,
@@ -49,12 +51,12 @@ fn lacking(oldest: Version, has_runtime_classes: bool, has_whole_api: bool) -> V
     let lacks = |release: Version| match oldest {
         // Release 0.2.0 reports 0.1.0.
         Version(0, 1, 0) if has_runtime_classes => release > Version(0, 2, 0),
-        // A build from before this release has its number already.
+        // A development build already has this release's version number, but may lack its changes.
         _ if oldest == Version::own() && !has_whole_api => release >= oldest,
         _ => release > oldest,
     };
     let all = RELEASES.iter().copied();
-    Vec::from_iter(all.filter(|it| Version::parse(it).is_some_and(lacks)))
+    Vec::from_iter(all.filter(|release| Version::parse(release).is_some_and(lacks)))
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The changes of release 0.5.0 that one object can show. The kind `Job` includes the templates of CronJobs.
+//! The changes of release 0.5.0 that can be detected on a single object. The kind `Job` includes
+//! the templates of CronJobs.
 
 use super::changes::{Change, containers};
 use super::discovery::{items, text};
@@ -8,7 +9,8 @@ use serde_json::Value;
 const RELEASE: &str = "0.5.0";
 const AUTOMANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
-/// The annotations of ingress-nginx that had no effect, or closed the Ingress.
+/// The annotations of ingress-nginx that were ignored before this release, or made the Ingress deny
+/// all requests.
 const NEW_ANNOTATIONS: &[&str] = &[
     "configuration-snippet",
     "configuration-snippets",
@@ -162,7 +164,8 @@ pub const CHANGES: &[Change] = &[
     ),
 ];
 
-/// Bound volumes count too, because their manifests may be applied again.
+/// Whether a user set the volume's `claimRef`. Bound volumes count too, because their manifests may
+/// be applied again.
 fn is_reserved_by_hand(volume: &Value) -> bool {
     let annotations = &volume["metadata"]["annotations"];
     volume["spec"]["claimRef"].is_object()
@@ -178,7 +181,7 @@ fn has_fatal_probe(container: &Value) -> bool {
     container["livenessProbe"].is_object() || container["startupProbe"].is_object()
 }
 
-/// Only the image shows whether a command exists.
+/// Every exec probe counts, because only the image shows whether its command exists.
 fn has_probe_that_may_not_run(container: &Value) -> bool {
     let is_unknown = |port: &Value| {
         port.is_string() && items(&container["ports"]).all(|known| known["name"] != *port)

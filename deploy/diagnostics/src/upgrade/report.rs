@@ -7,14 +7,14 @@ use serde_json::json;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// Findings kept for each code. The rest is counted.
-const KEPT: usize = 500;
-/// Characters of a message, which may quote a value of any size.
-const MESSAGE: usize = 500;
+/// The most findings that are kept for each code. The rest are counted.
+const MAX_PER_CODE: usize = 500;
+/// The most characters of a message, which may quote a value of any size.
+const MAX_MESSAGE_CHARS: usize = 500;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 pub enum Severity {
-    /// The program cannot take over.
+    /// This binary cannot upgrade the cluster.
     Blocker,
     Warning,
     /// An object would behave differently.
@@ -50,13 +50,19 @@ impl Report {
     ) {
         let count = self.counts.entry((severity, code)).or_default();
         *count += 1;
-        if *count <= KEPT {
-            let at = self.findings.partition_point(|it| it.severity <= severity);
+        if *count <= MAX_PER_CODE {
+            let at = self
+                .findings
+                .partition_point(|finding| finding.severity <= severity);
             let finding = Finding {
                 severity,
                 code,
                 subject: subject.to_string(),
-                message: message.to_string().chars().take(MESSAGE).collect(),
+                message: message
+                    .to_string()
+                    .chars()
+                    .take(MAX_MESSAGE_CHARS)
+                    .collect(),
             };
             self.findings.insert(at, finding);
         }
@@ -67,7 +73,10 @@ impl Report {
     }
 
     fn count(&self, severity: Severity) -> usize {
-        let counts = self.counts.iter().filter(|((it, _), _)| *it == severity);
+        let counts = self
+            .counts
+            .iter()
+            .filter(|((counted, _), _)| *counted == severity);
         counts.map(|(_, count)| count).sum()
     }
 
@@ -77,7 +86,9 @@ impl Report {
 
     pub fn table(&self) -> String {
         let versions = |all: &BTreeMap<String, usize>| {
-            let each = all.iter().map(|(it, n)| format!("{n} on {}", plain(it)));
+            let each = all
+                .iter()
+                .map(|(version, n)| format!("{n} on {}", plain(version)));
             let text = each.reduce(|a, b| format!("{a}, {b}"));
             text.unwrap_or_else(|| "none seen".to_owned())
         };
@@ -88,12 +99,21 @@ impl Report {
             versions(&self.nodes),
             self.objects
         );
-        if let Some(longest) = self.findings.iter().map(|it| it.subject.len()).max() {
+        if let Some(longest) = self
+            .findings
+            .iter()
+            .map(|finding| finding.subject.len())
+            .max()
+        {
             let width = longest.clamp(7, 48);
             text += &format!("SEVERITY  {:<20} {:<width$}  MESSAGE\n", "CODE", "SUBJECT");
-            for it in &self.findings {
-                let severity = format!("{:?}", it.severity);
-                let (code, subject, message) = (it.code, plain(&it.subject), plain(&it.message));
+            for finding in &self.findings {
+                let severity = format!("{:?}", finding.severity);
+                let (code, subject, message) = (
+                    finding.code,
+                    plain(&finding.subject),
+                    plain(&finding.message),
+                );
                 text += &format!("{severity:<9} {code:<20} {subject:<width$}  {message}\n");
             }
             if self.omitted() > 0 {
@@ -130,7 +150,7 @@ mod tests {
     #[test]
     fn many_changes_hide_no_blocker() {
         let mut report = Report::default();
-        for _ in 0..KEPT + 7 {
+        for _ in 0..MAX_PER_CODE + 7 {
             report.add(Severity::Change, "field", "a", "\u{1b}[2J");
         }
         assert!(!report.is_blocked());

@@ -1,6 +1,8 @@
-//! Makes a pod from each workload's template and runs this program's create path on it: defaults, built-in admission and validation.
+//! Builds a pod from each workload's template, and runs this binary's create path on it: defaults,
+//! built-in admission and validation.
 //!
-//! Quotas, webhooks and admission policies are left out: they do not depend on the release, and a check calls nobody.
+//! Quotas, webhooks and admission policies are left out: they do not depend on the release, and the
+//! check must not call external services.
 
 use super::discovery::{Pages, Served, items, text};
 use super::objects::{is_from_template, subject};
@@ -69,7 +71,8 @@ pub async fn check(
     Ok(())
 }
 
-/// `None` if the workload creates no more pods, or is checked at its owner.
+/// Builds the pod that `workload` would create next. Returns `None` if it creates no more pods, or
+/// if its owner's template is checked instead.
 fn next_pod(kind: &ResourceType, workload: &Value) -> Option<Value> {
     let is_finished = items(&workload["status"]["conditions"]).any(|condition| {
         matches!(text(condition, "/type"), "Complete" | "Failed") && condition["status"] == "True"

@@ -70,7 +70,7 @@ fn alarm(kind: Kind, member: u64) -> Alarm {
 }
 
 #[test]
-fn each_illness_is_named_once() {
+fn each_problem_is_reported_once() {
     type Sicken = fn(&mut Facts);
     let cases: &[(&str, Sicken, &[&str])] = &[
         ("healthy", |_| {}, &[]),

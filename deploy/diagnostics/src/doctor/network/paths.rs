@@ -1,4 +1,5 @@
-//! The path between each pair of nodes, as findings. Pure.
+//! Reports how pod traffic travels between each pair of nodes: routed, by VXLAN, by WireGuard or by
+//! a CNI plugin. Does no I/O.
 
 use super::verdicts::{Observed, finding};
 use crate::doctor::findings::{Finding, Severity};
@@ -7,7 +8,7 @@ use caravel_net::node::{self, POD_NETWORK, Site};
 use caravel_wireguard::{Implementation, Path, PeerStatus};
 use std::collections::BTreeMap;
 
-/// Pairs that one finding names.
+/// The most node pairs that one finding lists.
 const NAMED: usize = 200;
 
 impl Observed {
@@ -15,7 +16,7 @@ impl Observed {
         !self.wireguard.is_empty()
     }
 
-    /// What `from` reports of `to`.
+    /// Returns the WireGuard status that node `from` reports for its peer `to`.
     pub(super) fn peer(&self, from: &str, to: &str) -> Option<&PeerStatus> {
         let peers = &self.wireguard.get(from)?.peers;
         let position = peers.binary_search_by_key(&to, |peer| &peer.name).ok()?;
@@ -57,7 +58,7 @@ impl Observed {
         let mut paths = Family::BOTH
             .into_iter()
             .filter(|family| family.find(site(to).addresses).is_some())
-            .filter_map(|it| site(from).path_to(&site(to), it));
+            .filter_map(|family| site(from).path_to(&site(to), family));
         match paths.next() {
             Some(node::Path::Direct(_)) => "routed, not encrypted",
             Some(node::Path::Tunnel(_)) => "VXLAN, not encrypted",

@@ -1,4 +1,4 @@
-//! Builds the objects of the network test, and interprets their status. Pure.
+//! Builds the objects of the network test, and interprets their status. Does no I/O.
 
 use caravel_net::{Family, host_port, node};
 use k8s_openapi::api::core::v1::{ContainerState, Node, Pod, Service};
@@ -13,7 +13,7 @@ pub(super) fn service() -> Value {
         "externalTrafficPolicy": "Local", "internalTrafficPolicy": "Local", "ports": [{"port": 80, "targetPort": PORT}]}})
 }
 
-/// It exits by itself if the namespace is left behind.
+/// Builds a test pod. It has a deadline, so that it exits even if the namespace is left behind.
 fn pod(role: &str, node: &str, image: &str, command: Vec<&str>) -> Value {
     json!({"metadata": {"generateName": format!("{role}-"), "labels": {"role": role}}, "spec": {"nodeName": node, "restartPolicy": "Never",
         "activeDeadlineSeconds": 600, "terminationGracePeriodSeconds": 0, "automountServiceAccountToken": false, "enableServiceLinks": false,
@@ -28,7 +28,7 @@ pub(super) fn server(node: &str, image: &str) -> Value {
 }
 
 pub(super) fn client(node: &str, image: &str, targets: &[String]) -> Value {
-    // In a command, `$$` stands for `$`.
+    // Kubernetes expands `$(NAME)` in a command, so `$` is escaped as `$$`.
     let script = include_str!("probe.ash").replace('$', "$$");
     let command = ["sh", "-c", &script, "probe"].into_iter();
     pod(
@@ -39,14 +39,15 @@ pub(super) fn client(node: &str, image: &str, targets: &[String]) -> Value {
     )
 }
 
-/// The arguments of `probe.ash`. The Service's endpoints are local ones, so that a broken pair of nodes does not fail it too.
+/// Returns the arguments of `probe.ash`, one for each target. The Service uses only local
+/// endpoints, so that a broken pair of nodes does not fail its test too.
 pub(super) fn targets(
     servers: &[(&String, &Pod)],
     nodes: &[Node],
     service: &Service,
 ) -> Vec<String> {
     let spec = service.spec.clone().unwrap_or_default();
-    let node_port = spec.ports.iter().flatten().find_map(|it| it.node_port);
+    let node_port = spec.ports.iter().flatten().find_map(|port| port.node_port);
     let mut targets = vec!["dns - probe".to_owned()];
     targets.extend(
         spec.cluster_ips
@@ -57,20 +58,25 @@ pub(super) fn targets(
     for (name, pod) in servers {
         let own = nodes
             .iter()
-            .filter(|it| it.metadata.name.as_ref() == Some(name));
-        let addresses = Vec::from_iter(own.flat_map(|it| node::addresses(it, "InternalIP")));
-        let ips = pod.status.iter().flat_map(|it| &it.pod_ips).flatten();
-        for ip in ips.filter_map(|it| it.ip.parse::<std::net::IpAddr>().ok()) {
+            .filter(|node| node.metadata.name.as_ref() == Some(name));
+        let addresses =
+            Vec::from_iter(own.flat_map(|machine| node::addresses(machine, "InternalIP")));
+        let ips = pod
+            .status
+            .iter()
+            .flat_map(|status| &status.pod_ips)
+            .flatten();
+        for ip in ips.filter_map(|pod_ip| pod_ip.ip.parse::<std::net::IpAddr>().ok()) {
             let same = Family::of(ip).find(addresses.iter().copied());
             let host = same.or(addresses.first().copied()).unwrap_or(ip);
             targets.push(format!(
                 "pod {name} {} {host}",
                 host_port(&ip.to_string(), PORT)
             ));
-            targets.extend(same.zip(node_port).map(|it| {
+            targets.extend(same.zip(node_port).map(|address| {
                 format!(
                     "nodeport {name} {}",
-                    std::net::SocketAddr::new(it.0, it.1 as u16)
+                    std::net::SocketAddr::new(address.0, address.1 as u16)
                 )
             }));
         }
@@ -89,31 +95,40 @@ fn state(pod: &Pod) -> Option<&ContainerState> {
 }
 
 pub(super) fn is_serving(pod: &Pod) -> bool {
-    let statuses = pod.status.iter().flat_map(|it| &it.container_statuses);
-    statuses.flatten().any(|it| it.ready)
+    let statuses = pod
+        .status
+        .iter()
+        .flat_map(|status| &status.container_statuses);
+    statuses.flatten().any(|container| container.ready)
 }
 
 pub(super) fn report(pod: &Pod) -> Option<String> {
     let message = state(pod)?.terminated.as_ref()?.message.clone();
-    message.filter(|it| it.trim_end().ends_with("done"))
+    message.filter(|text| text.trim_end().ends_with("done"))
 }
 
 pub(super) fn has_failed(pod: &Pod) -> bool {
-    let phase = pod.status.as_ref().and_then(|it| it.phase.as_deref());
-    let waiting = state(pod).and_then(|it| it.waiting.as_ref()?.reason.as_deref());
+    let phase = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.phase.as_deref());
+    let waiting = state(pod).and_then(|state| state.waiting.as_ref()?.reason.as_deref());
     matches!(phase, Some("Failed" | "Succeeded"))
-        || waiting.is_some_and(|it| it != "ContainerCreating")
+        || waiting.is_some_and(|reason| reason != "ContainerCreating")
 }
 
-/// Why a pod has not done its part.
+/// Explains why a test pod did not start or finish.
 pub(super) fn obstacle(pod: &Pod) -> String {
     let waiting = state(pod)
-        .and_then(|it| it.waiting.clone())
-        .and_then(|it| it.message.or(it.reason));
+        .and_then(|state| state.waiting.clone())
+        .and_then(|waiting| waiting.message.or(waiting.reason));
     let ended = state(pod)
-        .and_then(|it| it.terminated.as_ref())
-        .map(|it| format!("it exited with code {}", it.exit_code));
-    let refused = pod.status.as_ref().and_then(|it| it.message.clone());
+        .and_then(|state| state.terminated.as_ref())
+        .map(|terminated| format!("it exited with code {}", terminated.exit_code));
+    let refused = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.message.clone());
     waiting
         .or(refused)
         .or(ended)

@@ -1,4 +1,5 @@
-//! From the clients' reports to findings that name the blocked port or the MTU. Pure.
+//! Turns the client pods' reports into findings, which name the cause, such as a blocked port or
+//! the MTU. Does no I/O.
 
 use crate::doctor::findings::{Finding, Severity};
 use caravel_net::Family;
@@ -6,14 +7,14 @@ use caravel_net::node::{Path, Site, WIREGUARD_KEY};
 use k8s_openapi::api::core::v1::Node;
 use std::collections::BTreeMap;
 
-/// Pairs that one finding names.
+/// The most nodes or node pairs that one finding lists.
 const NAMED: usize = 6;
 
-/// Everything is by node name.
+/// The results of the network test. The maps are keyed by node name.
 #[derive(Default)]
 pub(super) struct Observed {
     pub nodes: BTreeMap<String, Node>,
-    /// The lines of `probe.ash`.
+    /// The output of `probe.ash` in each node's client pod.
     pub reports: BTreeMap<String, String>,
     /// Why a node's pod did not run.
     pub stuck: BTreeMap<String, String>,
@@ -62,11 +63,12 @@ pub(super) fn findings(observed: &Observed) -> Vec<Finding> {
     for (name, node) in observed
         .nodes
         .iter()
-        .filter(|it| observed.silent.contains(it.0))
+        .filter(|entry| observed.silent.contains(entry.0))
     {
-        let port = (node.status.as_ref()).and_then(|it| {
+        let port = (node.status.as_ref()).and_then(|status| {
             Some(
-                it.daemon_endpoints
+                status
+                    .daemon_endpoints
                     .as_ref()?
                     .kubelet_endpoint
                     .as_ref()?
@@ -149,7 +151,8 @@ fn verdict(
             .get(WIREGUARD_KEY)
     };
     let is_encrypted = observed.is_encrypted() && from != to;
-    let is_across_nat = from != to && (observed.tunnelled.iter()).any(|it| it == from || it == to);
+    let is_across_nat =
+        from != to && (observed.tunnelled.iter()).any(|node| node == from || node == to);
     let (code, what, remedy) = match (kind, path) {
         ("pod" | "mtu", _) if observed.has_plugin(from, to) => ("network-pods", "the CNI plugin's network loses packets between pods".into(), "see the plugin's logs, its MTU, and the ports that it needs between the nodes".into()),
         ("pod" | "node" | "nodeport", _) if is_across_nat && !is_encrypted => ("network-nat", "a node is behind NAT or a firewall, and pod traffic is lost".into(), "set `pod-encryption: wireguard` on the servers, and open their UDP port 51820".into()),
