@@ -1,6 +1,8 @@
-//! The API's port on this machine's loopback, balanced over the servers that are ready ([`caravel_client::balance`]).
+//! Serves the lab's API on a loopback port of this machine, balanced over the ready servers
+//! ([`caravel_client::balance`]).
 //!
-//! A process of its own (`caravel lab balance`), which also answers the hosts' DNS queries ([`crate::resolver`]).
+//! This runs as a separate process, `caravel lab balance`, which also serves the hosts' DNS
+//! ([`crate::resolver`]).
 
 use crate::layout::Layout;
 use crate::record::Record;
@@ -13,9 +15,9 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const AGAIN: Duration = Duration::from_millis(100);
+const POLL: Duration = Duration::from_millis(100);
 
-/// Until the process is told to end.
+/// Runs the load balancer and the DNS server until the future is dropped.
 pub async fn run(layout: &Layout) -> anyhow::Result<()> {
     let record = Record::load(layout)?;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, record.port))
@@ -29,7 +31,8 @@ pub async fn run(layout: &Layout) -> anyhow::Result<()> {
     };
     tokio::select! {
         () = balancing => Ok(()),
-        // Without it the cluster works, but outside names do not resolve: say so, and go on.
+        // Without the resolver the cluster works, but external names do not resolve. Log it and
+        // continue.
         () = async {
             if let Err(error) = resolver::run(&record).await {
                 tracing::error!("the lab's resolver cannot run: {error:#}");
@@ -39,13 +42,13 @@ pub async fn run(layout: &Layout) -> anyhow::Result<()> {
     }
 }
 
-/// The cluster's CA, once its first server has made it and `lab up` has written the kubeconfig.
+/// Waits until `lab up` has written the kubeconfig, and returns the cluster's CA from it.
 async fn ca(layout: &Layout) -> String {
     loop {
         let text = tokio::fs::read_to_string(layout.kubeconfig()).await;
         if let Some(kubeconfig) = text.ok().and_then(|text| Kubeconfig::parse(&text).ok()) {
             return kubeconfig.ca;
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL).await;
     }
 }

@@ -1,6 +1,8 @@
-//! A lab's cgroups: one subtree per host in every hierarchy. They are also how its processes are found and ended.
+//! Manages a lab's cgroups: one subtree per host in every hierarchy. They also serve to find and
+//! kill the lab's processes.
 //!
-//! A host's daemons begin in `<host>/system`, whatever they start stays below `<host>`, and nothing leaves.
+//! A host's daemon starts in `<host>/system`, and every process that it starts stays below
+//! `<host>`.
 
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
@@ -10,7 +12,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Where daemons start, below their host's cgroup.
+/// The cgroup in which daemons start, below their host's cgroup.
 pub const SYSTEM: &str = "system";
 
 /// The mount points of all cgroup hierarchies of this machine.
@@ -29,7 +31,7 @@ pub fn hierarchies() -> Vec<PathBuf> {
     found
 }
 
-/// Makes `path` in every hierarchy, ready for processes.
+/// Creates the cgroup `path` in every hierarchy, ready for processes.
 pub fn create(path: &str) -> anyhow::Result<()> {
     for root in hierarchies() {
         let mut at = root.clone();
@@ -49,7 +51,8 @@ pub fn create(path: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// cgroup v2: children get the controllers. Not possible in the root of a machine that has given them to v1.
+/// On cgroup v2, enables all controllers for the children of `cgroup`. That is impossible at the
+/// root if the controllers are bound to v1.
 fn delegate(cgroup: &Path) {
     if let Ok(available) = fs::read_to_string(cgroup.join("cgroup.controllers")) {
         for controller in available.split_whitespace() {
@@ -61,7 +64,8 @@ fn delegate(cgroup: &Path) {
     }
 }
 
-/// cgroup v1: a new cpuset is empty, and takes no process before it has CPUs and memory nodes.
+/// On cgroup v1, copies the parent's CPUs and memory nodes, because a new cpuset has none and
+/// accepts no process.
 fn inherit_cpuset(parent: &Path, child: &Path) {
     for file in ["cpuset.cpus", "cpuset.mems"] {
         if let Ok(value) = fs::read(parent.join(file)) {
@@ -70,7 +74,8 @@ fn inherit_cpuset(parent: &Path, child: &Path) {
     }
 }
 
-/// The files to which a process writes "0" to be in `path` everywhere.
+/// Returns the `cgroup.procs` file of `path` in every hierarchy. A process joins by writing "0" to
+/// each.
 pub fn entrances(path: &str) -> Vec<PathBuf> {
     hierarchies()
         .into_iter()
@@ -95,9 +100,9 @@ pub fn processes(path: &str) -> BTreeSet<i32> {
     pids
 }
 
-/// SIGKILL until nothing is left in `path`.
-pub fn kill_all(path: &str, patience: Duration) -> anyhow::Result<()> {
-    let end = Instant::now() + patience;
+/// Sends SIGKILL to every process in and below `path`, until none is left or `timeout` passes.
+pub fn kill_all(path: &str, timeout: Duration) -> anyhow::Result<()> {
+    let end = Instant::now() + timeout;
     loop {
         let pids = processes(path);
         if pids.is_empty() {
@@ -115,7 +120,8 @@ pub fn kill_all(path: &str, patience: Duration) -> anyhow::Result<()> {
     }
 }
 
-/// A frozen process does not hear SIGKILL (v1).
+/// Thaws the cgroups in and below `path`, because on cgroup v1 a frozen process does not act on
+/// SIGKILL.
 fn thaw(path: &str) {
     for root in hierarchies() {
         visit(&root.join(path.trim_start_matches('/')), &mut |dir| {
@@ -154,16 +160,16 @@ pub fn remove(path: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Parents before children.
-fn visit(dir: &Path, see: &mut dyn FnMut(&Path)) {
+/// Calls `visitor` for `dir` and every directory below it, parents before children.
+fn visit(dir: &Path, visitor: &mut dyn FnMut(&Path)) {
     let Ok(entries) = fs::read_dir(dir) else {
         return;
     };
-    see(dir);
+    visitor(dir);
     for entry in entries
         .flatten()
         .filter(|e| e.file_type().is_ok_and(|t| t.is_dir()))
     {
-        visit(&entry.path(), see);
+        visit(&entry.path(), visitor);
     }
 }

@@ -1,5 +1,6 @@
-//! A lab whose pod network is a CNI plugin's. With `bridge`, the lab does what a network add-on would: it writes the configuration,
-//! routes each node's pod ranges to it, and masquerades what leaves the cluster.
+//! Sets up a lab whose pod network is a CNI plugin. With `bridge`, the lab does what a network
+//! add-on would: it writes the configuration, adds routes to each node's pod ranges, and
+//! masquerades traffic that leaves the cluster.
 
 use crate::layout::Layout;
 use crate::links::feed;
@@ -20,7 +21,7 @@ pub enum Cni {
     None,
 }
 
-/// Where Debian and Fedora install them.
+/// The directories in which Debian and Fedora install the reference plugins.
 const PLUGIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/usr/libexec/cni"];
 const LIST: &str = r#"{
   "cniVersion": "1.0.0",
@@ -51,7 +52,8 @@ pub(crate) fn configure(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     fs::write(&path, LIST).with_context(|| format!("write {}", path.display()))
 }
 
-/// The nodes have their pod ranges.
+/// Adds the routes and the masquerading rules for pods. Every node must already have its pod
+/// ranges.
 pub(crate) fn connect(layout: &Layout, record: &Record, nodes: &[Node]) -> anyhow::Result<()> {
     let mut ranges = Vec::new();
     for host in record.workers() {
@@ -63,7 +65,7 @@ pub(crate) fn connect(layout: &Layout, record: &Record, nodes: &[Node]) -> anyho
             .with_context(|| format!("{} has no pod range", host.name))?;
         ranges.extend(own.iter().map(|range| (host, range)));
     }
-    // The bridge plugin's own `ipMasq` would also hide pods from those of other nodes.
+    // The bridge plugin's own `ipMasq` would also masquerade traffic to pods on other nodes.
     let mut rules = "add table inet lab-cni\nflush table inet lab-cni\nadd chain inet lab-cni out { type nat hook postrouting priority srcnat + 1; }\n".to_owned();
     for (field, verdict) in [
         ("daddr", "return"),
@@ -95,7 +97,7 @@ fn script(layout: &Layout, host: &Host, program: &str) -> PathBuf {
     layout.host(&host.name).join(format!("cni.{program}"))
 }
 
-/// Applies what `connect` has saved, if anything: also after a reboot.
+/// Applies the routes and rules that `connect` saved, if any. A reboot calls this again.
 pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     for (program, option) in [("ip", "-batch"), ("nft", "-f")] {
         if let Ok(text) = fs::read_to_string(script(layout, host, program)) {

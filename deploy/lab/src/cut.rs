@@ -1,9 +1,15 @@
-//! Packets that do not arrive: between hosts of a lab, in both directions or in one.
+//! Simulates network partitions between a lab's hosts.
 //!
-//! A cut is an element of a set in a table of its own in the receiving host's network namespace: what comes from that
-//! address is dropped before anything else sees it, also of connections that are open. The kernel's set is the only
-//! record, so that there is nothing to disagree with it, and it goes with the namespace. Pods' packets between two
-//! hosts of one segment have other IP addresses, and are recognized by the sender's MAC address.
+//! A *cut* drops the packets from one host to another, in one direction. It is an element of an
+//! nftables set in the receiver's network namespace, matched before any other rule, so it also
+//! affects open connections. That set is the only record of the cut, and disappears with the
+//! namespace. Pod traffic between two hosts of one segment has other IP addresses, so it is matched
+//! by the sender's MAC address.
+//!
+//! ```text
+//! cut(node-1, server-1)    server-1 drops the packets from node-1
+//! heal(node-1, server-1)   server-1 accepts them again
+//! ```
 
 use crate::layout::Layout;
 use crate::links::mac_address;
@@ -18,7 +24,7 @@ use std::process::{Command, Stdio};
 const TABLE: &str = "caravel_cut";
 const SET: &str = "silenced";
 
-/// What `to` does not hear.
+/// One direction of a partition: host `to` drops the packets from host `from`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Cut {
     pub from: String,
@@ -27,37 +33,37 @@ pub struct Cut {
     pub dropped: u64,
 }
 
-/// `to` hears `from` no longer. Doing it again changes nothing.
+/// Makes `to` drop the packets from `from`. Idempotent.
 pub fn cut(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
     anyhow::ensure!(
         from.name != to.name,
         "{} cannot be cut from itself",
         from.name
     );
-    change(layout, to, &silencing(from.source()))
+    change(layout, to, &drop_rules(from.source()))
 }
 
-/// `to` hears `from` again. Also where it did all the time.
+/// Makes `to` accept the packets from `from` again. Idempotent.
 pub fn heal(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
     let address = from.source();
-    // Added first, because what is not there cannot be deleted.
+    // The elements are added first, because deleting a missing one fails.
     let rules = format!(
         "{}delete element inet {TABLE} {SET} {{ {address} }}\ndelete element inet {TABLE} {SET}6 {{ {} }}\n\
          delete element inet {TABLE} {SET}_mac {{ {} }}\n",
-        silencing(address),
+        drop_rules(address),
         ipv6(address),
         mac_address(address)
     );
     change(layout, to, &rules)
 }
 
-/// `host` hears everybody again.
+/// Makes `host` accept the packets from all hosts again.
 pub fn heal_all(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let rules = format!("add table inet {TABLE}\ndelete table inet {TABLE}\n");
     change(layout, host, &rules)
 }
 
-/// Every cut there is, in the order of the hosts.
+/// Lists the current cuts, in the order of the hosts.
 pub fn cuts(layout: &Layout, record: &Record) -> anyhow::Result<Vec<Cut>> {
     let mut all = Vec::new();
     for to in &record.hosts {
@@ -87,7 +93,7 @@ fn change(layout: &Layout, host: &Host, rules: &str) -> anyhow::Result<()> {
     nft(layout, &host.name, &["-f", "-"], rules).map(drop)
 }
 
-fn silencing(from: Ipv4Addr) -> String {
+fn drop_rules(from: Ipv4Addr) -> String {
     format!(
         "add table inet {TABLE}\n\
          add set inet {TABLE} {SET} {{ type ipv4_addr; counter; }}\n\
@@ -106,7 +112,7 @@ fn silencing(from: Ipv4Addr) -> String {
     )
 }
 
-/// Addresses in our set and what was dropped of each, from nft's JSON.
+/// Extracts from nft's JSON output each blocked address and its number of dropped packets.
 fn silenced(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
     let objects = listed["nftables"].as_array().into_iter().flatten();
     let sets = objects
@@ -122,8 +128,8 @@ fn silenced(listed: &Value) -> Vec<(Ipv4Addr, u64)> {
         .collect()
 }
 
-/// Runs nft in the network namespace of a host, with `commands` to read; what it prints. Never with `-j` and commands that
-/// are not JSON: nft then does nothing and calls that a success.
+/// Runs nft in a host's network namespace with `commands` as its input, and returns its output.
+/// Never combine `-j` with commands that are not JSON: nft then does nothing, and reports success.
 pub(crate) fn nft(
     layout: &Layout,
     host: &str,

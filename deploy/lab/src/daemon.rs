@@ -1,4 +1,5 @@
-//! The daemons of a host: their configuration, and starting and ending them. Containers are not touched by any of it.
+//! Configures, starts and stops the daemon of a lab host. None of this affects the host's
+//! containers.
 
 use crate::enter;
 use crate::layout::Layout;
@@ -13,12 +14,13 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-/// A server hands over its leadership and closes its store; a node writes its last status.
+/// How long a daemon gets to exit. A server transfers its leadership and closes its store; a node
+/// writes its last status.
 const GRACE: Duration = Duration::from_secs(20);
-/// Where a node's join token lies on its host.
+/// The path of the join token on a host.
 pub const TOKEN_FILE: &str = "/etc/caravel/join-token";
 
-/// This program, also when its file has been replaced by a newer build since it started.
+/// Returns the path of this binary, even if the file has been replaced since the process started.
 pub fn program() -> anyhow::Result<PathBuf> {
     let exe = std::env::current_exe().context("find this binary's path")?;
     Ok(exe
@@ -28,7 +30,7 @@ pub fn program() -> anyhow::Result<PathBuf> {
         .unwrap_or(exe))
 }
 
-/// Writes the host's `/etc/caravel/config.yaml`: all that its daemon is told.
+/// Writes the host's `/etc/caravel/config.yaml`, which holds all of its daemon's settings.
 pub fn configure(
     layout: &Layout,
     record: &Record,
@@ -52,7 +54,7 @@ pub fn configure(
                 .servers()
                 .filter(|server| server.name != host.name)
                 .collect();
-            // The first begins the cluster, the others join it through any that is there.
+            // The first server creates the cluster. The others join through any server that is up.
             if record
                 .servers()
                 .next()
@@ -101,7 +103,7 @@ pub fn give_token(layout: &Layout, host: &str, token: &str) -> anyhow::Result<()
         .with_context(|| format!("write {}", path.display()))
 }
 
-/// Starts the host's daemon, if it does not run.
+/// Starts the host's daemon unless it is running.
 pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
@@ -122,7 +124,8 @@ pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     spawn(layout, &host.name, command)
 }
 
-/// The balancer of the API's port, and the resolver of the hosts. One process on this machine.
+/// The name of the process on this machine that runs the API's load balancer and the hosts' DNS
+/// server.
 pub const BALANCER: &str = "balance";
 
 pub fn start_balancer(layout: &Layout) -> anyhow::Result<()> {
@@ -162,7 +165,7 @@ pub fn running(layout: &Layout, host: &Host) -> Option<Process> {
     Process::load(&layout.pid_file(&host.name))
 }
 
-/// Asks the daemon to end, and insists after a while.
+/// Stops the daemon with SIGTERM, and with SIGKILL if it does not exit in time.
 pub fn stop(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     match running(layout, host) {
         Some(process) => resume(layout, host)
@@ -176,19 +179,20 @@ pub fn kill(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     running(layout, host).map_or(Ok(()), |process| process.end(Signal::SIGKILL, GRACE))
 }
 
-/// Freezes the daemon: it does nothing, and does not notice.
+/// Freezes the daemon with SIGSTOP.
 pub fn pause(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     let process = running(layout, host)
         .with_context(|| format!("{} is not running: there is nothing to pause", host.name))?;
     process.send(Signal::SIGSTOP)
 }
 
-/// Wakes the daemon, if it is frozen.
+/// Resumes the daemon if it is paused.
 pub fn resume(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     running(layout, host).map_or(Ok(()), |process| process.send(Signal::SIGCONT))
 }
 
-/// Prints the end of a log, and returns the words that point to it. An error message itself is one line.
+/// Prints the last lines of a log, and returns a phrase that refers to them, so that the error
+/// message can stay on one line.
 pub fn show_tail(log: &Path) -> String {
     let text = fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();

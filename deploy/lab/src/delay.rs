@@ -1,7 +1,12 @@
-//! Distance between two hosts of a lab: latency, jitter and packet loss.
+//! Simulates latency, jitter and packet loss between two hosts of a lab.
 //!
-//! Not every kernel has netem. So nftables diverts what a host sends to the other into a TAP device, and a relay process on that host
-//! writes each frame back later. Both end when the host reboots.
+//! Not every kernel has netem. Instead, nftables diverts the frames for the other host into a TAP
+//! device, and a *relay* process writes each frame back after the delay. A reboot of the host
+//! removes both.
+//!
+//! ```text
+//! eth0 egress -> TAP device -> relay (waits, or drops) -> TAP device -> eth0
+//! ```
 
 use crate::layout::Layout;
 use crate::process::Process;
@@ -17,13 +22,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 const MAX_ROUND_TRIP_MS: u64 = 10_000;
-/// Frames in flight. Further ones are dropped.
+/// The most frames in flight. Further ones are dropped.
 const QUEUE: usize = 16_384;
-/// Marks a frame that has passed the relay.
+/// The packet mark of a frame that has passed the relay, so that it is not diverted again.
 const RELAYED: u32 = 0xde1a;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// One direction of a long link. It has half of the round trip and of the jitter.
+/// The delay of one direction of a link, which adds half of the round trip and of the jitter.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Delay {
@@ -34,7 +39,7 @@ pub struct Delay {
     pub loss_percent: f64,
 }
 
-/// The name of the relay, and of its table.
+/// Returns the name of the relay process and of its nftables table.
 fn name(from: &str, to: &str) -> String {
     format!("delay-{from}-{to}")
 }
@@ -168,7 +173,7 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
         if caravel_host::random::range(0.0..100.0) >= delay.loss_percent {
             let round_trip =
                 Duration::from_millis(caravel_host::random::range(round_trips.clone()));
-            // So is one that finds the queue full.
+            // A frame is also lost if the queue is full.
             let _ = queue.try_send((Instant::now() + round_trip / 2, buffer[..length].to_vec()));
         }
     }

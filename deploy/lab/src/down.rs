@@ -1,4 +1,5 @@
-//! Taking a lab away so that nothing of it is left. Works from the directory alone, in any state, more than once.
+//! Removes a lab completely. It needs only the lab's directory, works in any state, and is
+//! idempotent.
 
 use crate::layout::Layout;
 use crate::record::Record;
@@ -7,10 +8,10 @@ use anyhow::Context as _;
 use std::fs;
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(15);
+const KILL_TIMEOUT: Duration = Duration::from_secs(15);
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Ends and removes everything, then the directory.
+/// Kills the lab's processes, and removes its namespaces, links, cgroups and directory.
 pub fn down(layout: &Layout) -> anyhow::Result<()> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
@@ -36,13 +37,14 @@ pub fn down(layout: &Layout) -> anyhow::Result<()> {
     }
 }
 
-/// Everything but the directory and its record. In this order: who could make more goes first.
+/// Removes everything except the lab's directory and its record. Processes are killed first,
+/// because they could create more.
 pub fn remove_all(layout: &Layout) -> anyhow::Result<()> {
     let begun = Instant::now();
     let step = |what: &str| tracing::debug!(after = ?begun.elapsed(), "{what}");
-    cgroups::kill_all(&layout.cgroup(), PATIENCE)?;
+    cgroups::kill_all(&layout.cgroup(), KILL_TIMEOUT)?;
     step("stopped the processes");
-    // The pins: with them go the hosts' namespaces and all mounts in these.
+    // Unmounting the pins releases the hosts' namespaces, and all mounts in them.
     mounts::detach_below(layout.dir())?;
     step("unpinned the namespaces");
     links::remove(layout)?;

@@ -1,4 +1,4 @@
-//! Starting a program on a host of the lab: in its namespaces and its cgroup.
+//! Starts a program on a lab host: in the host's namespaces and cgroup.
 #![allow(unsafe_code)]
 
 use crate::cgroups;
@@ -10,7 +10,8 @@ use std::io::Write as _;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
-/// Namespaces of a host, and the order in which they are entered: mounts last, because the others' pins lie outside.
+/// A host's namespaces, in the order in which they are entered. The mount namespace is last,
+/// because the other pins are outside it.
 pub const NAMESPACES: [(&str, CloneFlags); 3] = [
     ("net", CloneFlags::CLONE_NEWNET),
     ("uts", CloneFlags::CLONE_NEWUTS),
@@ -35,7 +36,7 @@ pub fn command(layout: &Layout, host: &str, program: &std::ffi::OsStr) -> anyhow
     )
 }
 
-/// A command that will run on this machine itself, but as part of the lab: `down` ends it.
+/// Returns a command that runs outside any host, but in the lab's cgroup, so that `down` kills it.
 pub fn machine_command(layout: &Layout, program: &std::ffi::OsStr) -> anyhow::Result<Command> {
     let cgroup = format!("{}/{}", layout.cgroup(), cgroups::SYSTEM);
     cgroups::create(&cgroup)?;
@@ -47,22 +48,23 @@ fn prepared(
     pins: Vec<(File, CloneFlags)>,
     program: &std::ffi::OsStr,
 ) -> anyhow::Result<Command> {
-    let doors = cgroups::entrances(cgroup)
+    let procs_files = cgroups::entrances(cgroup)
         .into_iter()
-        .map(|door| {
+        .map(|procs_file| {
             OpenOptions::new()
                 .write(true)
-                .open(&door)
-                .with_context(|| format!("open {}", door.display()))
+                .open(&procs_file)
+                .with_context(|| format!("open {}", procs_file.display()))
         })
         .collect::<anyhow::Result<Vec<_>>>()?;
     let mut command = Command::new(program);
     // SAFETY: runs between fork and exec. It only makes system calls on files opened before the fork: no allocation, no lock.
     unsafe {
         command.pre_exec(move || {
-            for mut door in &doors {
-                // A hierarchy may refuse (v2 beside v1); the others keep the process findable.
-                let _ = door.write_all(b"0");
+            for mut procs_file in &procs_files {
+                // A hierarchy may refuse the process, as v2 does alongside v1. The others suffice
+                // to find it.
+                let _ = procs_file.write_all(b"0");
             }
             if !pins.is_empty() {
                 unshare(CloneFlags::CLONE_FS)?;

@@ -1,4 +1,5 @@
-//! `lab env`: shell exports for `kubectl` and for suites that look at nodes from below.
+//! `lab env`: shell exports for `kubectl`, and for test suites that run commands on nodes or stop
+//! them.
 
 use crate::daemon;
 use crate::layout::Layout;
@@ -8,10 +9,10 @@ use anyhow::Context as _;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 
-/// Where a node looks for static pods.
+/// A node's directory of static pod manifests.
 const STATIC_PODS: &str = "/etc/caravel/static-pods";
 
-/// Lines `export NAME=VALUE`; the scripts that they name are written on the way.
+/// Returns the `export NAME=VALUE` lines, and writes the helper scripts that they refer to.
 pub fn exports(layout: &Layout) -> anyhow::Result<String> {
     let record = Record::load(layout)?;
     let caravel = daemon::program()?;

@@ -1,4 +1,4 @@
-//! The network features that a lab can have, as lines for its hosts' config.yaml. Pure.
+//! Turns a lab's optional network features into lines for its hosts' config.yaml.
 
 use crate::record::{Host, Record, Role, ipv6, nth};
 use std::net::IpAddr;
@@ -15,9 +15,9 @@ pub enum Families {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Features {
     pub families: Families,
-    /// .200 to .249 of the first segment.
+    /// Whether LoadBalancer Services get the addresses .200 to .249 of the first segment.
     pub load_balancer_pool: bool,
-    /// .10 of the first segment.
+    /// Whether the API has a virtual IP, at .10 of the first segment.
     pub api_address: bool,
 }
 

@@ -1,7 +1,9 @@
-//! A host: a network, UTS and mount namespace, pinned by files so that it lives without any process in it.
+//! Creates a lab host: a network, a UTS and a mount namespace, each pinned by a bind mount so that
+//! it exists without any process.
 //!
-//! The process namespace is the machine's: daemons re-adopt containers by pid. Directories that a host has for itself
-//! lie in the lab's directory and are bind-mounted inside the host's mount namespace only.
+//! Hosts share the machine's PID namespace, because daemons re-adopt containers by PID. A host's
+//! private directories are stored in the lab's directory, and are bind-mounted only inside the
+//! host's mount namespace.
 
 use crate::cgroups;
 use crate::enter::NAMESPACES;
@@ -16,7 +18,8 @@ use std::path::{Path, PathBuf};
 
 const NONE: Option<&str> = None;
 
-/// Where namespaces are pinned: private, because a mount namespace cannot be pinned on a shared mount.
+/// Mounts the tmpfs on which namespaces are pinned. It is private, because a mount namespace cannot
+/// be pinned on a shared mount.
 pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
     let pins = layout.pins();
     fs::create_dir_all(&pins)?;
@@ -32,13 +35,14 @@ pub fn create_pins(layout: &Layout) -> anyhow::Result<()> {
         .with_context(|| format!("make {} private", pins.display()))
 }
 
-/// Makes one host, without daemons.
+/// Creates a host, without starting its daemon.
 pub fn create(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let system = format!("{}/{}", layout.host_cgroup(&host.name), cgroups::SYSTEM);
     cgroups::create(&system)?;
     for (own, dir) in OWN {
         match fs::create_dir_all(own) {
-            // As with a read-only /opt. No host can then write there, so none needs its own.
+            // For example, /opt may be read-only. No host can then write there, so none needs a
+            // private copy.
             Err(error)
                 if error.kind() == ErrorKind::ReadOnlyFilesystem && dir.starts_with("cni-") => {}
             created => created.with_context(|| format!("make {own}"))?,
@@ -105,7 +109,7 @@ fn prepare(layout: &Layout, host: &Host, resolver: &Path) -> anyhow::Result<()> 
     if boot_id.exists() {
         bind(&boot_id, Path::new("/proc/sys/kernel/random/boot_id"))?;
     }
-    // The pins of other hosts must not be held by this one.
+    // This host must not keep the namespaces of other hosts alive through their pins.
     let _ = umount2(&layout.pins(), MntFlags::MNT_DETACH);
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! The image archives that every node of a lab has from the start, and imports.
+//! Gives every node of a lab the image archives that it imports at its start.
 //!
-//! They are the lab's own copies, one for all of its nodes: whatever is done to a file in a lab, the one that it was made from stays
-//! as it is.
+//! The archives are copied once for the lab, and hard-linked into each node. A change to a file in
+//! the lab therefore never affects the original.
 
 use crate::layout::Layout;
 use crate::record::Record;
@@ -9,13 +9,13 @@ use anyhow::Context as _;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Archives that a node imports at its start.
+/// The directory from which a node imports archives at its start.
 pub const IMAGES: &str = "/var/lib/caravel/node/images";
 
 /// Where `make images` leaves its archives.
 const DEFAULT_DIR: &str = "/var/lib/caravel-lab/images";
 
-/// `given`, or if that is empty the images of `make images`, where they exist.
+/// Returns `given`, or if that is empty, the directory of `make images` if it exists.
 pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
     match given.is_empty() && Path::new(DEFAULT_DIR).is_dir() {
         true => vec![DEFAULT_DIR.into()],
@@ -23,7 +23,8 @@ pub fn or_default(given: Vec<PathBuf>) -> Vec<PathBuf> {
     }
 }
 
-/// Puts the archives, or those in the directories, that `given` names into every node's images directory.
+/// Puts the `given` archives, and those in the `given` directories, into every node's images
+/// directory.
 pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Result<()> {
     let shared = layout.dir().join("images");
     let copies = copy(given, &shared)?;
@@ -33,7 +34,7 @@ pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Res
             .context("the images directory")?;
         fs::create_dir_all(&dir)?;
         for copy in &copies {
-            // `caravel uninstall` knows them by this prefix.
+            // `caravel uninstall` recognizes the lab's archives by this prefix.
             let name = copy.file_name().unwrap_or_default().display();
             let to = dir.join(format!("caravel-lab-{name}"));
             fs::hard_link(copy, &to)
@@ -43,8 +44,8 @@ pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Res
     Ok(())
 }
 
-/// Copies of the archives in `to`, each under a name of its own. They are imported by name, so that a later one of the same
-/// name comes after the earlier, and its images count.
+/// Copies the archives into `to`, each under a unique name. A node imports them in name order, so a
+/// later archive of the same name gets a suffix that sorts after the first, and its images win.
 fn copy(given: &[PathBuf], to: &Path) -> anyhow::Result<Vec<PathBuf>> {
     fs::create_dir_all(to).with_context(|| format!("make {}", to.display()))?;
     let mut copies: Vec<PathBuf> = Vec::new();
@@ -75,7 +76,7 @@ fn archives(given: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
         let mut files: Vec<PathBuf> = files
             .flatten()
             .map(|file| file.path())
-            .filter(|path| path.is_file() && is_whole(path))
+            .filter(|path| path.is_file() && is_complete_archive(path))
             .collect();
         files.sort();
         archives.extend(files);
@@ -83,7 +84,7 @@ fn archives(given: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
     Ok(archives)
 }
 
-fn is_whole(path: &Path) -> bool {
+fn is_complete_archive(path: &Path) -> bool {
     let name = path.to_string_lossy();
     name.contains(".tar") && !name.ends_with(".part")
 }
@@ -93,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_one_name_are_all_there_and_their_originals_stay() {
+    fn archives_of_the_same_name_are_all_copied_and_originals_are_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let at = |path: &str| dir.path().join(path);
         for (path, text) in [("a/x.tar", "one"), ("b/x.tar", "two"), ("b/x.tar.part", "")] {

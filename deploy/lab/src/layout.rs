@@ -1,10 +1,12 @@
-//! Where everything of a lab lies, and what its things in the kernel are called. All of it follows from the directory.
+//! The paths of a lab's files, and the names of its links, nftables tables and cgroups. All are
+//! derived from the lab's directory.
 
 use sha2::{Digest as _, Sha256};
 use std::path::{Path, PathBuf};
 
 pub const DEFAULT_DIR: &str = "/var/lib/caravel-lab/default";
-/// Directories that every host has for itself: (on the host, in the lab's directory of the host).
+/// The directories that are private to each host: the path on the host, and the name of the backing
+/// directory below [`Layout::host`].
 pub const OWN: &[(&str, &str)] = &[
     ("/etc/caravel", "etc"),
     ("/var/lib/caravel", "lib"),
@@ -23,7 +25,8 @@ pub struct Layout {
 }
 
 impl Layout {
-    /// `dir` need not exist; it is made absolute, so that the same lab is meant from anywhere.
+    /// `dir` need not exist. It is made absolute, so that it names the same lab from any working
+    /// directory.
     pub fn new(dir: &Path) -> anyhow::Result<Self> {
         let dir = std::path::absolute(dir)?;
         let dir = dir.canonicalize().unwrap_or(dir);
@@ -37,7 +40,7 @@ impl Layout {
         Ok(Self { dir, id })
     }
 
-    /// Six hex digits.
+    /// Returns the lab's ID: six hex digits of the hash of its directory.
     pub fn id(&self) -> &str {
         &self.id
     }
@@ -71,7 +74,8 @@ impl Layout {
         self.dir.join("hosts").join(host)
     }
 
-    /// A file that is `on_host` (one of the [`OWN`] directories) on the host, as seen from the machine.
+    /// Translates the path `on_host`, which must be in one of the [`OWN`] directories, to its path
+    /// outside the host.
     pub fn host_file(&self, host: &str, on_host: &str) -> Option<PathBuf> {
         OWN.iter().find_map(|(own, dir)| {
             Path::new(on_host)
@@ -81,12 +85,14 @@ impl Layout {
         })
     }
 
-    /// Exists once the host has been rebooted. Until then the host has the machine's boot ID.
+    /// The file with the host's boot ID. It exists only after a reboot; until then the host has the
+    /// machine's boot ID.
     pub fn boot_id(&self, host: &str) -> PathBuf {
         self.host(host).join("boot_id")
     }
 
-    /// Exists once `caravel upgrade apply` has upgraded the host. Until then the host runs the program that starts it.
+    /// The host's own binary. It exists only after `caravel upgrade apply`; until then the host
+    /// runs the binary that starts it.
     pub fn host_program(&self, host: &str) -> PathBuf {
         self.host(host).join("bin").join("caravel")
     }
@@ -99,7 +105,8 @@ impl Layout {
         self.dir.join("pids").join(name)
     }
 
-    /// Name of the bridge; with a dash and a number, of the veths on it. At most 15 bytes.
+    /// The name of the first bridge, and the prefix of the lab's other links. A link's name has at
+    /// most 15 bytes.
     pub fn bridge(&self) -> String {
         format!("cvl{}", self.id)
     }

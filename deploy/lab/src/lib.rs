@@ -1,10 +1,16 @@
-//! A whole cluster on one machine: every host a set of namespaces with its own daemons, addresses, files and cgroups.
+//! Runs a whole cluster on one machine, for `make up`, the end-to-end tests and people trying
+//! Caravel.
 //!
-//! What `make up`, the end-to-end tests and people trying Caravel use. Everything that a lab leaves on the machine is
-//! found again from its directory alone, so `down` also cleans up after a crash: names of links, tables and cgroups
-//! are derived from the directory ([`layout`]), processes are found by their cgroup ([`cgroups`]).
+//! - A *lab* is one such cluster, identified by its directory.
+//! - The *machine* is the real computer that runs the lab.
+//! - A *host* is a simulated server, node or router: a set of namespaces with its own daemon,
+//!   addresses, files and cgroups.
+//! - A *segment* is a simulated network: a bridge with a /24.
+//! - A *pin* is a bind mount that keeps a host's namespace alive.
 //!
-//! It must never touch what is not its own: another lab's things, or the machine's.
+//! The names of links, tables and cgroups are derived from the directory ([`layout`]), and
+//! processes are found by their cgroup ([`cgroups`]), so `down` also cleans up after a crash. A lab
+//! must never touch what belongs to another lab or to the machine.
 
 pub mod balance;
 pub mod cgroups;

@@ -1,6 +1,8 @@
-//! The lab's wires: a bridge on this machine for each segment, a veth pair per host, and the rules between the lab and the world.
+//! Builds a lab's network: a bridge on this machine for each segment, a veth pair per host, and the
+//! firewall rules between the lab and the outside.
 //!
-//! By `ip -batch` and `nft -f`, one process per step: they are there wherever a lab runs, and their errors are readable.
+//! It runs `ip -batch` and `nft -f`, one process per step, because they are installed wherever a
+//! lab runs and their errors are readable.
 
 use crate::layout::Layout;
 use crate::nat;
@@ -11,9 +13,9 @@ use std::io::Write as _;
 use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 
-/// What this machine uses already: routes and addresses.
+/// Returns this machine's IPv4 routes and addresses, as the JSON output of `ip`.
 pub fn in_use() -> anyhow::Result<(Value, Value)> {
-    let ask = |args: &[&str]| -> anyhow::Result<Value> {
+    let query = |args: &[&str]| -> anyhow::Result<Value> {
         let out = Command::new("ip")
             .args(args)
             .output()
@@ -27,12 +29,12 @@ pub fn in_use() -> anyhow::Result<(Value, Value)> {
         Ok(serde_json::from_slice(&out.stdout)?)
     };
     Ok((
-        ask(&["-4", "-json", "route", "show", "table", "all"])?,
-        ask(&["-4", "-json", "address"])?,
+        query(&["-4", "-json", "route", "show", "table", "all"])?,
+        query(&["-4", "-json", "address"])?,
     ))
 }
 
-/// The commands that give a link an address of the lab.
+/// Returns the `ip` commands that assign `address` to `link` and bring it up.
 fn addresses(record: &Record, address: Ipv4Addr, link: &str) -> String {
     let mut commands = format!("address add {address}/24 dev {link}\n");
     if record.has_ipv6 {
@@ -41,11 +43,12 @@ fn addresses(record: &Record, address: Ipv4Addr, link: &str) -> String {
     commands + &format!("link set {link} up\n")
 }
 
-/// The bridges with this machine's addresses, and the packet rules.
+/// Creates the bridges, with this machine's addresses on them, and the firewall rules.
 pub fn create_bridge(layout: &Layout, record: &Record) -> anyhow::Result<()> {
     for (index, subnet) in record.subnets().enumerate() {
         let (bridge, gateway) = (layout.segment(index), nth(subnet, 1));
-        // Without an address of its own, a bridge takes that of a port and changes it when the port is removed.
+        // The MAC address is fixed. Otherwise a bridge takes that of a port, and changes it when
+        // the port is removed.
         let create = format!(
             "link add {bridge} address {} type bridge\n",
             mac_address(gateway)
@@ -63,18 +66,19 @@ pub fn create_bridge(layout: &Layout, record: &Record) -> anyhow::Result<()> {
     nft(&rules(layout, record))
 }
 
-/// This machine has no address on it.
+/// Returns the name of the bridge behind a NAT router. This machine has no address on it.
 fn private_bridge(layout: &Layout, router: Ipv4Addr) -> String {
     format!("{}-n{}", layout.bridge(), nat::number(router))
 }
 
-/// IPv4 that leaves the lab is masqueraded, or, in an isolated lab, refused at once rather than lost. IPv6 never leaves it.
+/// Returns the lab's nftables rules. IPv4 traffic that leaves the lab is masqueraded; in an
+/// isolated lab it is rejected, so that it fails at once. IPv6 never leaves the lab.
 fn rules(layout: &Layout, record: &Record) -> String {
     let (table, bridges) = (layout.table(), format!("\"{}*\"", layout.bridge()));
     let refuse = format!(
         "chain forward {{ type filter hook forward priority filter; iifname {bridges} oifname != {bridges} reject; }}"
     );
-    let subnets = Vec::from_iter(record.subnets().map(|it| it.to_string())).join(", ");
+    let subnets = Vec::from_iter(record.subnets().map(|subnet| subnet.to_string())).join(", ");
     let masquerade = format!(
         "chain postrouting {{ type nat hook postrouting priority srcnat; ip saddr {{ {subnets} }} oifname != {bridges} masquerade; }}"
     );
@@ -87,7 +91,7 @@ fn rules(layout: &Layout, record: &Record) -> String {
         }
     );
     if record.has_nat() {
-        // As on the internet, a packet for a private address is lost without a word.
+        // As on the internet, a packet for a private address is silently dropped.
         rules += &format!(
             "table ip {table} {{ chain private {{ type filter hook prerouting priority raw; iifname \"{}\" ip daddr {} drop; }}; }}\n",
             layout.bridge(),
@@ -121,13 +125,15 @@ fn links_of(layout: &Layout, record: &Record, host: &Host) -> Vec<(String, Strin
             record.subnets().enumerate().map(link).collect()
         }
         (_, None) => {
-            let segment = record.subnets().position(|it| it.contains(&host.address));
+            let segment = record
+                .subnets()
+                .position(|subnet| subnet.contains(&host.address));
             vec![(veth, layout.segment(segment.unwrap_or(0)), host.address)]
         }
     }
 }
 
-/// A pair between the bridge and the host's namespace, where it is `eth0` with the host's address.
+/// Connects a host to its bridges with veth pairs. Inside the host, the first link is `eth0`.
 pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let pin = layout.pin(&host.name, "net");
     let enter = |program: &str| {
@@ -135,13 +141,16 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
         nsenter.arg(format!("--net={}", pin.display())).arg(program);
         nsenter
     };
-    // Link-local addresses are usable at once, and only the router forwards without being asked to.
+    // Make link-local addresses usable at once. Only routers get forwarding enabled here.
     let mut settings = Vec::from_iter(record.has_ipv6.then_some("ipv6/conf/default/accept_dad 0"));
     if host.role == Role::Router {
         settings.push("ipv4/ip_forward 1");
         settings.extend(record.has_ipv6.then_some("ipv6/conf/all/forwarding 1"));
     }
-    for (name, value) in settings.iter().filter_map(|it| it.split_once(' ')) {
+    for (name, value) in settings
+        .iter()
+        .filter_map(|setting| setting.split_once(' '))
+    {
         feed(enter("tee").arg(format!("/proc/sys/net/{name}")), value)?;
     }
     let mut inside = "link set lo up\n".to_owned();
@@ -149,7 +158,8 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
     {
         // Neighbours cache the hardware address, so it stays the same across a reboot.
         let (mac, link) = (mac_address(address), format!("eth{number}"));
-        // The peer is made inside the host's namespace: nothing is ever half moved.
+        // The peer is created directly in the host's namespace, so that an interruption cannot
+        // leave it half moved.
         let pair = format!(
             "link add {veth} type veth peer name {link} address {mac} netns {}\n",
             pin.display()
@@ -166,12 +176,15 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
     ip(&(inside + &routes(record, host)), enter("ip"))
 }
 
-/// Other segments are behind the router, and everything else is behind this machine.
+/// Returns a host's routes: to other segments through the router, and to everything else through
+/// this machine.
 fn routes(record: &Record, host: &Host) -> String {
     let own = match (host.role, host.nat) {
         (Role::Router, None) => None,
         (Role::Node, Some(router)) => Some(nat::network(router)),
-        _ => record.subnets().find(|it| it.contains(&host.address)),
+        _ => record
+            .subnets()
+            .find(|subnet| subnet.contains(&host.address)),
     };
     let Some(own) = own else {
         return String::new();
@@ -183,7 +196,7 @@ fn routes(record: &Record, host: &Host) -> String {
     }
     for other in record
         .subnets()
-        .filter(|it| *it != own && !record.has_nat())
+        .filter(|subnet| *subnet != own && !record.has_nat())
     {
         routes += &format!(
             "route add {other} via {router}\nroute add {} via {machine}\n",
@@ -207,7 +220,7 @@ pub fn disconnect(layout: &Layout, record: &Record, host: &Host) {
     }
 }
 
-/// Removes bridge, veths and table; what is not there is no error.
+/// Removes the lab's bridges, veths and nftables tables. Missing ones are not an error.
 pub fn remove(layout: &Layout) -> anyhow::Result<()> {
     let prefix = layout.bridge();
     let names: Vec<String> = std::fs::read_dir("/sys/class/net")?
@@ -221,7 +234,7 @@ pub fn remove(layout: &Layout) -> anyhow::Result<()> {
         })
         .collect();
     for name in names {
-        // A veth may go with its peer's namespace between the listing and here.
+        // A veth may have disappeared with its peer's namespace since it was listed.
         let _ = ip(&format!("link delete {name}\n"), Command::new("ip"));
     }
     let table = layout.table();

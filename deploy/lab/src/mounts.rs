@@ -1,4 +1,4 @@
-//! Mounts of the calling process's namespace, found by where they are.
+//! Unmounts the mounts below a directory, in the calling process's mount namespace.
 
 use anyhow::Context as _;
 use nix::mount::{MntFlags, umount2};
@@ -9,7 +9,7 @@ pub fn detach_below(dir: &Path) -> anyhow::Result<()> {
     detach_below_but(dir, |_| false)
 }
 
-/// As [`detach_below`], except for the mount points that are to stay.
+/// Like [`detach_below`], but keeps the mount points for which `stays` returns true.
 pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
     let table = caravel_tree::mounts::table()?;
     let mut points: Vec<PathBuf> = caravel_tree::mounts::mount_points(&table)
@@ -19,7 +19,7 @@ pub fn detach_below_but(dir: &Path, stays: impl Fn(&Path) -> bool) -> anyhow::Re
     points.reverse();
     for point in points {
         match umount2(&point, MntFlags::MNT_DETACH) {
-            // It went with one that was mounted around it.
+            // The mount may already have been detached along with an enclosing one.
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
             Err(error) => {
                 return Err(error).with_context(|| format!("unmount {}", point.display()));

@@ -55,7 +55,7 @@ fn attempt(
             unshare(flags).context("create namespaces (a lab needs root)")?;
             prepare()?;
             ready.send(gettid())?;
-            // Until they are pinned, only this thread keeps the namespaces.
+            // Until they are pinned, only this thread keeps the namespaces alive.
             _ = wait_pinned.recv();
             Ok(())
         });
@@ -70,7 +70,8 @@ fn attempt(
     })
 }
 
-/// The mount namespace comes first, so that its refusal leaves nothing to undo.
+/// Pins the namespaces of `thread`. The mount namespace is first, so that its failure leaves
+/// nothing to undo.
 fn pin_all(thread: Pid, pin: &impl Fn(&str) -> PathBuf) -> anyhow::Result<()> {
     let mut names = NAMESPACES.map(|(name, _)| name);
     names.sort_by_key(|name| *name != "mnt");

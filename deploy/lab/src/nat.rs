@@ -1,12 +1,13 @@
-//! Nodes behind NAT: each has a private network and a router of its own, as a machine at home has. Pure.
+//! Puts nodes behind NAT: each gets its own private network and router, like a machine at home.
 //!
-//! The routers are the worst kind for peers: every connection gets a random port, and nothing new comes in.
+//! The routers are the hardest kind for NAT traversal: every connection gets a random source port,
+//! and no inbound connection is accepted.
 
 use crate::record::{Host, Role, nth};
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
 
-/// All private networks. Nothing routes them, so every lab uses the same.
+/// The range of all private networks. It is not routed, so every lab uses the same one.
 pub const PRIVATE: &str = "10.208.0.0/18";
 
 /// The router's rules. `eth0` is on the lab's network, and `eth1` on the private one.
@@ -27,7 +28,8 @@ pub fn number(router: Ipv4Addr) -> u8 {
     router.octets()[3].saturating_sub(100)
 }
 
-/// Moves each node to a private network. Its router takes its address, and comes first.
+/// Moves each node to a private network. A new router takes over the node's address, and precedes
+/// it in the list.
 pub fn hide(hosts: Vec<Host>) -> Vec<Host> {
     let hide = |host: Host| {
         if host.role != Role::Node {

@@ -1,4 +1,5 @@
-//! Processes that outlive the command that started them, known by pid and start time: a pid alone may be somebody else's.
+//! Tracks processes that outlive the command that started them. They are identified by PID and
+//! start time, because a PID may be reused.
 
 use anyhow::Context as _;
 use nix::sys::signal::{Signal, kill};
@@ -30,7 +31,7 @@ impl Process {
             .with_context(|| format!("write {}", path.display()))
     }
 
-    /// The process that a file names, if it still runs.
+    /// Loads the process recorded in `path`, if it is still running.
     pub fn load(path: &Path) -> Option<Self> {
         let text = fs::read_to_string(path).ok()?;
         let (pid, start) = text.trim().split_once(' ')?;
@@ -45,13 +46,14 @@ impl Process {
         start_time(self.pid) == Some(self.start)
     }
 
-    /// The main thread is a zombie as soon as it has exited, while other threads may still hold the process's ports.
+    /// Whether the main thread has exited while other threads, which may still hold the process's
+    /// ports, have not.
     fn is_exiting(self) -> bool {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).map_or(0, Iterator::count);
         threads > 1 && state(self.pid).is_some_and(|state| state == "Z")
     }
 
-    /// Whether it was told to do nothing (SIGSTOP).
+    /// Whether the process is stopped, as by SIGSTOP.
     pub fn is_stopped(self) -> bool {
         self.runs() && state(self.pid).is_some_and(|state| state == "T")
     }
@@ -62,9 +64,9 @@ impl Process {
             .with_context(|| format!("send {signal} to process {}", self.pid))
     }
 
-    /// Sends `signal` and waits for the end.
-    pub fn end(self, signal: Signal, patience: Duration) -> anyhow::Result<()> {
-        let end = Instant::now() + patience;
+    /// Sends `signal`, and waits up to `timeout` for the process to exit.
+    pub fn end(self, signal: Signal, timeout: Duration) -> anyhow::Result<()> {
+        let end = Instant::now() + timeout;
         if self.runs() {
             let _ = kill(Pid::from_raw(self.pid), signal);
         }
@@ -73,7 +75,7 @@ impl Process {
                 Instant::now() < end,
                 "process {} did not exit within {} s of {signal}",
                 self.pid,
-                patience.as_secs()
+                timeout.as_secs()
             );
             std::thread::sleep(Duration::from_millis(20));
         }
@@ -85,14 +87,14 @@ fn state(pid: i32) -> Option<String> {
     Some(fields(pid)?.split(' ').next()?.to_owned())
 }
 
-/// What `/proc/PID/stat` says after the command.
+/// Returns the fields of `/proc/PID/stat` that follow the command name.
 fn fields(pid: i32) -> Option<String> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command in parentheses may hold anything, also parentheses.
+    // The command name is in parentheses, and may itself contain parentheses.
     Some(stat.rsplit_once(") ")?.1.to_owned())
 }
 
-/// `None` for no process, and for a zombie.
+/// Returns the process's start time, or `None` if it does not exist or is a zombie.
 fn start_time(pid: i32) -> Option<u64> {
     let fields = fields(pid)?;
     let mut fields = fields.split(' ');
@@ -105,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn knows_itself_and_no_ghost() {
+    fn a_process_is_identified_by_pid_and_start_time() {
         let me = Process::of(std::process::id() as i32).unwrap();
         assert!(me.runs());
         assert!(

@@ -28,7 +28,8 @@ pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 /// Cuts the host's power and boots it again, up to the point at which its daemon would start.
 pub fn power_cycle(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let cgroup = layout.host_cgroup(&host.name);
-    // Stopped first: a shim must not record the exit of a container that is killed a moment before it.
+    // Stop all processes first, so that a shim cannot record the exit of a container that is killed
+    // just before it.
     for pid in cgroups::processes(&cgroup) {
         let _ = kill(Pid::from_raw(pid), Signal::SIGSTOP);
     }
@@ -38,7 +39,7 @@ pub fn power_cycle(layout: &Layout, record: &Record, host: &Host) -> anyhow::Res
     for (namespace, _) in enter::NAMESPACES {
         let pin = layout.pin(&host.name, namespace);
         match umount2(&pin, MntFlags::MNT_DETACH) {
-            // An earlier, interrupted reboot has done it.
+            // An earlier, interrupted reboot may already have unmounted it.
             Ok(()) | Err(nix::Error::EINVAL | nix::Error::ENOENT) => {}
             Err(error) => return Err(error).with_context(|| format!("unmount {}", pin.display())),
         }

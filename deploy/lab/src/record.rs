@@ -1,4 +1,5 @@
-//! What a lab is: its hosts and addresses, kept in `lab.json` in its directory. Written before anything is made.
+//! The description of a lab: its hosts and addresses. It is saved as `lab.json` in the lab's
+//! directory before any of them is created.
 
 use crate::layout::Layout;
 use anyhow::Context as _;
@@ -11,7 +12,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 pub enum Role {
     Server,
     Node,
-    /// Between the segments, or in front of a node behind NAT. It has no daemon.
+    /// A router between the segments, or in front of a node behind NAT. It has no daemon.
     Router,
 }
 
@@ -31,7 +32,7 @@ pub struct Host {
     pub name: String,
     pub role: Role,
     pub address: Ipv4Addr,
-    /// Of a node behind NAT and of its router: the router's address.
+    /// For a node behind NAT and for its router, the router's public address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub nat: Option<Ipv4Addr>,
 }
@@ -46,16 +47,16 @@ impl Host {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Record {
     pub id: String,
-    /// The first segment, with all servers.
+    /// The subnet of the first segment, which has all the servers.
     pub subnet: Ipv4Net,
     #[serde(default)]
     pub further_subnets: Vec<Ipv4Net>,
     /// Hosts have IPv6 addresses too.
     #[serde(default)]
     pub has_ipv6: bool,
-    /// Loopback port of the API, balanced over the living servers.
+    /// The loopback port of the API, balanced over the ready servers.
     pub port: u16,
-    /// Hosts reach the world beyond this machine.
+    /// Whether the hosts can reach networks outside this machine.
     pub masquerade: bool,
     /// Forwarding was off on this machine before the lab turned it on.
     pub forwarding_was_off: bool,
@@ -63,7 +64,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// The bridge's address: how hosts reach this machine.
+    /// Returns this machine's address on the first bridge.
     pub fn gateway(&self) -> Ipv4Addr {
         nth(self.subnet, 1)
     }
@@ -144,7 +145,8 @@ impl Record {
     }
 }
 
-/// `server-1..S`, then `node-1..N`, at .11 and up, and .101 and up. The nodes take the segments in turn, and `router` is at .2 of each.
+/// Lists a lab's hosts: `server-1` and up from address .11, then `node-1` and up from .101. Nodes
+/// are assigned to the segments round-robin. With several segments, `router` is at .2 of each.
 pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
     let router = (subnets.len() > 1).then(|| Host {
         name: "router".into(),
@@ -165,7 +167,8 @@ pub fn hosts(subnets: &[Ipv4Net], servers: usize, nodes: usize) -> Vec<Host> {
         .collect()
 }
 
-/// The IPv6 address that goes with a host's IPv4 one, in a /64 for each segment: 10.200.5.101 has fdca:0:200:5::101.
+/// Returns the IPv6 address that corresponds to a host's IPv4 address, with a /64 for each segment:
+/// 10.200.5.101 becomes fdca:0:200:5::101.
 pub fn ipv6(address: Ipv4Addr) -> Ipv6Addr {
     let [_, b, c, d] = address
         .octets()

@@ -1,7 +1,9 @@
-//! The hosts' DNS server, on the gateway's address: knows the lab's own zone, and hands the rest to this machine's resolvers.
+//! The hosts' DNS server, on the gateway's address. It serves the lab's own zone, and forwards
+//! other queries to this machine's resolvers.
 //!
-//! `NAME.caravel.test` is a host, `www.caravel.test` (or any other name there) this machine: names outside the cluster
-//! that always resolve. In an isolated lab everything else does not exist, at once, so that nothing waits for a network.
+//! `NAME.caravel.test` resolves to the host of that name, and any other name in the zone, such as
+//! `www.caravel.test`, to this machine. These are names outside the cluster that always resolve. In
+//! an isolated lab all other names get NXDOMAIN at once, so that nothing waits for a network.
 
 use crate::record::Record;
 use crate::spawn;
@@ -37,25 +39,25 @@ pub async fn run(record: &Record) -> anyhow::Result<()> {
     } else {
         Arc::new([])
     };
-    let places = Arc::new(Semaphore::new(MAX_QUERIES));
+    let permits = Arc::new(Semaphore::new(MAX_QUERIES));
     let record = Arc::new(record.clone());
     let mut buffer = vec![0; 4096];
     loop {
         let Ok((length, client)) = socket.recv_from(&mut buffer).await else {
             continue;
         };
-        // More than this at once is dropped; clients ask again.
-        let Ok(place) = places.clone().try_acquire_owned() else {
+        // Queries beyond the concurrency limit are dropped; clients retry.
+        let Ok(permit) = permits.clone().try_acquire_owned() else {
             continue;
         };
         let query = buffer[..length].to_vec();
         let (socket, upstreams, record) = (socket.clone(), upstreams.clone(), record.clone());
         spawn::serve(async move {
-            let _place = place;
+            let _permit = permit;
             let Some((name, kind, end)) = question(&query) else {
                 return;
             };
-            let reply = match own(&record, &name) {
+            let reply = match resolve_in_zone(&record, &name) {
                 Some(address) => {
                     answer(&query[..end], Code::NoError, (kind == A).then_some(address))
                 }
@@ -84,7 +86,7 @@ fn upstreams() -> Vec<SocketAddr> {
 
 async fn forward(query: &[u8], upstreams: &[SocketAddr]) -> Option<Vec<u8>> {
     for upstream in upstreams {
-        let ask = async {
+        let exchange = async {
             let any = if upstream.is_ipv4() {
                 "0.0.0.0:0"
             } else {
@@ -98,14 +100,14 @@ async fn forward(query: &[u8], upstreams: &[SocketAddr]) -> Option<Vec<u8>> {
             buffer.truncate(length);
             (buffer.get(..2) == query.get(..2)).then_some(buffer)
         };
-        if let Ok(Some(reply)) = tokio::time::timeout(UPSTREAM, ask).await {
+        if let Ok(Some(reply)) = tokio::time::timeout(UPSTREAM, exchange).await {
             return Some(reply);
         }
     }
     None
 }
 
-fn own(record: &Record, name: &str) -> Option<Ipv4Addr> {
+fn resolve_in_zone(record: &Record, name: &str) -> Option<Ipv4Addr> {
     let host = name.strip_suffix(ZONE)?;
     let host = host.strip_suffix('.').or(host.is_empty().then_some(""))?;
     Some(
@@ -117,7 +119,8 @@ fn own(record: &Record, name: &str) -> Option<Ipv4Addr> {
     )
 }
 
-/// Name (lower case, without the last dot), type, and where the question ends, of a query with one question.
+/// Parses a query with one question. Returns the name (in lower case, without the final dot), the
+/// type, and the offset at which the question ends.
 fn question(query: &[u8]) -> Option<(String, u16, usize)> {
     let header = query.get(..12)?;
     let is_query = header[2] & 0xf8 == 0;
@@ -146,10 +149,11 @@ fn question(query: &[u8]) -> Option<(String, u16, usize)> {
     Some((name, kind, at + 4))
 }
 
-/// A reply to a query that is cut after its question.
+/// Builds a response. `query` must be truncated after its question.
 fn answer(query: &[u8], code: Code, address: Option<Ipv4Addr>) -> Vec<u8> {
     let mut reply = query.to_vec();
-    // Response, authoritative, recursion desired as asked, recursion available.
+    // Set the flags: response, authoritative, recursion desired as in the query, recursion
+    // available.
     reply[2] = 0x84 | (query[2] & 1);
     reply[3] = 0x80 | code as u8;
     reply[6..12].fill(0);
@@ -189,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn the_labs_own_names() {
+    fn names_in_the_lab_zone_resolve() {
         let subnet = "10.9.8.0/24".parse().unwrap();
         let record = Record {
             id: String::new(),
@@ -208,7 +212,9 @@ mod tests {
             ("example.com", None),
         ] {
             assert_eq!(
-                own(&record, name).map(|a| a.to_string()).as_deref(),
+                resolve_in_zone(&record, name)
+                    .map(|a| a.to_string())
+                    .as_deref(),
                 expected,
                 "{name}"
             );

@@ -1,8 +1,9 @@
-//! Starts the lab's threads and tasks. Each ends with the call that started it, or with the process.
+//! Starts the lab's threads and tasks. None outlives the process.
 
 use std::future::Future;
 
-/// Runs `work` on a thread of its own and waits: the thread's namespaces are not the caller's.
+/// Runs `work` on a new thread and waits for it, so that namespace changes do not affect the
+/// caller.
 pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
     std::thread::scope(|scope| {
         std::thread::Builder::new()
@@ -12,12 +13,13 @@ pub(crate) fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> anyhow:
     })
 }
 
-/// A thread that ends with the process.
+/// Starts a detached thread, which may run until the process exits.
 pub(crate) fn thread(work: impl FnOnce() + Send + 'static) -> std::io::Result<()> {
     caravel_host::spawn_thread("lab", work).map(drop)
 }
 
-/// One connection or query of the balancer. The balancer's process is the owner; its number of tasks is bounded by the caller.
+/// Spawns a task for one connection or query in the `lab balance` process. The caller must bound
+/// the number of tasks.
 pub(crate) fn serve(work: impl Future<Output = ()> + Send + 'static) {
     drop(caravel_host::spawn(work));
 }

@@ -1,4 +1,4 @@
-//! What a lab's hosts are doing.
+//! `lab status`: the state of a lab's hosts, and the cuts and delays between them.
 
 use crate::cut::{self, Cut};
 use crate::daemon;
@@ -17,7 +17,7 @@ use std::time::Duration;
 #[derive(Debug, Serialize)]
 pub struct Status {
     pub hosts: Vec<HostStatus>,
-    /// Between which hosts packets are dropped.
+    /// The pairs of hosts between which packets are dropped.
     pub cuts: Vec<Cut>,
     pub delays: Vec<Delay>,
 }
@@ -28,14 +28,14 @@ pub struct HostStatus {
     pub role: Role,
     pub address: Ipv4Addr,
     pub running: bool,
-    /// Frozen by `lab pause`; counts as running.
+    /// Whether `lab pause` has frozen the daemon. A paused daemon also counts as running.
     pub paused: bool,
-    /// Of a server: whether it leads.
+    /// Whether the host is the Raft leader.
     pub leader: bool,
 }
 
-/// A server that has not answered by then is not asked further.
-const ANSWER: Duration = Duration::from_secs(2);
+/// The timeout for each server's response.
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     let record = Record::load(layout)?;
@@ -59,38 +59,38 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     })
 }
 
-/// The name of the server that leads, as those say that know the latest term.
+/// Returns the leader's name, according to the server with the latest term.
 async fn leader(layout: &Layout, record: &Record) -> Option<String> {
     let text = std::fs::read_to_string(layout.kubeconfig()).ok()?;
     let kubeconfig = Kubeconfig::parse(&text).ok()?;
     let running = record
         .servers()
         .filter(|host| daemon::running(layout, host).is_some());
-    let asked = running.map(|host| {
+    let requests = running.map(|host| {
         let config = kubeconfig
             .clone()
             .at(&format!("https://{}:6443", host.address))
             .config();
-        async move { tokio::time::timeout(ANSWER, members(&config)).await.ok()? }
+        async move { tokio::time::timeout(TIMEOUT, members(&config)).await.ok()? }
     });
-    let latest = join_all(asked)
+    let latest = join_all(requests)
         .await
         .into_iter()
         .flatten()
-        .filter(|answer| answer.leader != 0)
-        .max_by_key(|answer| answer.term)?;
+        .filter(|response| response.leader != 0)
+        .max_by_key(|response| response.term)?;
     let name = |member: &Member| (member.id == latest.leader).then(|| member.name.clone());
     latest.members.iter().find_map(name)
 }
 
 async fn members(config: &Config) -> Option<MembersResponse> {
     let channel = grpc::channel(config).await.ok()?;
-    let answer = ClusterClient::new(channel).members(MembersRequest {}).await;
-    Some(answer.ok()?.into_inner())
+    let response = ClusterClient::new(channel).members(MembersRequest {}).await;
+    Some(response.ok()?.into_inner())
 }
 
 impl Status {
-    /// For people.
+    /// Formats the status as a table.
     pub fn table(&self) -> String {
         let mut text = format!(
             "{:<12} {:<7} {:<15} {:<8} LEADER\n",

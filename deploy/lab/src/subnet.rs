@@ -1,12 +1,14 @@
-//! A /24 that nothing on this machine uses: no address, no route, no cluster network, no other lab.
+//! Chooses a /24 for a lab that overlaps no address or route of this machine, no cluster network
+//! and no other lab.
 
 use ipnet::Ipv4Net;
 use std::net::Ipv4Addr;
 
-/// Where a cluster's pods and Services live inside the labs; a lab's hosts must not share them.
+/// The default pod and Service ranges, which the hosts' addresses must not overlap.
 const CLUSTER: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
 
-/// The first free /24 of 10.200.0.0/13, beginning at a place that `seed` chooses so that labs seldom ask for the same.
+/// Returns the first free /24 of 10.200.0.0/13. The search starts at an offset given by `seed`, so
+/// that labs rarely choose the same one.
 pub fn choose(taken: &[Ipv4Net], seed: u32) -> Option<Ipv4Net> {
     let cluster: Vec<Ipv4Net> = CLUSTER.iter().filter_map(|c| c.parse().ok()).collect();
     (0..2048u32)
@@ -22,7 +24,8 @@ pub fn choose(taken: &[Ipv4Net], seed: u32) -> Option<Ipv4Net> {
         })
 }
 
-/// The networks in `ip -json route show table all` and `ip -json address`. A default route takes nothing.
+/// Returns the networks in the output of `ip -json route show table all` and `ip -json address`,
+/// except default routes.
 pub fn taken(routes: &serde_json::Value, addresses: &serde_json::Value) -> Vec<Ipv4Net> {
     let parse = |text: &str| {
         text.parse::<Ipv4Net>().ok().or_else(|| {
@@ -57,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn avoids_what_is_taken() {
+    fn the_chosen_subnet_avoids_used_networks() {
         let net = |t: &str| t.parse::<Ipv4Net>().unwrap();
         assert_eq!(choose(&[], 5), Some(net("10.200.5.0/24")));
         assert_eq!(

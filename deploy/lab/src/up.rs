@@ -1,4 +1,5 @@
-//! Building a lab and waiting until it is a cluster. The steps are one list; each says what it does, on standard error.
+//! `lab up`: creates a lab and waits until its cluster is ready. Each step prints its progress on
+//! standard error.
 
 use crate::cni::{self, Cni};
 use crate::features::{Families, Features};
@@ -21,12 +22,13 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant, SystemTime};
 
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
-/// Allocation of subnets and ports, one lab at a time.
+/// The lock file under which one lab at a time allocates its subnets and port.
 const LOCK: &str = "/var/lock/caravel-lab";
-/// The first server makes the cluster's keys; a loaded machine takes its time.
-const SERVER_PATIENCE: Duration = Duration::from_secs(60);
-const NODE_PATIENCE: Duration = Duration::from_secs(120);
-/// How long a server's join token is good.
+/// The timeout for a server's start. The first server generates the cluster's keys, which is slow
+/// on a busy machine.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+const NODE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The lifetime of a server's join token.
 const TOKEN_SECONDS: u64 = 3600;
 
 #[derive(Clone, Debug)]
@@ -37,9 +39,9 @@ pub struct UpOptions {
     /// Each node is behind a NAT router of its own.
     pub nat: bool,
     pub features: Features,
-    /// In place of the built-in pod network.
+    /// The CNI plugin that replaces the built-in pod network, if any.
     pub cni: Option<Cni>,
-    /// Hosts reach the world beyond this machine, masqueraded.
+    /// Whether the hosts can reach networks outside this machine, through masquerading.
     pub masquerade: bool,
     /// Archives, or directories of archives, that every node has from the start.
     pub images: Vec<PathBuf>,
@@ -49,7 +51,8 @@ pub struct UpOptions {
 }
 
 impl UpOptions {
-    /// The user's lines for a host. Behind NAT, pods need WireGuard.
+    /// Returns the extra lines for a host's config.yaml: the user's, and those that `--cni` and
+    /// `--nat` imply. Behind NAT, pods need WireGuard.
     fn lines(&self, record: &Record, host: &Host) -> Vec<String> {
         let is_server = host.role == record::Role::Server;
         let server = self.server_config.iter().filter(|_| is_server);
@@ -65,8 +68,13 @@ impl UpOptions {
     }
 }
 
-/// A lab that is there keeps its configuration, so other lines would be without effect.
-fn has_lines(layout: &Layout, record: &Record, options: &UpOptions) -> anyhow::Result<()> {
+/// Fails if the existing lab lacks a requested configuration line. A lab keeps its configuration,
+/// so the line would have no effect.
+fn check_config_unchanged(
+    layout: &Layout,
+    record: &Record,
+    options: &UpOptions,
+) -> anyhow::Result<()> {
     for host in &record.hosts {
         let mut wanted = options.features.lines(record, host.role);
         wanted.extend(options.lines(record, host));
@@ -98,7 +106,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             && record.subnets().count() == options.segments
             && record.has_nat() == options.nat
         {
-            has_lines(layout, &record, options)?;
+            check_config_unchanged(layout, &record, options)?;
             return resume(layout, &record, options.cni).await;
         }
         anyhow::ensure!(
@@ -111,7 +119,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             if record.has_nat() { " --nat" } else { "" },
             layout.dir().display()
         );
-        // What is left of a lab after a reboot, or of an `up` that did not come far: it is made anew.
+        // These are the remains of a lab after a reboot or a failed `up`, so the lab is rebuilt.
     }
     let progress = Progress::begin();
     match build(layout, options, &progress).await {
@@ -169,7 +177,8 @@ async fn build(
     options: &UpOptions,
     progress: &Progress,
 ) -> anyhow::Result<Record> {
-    // What an earlier lab in this directory left after a crash of the machine or of `lab up`.
+    // Remove what an earlier lab in this directory left after a crash of the machine or of `lab
+    // up`.
     down::remove_all(layout)?;
     for dir in ["hosts", "logs", "pids"] {
         fs::create_dir_all(layout.dir().join(dir))
@@ -195,7 +204,7 @@ async fn build(
     Ok(record)
 }
 
-/// Brings a lab that exists (all of it, or with stopped hosts) to be ready.
+/// Starts the stopped hosts of an existing lab, and waits until it is ready.
 async fn resume(layout: &Layout, record: &Record, plugin: Option<Cni>) -> anyhow::Result<()> {
     let progress = Progress::begin();
     daemon::start_balancer(layout)?;
@@ -211,7 +220,8 @@ async fn start(
     progress: &Progress,
 ) -> anyhow::Result<()> {
     let first = record.servers().next().context("the lab has no server")?;
-    // A cluster that is there comes back when most of its servers do: all at once. A new one begins with its first.
+    // An existing cluster needs a quorum, so all its servers start at once. A new cluster starts
+    // with only its first server.
     let begun = layout.kubeconfig().exists();
     for server in record.servers().take(if begun { usize::MAX } else { 1 }) {
         progress.say(&format!("starting {}", server.name));
@@ -248,7 +258,8 @@ async fn start(
     Ok(())
 }
 
-/// Chooses subnet and port and makes the bridge, so that the next lab sees them taken.
+/// Chooses the subnets and the port, and creates the bridges under the lock, so that the next lab
+/// sees them as taken.
 fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
     let _ = fs::create_dir_all("/var/lock");
     let lock = fs::File::create(LOCK).with_context(|| format!("open {LOCK}"))?;
@@ -307,7 +318,7 @@ async fn server_ready(
     let own = layout
         .host_file(&server.name, "/etc/caravel/kubeconfig.yaml")
         .context("the kubeconfig")?;
-    let end = Instant::now() + SERVER_PATIENCE;
+    let end = Instant::now() + SERVER_TIMEOUT;
     let mut why = "it has not written its kubeconfig".to_owned();
     loop {
         if daemon::running(layout, server).is_none() {
@@ -321,7 +332,7 @@ async fn server_ready(
             Instant::now() < end,
             "{} is not ready after {} s: {why}; {}",
             server.name,
-            SERVER_PATIENCE.as_secs(),
+            SERVER_TIMEOUT.as_secs(),
             daemon::show_tail(&layout.log(&server.name))
         );
         if let Ok(text) = fs::read_to_string(&own) {
@@ -343,7 +354,7 @@ async fn server_ready(
     }
 }
 
-/// A token for one more server, made through a living one.
+/// Creates a join token for another server, through a running one.
 async fn server_token(layout: &Layout) -> anyhow::Result<String> {
     let text = fs::read_to_string(layout.kubeconfig())?;
     let kubeconfig = Kubeconfig::parse(&text)?;
@@ -362,7 +373,7 @@ async fn server_token(layout: &Layout) -> anyhow::Result<String> {
     Ok(token.to_string())
 }
 
-/// The token that the first server made for its cluster.
+/// Reads the nodes' join token, which the first server created.
 fn join_token(layout: &Layout, record: &Record) -> anyhow::Result<String> {
     let server = record.servers().next().context("the lab has no server")?;
     let file = layout
@@ -388,7 +399,7 @@ async fn nodes_ready(
     progress: &Progress,
 ) -> anyhow::Result<Vec<Node>> {
     let nodes: Api<Node> = Api::all(client.clone());
-    let end = Instant::now() + NODE_PATIENCE;
+    let end = Instant::now() + NODE_TIMEOUT;
     loop {
         let seen = nodes
             .list(&ListParams::default())
@@ -418,7 +429,7 @@ async fn nodes_ready(
             Instant::now() < end,
             "{} is not Ready after {} s; {}",
             first.name,
-            NODE_PATIENCE.as_secs(),
+            NODE_TIMEOUT.as_secs(),
             daemon::show_tail(&layout.log(&first.name))
         );
         progress.tick();
@@ -438,7 +449,7 @@ fn write_private(path: &std::path::Path, text: &str) -> anyhow::Result<()> {
     Ok(file.write_all(text.as_bytes())?)
 }
 
-/// What a person sees meanwhile: one line a step, with the time since the beginning.
+/// Prints one line for each step, with the time since the start.
 struct Progress {
     begun: Instant,
     ticks: std::cell::Cell<Option<Instant>>,
@@ -463,7 +474,7 @@ impl Progress {
         );
     }
 
-    /// A dot a second while something is waited for.
+    /// Prints a dot every second during a wait.
     fn tick(&self) {
         let now = Instant::now();
         match self.ticks.get() {
