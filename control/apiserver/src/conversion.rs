@@ -149,14 +149,14 @@ pub(crate) async fn for_storage(
     resource_type: &ResourceType,
     object: Encoded,
 ) -> Result<Encoded, ApiError> {
-    let (Some(rules), Some(made)) = (
+    let (Some(rules), Some(custom)) = (
         rules(resource_type).filter(|_| !resource_type.is_storage_version()),
-        &resource_type.made,
+        &resource_type.custom,
     ) else {
         return Ok(object);
     };
     let object = serde_json::from_slice(&object.json).map_err(ApiError::internal)?;
-    let wanted = format!("{}/{}", resource_type.group, made.storage_version());
+    let wanted = format!("{}/{}", resource_type.group, custom.storage_version());
     let converted = Box::pin(convert(converter, resource_type, vec![object], &wanted))
         .await?
         .pop()

@@ -52,7 +52,7 @@ fn reconcile(
     let stored = catalog.resource_types().map(|resource_type| {
         (
             (resource_type.group.as_str(), resource_type.version.as_str()),
-            if resource_type.made.is_some() {
+            if resource_type.custom.is_some() {
                 1000
             } else {
                 17000

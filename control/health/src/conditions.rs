@@ -100,7 +100,7 @@ pub(crate) fn check_all_kinds(scan: &Scan<'_>) {
         .visible_kinds()
         .filter(|kind| kind.group_resource() != "pods")
     {
-        let has_conditions = kind.made.is_some() || BUILT_IN.contains(&kind.kind.as_str());
+        let has_conditions = kind.custom.is_some() || BUILT_IN.contains(&kind.kind.as_str());
         for entry in scan.entries(kind) {
             let finding = if entry.meta.is_terminating() {
                 overdue_deletion(scan, entry)

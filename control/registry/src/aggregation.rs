@@ -48,7 +48,7 @@ pub fn yield_fields(live: &mut Value, applied: &Value) {
 
 impl Strategy for APIService {
     const NAME: NameRule = NameRule::PathSegment;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn normalise(&mut self) {
         if let Some(spec) = &mut self.spec {

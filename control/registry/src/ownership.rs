@@ -30,7 +30,7 @@ pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
 
 /// It is empty for a custom resource, which may have the name of a built-in kind.
 fn built_in_kind(resource_type: &ResourceType) -> &str {
-    match resource_type.made {
+    match resource_type.custom {
         Some(_) => "",
         None => resource_type.kind.as_str(),
     }

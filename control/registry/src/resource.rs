@@ -110,9 +110,9 @@ pub trait Resource: Send + Sync {
     fn selectable(&self, path: &str) -> bool;
     fn has_status(&self) -> bool;
     /// Does a PUT of an object that is not there create it?
-    fn created_by_put(&self) -> bool;
+    fn allow_create_on_update(&self) -> bool;
     /// May a PUT leave out the resourceVersion?
-    fn unconditional(&self) -> bool;
+    fn allow_unconditional_update(&self) -> bool;
     /// Whether two objects are equal apart from `resourceVersion` and `managedFields`.
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool;
 }
@@ -365,12 +365,12 @@ impl<K: Strategy> Resource for Typed<K> {
         K::has_status()
     }
 
-    fn created_by_put(&self) -> bool {
-        K::CREATED_BY_PUT
+    fn allow_create_on_update(&self) -> bool {
+        K::ALLOW_CREATE_ON_UPDATE
     }
 
-    fn unconditional(&self) -> bool {
-        K::UNCONDITIONAL
+    fn allow_unconditional_update(&self) -> bool {
+        K::ALLOW_UNCONDITIONAL_UPDATE
     }
 
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool {

@@ -46,11 +46,11 @@ pub trait Strategy: Kind {
     /// Whether the response to a deletion is the object even if it is gone at once. Otherwise it is a Status.
     const RETURN_DELETED_OBJECT: bool = false;
 
-    /// Does a PUT of an object that is not there create it? Upstream: `AllowCreateOnUpdate`.
-    const CREATED_BY_PUT: bool = false;
+    /// Whether a PUT creates the object if it does not exist.
+    const ALLOW_CREATE_ON_UPDATE: bool = false;
 
-    /// May a PUT leave out the resourceVersion, and replace whatever is there? Upstream: `AllowUnconditionalUpdate`.
-    const UNCONDITIONAL: bool = true;
+    /// Whether a PUT may omit the resourceVersion, and so replace any version.
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = true;
     /// May finalizers have names without a domain? Upstream's extensions of the API take them.
     const ANY_FINALIZER: bool = false;
 

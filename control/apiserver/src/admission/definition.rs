@@ -13,7 +13,7 @@ pub(super) fn holds(
     _: &mut Option<&mut dyn Object>,
     _: Option<&dyn Object>,
 ) -> Result<(), ApiError> {
-    let Some(made) = write.target.resource_type.made.as_deref() else {
+    let Some(custom) = write.target.resource_type.custom.as_deref() else {
         return Ok(());
     };
     // What is there can always be deleted.
@@ -22,7 +22,7 @@ pub(super) fn holds(
     }
     let (resource_type, known) = (
         CustomResourceDefinition::resource_type(),
-        &made.definition.metadata,
+        &custom.definition.metadata,
     );
     let key = resource_type.key("", &known.name);
     let found = write.snapshot.entry(&key);

@@ -13,7 +13,7 @@ pub(crate) struct Cacheable(Arc<Entry>);
 
 impl Cacheable {
     pub(crate) fn new(resource_type: &ResourceType, entry: &Arc<Entry>) -> Option<Self> {
-        let applies = resource_type.made.is_none() && resource_type.is_storage_version();
+        let applies = resource_type.custom.is_none() && resource_type.is_storage_version();
         applies.then(|| Self(entry.clone()))
     }
 

@@ -146,7 +146,7 @@ pub(crate) fn is_served_as_stored(
     written: Revision,
 ) -> bool {
     resource_type.shows_as_it_lies(written)
-        && (resource_type.made.is_some() || caravel_protobuf::is_complete(json))
+        && (resource_type.custom.is_some() || caravel_protobuf::is_complete(json))
 }
 
 /// A built-in object with the keys that Go always writes. Anything else is returned as it is.

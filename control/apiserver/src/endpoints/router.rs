@@ -235,7 +235,7 @@ async fn resource(
         _ if !resource_type.is_stored() => {
             Box::pin(asked(router, context, resource_type, request)).await
         }
-        None if resource_type.kind == "APIService" && resource_type.made.is_none() => {
+        None if resource_type.kind == "APIService" && resource_type.custom.is_none() => {
             Box::pin(api_service(router, context, resource_type, request)).await
         }
         None => whole(router, context, resource_type, request).await,

@@ -17,7 +17,7 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
         .map_or(person, |_| context.query.flag("pretty"));
     let has_protobuf = || match &context.info.place {
         Route::Kind(resource_type, _) => {
-            resource_type.made.is_none()
+            resource_type.custom.is_none()
                 && caravel_protobuf::is_known(&resource_type.api_version(), &resource_type.kind)
         }
         Route::Elsewhere => false,

@@ -83,7 +83,10 @@ fn node_of(entry: &Entry) -> &str {
 }
 
 fn decoded_field(resource_type: &ResourceTypeRef, path: &str) -> Field {
-    let definition = resource_type.made.as_ref().map(|made| made.source.revision);
+    let definition = resource_type
+        .custom
+        .as_ref()
+        .map(|custom| custom.source.revision);
     let identity = (
         &*resource_type.group,
         &*resource_type.version,

@@ -36,7 +36,7 @@ pub(super) fn for_storage(
 fn plain(target: &Target, new: &dyn Object, managed_fields: &[u8]) -> Result<Encoded, ApiError> {
     let mut new = new.clone_object();
     set_managed_fields(&mut *new, managed_fields)?;
-    let json = match &target.resource_type.made {
+    let json = match &target.resource_type.custom {
         Some(_) if conversion::applies(&target.resource_type) => new.to_vec(),
         Some(_) => target.resource().encode_stored(&*new),
         None => caravel_protobuf::complete_for_storage(target.resource().encode_stored(&*new)),

@@ -16,7 +16,7 @@ use crate::request::target::Target;
 
 /// Whether a write to `target` uses the Rust type that the store caches.
 pub(super) fn is_cacheable(target: &Target) -> bool {
-    target.version.made.is_none() && target.version.is_storage_version()
+    target.version.custom.is_none() && target.version.is_storage_version()
 }
 
 /// The managedFields of an object that has none.

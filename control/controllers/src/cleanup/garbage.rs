@@ -401,7 +401,7 @@ fn edit(
         // The store holds only JSON objects.
         let mut object: Value = serde_json::from_slice(&entry.json).unwrap_or_default();
         change(&mut object["metadata"]);
-        if resource_type.made.is_some() {
+        if resource_type.custom.is_some() {
             // A custom resource may be stored in a version that is no longer served.
             object["apiVersion"] = resource_type.api_version().into();
         }

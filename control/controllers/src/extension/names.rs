@@ -97,7 +97,7 @@ impl UsedNames {
         }
         for resource_type in catalog
             .resource_types()
-            .filter(|resource_type| resource_type.made.is_none() && resource_type.group == *group)
+            .filter(|resource_type| resource_type.custom.is_none() && resource_type.group == *group)
         {
             taken
                 .resources

@@ -61,7 +61,7 @@ fn reconcile(
             "resource does not exist in discovery".to_owned(),
         ));
     };
-    let Some(made) = &resource_type.made else {
+    let Some(custom) = &resource_type.custom else {
         return Ok(report("Succeeded", String::new()));
     };
     if !is("Running") {
@@ -74,7 +74,7 @@ fn reconcile(
             caravel_api::field::abbreviated(&error.message).into_owned(),
         ));
     }
-    let version = made.storage_version();
+    let version = custom.storage_version();
     let mut plan = Plan::of(rewrites(cluster, resource_type, version));
     if !plan.actions.is_empty() {
         plan.again(time::after(context.now, 1));

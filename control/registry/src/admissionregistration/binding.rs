@@ -14,7 +14,7 @@ const SPEC: At<'static> = At::Member(&At::Root, "spec");
 
 impl Strategy for ValidatingAdmissionPolicyBinding {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
         self.spec
@@ -57,7 +57,7 @@ impl Strategy for ValidatingAdmissionPolicyBinding {
 
 impl Strategy for MutatingAdmissionPolicyBinding {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();

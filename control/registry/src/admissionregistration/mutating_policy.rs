@@ -14,7 +14,7 @@ use crate::validation::error_list::{At, ErrorList, default_text};
 
 impl Strategy for MutatingAdmissionPolicy {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();

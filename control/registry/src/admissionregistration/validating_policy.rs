@@ -20,7 +20,7 @@ const MAX_ANNOTATION_BYTES: usize = 5 * 1024;
 
 impl Strategy for ValidatingAdmissionPolicy {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn normalise(&mut self) {
         let validations = self.spec.iter_mut().flat_map(|spec| &mut spec.validations);

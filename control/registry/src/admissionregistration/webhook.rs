@@ -34,7 +34,7 @@ macro_rules! apply_defaults {
 
 impl Strategy for MutatingWebhookConfiguration {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
         for hook in self.webhooks.iter_mut().flatten() {
@@ -54,7 +54,7 @@ impl Strategy for MutatingWebhookConfiguration {
 
 impl Strategy for ValidatingWebhookConfiguration {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
         for hook in self.webhooks.iter_mut().flatten() {

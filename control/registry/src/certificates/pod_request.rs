@@ -15,7 +15,7 @@ const REQUEST_MAX: usize = 10 * 1024;
 const CHAIN_MAX: usize = 100 * 1024;
 
 impl Strategy for PodCertificateRequest {
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
     const FIELDS: &'static [&'static str] = &["spec.nodeName", "spec.podName", "spec.signerName"];
 
     fn apply_defaults(&mut self) {

@@ -14,7 +14,7 @@ const BUNDLE_MAX: usize = 1024 * 1024;
 
 impl Strategy for ClusterTrustBundle {
     const NAME: NameRule = NameRule::PathSegment;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
     const FIELDS: &'static [&'static str] = &["spec.signerName"];
 
     fn normalise(&mut self) {

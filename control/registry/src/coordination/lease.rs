@@ -10,9 +10,9 @@ use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
 impl Strategy for Lease {
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
     /// Who renews one without having seen it last could take it from its holder.
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -11,7 +11,7 @@ use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text
 use crate::validation::names;
 
 impl Strategy for Endpoints {
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn normalise(&mut self) {
         for subset in self.subsets.iter_mut().flatten() {

@@ -13,7 +13,7 @@ const TEXT_MAX: usize = 128;
 const NOTE_MAX: usize = 1024;
 
 impl Strategy for Event {
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
     const FIELDS: &'static [&'static str] = &[
         "action",
         "involvedObject.apiVersion",

@@ -34,7 +34,7 @@ const BALANCER_ONLY: &str = "may only be used when `type` is 'LoadBalancer'";
 
 impl Strategy for Service {
     const RETURN_DELETED_OBJECT: bool = true;
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
     const NAME: NameRule = NameRule::DnsLabel;
     const FIELDS: &'static [&'static str] = &["spec.clusterIP", "spec.type"];
 

@@ -11,7 +11,7 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
 impl Strategy for Event {
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
     const FIELDS: &'static [&'static str] = &[
         "action",
         "reason",

@@ -84,7 +84,7 @@ impl Object for Custom {
 /// The rules of a row that a definition made; built when they are first needed, kept as long as the row.
 pub fn rules(resource_type: &ResourceType) -> Option<&Rules> {
     resource_type
-        .made
+        .custom
         .as_ref()?
         .rules(|| super::blocking::blocking(|| Rules::new(resource_type)))
 }

@@ -27,7 +27,7 @@ pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 impl Strategy for CustomResourceDefinition {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
     const ANY_FINALIZER: bool = true;
     const KEEPS_EMPTIES: bool = true;
 

@@ -10,7 +10,7 @@ use crate::validation::labels;
 
 impl Strategy for PodDisruptionBudget {
     const GENERATION: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn prepare_create(&mut self) {
         self.status = Some(PodDisruptionBudgetStatus {

@@ -13,7 +13,7 @@ use crate::validation::names;
 use crate::validation::quantities::{self, Amounts};
 
 impl Strategy for LimitRange {
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn normalise(&mut self) {
         for item in self.spec.iter_mut().flat_map(|spec| &mut spec.limits) {

@@ -11,7 +11,7 @@ use crate::validation::node_labels;
 use crate::{validation::labels, validation::quantities};
 
 impl Strategy for RuntimeClass {
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn normalise(&mut self) {
         if let Some(overhead) = &mut self.overhead {

@@ -15,7 +15,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 
 impl Strategy for RoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn apply_defaults(&mut self) {
         defaults(&mut self.role_ref, self.subjects.as_deref_mut());
@@ -37,7 +37,7 @@ impl Strategy for RoleBinding {
 
 impl Strategy for ClusterRoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn apply_defaults(&mut self) {
         defaults(&mut self.role_ref, self.subjects.as_deref_mut());

@@ -13,7 +13,7 @@ use crate::validation::labels;
 
 impl Strategy for Role {
     const NAME: NameRule = NameRule::PathSegment;
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -24,7 +24,7 @@ impl Strategy for Role {
 
 impl Strategy for ClusterRole {
     const NAME: NameRule = NameRule::PathSegment;
-    const CREATED_BY_PUT: bool = true;
+    const ALLOW_CREATE_ON_UPDATE: bool = true;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -14,7 +14,7 @@ const METADATA_MAX: usize = 256 * 1024;
 
 impl Strategy for VolumeAttachment {
     const RETURN_DELETED_OBJECT: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     spec_and_status!(prepare_create, prepare_update);

@@ -9,7 +9,7 @@ use crate::validation::node_labels;
 use crate::{validation::labels, validation::names, validation::quantities};
 
 impl Strategy for CSIStorageCapacity {
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
     const QUANTITIES_BY_SCHEMA: bool = true;
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {

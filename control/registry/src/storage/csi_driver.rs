@@ -10,7 +10,7 @@ const DEFAULT_FS_GROUP_POLICY: &str = "ReadWriteOnceWithFSType";
 
 impl Strategy for CSIDriver {
     const RETURN_DELETED_OBJECT: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn apply_defaults(&mut self) {
         let spec = &mut self.spec;

@@ -11,7 +11,7 @@ use crate::validation::names;
 
 impl Strategy for CSINode {
     const RETURN_DELETED_OBJECT: bool = true;
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     /// The status is an alpha feature.
     fn normalise(&mut self) {

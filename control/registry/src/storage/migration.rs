@@ -9,7 +9,7 @@ use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
 impl Strategy for StorageVersionMigration {
-    const UNCONDITIONAL: bool = false;
+    const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     spec_and_status!(prepare_create, prepare_update);
 

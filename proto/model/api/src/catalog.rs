@@ -75,11 +75,11 @@ impl Catalog {
             .iter()
             .map(|resource_type| ResourceTypeRef::BuiltIn(resource_type))
             .collect();
-        let mut made: Vec<&Arc<ResourceType>> = read
+        let mut custom: Vec<&Arc<ResourceType>> = read
             .values()
             .flat_map(|read| &read.resource_types)
             .collect();
-        made.sort_by(|a, b| {
+        custom.sort_by(|a, b| {
             let version = || priority(&b.version).cmp(&priority(&a.version));
             a.group
                 .cmp(&b.group)
@@ -87,7 +87,8 @@ impl Catalog {
                 .then_with(|| a.plural.cmp(&b.plural))
         });
         resource_types.extend(
-            made.into_iter()
+            custom
+                .into_iter()
                 .map(|resource_type| ResourceTypeRef::Made(resource_type.clone())),
         );
         let mut by_name: Vec<u32> = (0..).take(resource_types.len()).collect();
@@ -180,12 +181,12 @@ impl Catalog {
     /// One type for each stored resource, so that listing them all visits every object once.
     pub fn stored(&self) -> impl Iterator<Item = &ResourceTypeRef> {
         self.resource_types()
-            .filter(|resource_type| match &resource_type.made {
+            .filter(|resource_type| match &resource_type.custom {
                 None => resource_type.is_stored() && resource_type.is_storage_version(),
                 // A CRD's storage version need not be served, so take its first served version.
-                Some(made) => {
-                    let mut versions = made.definition.spec.versions.iter();
-                    versions.position(|version| version.served) == Some(made.version)
+                Some(custom) => {
+                    let mut versions = custom.definition.spec.versions.iter();
+                    versions.position(|version| version.served) == Some(custom.version)
                 }
             })
     }
@@ -329,7 +330,7 @@ mod tests {
             Some(&touched),
         );
         let since =
-            |resource_type: Arc<ResourceType>| resource_type.made.as_ref().unwrap().source.since;
+            |resource_type: Arc<ResourceType>| resource_type.custom.as_ref().unwrap().source.since;
         assert_eq!(
             (
                 since(resource_type(&touched)),

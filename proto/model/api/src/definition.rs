@@ -236,7 +236,7 @@ impl Definition {
             },
             definition: Text::from(schema_name(&self.spec.group, &version.name, &names.kind)),
             conversion: None,
-            made: Some(Box::new(CustomResourceInfo {
+            custom: Some(Box::new(CustomResourceInfo {
                 definition: self.clone(),
                 version: at,
                 source: source.clone(),
@@ -386,8 +386,8 @@ impl CustomResourceInfo {
 impl ResourceType {
     /// The verbs that discovery shows.
     pub fn shown_verbs(&self) -> &'static [&'static str] {
-        match &self.made {
-            Some(made) if made.definition.is_terminating() => TERMINATING_VERBS,
+        match &self.custom {
+            Some(custom) if custom.definition.is_terminating() => TERMINATING_VERBS,
             None if self.group == "extensions" => SINGLE_OBJECT_VERBS,
             _ => self.verbs,
         }
@@ -398,15 +398,15 @@ impl ResourceType {
     pub fn shows_as_it_lies(&self, written: Revision) -> bool {
         self.is_storage_version()
             && self
-                .made
+                .custom
                 .as_ref()
-                .is_none_or(|made| written > made.source.since)
+                .is_none_or(|custom| written > custom.source.since)
     }
 
     /// The kind of a list of these objects, such as `CronTabList`.
     pub fn list_kind(&self) -> String {
-        match &self.made {
-            Some(made) => made.definition.status.accepted_names.list_kind.clone(),
+        match &self.custom {
+            Some(custom) => custom.definition.status.accepted_names.list_kind.clone(),
             None => format!("{}List", self.kind),
         }
     }

@@ -150,8 +150,8 @@ fn resources(resource_type: &ResourceType) -> Vec<Value> {
 /// Changes when the storage version does, which tells a migrator to rewrite the objects.
 fn storage_version_hash(resource_type: &ResourceType) -> String {
     let stored = resource_type.storage_type();
-    let version = match &resource_type.made {
-        Some(made) => made.storage_version(),
+    let version = match &resource_type.custom {
+        Some(custom) => custom.storage_version(),
         None => stored.version.as_str(),
     };
     let digest = Sha256::digest(format!("{}/{version}/{}", stored.group, stored.kind));

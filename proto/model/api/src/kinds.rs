@@ -144,7 +144,7 @@ pub struct ResourceType {
     /// For a version without a Rust type, the conversion to and from the storage version.
     pub conversion: Option<&'static Conversion>,
     /// Set if this is a custom resource.
-    pub made: Option<Box<CustomResourceInfo>>,
+    pub custom: Option<Box<CustomResourceInfo>>,
 }
 
 impl PartialEq for ResourceType {
@@ -185,8 +185,8 @@ impl ResourceType {
         if self.conversion.is_some() {
             return false;
         }
-        if let Some(made) = &self.made {
-            return self.version == made.storage_version();
+        if let Some(custom) = &self.custom {
+            return self.version == custom.storage_version();
         }
         let directory = if self.group.is_empty() {
             "core"
@@ -199,7 +199,7 @@ impl ResourceType {
     /// The type of a built-in kind's storage version. Custom resources and kinds that are not
     /// stored return `self`.
     pub fn storage_type(&self) -> &ResourceType {
-        if self.is_storage_version() || !self.is_stored() || self.made.is_some() {
+        if self.is_storage_version() || !self.is_stored() || self.custom.is_some() {
             return self;
         }
         KINDS

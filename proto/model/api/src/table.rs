@@ -26,8 +26,8 @@ fn printer(resource_type: &ResourceType) -> &'static Printer {
 
 /// The columns of a kind, as a Table's `columnDefinitions` has them.
 pub fn columns(resource_type: &ResourceType) -> Vec<Value> {
-    match &resource_type.made {
-        Some(made) => made.columns(),
+    match &resource_type.custom {
+        Some(custom) => custom.columns(),
         None => printer(resource_type)
             .columns
             .iter()
@@ -38,8 +38,8 @@ pub fn columns(resource_type: &ResourceType) -> Vec<Value> {
 
 /// The cells of `object`, in column order.
 pub fn cells(resource_type: &ResourceType, object: &Value, now: Timestamp) -> Vec<Value> {
-    match &resource_type.made {
-        Some(made) => made.cells(object, now),
+    match &resource_type.custom {
+        Some(custom) => custom.cells(object, now),
         None => (printer(resource_type).cells)(object, now),
     }
 }

@@ -38,8 +38,8 @@ pub fn from_storage(resource_type: &ResourceType, object: &mut Value) {
 
 /// Upstream's warning for clients of a deprecated version.
 pub fn warning(resource_type: &ResourceType) -> Option<String> {
-    if let Some(made) = &resource_type.made {
-        return made.warning();
+    if let Some(custom) = &resource_type.custom {
+        return custom.warning();
     }
     let (deprecated, dropped) = resource_type.conversion?.ended?;
     let (old, new) = (
@@ -57,7 +57,7 @@ fn conversion(resource_type: &ResourceType) -> Option<&'static Conversion> {
         // Custom resources are converted elsewhere, which leaves only `events.k8s.io/v1`.
         None if resource_type.is_stored()
             && !resource_type.is_storage_version()
-            && resource_type.made.is_none() =>
+            && resource_type.custom.is_none() =>
         {
             Some(&events::V1)
         }

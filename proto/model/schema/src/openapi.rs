@@ -113,7 +113,7 @@ pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Documen
     let mut tags: BTreeMap<String, String> = built_in
         .map(|(path, document)| (path.clone(), document.etag.clone()))
         .collect();
-    for (group, version, resource_types) in made(catalog) {
+    for (group, version, resource_types) in custom_groups(catalog) {
         let path = path(group, version);
         let tag = fingerprint(tags.get(&path), &resource_types);
         tags.insert(path, tag);
@@ -132,7 +132,7 @@ pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Documen
 /// document's etag is answered with a redirect to the one that is.
 pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
     let built_in = v3().documents.get(wanted);
-    let mut groups = made(catalog).into_iter();
+    let mut groups = custom_groups(catalog).into_iter();
     match groups.find(|(group, version, _)| path(group, version) == wanted) {
         None => built_in.cloned(),
         Some((_, _, resource_types)) => Some(Document {
@@ -143,7 +143,7 @@ pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
 }
 
 fn made_v3(catalog: &Catalog, wanted: &str) -> Value {
-    let mut groups = made(catalog).into_iter();
+    let mut groups = custom_groups(catalog).into_iter();
     let Some((group, version, resource_types)) =
         groups.find(|(group, version, _)| path(group, version) == wanted)
     else {
@@ -193,11 +193,11 @@ pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0
 /// `/openapi/v2` as JSON, or as protobuf for who accepts one of [`V2_PROTOBUF_ACCEPTED`].
 pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> Document {
     let built_in = v2(protobuf);
-    let made = made(catalog);
-    if made.is_empty() && more.is_empty() {
+    let custom = custom_groups(catalog);
+    if custom.is_empty() && more.is_empty() {
         return built_in.clone();
     }
-    let resource_types: Vec<&ResourceType> = made
+    let resource_types: Vec<&ResourceType> = custom
         .into_iter()
         .flat_map(|(_, _, resource_types)| resource_types)
         .collect();
@@ -213,17 +213,17 @@ pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> D
 fn v2(protobuf: bool) -> &'static Document {
     static JSON: OnceLock<Document> = OnceLock::new();
     static PROTOBUF: OnceLock<Document> = OnceLock::new();
-    let made = || v2::document(&Source::read());
+    let generate = || v2::document(&Source::read());
     if protobuf {
-        PROTOBUF.get_or_init(|| Document::new(gnostic::encode(&made())))
+        PROTOBUF.get_or_init(|| Document::new(gnostic::encode(&generate())))
     } else {
-        JSON.get_or_init(|| Document::new(made().to_string().into_bytes()))
+        JSON.get_or_init(|| Document::new(generate().to_string().into_bytes()))
     }
 }
 
 fn made_v2(catalog: &Catalog, more: &[Extension], protobuf: bool) -> Bytes {
     let built_in = v2(protobuf).body();
-    let mut addition = v2::addition(&made(catalog));
+    let mut addition = v2::addition(&custom_groups(catalog));
     for (section, name, part) in more.iter().flat_map(Extension::parts) {
         // An extension server repeats the built-in types that it uses, maybe of another release: ours stay.
         if !built_in_definitions().contains(name) && addition[section].get(name).is_none() {
@@ -248,11 +248,11 @@ fn built_in_definitions() -> &'static BTreeSet<String> {
 }
 
 /// The rows that definitions made, by group and version.
-fn made(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
+fn custom_groups(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
     let mut groups: Vec<(&str, &str, Vec<&ResourceType>)> = Vec::new();
     for resource_type in catalog
         .resource_types()
-        .filter(|resource_type| resource_type.made.is_some())
+        .filter(|resource_type| resource_type.custom.is_some())
     {
         let name = (resource_type.group.as_str(), resource_type.version.as_str());
         match groups.last_mut() {
@@ -277,9 +277,9 @@ fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> S
     for resource_type in resource_types {
         add(&resource_type.definition);
         add(&resource_type.list_kind());
-        if let Some(made) = &resource_type.made {
-            add(made.definition.metadata.uid.as_ref());
-            add(&made.definition.metadata.generation.to_string());
+        if let Some(custom) = &resource_type.custom {
+            add(custom.definition.metadata.uid.as_ref());
+            add(&custom.definition.metadata.generation.to_string());
         }
     }
     hex::encode_upper(hash.finalize())

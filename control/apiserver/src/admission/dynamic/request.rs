@@ -409,7 +409,7 @@ impl<'a> Request<'a> {
             .await?;
             return Ok(converted.pop().unwrap_or_default());
         }
-        if to.made.is_some() {
+        if to.custom.is_some() {
             object["apiVersion"] = to.api_version().into();
             return Ok(object);
         }

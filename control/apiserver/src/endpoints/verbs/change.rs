@@ -61,12 +61,13 @@ pub(crate) async fn replace(
     let resource = target.resource();
     let authorize = || authorization::also(&pipeline.store, context, "create");
     let mut request = Request::update(target);
-    if resource.created_by_put() && target.subresource.is_empty() {
+    if resource.allow_create_on_update() && target.subresource.is_empty() {
         request.verb = Verb::UpdateOrCreate(&authorize);
     }
     let mut edit = |current: Option<&Current<'_>>| {
         let object = sent.take()?;
-        if current.is_some() && !resource.unconditional() && !is_conditional(&*object) {
+        if current.is_some() && !resource.allow_unconditional_update() && !is_conditional(&*object)
+        {
             return Err(unconditional(target));
         }
         Ok((object, Origin::Client))

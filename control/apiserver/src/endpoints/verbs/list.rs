@@ -193,7 +193,10 @@ fn answer(
         }
         Shape::Metadata | Shape::MetadataList => List::metadata(meta, items),
         _ => {
-            let built_in = resource_type.made.is_none().then_some(&*resource_type.kind);
+            let built_in = resource_type
+                .custom
+                .is_none()
+                .then_some(&*resource_type.kind);
             List::objects(
                 &resource_type.api_version(),
                 &resource_type.list_kind(),

@@ -38,10 +38,10 @@ const FORMS: &[(&str, Form)] = &[
 
 /// The forms that a kind accepts. A custom resource has no merge keys for a strategic patch.
 fn forms(resource_type: &ResourceType) -> impl Iterator<Item = &'static (&'static str, Form)> {
-    let made = resource_type.made.is_some();
+    let is_custom = resource_type.custom.is_some();
     FORMS
         .iter()
-        .filter(move |(_, form)| !made || *form != Form::Strategic)
+        .filter(move |(_, form)| !is_custom || *form != Form::Strategic)
 }
 
 pub(crate) fn form(

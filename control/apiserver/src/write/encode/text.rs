@@ -16,7 +16,7 @@ pub(super) fn object(
     object: &dyn Object,
     managed_fields: Option<&str>,
 ) -> Option<Encoded> {
-    if target.resource_type.made.is_some() {
+    if target.resource_type.custom.is_some() {
         return None;
     }
     let json = target.resource().encode_stored(object);

@@ -39,7 +39,7 @@ impl Write<'_> {
 
     /// Any write of a client moves a custom resource to the current storage version.
     fn changes_storage_version(&self, stored: &Stored) -> bool {
-        let definition = self.target.resource_type.made.as_ref();
+        let definition = self.target.resource_type.custom.as_ref();
         !self.keeps_stored_version()
             && definition.is_some_and(|definition| {
                 conversion::version_of(&stored.entry.json) != definition.storage_version()
@@ -50,7 +50,7 @@ impl Write<'_> {
     pub(super) fn keeps_stored_version(&self) -> bool {
         let resource_type = &self.target.resource_type;
         self.origin == Origin::Server
-            && resource_type.made.is_some()
+            && resource_type.custom.is_some()
             && self.stored.as_ref().is_some_and(|stored| {
                 resource_type.version == conversion::version_of(&stored.entry.json).as_str()
             })

@@ -39,7 +39,8 @@ impl Write<'_> {
     fn tolerated(&self, meta: &ObjectMeta) -> Vec<String> {
         let old = self.old().map(Object::meta);
         let is_live = old.is_some_and(|old| old.deletion_timestamp.is_none());
-        let needs_version = self.origin == Origin::Patch && !self.target.resource().unconditional();
+        let needs_version =
+            self.origin == Origin::Patch && !self.target.resource().allow_unconditional_update();
         #[rustfmt::skip]
         let cases = [
             (old.is_none() && given(&meta.uid).is_some(), "uid: ignored, because no object has it"),

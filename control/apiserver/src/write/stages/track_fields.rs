@@ -55,7 +55,7 @@ impl Write<'_> {
             _ => managed::track_update(old, new, lists, ty, &manager).into(),
         };
         let (mut list, mut respellings) = compare(stored, &**new, |old, new| {
-            let is_built_in = resource_type.made.is_none();
+            let is_built_in = resource_type.custom.is_none();
             let respellings = is_built_in.then(|| equality::respellings(old, new, ty));
             (track(old, new), respellings.unwrap_or_default())
         })?;

@@ -53,7 +53,7 @@ impl Write<'_> {
             return resource.validate_meta_update(new, old);
         }
         let errors = resource.validate_update_of(self.target.subresource, new, old);
-        if errors.is_empty() || self.target.resource_type.made.is_some() {
+        if errors.is_empty() || self.target.resource_type.custom.is_some() {
             return errors;
         }
         // A default that the stored object lacks is not a change. The object may be from an earlier release, or from a CRD of a kind

@@ -45,20 +45,20 @@ pub struct Rules {
 
 impl Rules {
     pub(super) fn new(resource_type: &ResourceType) -> Rules {
-        let made = resource_type.made.as_deref();
-        let version = made.map(CustomResourceInfo::version);
-        let schema = made
-            .map(|made| schema_of(made, made.version))
+        let custom = resource_type.custom.as_deref();
+        let version = custom.map(CustomResourceInfo::version);
+        let schema = custom
+            .map(|custom| schema_of(custom, custom.version))
             .unwrap_or_default();
-        let anything =
-            made.is_some_and(|made| made.definition.spec.preserve_unknown_fields == Some(true));
-        let stored = made
+        let anything = custom
+            .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
+        let stored = custom
             .filter(|_| !resource_type.is_storage_version())
-            .map(|made| {
-                let versions = &made.definition.spec.versions;
+            .map(|custom| {
+                let versions = &custom.definition.spec.versions;
                 let at = versions.iter().position(|version| version.storage);
-                let api_version = format!("{}/{}", resource_type.group, made.storage_version());
-                (api_version, schema_of(made, at.unwrap_or(made.version)))
+                let api_version = format!("{}/{}", resource_type.group, custom.storage_version());
+                (api_version, schema_of(custom, at.unwrap_or(custom.version)))
             });
         let fields = version.and_then(|version| version.selectable_fields.as_ref());
         let fields = fields.into_iter().flatten().filter_map(|field| {
@@ -78,8 +78,10 @@ impl Rules {
             schema,
             stored,
             fields: fields.collect(),
-            replicas: made.and_then(CustomResourceInfo::scale).map(Replicas::new),
-            webhook: made.and_then(webhook_of),
+            replicas: custom
+                .and_then(CustomResourceInfo::scale)
+                .map(Replicas::new),
+            webhook: custom.and_then(webhook_of),
         }
     }
 
@@ -224,7 +226,7 @@ fn for_rules(mut object: Value) -> Value {
     object
 }
 
-fn webhook_of(made: &CustomResourceInfo) -> Option<WebhookConversion> {
+fn webhook_of(custom: &CustomResourceInfo) -> Option<WebhookConversion> {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -233,7 +235,7 @@ fn webhook_of(made: &CustomResourceInfo) -> Option<WebhookConversion> {
     struct Spec {
         conversion: CustomResourceConversion,
     }
-    let conversion = serde_json::from_slice::<Stored>(&made.source.json)
+    let conversion = serde_json::from_slice::<Stored>(&custom.source.json)
         .ok()?
         .spec
         .conversion;
@@ -243,7 +245,7 @@ fn webhook_of(made: &CustomResourceInfo) -> Option<WebhookConversion> {
 }
 
 /// The schema of one version, out of the stored definition.
-fn schema_of(made: &CustomResourceInfo, version: usize) -> Structural {
+fn schema_of(custom: &CustomResourceInfo, version: usize) -> Structural {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -257,7 +259,7 @@ fn schema_of(made: &CustomResourceInfo, version: usize) -> Structural {
         schema: Option<Box<serde_json::value::RawValue>>,
     }
     let read = || -> Option<Structural> {
-        let stored: Stored = serde_json::from_slice(&made.source.json).ok()?;
+        let stored: Stored = serde_json::from_slice(&custom.source.json).ok()?;
         let schema = stored.spec.versions.into_iter().nth(version)?.schema?;
         let schema: CustomResourceValidation =
             caravel_codec::from_slice(schema.get().as_bytes()).ok()?;
@@ -456,11 +458,11 @@ impl Resource for Rules {
         self.has_status
     }
 
-    fn created_by_put(&self) -> bool {
+    fn allow_create_on_update(&self) -> bool {
         false
     }
 
-    fn unconditional(&self) -> bool {
+    fn allow_unconditional_update(&self) -> bool {
         false
     }
 

@@ -18,7 +18,7 @@ pub(super) const COMPONENT_STATUS: &[ResourceType] = &[ResourceType {
     storage: Storage::new("", ""),
     definition: Text::new("io.k8s.api.core.v1.ComponentStatus"),
     conversion: None,
-    made: None,
+    custom: None,
 }];
 
 kinds! {

@@ -28,7 +28,7 @@ pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
             "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.CustomResourceDefinition",
         ),
         conversion: None,
-        made: None,
+        custom: None,
     },
     ResourceType {
         group: Text::new("apiregistration.k8s.io"),
@@ -48,7 +48,7 @@ pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
         storage: Storage::new("apiregistration.k8s.io", "apiservices"),
         definition: Text::new("io.k8s.kube-aggregator.pkg.apis.apiregistration.v1.APIService"),
         conversion: None,
-        made: None,
+        custom: None,
     },
     ResourceType {
         group: Text::new("settings.k8s.io"),
@@ -64,7 +64,7 @@ pub(super) const RESOURCE_TYPES: &[ResourceType] = &[
         storage: Storage::new("settings.k8s.io", "podpresets"),
         definition: Text::new("io.k8s.api.settings.v1alpha1.PodPreset"),
         conversion: None,
-        made: None,
+        custom: None,
     },
 ];
 

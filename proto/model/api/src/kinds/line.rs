@@ -59,7 +59,7 @@ macro_rules! kinds {
                 storage: Storage::new($sdir, $splural),
                 definition: Text::new(concat!("io.k8s.api.", stringify!($module), ".", stringify!($version), ".", stringify!($Kind))),
                 conversion: None,
-                made: None,
+                custom: None,
             }, )*
             $( ResourceType {
                 group: Text::new($group),
@@ -75,7 +75,7 @@ macro_rules! kinds {
                 storage: Storage::new("", ""),
                 definition: Text::new(concat!("io.k8s.api.", stringify!($module), ".", stringify!($version), ".", stringify!($Review))),
                 conversion: None,
-                made: None,
+                custom: None,
             }, )*
         )*];
 

@@ -112,7 +112,7 @@ impl ResourceType {
             storage: Storage::new(self.storage.group.fixed(), self.storage.plural.fixed()),
             definition: Text::new(definition),
             conversion: Some(conversion),
-            made: None,
+            custom: None,
         }
     }
 }

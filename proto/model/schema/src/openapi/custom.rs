@@ -32,7 +32,7 @@ pub(super) fn definitions(resource_type: &ResourceType, dialect: Dialect) -> [(S
         &resource_type.version,
         &resource_type.kind
     )]);
-    let fields = resource_type.made.as_ref().map(|made| made.version());
+    let fields = resource_type.custom.as_ref().map(|custom| custom.version());
     let fields = fields.and_then(|version| version.selectable_fields.as_ref());
     if let Some(fields) = fields.filter(|fields| !fields.is_empty()) {
         let fields = fields
@@ -49,15 +49,18 @@ pub(super) fn definitions(resource_type: &ResourceType, dialect: Dialect) -> [(S
 }
 
 fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
-    let schema = resource_type.made.as_ref().and_then(|made| stored(made));
+    let schema = resource_type
+        .custom
+        .as_ref()
+        .and_then(|custom| stored(custom));
     let whole = || json!({"type": "object"});
     let Some(Value::Object(mut schema)) = schema else {
         return whole();
     };
     let anything = resource_type
-        .made
+        .custom
         .as_ref()
-        .is_some_and(|made| made.definition.spec.preserve_unknown_fields == Some(true));
+        .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
     // Old clients take the fields that they are told for all there are.
     if dialect == Dialect::V2 && (anything || is(&schema, PRESERVE)) {
         return whole();
@@ -68,7 +71,7 @@ fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
 }
 
 /// The schema as it was written, descriptions included.
-fn stored(made: &CustomResourceInfo) -> Option<Value> {
+fn stored(custom: &CustomResourceInfo) -> Option<Value> {
     #[derive(Deserialize)]
     struct Stored {
         spec: Spec,
@@ -86,8 +89,8 @@ fn stored(made: &CustomResourceInfo) -> Option<Value> {
         #[serde(rename = "openAPIV3Schema")]
         schema: Option<Value>,
     }
-    let stored: Stored = serde_json::from_slice(&made.source.json).ok()?;
-    let version = stored.spec.versions.into_iter().nth(made.version)?;
+    let stored: Stored = serde_json::from_slice(&custom.source.json).ok()?;
+    let version = stored.spec.versions.into_iter().nth(custom.version)?;
     version.schema?.schema
 }
 

@@ -241,7 +241,7 @@ fn references(value: &Value, found: &mut Vec<String>) {
 
 /// The name of the schema of a kind's lists.
 pub(super) fn list_definition(resource_type: &ResourceType) -> String {
-    match &resource_type.made {
+    match &resource_type.custom {
         Some(_) => schema_name(
             &resource_type.group,
             &resource_type.version,

@@ -327,7 +327,7 @@ fn one(
 }
 
 fn patches(resource_type: &ResourceType) -> &'static [&'static str] {
-    let known = PATCHES.len() - usize::from(resource_type.made.is_some());
+    let known = PATCHES.len() - usize::from(resource_type.custom.is_some());
     &PATCHES[..known]
 }
 

@@ -21,9 +21,9 @@ impl Definition {
         resource_type: &ResourceTypeRef,
         store: &Store,
     ) -> Option<Definition> {
-        let made = resource_type.made.as_ref()?;
+        let custom = resource_type.custom.as_ref()?;
         let definitions = by_resource(DEFINITIONS.0, "v1", DEFINITIONS.1)?;
-        let range = KeyRange::one(&definitions.key("", &made.definition.metadata.name));
+        let range = KeyRange::one(&definitions.key("", &custom.definition.metadata.name));
         let changes = store.watch(range, store.snapshot().revision()).await.ok()?;
         Some(Definition {
             store: store.clone(),
@@ -41,16 +41,16 @@ impl Definition {
             &resource_type.version,
             &resource_type.plural,
         );
-        let basis = |made: &CustomResourceInfo| {
-            let definition = &made.definition;
+        let basis = |custom: &CustomResourceInfo| {
+            let definition = &custom.definition;
             let names = definition.status.accepted_names.clone();
-            (definition.metadata.uid.clone(), made.source.since, names)
+            (definition.metadata.uid.clone(), custom.source.since, names)
         };
         let (then, now) = (
-            resource_type.made.as_ref(),
-            now.and_then(|resource_type| resource_type.made.as_ref()),
+            resource_type.custom.as_ref(),
+            now.and_then(|resource_type| resource_type.custom.as_ref()),
         );
-        then.map(|made| basis(made)) == now.map(|made| basis(made))
+        then.map(|custom| basis(custom)) == now.map(|custom| basis(custom))
     }
 
     /// Waits until the kind is served otherwise, or no more. Cancel-safe.
