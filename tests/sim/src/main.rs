@@ -9,6 +9,7 @@
 //! `caravel-sim --seed 7 --trace` plays one seed and prints all of it; `caravel-sim --seeds 500` plays many, adds up what
 //! happened, and fails if a kind of fault never did.
 
+mod config;
 mod faults;
 mod load;
 mod model;

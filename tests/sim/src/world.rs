@@ -10,13 +10,14 @@ use std::time::Duration;
 use caravel_api::Revision;
 use caravel_sim::trace::Trace;
 use caravel_store::simulation::Disk;
-use caravel_store::{Limits, LogId, RingLimits, Store, StoreConfig, Timing, Vote, WriteBehind};
+use caravel_store::{LogId, Store, Vote};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+use crate::config::config;
 use crate::model::{Model, object_digest};
 use crate::network::{Network, Way, word};
 use crate::totals::Totals;
@@ -563,40 +564,4 @@ fn look(
         news.push(format!("{id} leads in term {}", epoch.term));
     }
     Ok(news)
-}
-
-pub fn config(id: u64) -> StoreConfig {
-    StoreConfig {
-        node_id: id,
-        cluster: Some(1),
-        address: format!("server-{id}"),
-        bootstrap: false,
-        timing: Timing {
-            commit: Duration::from_secs(4),
-            leader_within: Duration::from_secs(3),
-            contact: Duration::from_secs(5),
-            snapshot: Duration::from_secs(20),
-            stall: Duration::from_secs(4),
-            ..Timing::default()
-        },
-        limits: Limits {
-            log_bytes: 24 << 10,
-            tail_bytes: 256 << 10,
-            behind: WriteBehind {
-                span: Duration::from_millis(200),
-                lag: Duration::from_millis(300),
-                bytes: 4 << 10,
-                step: 200,
-                pace: Duration::from_millis(5),
-            },
-            ..Limits::default()
-        },
-        rings: RingLimits {
-            bytes: 48 << 10,
-            burst: Duration::ZERO,
-            age: Duration::from_secs(30),
-            progress: Duration::from_secs(2),
-        },
-        ..StoreConfig::memory()
-    }
 }

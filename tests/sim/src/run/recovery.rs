@@ -16,8 +16,9 @@ use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};
 
 use super::{RECOVERY, apart, write};
+use crate::config::config;
 use crate::network::Weather;
-use crate::world::{World, config};
+use crate::world::World;
 
 /// A voter forgets writes that only a bare majority has. With the minority that missed them, it could then elect a leader.
 pub(super) async fn roll_back(world: &World, random: &mut StdRng, tries: &mut u32) -> Option<()> {

@@ -11,8 +11,9 @@ use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 
 use super::{any, apart};
+use crate::config::config;
 use crate::load;
-use crate::world::{World, config};
+use crate::world::World;
 
 /// The seconds that a server may take to trim entries that it has applied. A single request to a hung follower can postpone that
 /// until its deadline of four seconds.
