@@ -114,7 +114,8 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=o
 on $first "kubectl create secret tls own --cert=$work/crt --key=$work/key"
 on $first 'kubectl create ingress sites --rule=own.test/=web:80,tls=own --rule=ordered.test/=web:80,tls=ordered --annotation=caravel.io/acme=true'
 metrics() { for host in $first $second; do on "$host" 'kubectl get --raw /metrics'; done; }
-for series in $(grep -oP '^\| `\Kcaravel_\w+' "$docs/operate/monitoring.md"); do eventually 60 shows "^$series" metrics; done
+# The series of volume backups need a claim with a repository, so storage/volume-backup-status.sh checks those.
+for series in $(grep -oP '^\| `\Kcaravel_(?!volume_backup_)\w+' "$docs/operate/monitoring.md"); do eventually 60 shows "^$series" metrics; done
 on $first 'kubectl delete ingress sites'
 for page in metrics{,/resource,/cadvisor}; do eventually 60 on $first "kubectl get --raw /api/v1/nodes/$node/proxy/$page"; done
 eventually 60 on $first 'kubectl annotate --overwrite namespace default state=later'
