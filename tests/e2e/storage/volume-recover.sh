@@ -120,7 +120,8 @@ kubectl annotate storageclass local-path caravel.io/backup-repository-
 output=$(recover default)
 has "$output" 'its backup records none of these'
 backup=$(grep -oP 'restored backup \K[0-9a-f]+' <<< "$output")
-gives "$(< "$work/expected/$backup")" files default/data
+# The fixture lists extended attributes in the order of the directory that it was made from.
+is "$(files default/data | LC_ALL=C sort)" "$(LC_ALL=C sort "$work/expected/$backup")"
 manifest default/data 64Mi | kubectl apply --validate=false -f -
 watch_gives 30 64Mi of_claim default/data '{.status.capacity.storage}'
 ok "a backup of 0.5.0 is recovered, and its claim grows to the size of its manifest"
