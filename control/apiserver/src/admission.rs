@@ -1,6 +1,17 @@
-//! Admission: what is changed and checked on every write after authorization. The order of its plugins is in `lists`.
+//! Admission control: the plugins that mutate and validate every write after authorization. `lists`
+//! gives the order of the built-in plugins, and `dynamic` runs webhooks and policies.
 //!
-//! A plugin never writes anything itself. Upstream: the default admission plugins of kube-apiserver.
+//! A plugin never commits anything. It reads a snapshot of the store, and adds its other writes and
+//! its preconditions to the transaction that stores the object. For example:
+//!
+//! ```text
+//! create Pod default/web
+//!   Put    the Pod                                     (the request)
+//!   Check  Namespace default is at the revision read   (NamespaceLifecycle)
+//! ```
+//!
+//! If the namespace changes before the commit, the transaction fails and the write is retried.
+//! Upstream: the default admission plugins of kube-apiserver.
 
 pub(crate) mod allocate;
 mod certificates;
@@ -52,13 +63,13 @@ use std::sync::Arc;
 pub(crate) struct PluginInputs {
     pub store: Store,
     pub settings: settings::AdmissionSettings,
-    /// The server's own networks for cluster IPs.
+    /// The Service CIDRs that this server was configured with.
     pub services: caravel_net::Cidrs,
     pub node_ports: RangeInclusive<u16>,
     pub metrics: metrics::Metrics,
 }
 
-/// What kind of write.
+/// The operation that is being admitted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation {
     Create,
@@ -66,7 +77,8 @@ pub(crate) enum Operation {
     Delete,
 }
 
-/// One write on its way through the list.
+/// One write as the plugins see it, and the results that they collect. Upstream:
+/// `admission.Attributes`.
 pub(crate) struct Admission<'a> {
     pub inputs: &'a PluginInputs,
     pub user: &'a UserInfo,
@@ -74,26 +86,28 @@ pub(crate) struct Admission<'a> {
     pub annotations: Option<&'a Annotations>,
     pub target: &'a Target,
     pub operation: Operation,
-    /// What the transaction must carry besides the object.
+    /// Further writes and preconditions, which are committed in the same transaction as the object.
     pub changes: Vec<Change>,
-    /// What the commit adds to the usage of quotas.
+    /// The ResourceQuota usage that the commit adds.
     pub charges: Vec<Charge>,
-    /// A plugin sets it when it gives a new pod something that may lack its defaults.
+    /// Set by a plugin that adds fields to a new pod, so that defaulting runs again.
     pub needs_defaults: bool,
     pub warnings: Vec<String>,
 }
 
-/// The object as it is to be, and as it is. A deletion lacks the first, a creation the second.
+/// The new object, which is `None` in a deletion. `Old` is the stored one, which is `None` in a
+/// creation.
 type New<'a> = Option<&'a mut dyn Object>;
 type Old<'a> = Option<&'a dyn Object>;
 
 impl Admission<'_> {
-    /// The snapshot as rights and identities.
+    /// The snapshot as the authorizers read it.
     pub(crate) fn view(&self) -> View<'_> {
         View(&self.snapshot)
     }
 
-    /// All objects of a kind in the namespace that is written to, or in the cluster.
+    /// All objects of a kind in the request's namespace, or in the cluster if the kind is
+    /// cluster-scoped.
     fn all<K: Kind>(&self) -> Result<Vec<Arc<K>>, ApiError> {
         self.snapshot
             .all(Some(&self.target.namespace))
@@ -101,12 +115,14 @@ impl Admission<'_> {
             .map_err(ApiError::internal)
     }
 
-    /// The decodable objects of a cluster-scoped kind. For defaults only: what sets a limit must fail closed, with [`Self::all`].
+    /// The objects of a cluster-scoped kind, without those that fail to decode. Use it only for
+    /// defaults: a plugin that enforces a limit must fail closed, with [`Self::all`].
     fn decodable<K: Kind>(&self) -> Vec<Arc<K>> {
         self.snapshot.all(None).filter_map(Result::ok).collect()
     }
 
-    /// Replaces another object in the same transaction, provided that it is still as the snapshot has it.
+    /// Writes another object in the same transaction, provided that it has not changed since the
+    /// snapshot.
     fn update_with<K: Kind + Object>(&mut self, other: &K) -> Result<(), ApiError> {
         let key = K::resource_type().key(&self.target.namespace, other.meta().name());
         self.changes
@@ -129,7 +145,7 @@ impl Admission<'_> {
             && self.target.subresource.is_empty()
     }
 
-    /// `pods "x" is forbidden: why`.
+    /// A 403 error for this request, such as `pods "x" is forbidden: why`.
     pub(crate) fn forbidden(&self, why: impl std::fmt::Display) -> ApiError {
         let Target {
             resource_type,

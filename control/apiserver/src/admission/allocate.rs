@@ -1,7 +1,18 @@
-//! Cluster IPs and node ports: chosen on the snapshot, taken by an `Absent` put in the service's own transaction.
+//! Allocates the cluster IPs and node ports of Services.
 //!
-//! A cluster IP, of one of the Service CIDRs, is an `IPAddress` object, a node port an internal key; both go in the transaction that frees them. Two services can
-//! therefore never hold the same one. Upstream: pkg/registry/core/service/{storage/alloc.go,ipallocator,portallocator}.
+//! Each allocation is a key in the store: an `IPAddress` object for a cluster IP, and an internal
+//! key for a node port. A free value is chosen from the snapshot, and its key is created with the
+//! precondition `Absent` in the Service's own transaction, so two Services can never hold the same
+//! value. The key is deleted in the transaction that frees the value.
+//!
+//! ```text
+//! create Service web, type NodePort
+//!   Put  the Service
+//!   Put  IPAddress 10.43.0.17                if absent
+//!   Put  /registry/caravel/nodeports/31200   if absent
+//! ```
+//!
+//! Upstream: pkg/registry/core/service/{storage/alloc.go,ipallocator,portallocator}.
 
 mod cluster_ips;
 mod families;
@@ -20,9 +31,14 @@ fn port_key(port: u16) -> Key {
     Key::from(format!("/registry/caravel/nodeports/{port}"))
 }
 
-/// Those that it has reserved. Earlier releases stored any number in an ExternalName Service, and reserved none.
-fn ports_of(service: &Service) -> Vec<u16> {
-    let Some(spec) = service.spec.as_ref().filter(|_| may_have_ports(service)) else {
+/// The node ports that are allocated to the Service. Earlier releases accepted any number in an
+/// ExternalName Service, but did not allocate it.
+fn node_ports_of(service: &Service) -> Vec<u16> {
+    let Some(spec) = service
+        .spec
+        .as_ref()
+        .filter(|_| may_have_node_ports(service))
+    else {
         return Vec::new();
     };
     let mut ports: Vec<u16> = spec
@@ -39,24 +55,25 @@ fn ports_of(service: &Service) -> Vec<u16> {
     ports
 }
 
-/// Whether a change takes or frees a cluster IP or a node port.
+/// Whether a change allocates or frees a cluster IP or a node port.
 fn is_allocation(change: &Change) -> bool {
     let samples = [port_key(0), ip_key([0; 4].into())];
     let is_ours = |key: &Key| {
         samples
             .iter()
-            .any(|it| it.kind_prefix() == key.kind_prefix())
+            .any(|sample| sample.kind_prefix() == key.kind_prefix())
     };
     matches!(change, Change::Put { key, .. } | Change::Delete { key, .. } if is_ours(key))
 }
 
-/// Frees what a deleted object holds. An update that deletes it allocates nothing for it.
+/// Frees the cluster IPs and node ports of a deleted Service. If an update deletes it, by removing
+/// the last finalizer, the allocations of that update are dropped.
 pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     let Some(service) = old.typed::<Service>() else {
         return;
     };
     let addresses = cluster_ips::held_by(service).into_iter().map(ip_key);
-    let keys = addresses.chain(ports_of(service).into_iter().map(port_key));
+    let keys = addresses.chain(node_ports_of(service).into_iter().map(port_key));
     write.changes.retain(|change| !is_allocation(change));
     write.changes.extend(keys.map(|key| Change::Delete {
         key,
@@ -64,7 +81,7 @@ pub(crate) fn release(write: &mut Admission<'_>, old: &dyn Object) {
     }));
 }
 
-/// The admission step of services.
+/// Allocates and frees cluster IPs and node ports when a Service is created or updated.
 pub(crate) fn admit(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -81,7 +98,8 @@ pub(crate) fn admit(
     };
     let old = old.and_then(|old| old.typed::<Service>());
     if old.is_none() && write.snapshot.entry(&write.target.key()).is_some() {
-        // It exists: the commit says so, and what it holds is no reason to refuse it in other words.
+        // The Service exists, so the commit fails with AlreadyExists. An "already allocated" error
+        // for its own addresses must not hide that.
         return Ok(());
     }
     let mut errors = Vec::new();
@@ -97,14 +115,15 @@ pub(crate) fn admit(
     ))
 }
 
-fn may_have_ports(service: &Service) -> bool {
+fn may_have_node_ports(service: &Service) -> bool {
     let kind = service.spec.as_ref().and_then(|spec| spec.type_.as_deref());
     matches!(kind, Some("NodePort" | "LoadBalancer"))
 }
 
-/// A port whose node port an update leaves out keeps the one it has: by its name, whatever else of it changed. One that the update gives
-/// to another port is not had any more. Upstream: pkg/registry/core/service/storage/storage.go (`patchAllocatedValues`).
-fn keep_numbers(ports: &mut [ServicePort], old: &[ServicePort]) {
+/// If an update omits a port's `nodePort`, copies it from the old port of the same name, unless the
+/// update assigns that number to another port. Upstream:
+/// pkg/registry/core/service/storage/storage.go (`patchAllocatedValues`).
+fn keep_node_ports(ports: &mut [ServicePort], old: &[ServicePort]) {
     let number = |port: &ServicePort| port.node_port.filter(|number| *number != 0);
     let given: Vec<i32> = ports.iter().filter_map(number).collect();
     for port in ports.iter_mut().filter(|port| number(port).is_none()) {
@@ -119,28 +138,29 @@ fn allocate_ports(
     old: Option<&Service>,
     errors: &mut Vec<FieldError>,
 ) {
-    let held = old.map(ports_of).unwrap_or_default();
+    let held = old.map(node_ports_of).unwrap_or_default();
     let old_ports: Vec<ServicePort> = old
-        .filter(|old| may_have_ports(old))
+        .filter(|old| may_have_node_ports(old))
         .and_then(|old| old.spec.as_ref()?.ports.clone())
         .unwrap_or_default();
     let mut taken = Vec::new();
-    if may_have_ports(service) {
+    if may_have_node_ports(service) {
         let range = write.inputs.node_ports.clone();
         let spec = service.spec.get_or_insert_default();
         let path = Path::new("spec").child("ports");
-        // Without it the numbers that the writer names are reserved all the same, and one is given up by leaving it out.
-        let chooses = spec.type_.as_deref() == Some("NodePort")
+        // With `allocateLoadBalancerNodePorts: false`, explicit node ports are still allocated, and
+        // omitting one frees it.
+        let auto_allocates = spec.type_.as_deref() == Some("NodePort")
             || spec.allocate_load_balancer_node_ports != Some(false);
         let ports = spec.ports.get_or_insert_default();
-        if chooses {
-            keep_numbers(ports, &old_ports);
+        if auto_allocates {
+            keep_node_ports(ports, &old_ports);
         }
-        // TCP and UDP of one port share a number, as upstream has it for a new service.
-        let mut of_port: BTreeMap<i32, i32> = BTreeMap::new();
+        // In a new Service, the TCP and UDP entries of one port share a node port, as upstream.
+        let mut node_port_by_port: BTreeMap<i32, i32> = BTreeMap::new();
         for port in ports.iter().filter(|_| old.is_none()) {
             if let Some(number) = port.node_port.filter(|number| *number != 0) {
-                of_port.entry(port.port).or_insert(number);
+                node_port_by_port.entry(port.port).or_insert(number);
             }
         }
         taken.extend(
@@ -174,16 +194,16 @@ fn allocate_ports(
                     ));
                 }
                 Some(_) => {}
-                None if !chooses => {}
-                None if of_port.contains_key(&port.port) => {
-                    port.node_port = of_port.get(&port.port).copied();
+                None if !auto_allocates => {}
+                None if node_port_by_port.contains_key(&port.port) => {
+                    port.node_port = node_port_by_port.get(&port.port).copied();
                 }
                 None => match free_port(write, &[&taken[..], &held].concat()) {
                     Some(number) => {
                         port.node_port = Some(i32::from(number));
                         taken.push(number);
                         if old.is_none() {
-                            of_port.insert(port.port, i32::from(number));
+                            node_port_by_port.insert(port.port, i32::from(number));
                         }
                     }
                     None => errors.push(FieldError::internal(
@@ -194,7 +214,8 @@ fn allocate_ports(
             }
         }
     } else if let Some(spec) = service.spec.as_mut() {
-        // Turned into a ClusterIP service: numbers that it only had by allocation go, unless the writer insists on new ones.
+        // The type has no node ports. Clear those that the Service held before, and leave any
+        // others for validation to refuse.
         for port in spec.ports.iter_mut().flatten() {
             if port
                 .node_port
@@ -270,7 +291,7 @@ mod tests {
         for (kind, held) in [("NodePort", vec![30001]), ("ExternalName", vec![])] {
             let spec = json!({"type": kind, "ports": [{"port": 80, "nodePort": 30001}]});
             let service = serde_json::from_value(json!({"spec": spec})).unwrap();
-            assert_eq!(ports_of(&service), held, "{kind}");
+            assert_eq!(node_ports_of(&service), held, "{kind}");
         }
     }
 
@@ -301,7 +322,7 @@ mod tests {
             ("a:1/30001", "a:1/0", vec![30001]),
         ] {
             let mut ports_now = ports(new);
-            keep_numbers(&mut ports_now, &ports(old));
+            keep_node_ports(&mut ports_now, &ports(old));
             let numbers = ports_now.iter().map(|port| port.node_port.unwrap_or(0));
             assert_eq!(numbers.collect::<Vec<_>>(), kept, "{old} -> {new}");
         }

@@ -1,4 +1,5 @@
-//! Who may approve, sign and attest for a signer, and who requested a certificate. Upstream: plugin/pkg/admission/certificates.
+//! Records who created a CertificateSigningRequest, and checks that a user may approve, sign or
+//! attest for a signer. Upstream: plugin/pkg/admission/certificates.
 //!
 //! Runs after every mutating plugin, so none of them can forge a requester or an approval.
 
@@ -48,7 +49,8 @@ pub(super) fn admit(
     Ok(())
 }
 
-/// Pods select bundles by label. The garbage collector changes other metadata.
+/// Whether an update needs no `attest` permission. Labels count, because pods select bundles by
+/// label. Finalizers and owners do not, because the garbage collector changes them.
 fn same_bundle(new: &ClusterTrustBundle, old: &ClusterTrustBundle) -> bool {
     new.spec == old.spec
         && new.metadata.labels == old.metadata.labels
@@ -71,7 +73,8 @@ fn create(write: &Admission<'_>, request: &mut CertificateSigningRequest) -> Res
     Ok(())
 }
 
-/// An approver writes conditions but no certificate; a signer writes anything but the decision.
+/// The `approval` subresource may write conditions but not the certificate. A signer may write the
+/// status, except for the conditions Approved and Denied.
 fn update(
     write: &Admission<'_>,
     new: &mut CertificateSigningRequest,
@@ -109,7 +112,7 @@ fn update(
     ))
 }
 
-/// The verb must be allowed on the signer, or on `<its domain>/*`.
+/// Requires that the user may perform `verb` on the signer, or on `<its domain>/*`.
 fn require(write: &Admission<'_>, verb: &str, what: &str, signer: &str) -> Result<(), ApiError> {
     let domain = format!("{}/*", signer.split('/').next().unwrap_or_default());
     let allowed = |name| {

@@ -1,4 +1,5 @@
-//! Objects whose kind a definition made are written under that definition as it is now; none are made while it is on its way out.
+//! Admits the write of a custom resource only if its CRD has not changed since the request began,
+//! and refuses creation while the CRD is terminating.
 //!
 //! Upstream: apiextensions-apiserver/pkg/apiserver/customresource_handler.go (`forbidCreateAdmission`).
 
@@ -8,7 +9,7 @@ use caravel_registry::Object;
 use caravel_store::{Change, Expect};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
-pub(super) fn holds(
+pub(super) fn require_unchanged_crd(
     write: &mut Admission<'_>,
     _: &mut Option<&mut dyn Object>,
     _: Option<&dyn Object>,
@@ -16,7 +17,7 @@ pub(super) fn holds(
     let Some(custom) = write.target.resource_type.custom.as_deref() else {
         return Ok(());
     };
-    // What is there can always be deleted.
+    // A custom resource can always be deleted.
     if write.operation == Operation::Delete {
         return Ok(());
     }

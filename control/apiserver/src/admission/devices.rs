@@ -1,4 +1,5 @@
-//! Who may request administrative access to devices, allocate a claim, and report a driver's device state.
+//! Dynamic Resource Allocation: checks that the user may request admin access to devices, allocate
+//! a ResourceClaim, or report the status of a driver's devices.
 //! Upstream: pkg/registry/resource/utils.go.
 
 use super::{Admission, New, Old};
@@ -41,7 +42,7 @@ pub(super) fn admit(
             write,
             template
                 .filter(|_| old.is_none())
-                .and_then(|it| it.spec.as_ref()?.spec.as_ref()),
+                .and_then(|template| template.spec.as_ref()?.spec.as_ref()),
         ),
     };
     checked.map_err(|(path, why)| {
@@ -50,7 +51,7 @@ pub(super) fn admit(
     })
 }
 
-/// A field's path, and why it may not be written.
+/// The error holds the path of the forbidden field, and the reason.
 type Checked = Result<(), (&'static str, String)>;
 
 fn requests(write: &Admission<'_>, spec: Option<&ResourceClaimSpec>) -> Checked {
@@ -69,8 +70,9 @@ fn admin_access(write: &Admission<'_>, path: &'static str) -> Checked {
     let namespace = write
         .snapshot
         .entry(&Namespace::resource_type().key("", &write.target.namespace));
-    if namespace.is_some_and(|it| {
-        it.meta
+    if namespace.is_some_and(|namespace| {
+        namespace
+            .meta
             .labels
             .get(ADMIN_ACCESS)
             .is_some_and(|value| value == "true")
@@ -89,7 +91,7 @@ fn has_admin_access(status: &ResourceClaimStatus) -> bool {
     let results = status
         .allocation
         .as_ref()
-        .and_then(|it| it.devices.as_ref()?.results.as_ref());
+        .and_then(|allocation| allocation.devices.as_ref()?.results.as_ref());
     results
         .into_iter()
         .flatten()
@@ -100,7 +102,7 @@ fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimS
     if has_admin_access(new) && !has_admin_access(old) {
         admin_access(write, "status.allocation.devices.results")?;
     }
-    let may = |prefix: &str, subresource, namespace, name| {
+    let is_allowed_to = |prefix: &str, subresource, namespace, name| {
         ["update", "patch"].iter().any(|verb| {
             let verb = format!("{prefix}{verb}");
             let attributes =
@@ -110,7 +112,7 @@ fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimS
         })
     };
     if (&new.allocation, &new.reserved_for) != (&old.allocation, &old.reserved_for)
-        && !may("", "binding", "", "")
+        && !is_allowed_to("", "binding", "", "")
     {
         return Err(("status.allocation", r#"changing status.allocation or status.reservedFor requires resource="resourceclaims/binding" permission"#.to_owned()));
     }
@@ -122,8 +124,8 @@ fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimS
         && node.is_some_and(|node| Some(node) == allocated_node(new));
     let namespace = write.target.namespace.as_str();
     for driver in changed_drivers(new, old) {
-        if !(may("arbitrary-node:", "driver", namespace, driver)
-            || on_node && may("associated-node:", "driver", namespace, driver))
+        if !(is_allowed_to("arbitrary-node:", "driver", namespace, driver)
+            || on_node && is_allowed_to("associated-node:", "driver", namespace, driver))
         {
             let verb = if on_node {
                 "associated-node:update"
@@ -144,7 +146,8 @@ fn status(write: &Admission<'_>, new: &ResourceClaimStatus, old: &ResourceClaimS
     Ok(())
 }
 
-/// The drivers of allocated devices whose state differs. Validation refuses the state of other devices.
+/// The drivers of allocated devices whose entries in `status.devices` changed. Validation refuses
+/// entries for devices that are not allocated.
 fn changed_drivers<'a>(
     new: &'a ResourceClaimStatus,
     old: &ResourceClaimStatus,
@@ -152,8 +155,8 @@ fn changed_drivers<'a>(
     let results = new
         .allocation
         .as_ref()
-        .and_then(|it| it.devices.as_ref()?.results.as_ref());
-    // A valid allocation has no more.
+        .and_then(|allocation| allocation.devices.as_ref()?.results.as_ref());
+    // A valid allocation has at most 32 results.
     let drivers = results
         .into_iter()
         .flatten()
@@ -165,14 +168,15 @@ fn changed_drivers<'a>(
                 .devices
                 .iter()
                 .flatten()
-                .filter(|it| it.driver == *driver)
+                .filter(|device| device.driver == *driver)
         });
         !new.eq(old)
     };
     drivers.filter(differs).collect()
 }
 
-/// The node's name, as the one-element list of a selector that names a single node.
+/// The node that the claim is allocated to, if its selector names exactly one. It is returned as a
+/// list, for comparison with the user's `node-name` extra.
 fn allocated_node(status: &ResourceClaimStatus) -> Option<&Vec<String>> {
     let [term] = &status
         .allocation

@@ -9,10 +9,12 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::StatusCause;
 
-/// The term of the budgets that every eviction in their namespace has to test.
+/// The index term of a budget whose selector requires no label value. Every eviction in its
+/// namespace must check such a budget.
 const ANY_POD: &str = "";
 
-/// Budgets by the values of one label that they require. A pod has one value at most, so it finds each budget once.
+/// Indexes each budget by the values that its selector accepts for one label. A pod has at most one
+/// value for that label, so it finds each budget once.
 static BY_SELECTOR: Index<PodDisruptionBudget> = Index::of_entry(|entry| {
     let budget = entry.decode::<PodDisruptionBudget>().ok();
     let terms = budget.and_then(|budget| required_terms(&selector(&budget)).pop());
@@ -24,7 +26,7 @@ fn selector(budget: &PodDisruptionBudget) -> Selector {
     Selector::from_label_selector(written).unwrap_or_else(|_| Selector::nothing())
 }
 
-pub(super) fn spend(
+pub(super) fn charge_eviction(
     write: &mut Admission<'_>,
     _: &mut New<'_>,
     old: Old<'_>,

@@ -1,7 +1,15 @@
 //! Dynamic admission: the webhooks and CEL policies that are configured through the API.
 //!
-//! A write asks for a [`Review`], which exists only if some rule matches the request. No lock is held during a call,
-//! and the kinds that configure admission are never reviewed, so a broken webhook can always be removed.
+//! A *rule* selects requests by resource and operation. A [`Review`] holds the state of one request
+//! that some rule matches; other requests have none, and skip this module. It has two *phases*:
+//!
+//! ```text
+//! mutating     policies, then webhooks, one at a time; a second round reinvokes some
+//! validating   policies, then all webhooks in parallel
+//! ```
+//!
+//! No lock is held during a call. Webhooks are never called for the kinds that configure admission,
+//! so a broken webhook can always be removed.
 
 mod cel;
 pub(crate) mod configuration;
@@ -31,7 +39,7 @@ use std::sync::Arc;
 
 const CONFIGURATION: &str = "admissionregistration.k8s.io";
 
-/// The inputs of webhooks and policies.
+/// The dependencies that webhooks and policies share across requests.
 pub(crate) struct Dynamic {
     pub store: Store,
     pub outbound: Arc<Outbound>,
@@ -40,21 +48,24 @@ pub(crate) struct Dynamic {
     pub metrics: metrics::Metrics,
 }
 
-/// One write's way through webhooks and policies. It outlives the write's retries, and sends no review twice.
+/// The dynamic admission of one request. It is kept across the retries of the write, so that no
+/// webhook receives the same AdmissionReview twice.
 pub(crate) struct Review<'a> {
     request: Request<'a>,
     configuration: Arc<Configuration>,
 }
 
 impl<'a> Review<'a> {
-    /// `operation` is `CREATE`, `UPDATE`, `DELETE` or `CONNECT`; `options` makes the request's options object.
+    /// Returns `None` if no rule matches the request. `operation` is `CREATE`, `UPDATE`, `DELETE`
+    /// or `CONNECT`. `options` builds the request's options object.
     pub(crate) fn of(
         caller: Caller<'a>,
         target: &Target,
         operation: &'static str,
         options: &dyn Fn() -> Value,
     ) -> Result<Option<Box<Self>>, ApiError> {
-        // A broken policy can always be removed. Policies do apply to webhook configurations.
+        // Policies and bindings are exempt, so that a broken policy can always be removed. Policies
+        // do apply to webhook configurations.
         if target.resource_type.group == CONFIGURATION
             && !target.resource_type.kind.ends_with("WebhookConfiguration")
         {
@@ -64,7 +75,8 @@ impl<'a> Review<'a> {
         let Some(configuration) = caller.dynamic.configuration.current(&snapshot)? else {
             return Ok(None);
         };
-        // A server must be able to start, and to publish its address, while the pods of a webhook are down.
+        // The server's own writes are exempt: it must be able to start, and to publish its address,
+        // while the pods of a webhook are down.
         if caller.annotations.is_none() && *caller.user == UserInfo::apiserver() {
             return Ok(None);
         }
@@ -94,7 +106,7 @@ impl<'a> Review<'a> {
             .any(|matcher| !matches!(self.request.matched(matcher, &identity), Ok(None)))
     }
 
-    /// One round of mutation. Returns the object if it was changed.
+    /// Runs one round of the mutating phase. Returns the object if it was changed.
     pub(crate) async fn mutate(
         &self,
         new: Option<&dyn Object>,

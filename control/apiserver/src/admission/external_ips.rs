@@ -1,5 +1,7 @@
-//! A Service's `externalIPs`: records since when it names each, and warns of those that nodes do not translate (ADR 42).
-//! DenyServiceExternalIPs, which is off by default, refuses new ones and leaves existing ones.
+//! Admission of a Service's `externalIPs`. `record` notes when the Service first listed each
+//! address, and `warn` reports those that nodes do not translate (ADR 42). `deny` is
+//! DenyServiceExternalIPs, which is off by default: it refuses new addresses and allows existing
+//! ones.
 //! Upstream: plugin/pkg/admission/network/denyserviceexternalips.
 
 use super::{Admission, New, Old};
@@ -13,7 +15,7 @@ use k8s_openapi::api::networking::v1::Ingress;
 use std::collections::HashSet;
 use std::net::IpAddr;
 
-/// Addresses of one Service that are checked for a warning.
+/// The maximum number of addresses of one Service that `warn` checks.
 const MAX_CHECKED: usize = 32;
 /// The default ports of SSH, the Ingress proxy, Raft and the kubelet API.
 const MACHINE_PORTS: [u16; 5] = [22, 80, 443, 2380, 10250];
@@ -31,7 +33,8 @@ static BUILT_IN: Index<Ingress> = Index::new(|ingress| {
     Vec::from_iter(caravel_ingress_rules::is_ours(ingress).then(|| CLASS.to_owned()))
 });
 
-/// Also for writes of the status, which may change annotations.
+/// Records in an annotation when each address was added. It also runs for status writes, which may
+/// change annotations.
 pub(super) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -72,7 +75,7 @@ pub(super) fn warn(
         if let Some(why) = text
             .parse()
             .ok()
-            .and_then(|ip| reservation(write, service, ip))
+            .and_then(|ip| reserved_warning(write, service, ip))
         {
             write
                 .warnings
@@ -82,7 +85,7 @@ pub(super) fn warn(
     Ok(())
 }
 
-fn reservation(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
+fn reserved_warning(write: &Admission<'_>, service: &Service, ip: IpAddr) -> Option<String> {
     let (inputs, snapshot) = (write.inputs, &write.snapshot);
     let services = service_range::all(inputs.services, snapshot);
     if inputs

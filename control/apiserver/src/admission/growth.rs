@@ -1,4 +1,5 @@
-//! Limits the admission plugins that apply a namespace's objects to every container of a pod: their cost is the product of both.
+//! Limits how much a plugin may add to a pod. LimitRanges and PodPresets apply to every container,
+//! so their cost is their size times the number of containers.
 
 use super::Admission;
 use caravel_api::ApiError;
@@ -6,7 +7,7 @@ use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::Pod;
 use serde::Serialize;
 
-/// As much as a request's body may hold.
+/// The same limit as that of a request body.
 const MAX_BYTES: usize = 3 << 20;
 
 /// Refuses the pod if `applied`, which are objects of `kind`, exceed the limit once they are repeated for each container.

@@ -1,4 +1,5 @@
-//! Gives an Ingress the default class, and says so if nothing will serve it. Warns of malformed settings of the built-in class.
+//! Assigns the default IngressClass to a new Ingress, and warns if no class will serve it. Also
+//! warns of malformed settings in an IngressClass of the built-in controller.
 //! Upstream: plugin/pkg/admission/network/defaultingressclass.
 
 use super::{Admission, New, Old};

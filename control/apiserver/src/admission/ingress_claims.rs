@@ -1,6 +1,11 @@
-//! Records which rules of an Ingress are within its namespace's budget (ADR 46), and since when it claims each of their hosts (ADR 44).
+//! Records, on an Ingress of the built-in controller, the facts that every proxy must agree on:
 //!
-//! It also records a class that is an alias of the built-in one (ADR 63). It refuses nothing, and warns of what is not served.
+//! - which of its rules fit into its namespace's routing budget (ADR 46);
+//! - its *claims*: since when it has used each host, which decides conflicts between Ingresses (ADR
+//!   44);
+//! - whether its class is an alias of the built-in one (ADR 63).
+//!
+//! This plugin refuses nothing, and warns of rules that will not be served.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
@@ -11,6 +16,7 @@ use caravel_store::{Entry, View};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::sync::Arc;
 
+/// The routing table of all built-in Ingresses, which the store keeps current with each snapshot.
 #[derive(Clone, Default)]
 struct Routes(Table);
 
@@ -31,7 +37,8 @@ impl View for Routes {
     }
 }
 
-/// Also for writes of the status: each write changes the revision that new claims refer to.
+/// It also runs for status writes, because each write changes the revision that new claims refer
+/// to.
 pub(super) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -44,7 +51,7 @@ pub(super) fn record(
     let old = old.and_then(|old| old.typed());
     record_alias(ingress, |name| {
         let class = (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
-        class.is_ok_and(|class| class.is_some_and(|it| has_our_controller(&it)))
+        class.is_ok_and(|class| class.is_some_and(|class| has_our_controller(&class)))
     });
     if !is_ours(ingress) {
         served::record(ingress, None);
@@ -62,7 +69,7 @@ pub(super) fn record(
     Ok(())
 }
 
-/// Returns the warnings.
+/// Records the budget and the claims on `new`, and returns the warnings for the client.
 fn admit(
     table: &Table,
     name: &ObjectName,
@@ -87,7 +94,7 @@ fn admit(
 }
 
 fn conflicts(mut table: Table, mut ingress: Ingress) -> Vec<String> {
-    // Its new claims are later than all others.
+    // Without a resource version, its new claims rank after all existing ones.
     ingress.metadata.resource_version = None;
     let Some(rules) = Rules::of(&ingress) else {
         return Vec::new();

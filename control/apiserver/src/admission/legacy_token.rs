@@ -1,4 +1,5 @@
-//! `--legacy-token-secrets`: a Secret `NAME-token-xxxxx` for each new service account, mounted by its pods.
+//! Implements `--legacy-token-secrets`: creates a Secret `NAME-token-xxxxx` for each new
+//! ServiceAccount, which its pods mount.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, Kind, ObjectMetaExt, generate, time};
@@ -11,8 +12,9 @@ fn prefix(account: &ServiceAccount) -> String {
     format!("{:.50}-token-", account.metadata.name()).replace(".-", "-")
 }
 
-/// The Secret is made empty; the token controller fills it, and deletes it with its account.
-pub(super) fn make(
+/// Creates the Secret empty, in the account's transaction. The token controller fills it, and
+/// deletes it with its account.
+pub(super) fn create_secret(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     _: Old<'_>,

@@ -1,4 +1,5 @@
-//! The defaults and bounds of a namespace's LimitRanges. Upstream: plugin/pkg/admission/limitranger.
+//! Applies the defaults, and enforces the bounds, of a namespace's LimitRanges. Upstream:
+//! plugin/pkg/admission/limitranger.
 
 use super::{Admission, New, Old, growth};
 use caravel_api::ApiError;
@@ -26,7 +27,7 @@ pub(super) fn defaults(
     };
     let items = items(write)?;
     write.needs_defaults |= !items.is_empty();
-    // This also bounds `enforce`, which runs later.
+    // This also bounds the work of `enforce`, which runs later.
     growth::check(write, pod, "LimitRange", &items)?;
     let (spec, mut defaulted) = (pod.spec.get_or_insert_default(), Vec::new());
     for item in items.iter().filter(|item| item.type_ == "Container") {
@@ -65,7 +66,7 @@ pub(super) fn enforce(
     object: &mut New<'_>,
     old: Old<'_>,
 ) -> Result<(), ApiError> {
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
     let is_sized = old.is_none() || write.target.subresource == "resize";
     if let Some(pod) = object
         .as_deref()
@@ -78,11 +79,11 @@ pub(super) fn enforce(
                     &item,
                     &resources::requests(pod),
                     Some(&resources::limits(pod)),
-                    &mut found,
+                    &mut violations,
                 ),
                 "Container" => {
                     for own in containers(pod).map(|container| container.resources.as_ref()) {
-                        check(&item, &requested(own), Some(&limited(own)), &mut found);
+                        check(&item, &requested(own), Some(&limited(own)), &mut violations);
                     }
                 }
                 _ => {}
@@ -97,26 +98,27 @@ pub(super) fn enforce(
             .iter()
             .filter(|item| item.type_ == "PersistentVolumeClaim")
         {
-            check(item, &new, None, &mut found);
+            check(item, &new, None, &mut violations);
         }
     }
-    found.dedup();
-    match &found[..] {
+    violations.dedup();
+    match &violations[..] {
         [] => Ok(()),
         [one] => Err(write.forbidden(one)),
         all => Err(write.forbidden(format!("[{}]", all.join(", ")))),
     }
 }
 
-/// Claims have no limits: their request stands against the maximum.
+/// Appends the violations of one LimitRange item. `limits` is `None` for a PersistentVolumeClaim,
+/// whose request is then compared with the maximum.
 fn check(
     item: &LimitRangeItem,
     requests: &ResourceList,
     limits: Option<&ResourceList>,
-    found: &mut Vec<String>,
+    violations: &mut Vec<String>,
 ) {
     let kind = &item.type_;
-    let (asked, capped) = (
+    let (request_side, limit_side) = (
         ("request", requests),
         limits.map_or(("request", requests), |limits| ("limit", limits)),
     );
@@ -125,46 +127,49 @@ fn check(
             "minimum",
             &item.min,
             std::cmp::Ordering::Less,
-            [asked, capped],
+            [request_side, limit_side],
         ),
         (
             "maximum",
             &item.max,
             std::cmp::Ordering::Greater,
-            [capped, asked],
+            [limit_side, request_side],
         ),
     ] {
         for (name, amount) in read(list.as_ref()) {
             let rule = format!("{bound} {name} usage per {kind} is {amount}");
             let (needed, own) = sides[0];
             if !own.contains_key(&name) {
-                found.push(format!("{rule}.  No {needed} is specified"));
+                violations.push(format!("{rule}.  No {needed} is specified"));
                 continue;
             }
-            found.extend(sides.iter().find_map(|(word, own)| {
+            violations.extend(sides.iter().find_map(|(word, own)| {
                 own.get(&name)
                     .filter(|own| (*own).cmp(&amount) == beyond)
                     .map(|own| format!("{rule}, but {word} is {own}"))
             }));
         }
     }
-    for (name, most) in read(item.max_limit_request_ratio.as_ref()) {
-        let rule = format!("{name} max limit to request ratio per {kind} is {most}");
+    for (name, max_ratio) in read(item.max_limit_request_ratio.as_ref()) {
+        let rule = format!("{name} max limit to request ratio per {kind} is {max_ratio}");
         let of = |list: &ResourceList| {
             list.get(&name)
                 .filter(|own| !own.is_zero())
                 .map(|own| own.nanos() as f64)
         };
-        match (of(requests), of(capped.1)) {
-            (None, _) => found.push(format!(
+        match (of(requests), of(limit_side.1)) {
+            (None, _) => violations.push(format!(
                 "{rule}, but no request is specified or request is 0"
             )),
-            (_, None) => found.push(format!("{rule}, but no limit is specified or limit is 0")),
-            (Some(request), Some(limit)) if limit / request > most.milli() as f64 / 1000.0 => found
-                .push(format!(
+            (_, None) => {
+                violations.push(format!("{rule}, but no limit is specified or limit is 0"))
+            }
+            (Some(request), Some(limit)) if limit / request > max_ratio.milli() as f64 / 1000.0 => {
+                violations.push(format!(
                     "{rule}, but provided ratio is {:.6}",
                     limit / request
-                )),
+                ))
+            }
             _ => {}
         }
     }

@@ -1,4 +1,6 @@
-//! The built-in plugins of admission, in their order. Mutating policies and webhooks run after `MUTATE`, and validating ones after `VALIDATE`.
+//! The built-in admission plugins, in their order. There are four lists, which run in the order
+//! `MUTATE`, `ALLOCATE`, `VALIDATE`, `RESERVE`. Mutating policies and webhooks run after `MUTATE`,
+//! and validating ones after `VALIDATE`.
 
 use super::{
     Admission, New, Old, Operation, allocate, definition, disruption_budget, external_ips, ingress,
@@ -6,7 +8,7 @@ use super::{
     pod_ranges, pod_security, policy_params, priority, quota, rbac_escalation, resize,
     runtime_class, service_account, storage, wireguard_keys,
 };
-use Plugin::{Now, Waits};
+use Plugin::{Async, Immediate};
 use caravel_api::ApiError;
 use caravel_registry::Object;
 use futures::future::BoxFuture;
@@ -16,77 +18,89 @@ use std::sync::OnceLock;
 use std::time::Instant;
 
 type Rule = fn(&mut Admission<'_>, &mut New<'_>, Old<'_>) -> Result<(), ApiError>;
-type Waiting = for<'a> fn(
+type AsyncRule = for<'a> fn(
     &'a mut Admission<'_>,
     &'a mut New<'_>,
     Old<'a>,
 ) -> BoxFuture<'a, Result<(), ApiError>>;
 
+/// A plugin is a plain function, unless it has to wait for something.
 enum Plugin {
-    Now(Rule),
-    Waits(Waiting),
+    Immediate(Rule),
+    Async(AsyncRule),
 }
 
-/// These may change the object. They run again after a webhook or a policy has changed it, so each is idempotent.
+/// The mutating plugins. They run again after a webhook or a policy has changed the object, so each
+/// must be idempotent.
 const MUTATE: &[(&str, Plugin)] = &[
-    ("NamespaceLifecycle", Now(namespace::lifecycle)),
-    ("LimitRanger", Now(limit_range::defaults)),
+    ("NamespaceLifecycle", Immediate(namespace::lifecycle)),
+    ("LimitRanger", Immediate(limit_range::defaults)),
     (
         "DefaultServiceAccount",
-        Waits(|write, object, _| Box::pin(service_account::await_default(write, object))),
+        Async(|write, object, _| Box::pin(service_account::await_default(write, object))),
     ),
-    ("ServiceAccount", Now(service_account::admit)),
-    ("TaintNodesByCondition", Now(node::taint)),
-    ("NodeLeaseDuration", Now(node::lease)),
-    ("PodPreset", Now(pod_preset::apply)),
-    ("Priority", Now(priority::resolve)),
-    ("DefaultTolerationSeconds", Now(pod::tolerations)),
-    ("RuntimeClass", Now(runtime_class::apply)),
-    ("DefaultIngressClass", Now(ingress::class)),
-    ("DefaultStorageClass", Now(storage::class)),
-    ("StorageObjectInUseProtection", Now(storage::protection)),
+    ("ServiceAccount", Immediate(service_account::admit)),
+    ("TaintNodesByCondition", Immediate(node::taint)),
+    ("NodeLeaseDuration", Immediate(node::lease)),
+    ("PodPreset", Immediate(pod_preset::apply)),
+    ("Priority", Immediate(priority::resolve)),
+    ("DefaultTolerationSeconds", Immediate(pod::tolerations)),
+    ("RuntimeClass", Immediate(runtime_class::apply)),
+    ("DefaultIngressClass", Immediate(ingress::class)),
+    ("DefaultStorageClass", Immediate(storage::class)),
+    (
+        "StorageObjectInUseProtection",
+        Immediate(storage::protection),
+    ),
 ];
 
-/// These complete a strategy's work with what only the server knows. They run for each attempt to commit.
+/// Plugins that fill in values that only the server knows, such as cluster IPs. They run again for
+/// each attempt to commit.
 const ALLOCATE: &[Rule] = &[
     storage::phase_time,
     super::certificates::admit,
-    legacy_token::make,
+    legacy_token::create_secret,
     allocate::admit,
     ingress_claims::record,
     external_ips::record,
     pod_ranges::record,
 ];
 
-/// These see a valid object, as it will be stored.
+/// The validating plugins. They see an object that has passed its kind's validation, as it will be
+/// stored.
 const VALIDATE: &[(&str, Plugin)] = &[
-    ("SupportedFields", Now(pod::supported)),
-    ("LimitRanger", Now(limit_range::enforce)),
-    ("ServiceAccount", Now(mountable_secrets::enforce)),
-    ("PodSecurity", Now(pod_security::enforce)),
-    ("PodSecurityLabels", Now(pod_security::labels)),
-    ("PodResizeValidator", Now(resize::fits_node)),
-    ("PriorityClass", Now(priority::classes)),
-    ("DynamicResourceAllocation", Now(super::devices::admit)),
-    ("RBACEscalation", Now(rbac_escalation::escalation)),
-    ("AdmissionPolicyParams", Now(policy_params::readable)),
-    ("PersistentVolumeClaimResize", Now(storage::resize)),
-    ("DenyServiceExternalIPs", Now(external_ips::deny)),
-    ("ReservedExternalIPs", Now(external_ips::warn)),
+    ("SupportedFields", Immediate(pod::supported)),
+    ("LimitRanger", Immediate(limit_range::enforce)),
+    ("ServiceAccount", Immediate(mountable_secrets::enforce)),
+    ("PodSecurity", Immediate(pod_security::enforce)),
+    ("PodSecurityLabels", Immediate(pod_security::labels)),
+    ("PodResizeValidator", Immediate(resize::fits_node)),
+    ("PriorityClass", Immediate(priority::classes)),
+    (
+        "DynamicResourceAllocation",
+        Immediate(super::devices::admit),
+    ),
+    ("RBACEscalation", Immediate(rbac_escalation::escalation)),
+    ("AdmissionPolicyParams", Immediate(policy_params::readable)),
+    ("PersistentVolumeClaimResize", Immediate(storage::resize)),
+    ("DenyServiceExternalIPs", Immediate(external_ips::deny)),
+    ("ReservedExternalIPs", Immediate(external_ips::warn)),
 ];
 
-/// These run for each attempt to commit, and put what they count or rely on into the transaction.
+/// Plugins that add preconditions and charges to the transaction. They run again for each attempt
+/// to commit.
 const RESERVE: &[Rule] = &[
     namespace::lifecycle,
-    definition::holds,
-    service_account::holds,
+    definition::require_unchanged_crd,
+    service_account::require_unchanged_account,
     node::not_revoked,
     wireguard_keys::refuse_copy,
-    disruption_budget::spend,
+    disruption_budget::charge_eviction,
     quota::charge,
 ];
 
-/// Whether a rule of `ALLOCATE` may choose differently in another attempt, which must therefore start from a copy.
+/// Whether `ALLOCATE` may choose other values for this object in a retry. Each attempt must then
+/// start from a copy of the object.
 pub(crate) fn allocates_for(object: &dyn Object) -> bool {
     let object = object.as_any();
     object.is::<Service>()
@@ -103,7 +117,8 @@ pub(crate) async fn mutate(
     run("admit", MUTATE, write, &mut object, old).await
 }
 
-/// NodeRestriction comes before the strategy's validation, whose messages quote objects that the node may not read.
+/// Runs NodeRestriction. It precedes the strategy's validation, whose messages quote objects that
+/// the node may not read.
 pub(crate) fn restrict_nodes(
     write: &mut Admission<'_>,
     mut object: New<'_>,
@@ -142,8 +157,8 @@ async fn run(
         .get_or_init(|| vec![OnceLock::new(); plugins.len()]);
     for ((name, plugin), cached) in plugins.iter().zip(cached) {
         result = match plugin {
-            Now(rule) => rule(write, object, old),
-            Waits(rule) => rule(write, object, old).await,
+            Immediate(rule) => rule(write, object, old),
+            Async(rule) => rule(write, object, old).await,
         };
         let now = Instant::now();
         let labels = [*name, step, operation, rejected(&result)];

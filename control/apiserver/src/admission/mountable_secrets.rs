@@ -1,5 +1,6 @@
-//! Which Secrets a pod may use: none for a mirror pod, and only those that its service account lists if that account has
-//! `kubernetes.io/enforce-mountable-secrets`. Upstream: `Validate` of plugin/pkg/admission/serviceaccount.
+//! Restricts the Secrets that a pod may use. A mirror pod may use none. If the pod's ServiceAccount
+//! has the annotation `kubernetes.io/enforce-mountable-secrets`, it may use only those that the
+//! account lists. Upstream: `Validate` of plugin/pkg/admission/serviceaccount.
 
 use super::{Admission, New, Old, Operation};
 use caravel_api::{ApiError, ObjectName};
@@ -8,7 +9,7 @@ use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ServiceAccount};
 use std::collections::HashSet;
 
 const ENFORCE: &str = "kubernetes.io/enforce-mountable-secrets";
-/// What Go's `ParseBool` takes for true.
+/// The strings that Go's `ParseBool` accepts as true.
 const TRUE: [&str; 6] = ["1", "t", "T", "true", "True", "TRUE"];
 
 pub(super) fn enforce(
@@ -45,7 +46,7 @@ pub(super) fn enforce(
     }
 }
 
-/// The first use of a Secret that the account does not list.
+/// Describes the pod's first reference to a Secret that the account does not list.
 fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option<String> {
     let listed: HashSet<&str> = account
         .secrets
@@ -55,13 +56,14 @@ fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option
         .collect();
     let in_container = |container: &Container| {
         let variables = container.env.iter().flatten();
-        let variables =
-            variables.filter_map(|it| Some(&it.value_from.as_ref()?.secret_key_ref.as_ref()?.name));
+        let variables = variables.filter_map(|variable| {
+            Some(&variable.value_from.as_ref()?.secret_key_ref.as_ref()?.name)
+        });
         let whole = container
             .env_from
             .iter()
             .flatten()
-            .filter_map(|it| Some(&it.secret_ref.as_ref()?.name));
+            .filter_map(|source| Some(&source.secret_ref.as_ref()?.name));
         let secret = variables
             .chain(whole)
             .find(|name| !listed.contains(name.as_str()))?;
@@ -74,7 +76,7 @@ fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option
         let containers = spec.ephemeral_containers.iter().flatten();
         return containers
             .map(caravel_pod::spec::of_ephemeral)
-            .find_map(|it| in_container(&it));
+            .find_map(|container| in_container(&container));
     }
     let in_volumes = spec
         .volumes
@@ -86,15 +88,15 @@ fn unlisted(account: &ServiceAccount, spec: &PodSpec, ephemeral: bool) -> Option
         .image_pull_secrets
         .iter()
         .flatten()
-        .map(|it| &it.name)
+        .map(|secret| &secret.name)
         .collect();
     let pulled = spec
         .image_pull_secrets
         .iter()
         .flatten()
-        .find(|it| !pullable.contains(&it.name));
+        .find(|secret| !pullable.contains(&secret.name));
     in_volumes
         .map(|name| format!("volume with secret.secretName={name:?}"))
         .or_else(|| caravel_pod::spec::containers(spec).find_map(in_container))
-        .or_else(|| pulled.map(|it| format!("imagePullSecret {:?}", it.name)))
+        .or_else(|| pulled.map(|secret| format!("imagePullSecret {:?}", secret.name)))
 }

@@ -1,4 +1,5 @@
-//! Objects are made only in namespaces that exist and are not going; a few namespaces never go.
+//! NamespaceLifecycle: refuses to create objects in a namespace that is missing or terminating, and
+//! to delete `default`, `kube-system` or `kube-public`.
 //! Upstream: plugin/pkg/admission/namespace/lifecycle.
 
 use super::{Admission, Operation};

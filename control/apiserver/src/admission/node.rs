@@ -1,4 +1,5 @@
-//! What nodes may write, and the taint a new node starts with.
+//! The plugins for nodes: NodeRestriction, the check for revoked machines, the not-ready taint of a
+//! new Node, and the duration of its Lease.
 //! Upstream: plugin/pkg/admission/{noderestriction,nodetaint}.
 
 use super::{Admission, New, Old, Operation};
@@ -27,7 +28,7 @@ pub(super) fn restriction(
         },
         group: &target.resource_type.group,
         resource: &target.resource_type.plural,
-        // An eviction comes here as the deletion that it is.
+        // NodeRestriction treats an eviction as a deletion of the pod.
         subresource: if write.operation == Operation::Delete {
             ""
         } else {
@@ -41,7 +42,8 @@ pub(super) fn restriction(
     node_restriction::admit(&change, &write.view()).map_err(|why| write.forbidden(why))
 }
 
-/// A registration that is in flight, or reaches a lagging server, must not bring back the Node of a revoked machine.
+/// Refuses to register a revoked machine. A request that is in flight, or reaches a lagging server,
+/// must not recreate its Node.
 pub(super) fn not_revoked(
     write: &mut Admission<'_>,
     _: &mut New<'_>,
@@ -60,7 +62,8 @@ pub(super) fn not_revoked(
     Ok(())
 }
 
-/// A node is not ready until it says so, and nothing is scheduled to it before.
+/// Taints a new Node as not ready, so that no pod is scheduled to it before it reports that it is
+/// ready.
 pub(super) fn taint(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -93,7 +96,8 @@ pub(super) fn taint(
     Ok(())
 }
 
-/// Tells a node, by its Lease, that the servers wait less long than it assumes. It then renews more often.
+/// Lowers a node Lease's duration to the servers' grace period for nodes. The node reads the new
+/// duration, and renews more often.
 pub(super) fn lease(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

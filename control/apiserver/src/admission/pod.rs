@@ -1,4 +1,5 @@
-//! A pod's patience with nodes that fail, and warnings about fields that Caravel does not honour.
+//! Adds the default tolerations for not-ready and unreachable nodes to a pod, and warns of pod
+//! fields that Caravel does not support.
 //! Upstream: plugin/pkg/admission/defaulttolerationseconds.
 
 use super::{Admission, New, Old};
@@ -6,12 +7,13 @@ use caravel_api::ApiError;
 use caravel_registry::{Object, support};
 use k8s_openapi::api::core::v1::{Pod, Toleration};
 
-/// Seconds that a pod stays on a node that is not ready or unreachable.
-const PATIENCE: i64 = 300;
+/// The default number of seconds that a pod stays on a node that is not ready or unreachable.
+const DEFAULT_TOLERATION_SECONDS: i64 = 300;
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
 const UNREACHABLE: &str = "node.kubernetes.io/unreachable";
 
-const COPY_TEMPLATES: [&str; 7] = [
+/// The service accounts of the controllers that create objects from a pod template.
+const WORKLOAD_CONTROLLERS: [&str; 7] = [
     "cronjob-controller",
     "daemon-set-controller",
     "deployment-controller",
@@ -40,15 +42,20 @@ pub(super) fn tolerations(
     for key in [NOT_READY, UNREACHABLE] {
         let tolerated = tolerations.iter().any(|toleration| {
             let effect = toleration.effect.as_deref().unwrap_or_default();
-            let of = toleration.key.as_deref().unwrap_or_default();
-            (of == key || of.is_empty()) && (effect == "NoExecute" || effect.is_empty())
+            let tolerated_key = toleration.key.as_deref().unwrap_or_default();
+            (tolerated_key == key || tolerated_key.is_empty())
+                && (effect == "NoExecute" || effect.is_empty())
         });
         if !tolerated {
             tolerations.push(Toleration {
                 key: Some(key.to_owned()),
                 operator: Some("Exists".to_owned()),
                 effect: Some("NoExecute".to_owned()),
-                toleration_seconds: write.inputs.settings.toleration_seconds.or(Some(PATIENCE)),
+                toleration_seconds: write
+                    .inputs
+                    .settings
+                    .toleration_seconds
+                    .or(Some(DEFAULT_TOLERATION_SECONDS)),
                 ..Toleration::default()
             });
         }
@@ -56,6 +63,7 @@ pub(super) fn tolerations(
     Ok(())
 }
 
+/// Warns of unsupported fields in a pod or a pod template.
 pub(super) fn supported(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -78,7 +86,7 @@ pub(super) fn supported(
         .user
         .name
         .strip_prefix("system:serviceaccount:kube-system:");
-    if account.is_some_and(|name| COPY_TEMPLATES.contains(&name)) {
+    if account.is_some_and(|name| WORKLOAD_CONTROLLERS.contains(&name)) {
         return Ok(());
     }
     let fields = support::unsupported(&target.resource_type, &object.to_value());

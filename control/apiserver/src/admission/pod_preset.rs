@@ -1,4 +1,5 @@
-//! Adds what PodPresets say to the pods that they select. Upstream: plugin/pkg/admission/podpreset of Kubernetes 1.19.
+//! Injects the environment variables, volumes and mounts of PodPresets into the new pods that they
+//! select. Upstream: plugin/pkg/admission/podpreset of Kubernetes 1.19.
 
 use super::{Admission, New, Old, growth};
 use caravel_api::pod_preset::PodPreset;
@@ -10,7 +11,8 @@ use std::collections::{HashMap, HashSet};
 
 const PREFIX: &str = "podpreset.admission.kubernetes.io";
 
-/// All presets apply or, where two things conflict, none.
+/// Applies all matching presets. If one conflicts with the pod or with another preset, applies none
+/// and warns.
 pub(super) fn apply(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -68,7 +70,11 @@ fn add(pod: &mut Pod, preset: &PodPreset) -> Result<(), String> {
         )?;
         let key = |source: &EnvFromSource| format!("{source:?}");
         let mut known: HashSet<String> = container.env_from.iter().flatten().map(key).collect();
-        for source in preset.env_from.iter().filter(|it| known.insert(key(it))) {
+        for source in preset
+            .env_from
+            .iter()
+            .filter(|source| known.insert(key(source)))
+        {
             (container.env_from.get_or_insert_default()).push(source.clone());
         }
     }
@@ -85,13 +91,14 @@ fn merge<T: Clone + PartialEq>(
     }
     let list = list.get_or_insert_default();
     let positions = list.iter().enumerate().rev();
-    let mut first: HashMap<String, usize> =
-        positions.map(|(at, own)| (key(own).clone(), at)).collect();
+    let mut first: HashMap<String, usize> = positions
+        .map(|(at, existing)| (key(existing).clone(), at))
+        .collect();
     for item in more {
         let at = *first.entry(key(item).clone()).or_insert(list.len());
         match list.get(at) {
             None => list.push(item.clone()),
-            Some(own) if own == item => {}
+            Some(existing) if existing == item => {}
             Some(_) => return Err(key(item).clone()),
         }
     }

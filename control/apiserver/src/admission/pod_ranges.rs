@@ -1,4 +1,8 @@
-//! Keeps a pod range with the node that had it first (ADR 42). A node cannot choose its own, and an administrator's overlap is recorded.
+//! Keeps a pod CIDR with the node that had it first (ADR 42).
+//!
+//! A node may not set its own `spec.podCIDR`. An administrator may set one that overlaps another
+//! node's. The later node then gets a higher *rank*, in an annotation, and the node with the lowest
+//! rank keeps the addresses.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt};
@@ -17,7 +21,8 @@ static BY_RANGE: Index<Node> = Index::new(|node| {
         .collect()
 });
 
-/// The family and the bits of the prefix. The term of a range begins with those of all ranges around it.
+/// The index term of a CIDR: its family and its prefix in binary, such as `IPv4-00001010` for
+/// 10.0.0.0/8. It starts with the term of every CIDR that contains it.
 fn term(range: IpNet) -> String {
     let width = usize::from(range.max_prefix_len());
     let bits = format!("{:0width$b}", number(range.network()));
@@ -40,7 +45,7 @@ fn overlapping(snapshot: &Snapshot, range: IpNet) -> Vec<Arc<Node>> {
         .collect()
 }
 
-/// Also for writes of the status, which may change annotations.
+/// Sets the node's rank. It also runs for status writes, which may change annotations.
 pub(super) fn record(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

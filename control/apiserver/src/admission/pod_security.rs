@@ -1,6 +1,7 @@
-//! The labels `pod-security.kubernetes.io/{enforce,audit,warn}` of a namespace. Upstream: k8s.io/pod-security-admission.
+//! Pod Security Admission: applies a namespace's labels
+//! `pod-security.kubernetes.io/{enforce,audit,warn}`. Upstream: k8s.io/pod-security-admission.
 //!
-//! Only pods are refused; the template of a workload is warned of.
+//! Only pods are refused. A violation in a workload's pod template gives a warning.
 
 use super::standards::{Level, violations};
 use super::{Admission, New, Old};
@@ -15,17 +16,18 @@ use std::sync::Arc;
 
 const PREFIX: &str = "pod-security.kubernetes.io/";
 const LEVELS: [&str; 3] = ["privileged", "baseline", "restricted"];
-/// Pods that are looked at when a namespace gets stricter.
-const EXISTING: usize = 3000;
+/// The maximum number of existing pods that are checked when a namespace's enforce level changes.
+const MAX_CHECKED_PODS: usize = 3000;
 
 #[derive(PartialEq)]
 struct Policy {
     level: Level,
-    /// `baseline:latest`
+    /// The level and version for messages, such as `baseline:latest`.
     name: String,
 }
 
-/// `None` allows everything. A level that nobody knows is the strictest.
+/// The namespace's policy for a mode, or `None` if it allows everything. An unknown level counts as
+/// `restricted`.
 fn policy(labels: &BTreeMap<String, String>, mode: &str) -> Option<Policy> {
     let level = labels
         .get(&format!("{PREFIX}{mode}"))
@@ -42,6 +44,8 @@ fn policy(labels: &BTreeMap<String, String>, mode: &str) -> Option<Policy> {
     })
 }
 
+/// Checks a pod or a pod template in all three modes. `pointer` locates the pod within the object,
+/// and is empty for a Pod.
 pub(super) fn enforce(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -62,7 +66,8 @@ pub(super) fn enforce(
         return Ok(());
     };
     let labels = &namespace.meta.labels;
-    // A pod that runs already can still be labelled and let go.
+    // A pod update is checked only if it changes an image, so an existing pod can still be labelled
+    // or lose its finalizers.
     let images = |pod: &dyn Object| {
         Some(
             containers(pod.typed::<Pod>()?.spec.as_ref()?)
@@ -113,7 +118,8 @@ pub(super) fn enforce(
     Ok(())
 }
 
-/// Refuses labels that mean nothing, and warns of the pods that a new level would not admit.
+/// Refuses invalid values of a namespace's Pod Security labels, and warns of existing pods that
+/// violate a new enforce level.
 pub(super) fn labels(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -136,7 +142,7 @@ pub(super) fn labels(
         .filter(|(key, value)| old.get(*key) != Some(value));
     let is_misspelt = |key: &&String| {
         key.strip_prefix(PREFIX)
-            .is_some_and(|label| fault(label, "").is_none())
+            .is_some_and(|label| label_error(label, "").is_none())
     };
     let misspelt = changed.clone().map(|(key, _)| key).filter(is_misspelt);
     let warnings = misspelt
@@ -148,7 +154,7 @@ pub(super) fn labels(
                 Some(FieldError::invalid(
                     &Path::new("metadata").child("labels").key(key),
                     value.as_str(),
-                    fault(key.strip_prefix(PREFIX)?, value)?,
+                    label_error(key.strip_prefix(PREFIX)?, value)?,
                 ))
             })
             .collect(),
@@ -165,7 +171,7 @@ pub(super) fn labels(
     let pods = write
         .snapshot
         .list(&Pod::resource_type().prefix(Some(name)));
-    let pods: Vec<_> = pods.take(EXISTING).collect();
+    let pods: Vec<_> = pods.take(MAX_CHECKED_PODS).collect();
     let check = |pod: &&Arc<Entry>| {
         serde_json::from_slice(&pod.json).map(|pod| violations(&pod, enforced.level))
     };
@@ -201,12 +207,12 @@ pub(super) fn labels(
     Ok(())
 }
 
-/// 30 of `v1.30`.
+/// The minor version: 30 for `v1.30`.
 fn minor(version: &str) -> Option<u16> {
     version.strip_prefix("v1.")?.parse().ok()
 }
 
-fn fault(label: &str, value: &str) -> Option<&'static str> {
+fn label_error(label: &str, value: &str) -> Option<&'static str> {
     let is_version = value == "latest" || minor(value).is_some();
     match label {
         "enforce" | "audit" | "warn" => {

@@ -1,4 +1,5 @@
-//! A policy can reveal its parameters in messages, so whoever chooses them must be allowed to read them.
+//! Requires that a user who sets an admission policy's `paramKind`, or a binding's `paramRef`, may
+//! read those parameters. A policy can reveal them in its messages.
 //! Upstream: pkg/registry/admissionregistration/*/authz.go.
 
 use super::{Admission, New, Old};
@@ -12,7 +13,8 @@ use k8s_openapi::api::admissionregistration::v1::{
     ValidatingAdmissionPolicy, ValidatingAdmissionPolicyBinding,
 };
 
-/// The parameters that an object chooses. A policy has no reference; a binding whose policy is missing has no kind.
+/// The `paramKind`, and the policy name with the `paramRef`, that a policy or a binding selects. A
+/// policy has no reference. A binding whose policy is missing has no kind.
 type Choice = (Option<ParamKind>, Option<(String, ParamRef)>);
 
 pub(super) fn readable(
@@ -40,7 +42,9 @@ pub(super) fn readable(
     );
     let resource_type = catalog.by_api_version(&version, &kind.kind.unwrap_or_default());
     let or_any = |field: fn(&ParamRef) -> &Option<String>| {
-        let given = reference.as_ref().and_then(|it| field(it).as_deref());
+        let given = reference
+            .as_ref()
+            .and_then(|reference| field(reference).as_deref());
         given.filter(|text| !text.is_empty()).unwrap_or("*")
     };
     let attributes = Attributes {
@@ -51,11 +55,11 @@ pub(super) fn readable(
         },
         resource: resource_type.map_or("*", |resource_type| &resource_type.plural),
         namespace: if resource_type.is_none_or(|resource_type| resource_type.is_namespaced()) {
-            or_any(|it| &it.namespace)
+            or_any(|reference| &reference.namespace)
         } else {
             ""
         },
-        name: or_any(|it| &it.name),
+        name: or_any(|reference| &reference.name),
         ..Attributes::path(write.user, "get", "")
     };
     if authorization::decide(&write.inputs.store, &attributes).is_allowed() {

@@ -1,4 +1,5 @@
-//! Gives a pod the priority of its class. Upstream: plugin/pkg/admission/priority.
+//! Sets a pod's priority from its PriorityClass, and validates writes of PriorityClasses. Upstream:
+//! plugin/pkg/admission/priority.
 
 use super::{Admission, New, Old, Operation};
 use caravel_api::{ApiError, ObjectName};
@@ -8,7 +9,7 @@ use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
 use std::sync::Arc;
 
-/// Of two that were made at the same moment the lower one counts.
+/// The class with `globalDefault`. If concurrent writes have created two, the lower value wins.
 fn default_class(write: &Admission<'_>) -> Option<Arc<PriorityClass>> {
     let classes = write.decodable::<PriorityClass>().into_iter();
     classes
@@ -86,7 +87,7 @@ pub(super) fn resolve(
     Ok(())
 }
 
-/// One class is the default, and the system's classes stay.
+/// Refuses a second default class, and the deletion of a system class.
 pub(super) fn classes(
     write: &mut Admission<'_>,
     object: &mut New<'_>,

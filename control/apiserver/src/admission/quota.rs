@@ -1,6 +1,8 @@
-//! Charges a write to its namespace's quotas. Upstream: apiserver/pkg/admission/plugin/resourcequota.
+//! Charges a write to its namespace's ResourceQuotas. Upstream:
+//! apiserver/pkg/admission/plugin/resourcequota.
 //!
-//! A quota's `status.used` rises in the object's own transaction, so concurrent writers cannot pass a limit together.
+//! A quota's `status.used` rises in the object's own transaction, so concurrent writers cannot
+//! exceed a limit together.
 //! `resource_quota` commits the charges, and the quota controller lowers the usage.
 
 use super::{Admission, New, Old};
@@ -40,7 +42,7 @@ pub(super) fn charge(
         let hard = resources::read(quota.spec.as_ref().and_then(|spec| spec.hard.as_ref()));
         if old.is_none()
             && let Some(pod) = object.typed::<Pod>().and_then(|pod| pod.spec.as_ref())
-            && let Some(missing) = unstated(pod, &hard)
+            && let Some(missing) = missing_requirements(pod, &hard)
         {
             return Err(write.forbidden(format!("failed quota: {name}: must specify {missing}")));
         }
@@ -49,26 +51,27 @@ pub(super) fn charge(
             .filter(|old| usage::covers(&scopes, old.as_any()))
             .map(|old| usage::of_object(&target.resource_type, old.as_any(), now))
             .unwrap_or_default();
-        let mut more = usage::of_object(&target.resource_type, object.as_any(), now);
+        let mut increase = usage::of_object(&target.resource_type, object.as_any(), now);
         if let Some(claim) = object.typed::<ResourceClaim>().filter(|_| old.is_none()) {
-            more.extend(as_extended(write, claim));
+            increase.extend(as_extended(write, claim));
         }
-        more.retain(|resource, amount| {
+        increase.retain(|resource, amount| {
             if let Some(before) = before.get(resource) {
                 *amount = amount.sub(before);
             }
             hard.contains_key(resource) && amount.nanos() > 0
         });
-        if more.is_empty() {
+        if increase.is_empty() {
             continue;
         }
-        let charge = Charge::new(quota, hard, more).map_err(|why| write.forbidden(why))?;
+        let charge = Charge::new(quota, hard, increase).map_err(|why| write.forbidden(why))?;
         write.charges.push(charge);
     }
     Ok(())
 }
 
-/// The scheduler's claim for a pod's extended resources was paid for with the pod.
+/// A ResourceClaim's usage in terms of extended resources. A claim that the scheduler creates for a
+/// pod's extended resources was already charged with that pod.
 fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
     let uid =
         extended_usage::made_for(claim).filter(|_| write.user.name == "system:kube-scheduler");
@@ -76,7 +79,7 @@ fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
         write
             .snapshot
             .by_uid(uid)
-            .filter(|it| Pod::resource_type().prefix(None).contains(&it.key))?
+            .filter(|entry| Pod::resource_type().prefix(None).contains(&entry.key))?
             .decode::<Pod>()
             .ok()
     });
@@ -90,23 +93,24 @@ fn as_extended(write: &Admission<'_>, claim: &ResourceClaim) -> ResourceList {
     extended_usage::of_claim(claim, class, pod.as_deref(), time::now())
 }
 
-/// `limits.cpu for: a,b; limits.memory for: a`
-fn unstated(pod: &PodSpec, hard: &ResourceList) -> Option<String> {
-    let states = |resources: &Option<ResourceRequirements>, name: &str| {
+/// Lists the requests and limits that the quota requires and containers omit, as in `limits.cpu
+/// for: a,b; limits.memory for: a`.
+fn missing_requirements(pod: &PodSpec, hard: &ResourceList) -> Option<String> {
+    let specifies = |resources: &Option<ResourceRequirements>, name: &str| {
         usage::by_quota_names(requested(resources.as_ref()), limited(resources.as_ref()))
             .contains_key(name)
     };
     let mut missing = Vec::new();
     for name in usage::COMPUTE
         .iter()
-        .filter(|name| hard.contains_key(**name) && !states(&pod.resources, name))
+        .filter(|name| hard.contains_key(**name) && !specifies(&pod.resources, name))
     {
-        let silent: Vec<&str> = containers(pod)
-            .filter(|container| !states(&container.resources, name))
+        let omitting: Vec<&str> = containers(pod)
+            .filter(|container| !specifies(&container.resources, name))
             .map(|container| container.name.as_str())
             .collect();
-        if !silent.is_empty() {
-            missing.push(format!("{name} for: {}", silent.join(",")));
+        if !omitting.is_empty() {
+            missing.push(format!("{name} for: {}", omitting.join(",")));
         }
     }
     (!missing.is_empty()).then(|| missing.join("; "))

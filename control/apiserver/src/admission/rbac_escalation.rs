@@ -23,7 +23,7 @@ pub(super) fn escalation(
     };
     let (user, view, target) = (write.user, write.view(), write.target);
     let (namespace, name) = (target.namespace.as_str(), target.name.as_str());
-    let judged = if let Some(role) = object.typed::<Role>() {
+    let checked = if let Some(role) = object.typed::<Role>() {
         if old
             .and_then(|old| old.typed::<Role>())
             .is_some_and(|old| old.rules == role.rules)
@@ -81,7 +81,7 @@ pub(super) fn escalation(
     } else {
         return Ok(());
     };
-    judged.map_err(|refused| match refused {
+    checked.map_err(|refused| match refused {
         Escalation::Forbidden(why) => write.forbidden(why),
         Escalation::NoSuchRole { resource, name } => {
             ApiError::not_found_in("rbac.authorization.k8s.io", resource, &name)

@@ -28,7 +28,11 @@ pub(super) fn fits_node(
             "Pod running on node without support for resize: upgrade node {name:?}"
         )));
     }
-    let allocatable = read(node.status.as_ref().and_then(|it| it.allocatable.as_ref()));
+    let allocatable = read(
+        node.status
+            .as_ref()
+            .and_then(|status| status.allocatable.as_ref()),
+    );
     let wanted = requests(new);
     let short = |name: &str| {
         let amount = if name == "cpu" {
@@ -54,12 +58,13 @@ pub(super) fn fits_node(
     Err(error)
 }
 
-/// Such a node copies the spec into the status without changing the cgroups, which would free quota that is still in use.
+/// Whether the node runs a Caravel release without in-place resize. Such a node copies the spec
+/// into the status without changing the cgroups, which would free quota that is still in use.
 fn predates_resize(node: &Node) -> bool {
     node.status.as_ref().is_some_and(|status| {
         let runtime = status.node_info.as_ref();
         let mut declared = status.declared_features.iter().flatten();
-        runtime.is_some_and(|it| it.container_runtime_version.starts_with("caravel://"))
+        runtime.is_some_and(|info| info.container_runtime_version.starts_with("caravel://"))
             && !declared.any(|feature| NODE_FEATURES.contains(&feature.as_str()))
     })
 }

@@ -1,4 +1,5 @@
-//! Gives a pod the overhead and the placement of its RuntimeClass. Upstream: plugin/pkg/admission/runtimeclass.
+//! Adds the overhead, node selector and tolerations of its RuntimeClass to a new pod. Upstream:
+//! plugin/pkg/admission/runtimeclass.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectName};
@@ -17,8 +18,12 @@ pub(super) fn apply(
         return Ok(());
     };
     write.needs_defaults |= spec.runtime_class_name.is_some();
-    // Only a RuntimeClass gives overhead: a pod's own would get around the maximum of a LimitRange.
-    let states_overhead = spec.overhead.as_ref().is_some_and(|it| !it.is_empty());
+    // Only a RuntimeClass may set the overhead. A pod that set its own could evade the maximum of a
+    // LimitRange.
+    let states_overhead = spec
+        .overhead
+        .as_ref()
+        .is_some_and(|overhead| !overhead.is_empty());
     let without_overhead = || match states_overhead {
         true => Err(write.forbidden(
             "pod rejected: Pod Overhead set without corresponding RuntimeClass defined Overhead",
@@ -38,7 +43,10 @@ pub(super) fn apply(
     let class = class
         .map_err(ApiError::internal)?
         .ok_or_else(|| write.forbidden(format!("pod rejected: RuntimeClass {name:?} not found")))?;
-    let fixed = class.overhead.as_ref().and_then(|it| it.pod_fixed.as_ref());
+    let fixed = class
+        .overhead
+        .as_ref()
+        .and_then(|overhead| overhead.pod_fixed.as_ref());
     if fixed.is_none() {
         without_overhead()?;
     }

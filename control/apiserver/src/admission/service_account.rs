@@ -1,4 +1,5 @@
-//! Every pod runs as a service account of its namespace and, unless it declines, is given that account's token.
+//! ServiceAccount admission: assigns a ServiceAccount to each new pod, and mounts its token unless
+//! `automountServiceAccountToken` is false.
 //! Upstream: plugin/pkg/admission/serviceaccount.
 
 use super::{Admission, New, Old, Operation, legacy_token};
@@ -13,17 +14,19 @@ use k8s_openapi::api::core::v1::{
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-const MOUNT: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
-/// An hour, and 7 seconds by which upstream tells its own tokens from users'.
-const EXPIRY: i64 = 3607;
+const TOKEN_MOUNT_PATH: &str = "/var/run/secrets/kubernetes.io/serviceaccount";
+/// The token's lifetime in seconds. Upstream adds 7 to the hour, to distinguish these tokens from
+/// those that users request.
+const TOKEN_EXPIRY_SECONDS: i64 = 3607;
 const MODE: i32 = 0o644;
 const MIRROR: &str = "kubernetes.io/config.mirror";
 const DEFAULT: &str = "default";
 
-/// So long a pod waits for its namespace's account, as upstream's about ten looks.
-const MADE_WITHIN: Duration = Duration::from_secs(2);
+/// How long a pod waits for its namespace's default account. Upstream polls about ten times.
+const DEFAULT_ACCOUNT_WAIT: Duration = Duration::from_secs(2);
 
-/// A pod may come right after its namespace, while the account `default` is being made.
+/// Waits for the account `default`. A pod may be created right after its namespace, before the
+/// controller has created that account.
 pub(super) async fn await_default(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -42,7 +45,10 @@ pub(super) async fn await_default(
     {
         return Ok(());
     }
-    let (deadline, mut revisions) = (Instant::now() + MADE_WITHIN, write.inputs.store.revisions());
+    let (deadline, mut revisions) = (
+        Instant::now() + DEFAULT_ACCOUNT_WAIT,
+        write.inputs.store.revisions(),
+    );
     loop {
         revisions.borrow_and_update();
         write.snapshot = write.inputs.store.snapshot();
@@ -54,8 +60,8 @@ pub(super) async fn await_default(
     }
 }
 
-/// The account must still be there when the pod is stored.
-pub(super) fn holds(
+/// Adds the precondition that the pod's account is unchanged when the pod is stored.
+pub(super) fn require_unchanged_account(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
     _: Old<'_>,
@@ -150,7 +156,7 @@ fn has_mount(container: &Container) -> bool {
         .volume_mounts
         .iter()
         .flatten()
-        .any(|mount| mount.mount_path == MOUNT)
+        .any(|mount| mount.mount_path == TOKEN_MOUNT_PATH)
 }
 
 fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
@@ -172,7 +178,7 @@ fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
             .get_or_insert_default()
             .push(VolumeMount {
                 name: name.clone(),
-                mount_path: MOUNT.to_owned(),
+                mount_path: TOKEN_MOUNT_PATH.to_owned(),
                 read_only: Some(true),
                 ..VolumeMount::default()
             });
@@ -186,12 +192,13 @@ fn mount(spec: &mut PodSpec, legacy: Option<Volume>) {
     }
 }
 
-/// Token, CA and namespace, as files that the node keeps current.
+/// The projected volume with the token, the CA certificate and the namespace. The node keeps its
+/// files current.
 fn volume(name: String) -> Volume {
     let token = VolumeProjection {
         service_account_token: Some(ServiceAccountTokenProjection {
             path: "token".to_owned(),
-            expiration_seconds: Some(EXPIRY),
+            expiration_seconds: Some(TOKEN_EXPIRY_SECONDS),
             ..ServiceAccountTokenProjection::default()
         }),
         ..VolumeProjection::default()

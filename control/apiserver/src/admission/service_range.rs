@@ -1,4 +1,5 @@
-//! The networks that cluster IPs come from: the server's own, and those of further ServiceCIDRs that are ready.
+//! The CIDRs that cluster IPs are allocated from: those of the server's configuration, and those of
+//! additional ServiceCIDR objects that are ready.
 //!
 //! Upstream: pkg/registry/core/service/ipallocator/cidrallocator.go.
 
@@ -42,13 +43,14 @@ impl ServiceRange {
         self.size() - u128::from(self.family() == Family::V4)
     }
 
-    /// Whether an address may be a service's.
+    /// Whether the address is in the network and usable as a cluster IP.
     pub(crate) fn holds(self, address: IpAddr) -> bool {
         let offset = number(address).wrapping_sub(number(self.0.network()));
         self.family().has(address) && (1..self.end()).contains(&offset)
     }
 
-    /// A free address. The lower band (at most 256) is left to those who choose their own, as long as there is another.
+    /// Picks a random free address. The lowest addresses (at most 256) are left for Services that
+    /// request a specific one, and are used only when the rest is full.
     pub(crate) fn free(self, snapshot: &Snapshot) -> Option<IpAddr> {
         let low = (self.size() / 16).clamp(16, 256).min(self.size() / 2);
         let start = caravel_host::random::range(low..self.end());
@@ -60,27 +62,35 @@ impl ServiceRange {
     }
 }
 
-/// A network, and the ServiceCIDR that it stands in, if it is not the server's own.
+/// A network and the ServiceCIDR object that defines it, which is `None` for the server's
+/// configured CIDRs.
 pub(crate) struct Range {
     pub network: ServiceRange,
-    of: Option<Arc<Entry>>,
+    service_cidr: Option<Arc<Entry>>,
 }
 
 impl Range {
-    /// What an allocation from it relies on: that it is not being taken away.
+    /// The precondition of an allocation from this range: its ServiceCIDR is unchanged, and so not
+    /// being deleted.
     pub fn check(&self) -> Option<Change> {
-        self.of.as_ref().map(|entry| Change::Check {
+        self.service_cidr.as_ref().map(|entry| Change::Check {
             key: entry.key.clone(),
             expect: Expect::At(entry.revision),
         })
     }
 }
 
-/// All of them, in the order in which they are used.
+/// All usable ranges, in the order of allocation. `own` are the server's configured CIDRs.
 pub(crate) fn all(own: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
-    let own = Vec::from_iter(own.iter().filter_map(|it| ServiceRange::new(it).ok()));
-    let of_server = own.iter().map(|&network| Range { network, of: None });
-    let mut ranges: Vec<Range> = of_server.collect();
+    let own = Vec::from_iter(
+        own.iter()
+            .filter_map(|network| ServiceRange::new(network).ok()),
+    );
+    let configured = own.iter().map(|&network| Range {
+        network,
+        service_cidr: None,
+    });
+    let mut ranges: Vec<Range> = configured.collect();
     let more = <ServiceCIDR as caravel_api::Kind>::resource_type().prefix(None);
     for entry in snapshot.list(&more) {
         let Ok(cidr) = entry.decode::<ServiceCIDR>() else {
@@ -100,7 +110,7 @@ pub(crate) fn all(own: Cidrs, snapshot: &Snapshot) -> Vec<Range> {
                 .filter(|network| !own.contains(network))
                 .map(|network| Range {
                     network,
-                    of: Some(entry.clone()),
+                    service_cidr: Some(entry.clone()),
                 }),
         );
     }

@@ -1,13 +1,13 @@
-//! The Pod Security Standards, baseline and restricted. Pure.
+//! Checks a pod against the Pod Security Standards, baseline and restricted. Pure.
 //!
-//! Source: kubernetes.io/docs/concepts/security/pod-security-standards. Pods are JSON here, since they stand at different
-//! places in different kinds.
+//! Source: kubernetes.io/docs/concepts/security/pod-security-standards. A pod is JSON here, so that
+//! the same checks apply to Pods and to the templates inside workloads.
 
 use serde_json::Value;
 use std::collections::BTreeSet;
 
 const CAPABILITIES: &str = "AUDIT_WRITE CHOWN DAC_OVERRIDE FOWNER FSETID KILL MKNOD NET_BIND_SERVICE SETFCAP SETGID SETPCAP SETUID SYS_CHROOT";
-/// By the release that first allowed them.
+/// The safe sysctls, by the Kubernetes minor version that first allowed them.
 const SYSCTLS: &[(u16, &str)] = &[
     (
         0,
@@ -28,7 +28,7 @@ const SELINUX_TYPES: &str = "container_t container_init_t container_kvm_t";
 const VOLUME_FIELDS: &str = "name configMap csi downwardAPI emptyDir ephemeral image persistentVolumeClaim projected secret";
 const PROFILES: &str = "RuntimeDefault Localhost";
 
-/// Baseline or restricted, as Kubernetes 1.`minor` had it.
+/// The baseline or the restricted level, as Kubernetes 1.`minor` defined it.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct Level {
     pub restricted: bool,
@@ -41,7 +41,8 @@ impl Level {
     }
 }
 
-/// What the pod breaks, in upstream's order: each check's name, and what to change.
+/// The checks that the pod fails, in upstream's order. Each has its name and advice on what to
+/// change.
 pub(super) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String)> {
     let mut review = Review {
         spec: &pod["spec"],
@@ -62,6 +63,7 @@ pub(super) fn violations(pod: &Value, level: Level) -> Vec<(&'static str, String
     review.found
 }
 
+/// Collects the violations of one pod.
 struct Review<'a> {
     spec: &'a Value,
     found: Vec<(&'static str, String)>,
@@ -69,10 +71,10 @@ struct Review<'a> {
 
 impl<'a> Review<'a> {
     fn apparmor(&mut self, annotations: &Value) {
-        self.contexts(
+        self.check_contexts(
             "forbidden AppArmor profile",
             "must not set AppArmor profile type to \"Unconfined\"",
-            |own| is_other(&own["appArmorProfile"]["type"], PROFILES),
+            |fields| is_set_outside(&fields["appArmorProfile"]["type"], PROFILES),
         );
         let unconfined = annotations
             .as_object()
@@ -80,7 +82,7 @@ impl<'a> Review<'a> {
             .flatten()
             .filter(|(key, value)| {
                 key.starts_with("container.apparmor.security.beta.kubernetes.io/")
-                    && is_other(value, "runtime/default")
+                    && is_set_outside(value, "runtime/default")
                     && !value
                         .as_str()
                         .is_some_and(|name| name.starts_with("localhost/"))
@@ -91,7 +93,7 @@ impl<'a> Review<'a> {
         );
     }
 
-    /// A check is left out where a stricter one takes its place.
+    /// Runs the baseline checks, except those that a check of the restricted level replaces.
     fn baseline(&mut self, level: Level) {
         let spec = self.spec;
         if !level.restricts_since(22) {
@@ -106,10 +108,10 @@ impl<'a> Review<'a> {
         );
         if !level.restricted {
             let on_host = list(&spec["volumes"]).filter(|volume| is_set(&volume["hostPath"]));
-            self.named("hostPath volumes", "volume", on_host, "");
+            self.report_named("hostPath volumes", "volume", on_host, "");
         }
-        self.uses("hostPort", "container", self.all(), "hostPort", |own| {
-            let ports = list(&own["ports"]).map(|port| &port["hostPort"]);
+        self.report_uses("hostPort", "container", self.all(), "hostPort", |fields| {
+            let ports = list(&fields["ports"]).map(|port| &port["hostPort"]);
             ports
                 .filter(|port| is_set(port))
                 .map(Value::to_string)
@@ -117,45 +119,45 @@ impl<'a> Review<'a> {
         });
         if level.minor >= 34 {
             let check = "probe or lifecycle host";
-            self.uses(check, "container", self.all(), check, |own| {
+            self.report_uses(check, "container", self.all(), check, |fields| {
                 let probes =
-                    ["livenessProbe", "readinessProbe", "startupProbe"].map(|name| &own[name]);
-                let hooks = ["postStart", "preStop"].map(|name| &own["lifecycle"][name]);
+                    ["livenessProbe", "readinessProbe", "startupProbe"].map(|name| &fields[name]);
+                let hooks = ["postStart", "preStop"].map(|name| &fields["lifecycle"][name]);
                 let handlers = probes.into_iter().chain(hooks);
-                let hosts =
-                    handlers.flat_map(|one| [&one["httpGet"]["host"], &one["tcpSocket"]["host"]]);
+                let hosts = handlers
+                    .flat_map(|item| [&item["httpGet"]["host"], &item["tcpSocket"]["host"]]);
                 hosts
                     .filter(|host| is_set(host))
                     .map(Value::to_string)
                     .collect()
             });
         }
-        self.contexts(
+        self.check_contexts(
             "privileged",
             "must not set securityContext.privileged=true",
-            |own| own["privileged"] == true,
+            |fields| fields["privileged"] == true,
         );
-        self.contexts(
+        self.check_contexts(
             "procMount",
             "must not set securityContext.procMount to \"Unmasked\"",
-            |own| is_other(&own["procMount"], "Default"),
+            |fields| is_set_outside(&fields["procMount"], "Default"),
         );
-        self.contexts(
+        self.check_contexts(
             "seLinuxOptions",
             "set forbidden securityContext.seLinuxOptions",
-            |own| {
-                let options = &own["seLinuxOptions"];
+            |fields| {
+                let options = &fields["seLinuxOptions"];
                 let is_engine = level.minor >= 31 && options["type"] == "container_engine_t";
-                is_other(&options["type"], SELINUX_TYPES) && !is_engine
+                is_set_outside(&options["type"], SELINUX_TYPES) && !is_engine
                     || is_set(&options["user"])
                     || is_set(&options["role"])
             },
         );
         if !level.restricts_since(19) {
-            self.contexts(
+            self.check_contexts(
                 "seccompProfile",
                 "must not set securityContext.seccompProfile.type to \"Unconfined\"",
-                |own| is_other(&own["seccompProfile"]["type"], PROFILES),
+                |fields| is_set_outside(&fields["seccompProfile"]["type"], PROFILES),
             );
         }
         let is_safe = |name: &Value| {
@@ -166,13 +168,13 @@ impl<'a> Review<'a> {
         self.add(
             "forbidden sysctls",
             list(&spec["securityContext"]["sysctls"])
-                .filter(|one| !is_safe(&one["name"]))
-                .filter_map(|one| one["name"].as_str().map(str::to_owned)),
+                .filter(|item| !is_safe(&item["name"]))
+                .filter_map(|item| item["name"].as_str().map(str::to_owned)),
         );
-        self.contexts(
+        self.check_contexts(
             "hostProcess",
             "must not set securityContext.windowsOptions.hostProcess=true",
-            |own| own["windowsOptions"]["hostProcess"] == true,
+            |fields| fields["windowsOptions"]["hostProcess"] == true,
         );
     }
 
@@ -181,21 +183,22 @@ impl<'a> Review<'a> {
             self.containers(
                 "allowPrivilegeEscalation != false",
                 "must set securityContext.allowPrivilegeEscalation=false",
-                |own| own["securityContext"]["allowPrivilegeEscalation"] != false,
+                |container| container["securityContext"]["allowPrivilegeEscalation"] != false,
             );
         }
         if level.minor >= 22 {
             self.containers(
                 "unrestricted capabilities",
                 "must set securityContext.capabilities.drop=[\"ALL\"]",
-                |own| {
-                    !list(&own["securityContext"]["capabilities"]["drop"]).any(|name| name == "ALL")
+                |container| {
+                    !list(&container["securityContext"]["capabilities"]["drop"])
+                        .any(|name| name == "ALL")
                 },
             );
             self.added_capabilities("unrestricted capabilities", "NET_BIND_SERVICE");
         }
         let volumes = list(&self.spec["volumes"]);
-        self.uses(
+        self.report_uses(
             "restricted volume types",
             "volume",
             volumes,
@@ -212,19 +215,19 @@ impl<'a> Review<'a> {
                     .collect()
             },
         );
-        self.inherited(
+        self.check_inherited(
             "runAsNonRoot != true",
             "must set securityContext.runAsNonRoot=true",
             "runAsNonRoot",
             |value| *value == true,
         );
         if level.minor >= 23 {
-            self.contexts("runAsUser=0", "must not set runAsUser=0", |own| {
-                own["runAsUser"] == 0
+            self.check_contexts("runAsUser=0", "must not set runAsUser=0", |fields| {
+                fields["runAsUser"] == 0
             });
         }
         if level.minor >= 19 {
-            self.inherited(
+            self.check_inherited(
                 "seccompProfile",
                 "must set securityContext.seccompProfile.type to \"RuntimeDefault\" or \"Localhost\"",
                 "seccompProfile",
@@ -234,8 +237,8 @@ impl<'a> Review<'a> {
     }
 
     fn added_capabilities(&mut self, check: &'static str, allowed: &str) {
-        let (containers, names) = offenders(self.all(), |own| {
-            let added = list(&own["securityContext"]["capabilities"]["add"]);
+        let (containers, names) = offenders(self.all(), |container| {
+            let added = list(&container["securityContext"]["capabilities"]["add"]);
             added
                 .filter(|name| !is_in(name, allowed))
                 .map(Value::to_string)
@@ -245,11 +248,12 @@ impl<'a> Review<'a> {
             "must not include {} in securityContext.capabilities.add",
             names.join(", ")
         );
-        self.named(check, "container", containers.into_iter(), &advice);
+        self.report_named(check, "container", containers.into_iter(), &advice);
     }
 
-    /// `containers "a", "b" use hostPorts 80, 81`
-    fn uses(
+    /// Reports the items that have forbidden values, as in `containers "a", "b" use hostPorts 80,
+    /// 81`.
+    fn report_uses(
         &mut self,
         check: &'static str,
         noun: &str,
@@ -261,7 +265,7 @@ impl<'a> Review<'a> {
         let verb = if users.len() == 1 { "uses" } else { "use" };
         let plural = if values.len() == 1 { "" } else { "s" };
         let advice = format!("{verb} {what}{plural} {}", values.join(", "));
-        self.named(check, noun, users.into_iter(), &advice);
+        self.report_named(check, noun, users.into_iter(), &advice);
     }
 
     fn all(&self) -> impl Iterator<Item = &'a Value> + use<'a> {
@@ -271,56 +275,64 @@ impl<'a> Review<'a> {
             .flat_map(move |name| list(&spec[name]))
     }
 
-    fn containers(&mut self, check: &'static str, advice: &str, breaks: impl Fn(&Value) -> bool) {
-        self.named(
+    fn containers(&mut self, check: &'static str, advice: &str, violates: impl Fn(&Value) -> bool) {
+        self.report_named(
             check,
             "container",
-            self.all().filter(|own| breaks(own)),
+            self.all().filter(|container| violates(container)),
             advice,
         );
     }
 
-    /// A check of the pod's security context and of each container's.
-    fn contexts(&mut self, check: &'static str, advice: &str, breaks: impl Fn(&Value) -> bool) {
-        if breaks(&self.spec["securityContext"]) {
+    /// Checks the security context of the pod and of each container.
+    fn check_contexts(
+        &mut self,
+        check: &'static str,
+        advice: &str,
+        violates: impl Fn(&Value) -> bool,
+    ) {
+        if violates(&self.spec["securityContext"]) {
             self.found.push((check, format!("pod {advice}")));
         }
-        self.containers(check, advice, |own| breaks(&own["securityContext"]));
+        self.containers(check, advice, |container| {
+            violates(&container["securityContext"])
+        });
     }
 
-    /// A field that the pod or each container must set, and that none may set wrongly.
-    fn inherited(
+    /// Checks a security context field that containers inherit from the pod. Each container must
+    /// end up with an allowed value, and the pod may not set a forbidden one.
+    fn check_inherited(
         &mut self,
         check: &'static str,
         advice: &str,
         field: &str,
-        good: fn(&Value) -> bool,
+        is_allowed: fn(&Value) -> bool,
     ) {
         let of_pod = self.spec["securityContext"].get(field);
-        if of_pod.is_some_and(|value| !good(value)) {
+        if of_pod.is_some_and(|value| !is_allowed(value)) {
             return self.found.push((check, format!("pod {advice}")));
         }
-        self.named(
+        self.report_named(
             check,
             "pod or container",
-            self.all().filter(|own| {
-                !own["securityContext"]
+            self.all().filter(|container| {
+                !container["securityContext"]
                     .get(field)
                     .or(of_pod)
-                    .is_some_and(good)
+                    .is_some_and(is_allowed)
             }),
             advice,
         );
     }
 
-    fn named(
+    fn report_named(
         &mut self,
         check: &'static str,
         noun: &str,
         offenders: impl Iterator<Item = &'a Value>,
         advice: &str,
     ) {
-        let names: Vec<String> = offenders.map(|one| one["name"].to_string()).collect();
+        let names: Vec<String> = offenders.map(|item| item["name"].to_string()).collect();
         let plural = match names.len() {
             0 => return,
             1 => "",
@@ -342,15 +354,15 @@ impl<'a> Review<'a> {
     }
 }
 
-/// Those that have forbidden values, and all these values, sorted.
+/// The items that have forbidden values, and all those values, sorted.
 fn offenders<'a>(
     all: impl Iterator<Item = &'a Value>,
     forbidden: impl Fn(&Value) -> Vec<String>,
 ) -> (Vec<&'a Value>, Vec<String>) {
-    let found = all.map(|one| (one, forbidden(one)));
-    let (who, values): (Vec<_>, Vec<_>) = found.filter(|(_, values)| !values.is_empty()).unzip();
+    let found = all.map(|item| (item, forbidden(item)));
+    let (items, values): (Vec<_>, Vec<_>) = found.filter(|(_, values)| !values.is_empty()).unzip();
     let values: BTreeSet<String> = values.into_iter().flatten().collect();
-    (who, values.into_iter().collect())
+    (items, values.into_iter().collect())
 }
 
 fn list(value: &Value) -> impl Iterator<Item = &Value> {
@@ -365,7 +377,8 @@ fn is_in(value: &Value, words: &str) -> bool {
     words.split(' ').any(|word| value == word)
 }
 
-fn is_other(value: &Value, words: &str) -> bool {
+/// Whether the value is set, and is not one of the space-separated `words`.
+fn is_set_outside(value: &Value, words: &str) -> bool {
     is_set(value) && !is_in(value, words)
 }
 

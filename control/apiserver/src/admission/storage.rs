@@ -1,4 +1,5 @@
-//! What claims and volumes are given: the default class, protection from being deleted while in use, and when their phase changed.
+//! The storage plugins: the default StorageClass, the in-use protection finalizers, the rules for
+//! expanding a claim, and a volume's phase transition time.
 //! Upstream: plugin/pkg/admission/storage.
 
 use super::{Admission, Operation};
@@ -10,7 +11,7 @@ use caravel_registry::Object;
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::StorageClass;
 
-/// A new claim that says nothing of classes is of the default one.
+/// Assigns the default StorageClass to a new PersistentVolumeClaim that names none.
 pub(super) fn class(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -33,7 +34,8 @@ pub(super) fn class(
     Ok(())
 }
 
-/// Nothing that is in use goes before its users.
+/// Adds the protection finalizer to a new claim or volume, so that it is not removed while it is in
+/// use.
 pub(super) fn protection(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -57,7 +59,7 @@ pub(super) fn protection(
     Ok(())
 }
 
-/// Only a bound claim of a class that allows it may ask for more room.
+/// Allows a claim to grow only if it is bound and its class has `allowVolumeExpansion`.
 pub(super) fn resize(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,
@@ -102,7 +104,8 @@ fn size(claim: &PersistentVolumeClaim) -> i128 {
         .map_or(0, |size| size.nanos())
 }
 
-/// `status.lastPhaseTransitionTime` of volumes, unless the writer says another.
+/// Sets a PersistentVolume's `status.lastPhaseTransitionTime` when its phase changes, unless the
+/// client supplies a new time.
 pub(super) fn phase_time(
     write: &mut Admission<'_>,
     object: &mut Option<&mut dyn Object>,

@@ -1,4 +1,5 @@
-//! Keeps a WireGuard key with the node that published it (ADR 66). WireGuard knows a peer only by its key.
+//! Refuses a Node that publishes another node's WireGuard key (ADR 66). WireGuard identifies a peer
+//! only by its key.
 
 use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt};
@@ -6,7 +7,7 @@ use caravel_net::node::WIREGUARD_KEY;
 use caravel_store::Index;
 use k8s_openapi::api::core::v1::Node;
 
-/// A key has 44 characters.
+/// Longer values are not indexed. A valid key has 44 characters.
 const MAX_INDEXED: usize = 64;
 
 static BY_KEY: Index<Node> = Index::new(|node| key(node).cloned().into_iter().collect());
@@ -16,7 +17,7 @@ fn key(node: &Node) -> Option<&String> {
     key.filter(|key| key.len() <= MAX_INDEXED)
 }
 
-/// Also for writes of the status, which may change annotations.
+/// It also runs for status writes, which may change annotations.
 pub(super) fn refuse_copy(
     write: &mut Admission<'_>,
     object: &mut New<'_>,
@@ -29,8 +30,8 @@ pub(super) fn refuse_copy(
     };
     let holders = write.snapshot.lookup(&BY_KEY, None, new);
     let mut holders = holders.filter_map(|entry| entry.decode::<Node>().ok());
-    let own = node.map(|node| node.metadata.name());
-    match holders.find(|holder| Some(holder.metadata.name()) != own) {
+    let own_name = node.map(|node| node.metadata.name());
+    match holders.find(|holder| Some(holder.metadata.name()) != own_name) {
         Some(holder) => {
             let holder = holder.metadata.name();
             Err(write.forbidden(format!("{WIREGUARD_KEY} is the key of node {holder:?}")))

@@ -1,4 +1,4 @@
-//! Gives a Service one cluster IP for each of its families, and frees those that it no longer has.
+//! Allocates one cluster IP for each IP family of a Service, and frees those that it no longer has.
 
 use super::families;
 use crate::admission::Admission;
@@ -14,9 +14,10 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+/// The addresses in the Service's `clusterIP` and `clusterIPs`.
 pub(super) fn held_by(service: &Service) -> BTreeSet<IpAddr> {
     let specs = service.spec.iter();
-    let written = specs.flat_map(|it| it.cluster_ips.iter().flatten().chain(&it.cluster_ip));
+    let written = specs.flat_map(|spec| spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip));
     written.filter_map(|ip| ip.parse().ok()).collect()
 }
 
@@ -32,9 +33,13 @@ pub(super) fn allocate(
         (spec.cluster_ip, spec.cluster_ips) = (None, None);
         (spec.ip_families, spec.ip_family_policy) = (None, None);
     } else {
-        let (old, cluster) = (old.and_then(|it| it.spec.as_ref()), write.inputs.services);
+        let (old, cluster) = (old.and_then(|old| old.spec.as_ref()), write.inputs.services);
         let completed = families::complete(spec, old, &Vec::from_iter(cluster.families()));
-        errors.extend(completed.and_then(|()| fill(write, spec, old, &held)).err());
+        errors.extend(
+            completed
+                .and_then(|()| assign_ips(write, spec, old, &held))
+                .err(),
+        );
     }
     let kept = held_by(service);
     for address in held.difference(&kept) {
@@ -42,7 +47,7 @@ pub(super) fn allocate(
         write.changes.push(Change::Delete { key, expect });
     }
     for address in kept.difference(&held) {
-        if let Ok(object) = Encoded::new(record(write, *address).to_vec()) {
+        if let Ok(object) = Encoded::new(ip_address_object(write, *address).to_vec()) {
             write.changes.push(Change::Put {
                 key: ip_key(*address),
                 expect: Expect::Absent,
@@ -52,7 +57,7 @@ pub(super) fn allocate(
     }
 }
 
-fn fill(
+fn assign_ips(
     write: &mut Admission<'_>,
     spec: &mut ServiceSpec,
     old: Option<&ServiceSpec>,
@@ -62,10 +67,10 @@ fn fill(
     if ips.is_empty() {
         ips.extend(spec.cluster_ip.clone());
     }
-    // Text that is not an address is for validation to refuse.
+    // Validation refuses text that is not an address.
     for ip in ips.iter().take(2).filter_map(|ip| ip.parse().ok()) {
         if !held.contains(&ip) {
-            check(write, ip).map_err(|why| {
+            check_requested_ip(write, ip).map_err(|why| {
                 let why = format!("failed to allocate IP {ip}: {why}");
                 FieldError::invalid(&Path::new("spec").child("clusterIPs"), json!(ips), why)
             })?;
@@ -74,8 +79,8 @@ fn fill(
     let is_new = old.is_none_or(|old| old.ip_families != spec.ip_families);
     if ips.first().is_none_or(|first| first != "None" && is_new) {
         let families = spec.ip_families.iter().flatten().take(2).skip(ips.len());
-        for family in families.filter_map(|it| Family::named(it)) {
-            ips.push(free(write, family)?.to_string());
+        for family in families.filter_map(|name| Family::named(name)) {
+            ips.push(pick_free_ip(write, family)?.to_string());
         }
     }
     spec.cluster_ip = spec.cluster_ip.take().or_else(|| ips.first().cloned());
@@ -83,7 +88,7 @@ fn fill(
     Ok(())
 }
 
-fn check(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), String> {
+fn check_requested_ip(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), String> {
     let own = write.inputs.services;
     let ranges = range::all(own, &write.snapshot);
     let Some(range) = ranges.iter().find(|range| range.network.holds(ip)) else {
@@ -99,9 +104,12 @@ fn check(write: &mut Admission<'_>, ip: IpAddr) -> Result<(), String> {
     }
 }
 
-fn free(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, FieldError> {
+fn pick_free_ip(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, FieldError> {
     let ranges = range::all(write.inputs.services, &write.snapshot);
-    for range in ranges.iter().filter(|it| it.network.family() == family) {
+    for range in ranges
+        .iter()
+        .filter(|range| range.network.family() == family)
+    {
         if let Some(address) = range.network.free(&write.snapshot) {
             write.changes.extend(range.check());
             return Ok(address);
@@ -113,7 +121,7 @@ fn free(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, FieldError>
     ))
 }
 
-fn record(write: &Admission<'_>, address: IpAddr) -> IPAddress {
+fn ip_address_object(write: &Admission<'_>, address: IpAddr) -> IPAddress {
     let labels = [
         ("ip-family", Family::of(address).name()),
         ("managed-by", "ipallocator.k8s.io"),

@@ -1,4 +1,5 @@
-//! Completes a Service's `ipFamilies` and `ipFamilyPolicy` from what it asks for and what the cluster has. Pure.
+//! Defaults and checks a Service's `ipFamilies` and `ipFamilyPolicy` against the cluster's IP
+//! families. Pure.
 //!
 //! Upstream: `initIPFamilyFields` in pkg/registry/core/service/storage/alloc.go.
 
@@ -11,7 +12,8 @@ use std::net::IpAddr;
 const SINGLE: &str = "SingleStack";
 const REQUIRE: &str = "RequireDualStack";
 
-/// `cluster` has the primary family first. Malformed values are left to validation.
+/// `cluster` lists the cluster's families, the primary one first. Malformed values are left to
+/// validation.
 pub(super) fn complete(
     spec: &mut ServiceSpec,
     old: Option<&ServiceSpec>,
@@ -21,12 +23,13 @@ pub(super) fn complete(
         (&old.cluster_ips, &old.ip_families) == (&spec.cluster_ips, &spec.ip_families)
             && old.ip_family_policy == spec.ip_family_policy
     };
-    // A Service does not gain a family because the cluster did, and what an earlier release stored can still be changed.
+    // An update that leaves these fields alone is not checked again. A Service thus gains no family
+    // when the cluster does, and one that an earlier release stored can still be updated.
     if spec.ip_families.is_some() && old.is_some_and(same) {
         return Ok(());
     }
     let at = Path::new("spec");
-    // Nothing is allocated or selected for it, so any family will do.
+    // A headless Service without a selector gets no IP and selects no pod, so any family is valid.
     let is_manual = spec.cluster_ip.as_deref() == Some("None") && spec.selector.is_none();
     let default = if is_manual { REQUIRE } else { SINGLE };
     let policy = (spec.ip_family_policy).get_or_insert_with(|| default.to_owned());
@@ -56,7 +59,7 @@ pub(super) fn complete(
             ));
         }
         let is_absent =
-            |name: &String| Family::named(name).is_some_and(|it| !cluster.contains(&it));
+            |name: &String| Family::named(name).is_some_and(|family| !cluster.contains(&family));
         if let Some(index) = families.iter().position(is_absent) {
             let (at, why) = (at.child("ipFamilies"), "not configured on this cluster");
             return Err(FieldError::invalid(
@@ -69,14 +72,15 @@ pub(super) fn complete(
     if families.is_empty() {
         families.extend(cluster.first().map(Family::to_string));
     }
-    // To drop the secondary family, the writer has to change the policy too.
+    // An update that drops the secondary family must change the policy too, so it is not added
+    // back.
     let had_two = old.and_then(|old| old.ip_families.as_ref().map(Vec::len)) == Some(2);
     if let [only] = &families[..]
         && policy != SINGLE
         && !had_two
         && (is_manual || cluster.len() == 2)
     {
-        let other = Family::named(only).map(|it| it.other().to_string());
+        let other = Family::named(only).map(|family| family.other().to_string());
         families.extend(other);
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Evaluates the expressions of one webhook or policy against one request.
+//! Evaluates the CEL expressions of one webhook or policy against one request.
 
 use super::configuration::Expression;
 use super::request::{Objects, Request};
@@ -14,7 +14,8 @@ use std::time::{Duration, Instant};
 /// The cost budget of all match conditions of one webhook or policy.
 const CONDITIONS_COST: usize = 2_500_000;
 
-/// Runs CEL without holding up other tasks. After long work it yields, so that the request's deadline is noticed.
+/// Runs CEL without blocking other tasks. After a long evaluation it yields, so that the request
+/// can time out.
 pub(super) async fn run<T>(work: impl FnOnce() -> T) -> T {
     let started = Instant::now();
     let result = blocking(work);
@@ -24,6 +25,7 @@ pub(super) async fn run<T>(work: impl FnOnce() -> T) -> T {
     result
 }
 
+/// The CEL variables of one evaluation. A policy's own `variables` are computed on first use.
 pub(super) struct Scope<'a> {
     request: &'a Request<'a>,
     objects: &'a Objects,
@@ -85,7 +87,8 @@ impl<'a> Scope<'a> {
         }
     }
 
-    /// Whether all match conditions hold. One that is false outweighs the errors of others.
+    /// Whether all match conditions are true. If one is false, the errors of the others are
+    /// ignored.
     pub(super) fn holds(&self, conditions: &[Expression]) -> Result<bool, String> {
         let (mut budget, mut result) = (Budget::of(CONDITIONS_COST), Ok(true));
         for condition in conditions {

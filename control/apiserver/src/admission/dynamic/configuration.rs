@@ -1,4 +1,5 @@
-//! The webhooks and bound policies of a snapshot, compiled. An object is compiled once per revision.
+//! Compiles and caches the admission webhooks, policies and bindings of a snapshot. Each object is
+//! compiled once per revision.
 
 use super::matching::Matcher;
 use caravel_api::{ApiError, KeyRange, Kind, Revision};
@@ -19,7 +20,8 @@ use tokio::time::Instant;
 
 pub(super) struct Expression {
     pub source: String,
-    /// A stored expression was validated, but perhaps by another release.
+    /// Compilation can fail although the stored expression was validated, because another release
+    /// may have validated it.
     pub program: Result<Program, String>,
 }
 
@@ -27,7 +29,7 @@ pub(crate) struct Webhook {
     pub configuration: String,
     pub spec: MutatingWebhook,
     pub mutating: bool,
-    /// Set while the latest call from this server has failed.
+    /// The time and error of this server's latest call, if that call failed.
     pub failure: Mutex<Option<(Instant, String)>>,
     pub(super) matcher: Matcher,
     pub(super) conditions: Vec<Expression>,
@@ -41,7 +43,7 @@ pub(super) struct Policy {
     pub matcher: Matcher,
     pub conditions: Vec<Expression>,
     pub variables: HashMap<String, Expression>,
-    /// Each with its expression and its message expression.
+    /// Each validation with its compiled `expression` and `messageExpression`.
     pub validations: Vec<(Validation, Expression, Option<Expression>)>,
     pub annotations: Vec<(String, Expression)>,
     pub mutations: Vec<(Purpose, Expression)>,
@@ -55,7 +57,8 @@ pub(super) struct Binding {
     pub actions: Vec<String>,
 }
 
-/// In the order of invocation: by the names of their objects.
+/// The policies and webhooks of the mutating or the validating phase. They are invoked in this
+/// order, which is that of their objects' names.
 #[derive(Default)]
 pub(crate) struct Phase {
     pub(super) policies: Vec<(Arc<Policy>, Arc<Binding>)>,
@@ -78,7 +81,8 @@ enum Compiled {
 
 type Compile = fn(&Arc<Entry>) -> Result<Compiled, Undecodable>;
 
-/// The keys of each kind, whether it is mutating, and its compiler.
+/// For each configuration kind: its key range, whether it is mutating, and the function that
+/// compiles it.
 static KINDS: LazyLock<[(KeyRange, bool, Compile); 6]> = LazyLock::new(|| {
     fn kind<K: Kind>(mutating: bool, compile: Compile) -> (KeyRange, bool, Compile) {
         (K::resource_type().prefix(None), mutating, compile)
@@ -93,11 +97,14 @@ static KINDS: LazyLock<[(KeyRange, bool, Compile); 6]> = LazyLock::new(|| {
     ]
 });
 
+/// The latest compiled configuration. It is reused while the revisions of its objects are
+/// unchanged.
 #[derive(Default)]
 pub(crate) struct Cache(Mutex<Arc<Configuration>>);
 
 impl Cache {
-    /// None if nothing is configured.
+    /// The compiled configuration of the snapshot, or `None` if it has no webhook, policy or
+    /// binding.
     pub(crate) fn current(
         &self,
         snapshot: &Snapshot,
@@ -125,7 +132,7 @@ impl Configuration {
         let known: HashMap<_, _> = self
             .sources
             .iter()
-            .map(|(revision, it)| (revision.0, it))
+            .map(|(revision, compiled)| (revision.0, compiled))
             .collect();
         let (mut next, mut policies) = (Self::default(), HashMap::new());
         for (keys, mutating, compile) in KINDS.iter() {
@@ -137,7 +144,7 @@ impl Configuration {
             for entry in snapshot.list(keys) {
                 let compiled = known
                     .get(&entry.revision.0)
-                    .map_or_else(|| compile(entry), |it| Ok((*it).clone()))?;
+                    .map_or_else(|| compile(entry), |compiled| Ok((*compiled).clone()))?;
                 match compiled.clone() {
                     Compiled::Webhooks(hooks) => phase.webhooks.extend(hooks),
                     Compiled::Policy(policy) => {
@@ -175,7 +182,7 @@ fn expression(environment: &mut Environment, source: &str, purpose: Purpose) -> 
 fn conditions(list: Option<&[MatchCondition]>, has_params: bool) -> Vec<Expression> {
     let mut environment = Environment::new(has_params);
     let list = list.into_iter().flatten();
-    list.map(|it| expression(&mut environment, &it.expression, Purpose::Condition))
+    list.map(|condition| expression(&mut environment, &condition.expression, Purpose::Condition))
         .collect()
 }
 
@@ -229,20 +236,24 @@ fn validating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
         .unwrap_or_default();
     let environment = &mut Environment::new(spec.param_kind.is_some());
     let variables = variables(environment, spec.variables);
-    let validations = spec.validations.into_iter().flatten().map(|it| {
-        let test = expression(environment, &it.expression, Purpose::Condition);
-        let message = it
+    let validations = spec.validations.into_iter().flatten().map(|validation| {
+        let test = expression(environment, &validation.expression, Purpose::Condition);
+        let message = validation
             .message_expression
             .as_ref()
             .map(|source| expression(environment, source, Purpose::Message));
-        (it, test, message)
+        (validation, test, message)
     });
     let validations = validations.collect();
     let annotations = spec.audit_annotations.into_iter().flatten();
-    let annotations = annotations.map(|it| {
+    let annotations = annotations.map(|annotation| {
         (
-            it.key,
-            expression(environment, &it.value_expression, Purpose::AuditAnnotation),
+            annotation.key,
+            expression(
+                environment,
+                &annotation.value_expression,
+                Purpose::AuditAnnotation,
+            ),
         )
     });
     Ok(Compiled::Policy(Arc::new(Policy {
@@ -267,12 +278,14 @@ fn mutating_policy(entry: &Arc<Entry>) -> Result<Compiled, Undecodable> {
         .unwrap_or_default();
     let environment = &mut Environment::new(spec.param_kind.is_some());
     let variables = variables(environment, spec.variables);
-    let mutations = spec.mutations.into_iter().flatten().map(|it| {
-        let (purpose, source) = match it.json_patch {
+    let mutations = spec.mutations.into_iter().flatten().map(|mutation| {
+        let (purpose, source) = match mutation.json_patch {
             Some(patch) => (Purpose::JsonPatch, patch.expression),
             None => (
                 Purpose::ApplyConfiguration,
-                it.apply_configuration.and_then(|it| it.expression),
+                mutation
+                    .apply_configuration
+                    .and_then(|apply| apply.expression),
             ),
         };
         (

@@ -7,7 +7,7 @@ use crate::request::target::Target;
 use caravel_api::ApiError;
 use serde_json::{Value, json};
 
-/// Returns the query that takes the place of the request's, if a mutation changed the options.
+/// Returns a replacement for the request's query, if a mutation changed the options.
 pub(crate) async fn admit(
     dynamic: &Dynamic,
     context: &RequestContext,
@@ -62,7 +62,8 @@ pub(crate) async fn admit(
     Ok(Some(Query::parse(Some(&pairs.join("&")))))
 }
 
-/// Options that are false or empty are left out.
+/// Builds the options object, such as a PodExecOptions, from the request. False and empty options
+/// are omitted.
 fn options(context: &RequestContext, target: &Target) -> Value {
     let query = &context.query;
     let mut options = match target.subresource {

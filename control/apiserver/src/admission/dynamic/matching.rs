@@ -6,16 +6,17 @@ use caravel_api::{ResourceType, ResourceTypeRef};
 use k8s_openapi::api::admissionregistration::v1::{MatchResources, NamedRuleWithOperations};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 
-/// What rules match on.
+/// The attributes of a request that rules match on.
 pub(super) struct Subject<'a, 'n> {
     /// The version of the request first, then the other versions of the same resource.
     pub versions: &'a [ResourceTypeRef],
     pub subresource: &'a str,
     pub operation: &'a str,
-    /// None while it is not known: the result is then whether any name can match.
+    /// `None` while the name is not known yet. Matching then reports whether any name could match.
     pub name: Option<&'n str>,
 }
 
+/// The compiled rules and selectors of one webhook, policy or binding.
 pub(crate) struct Matcher {
     /// None matches every resource.
     rules: Option<Vec<NamedRuleWithOperations>>,
@@ -51,18 +52,18 @@ impl Matcher {
         matcher
     }
 
-    /// The version in which the rules want to see the request.
+    /// The API version in which the rules match the request, or `None` if they do not match it.
     pub(super) fn version<'a>(&self, subject: &Subject<'a, '_>) -> Option<&'a ResourceTypeRef> {
-        if self.first(&self.excluded, subject, false).is_some() {
+        if self.first_match(&self.excluded, subject, false).is_some() {
             return None;
         }
         match &self.rules {
-            Some(rules) => self.first(rules, subject, true),
+            Some(rules) => self.first_match(rules, subject, true),
             None => subject.versions.first(),
         }
     }
 
-    fn first<'a>(
+    fn first_match<'a>(
         &self,
         rules: &[NamedRuleWithOperations],
         subject: &Subject<'a, '_>,

@@ -1,4 +1,13 @@
-//! The mutating phase: policies, then webhooks, one after the other. A second round reinvokes those that ask for it.
+//! The mutating phase: runs policies, then webhooks, one after the other.
+//!
+//! A *round* is one pass over them, and a *position* is an index into that sequence. The second
+//! round reinvokes those with `reinvocationPolicy: IfNeeded`, if the object changed after their
+//! call:
+//!
+//! ```text
+//! round 0   A (IfNeeded) is called, then B adds a sidecar
+//! round 1   A is called again; B is not
+//! ```
 
 use super::configuration::Phase;
 use super::request::{Objects, Request};
@@ -8,19 +17,21 @@ use serde_json::json;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Which policies and webhooks have not seen the latest object.
+/// Tracks which policies and webhooks must be reinvoked, because they have not seen the latest
+/// object.
 #[derive(Default)]
 pub(crate) struct Rounds {
     finished: usize,
     changes: usize,
-    /// For each position with `reinvocationPolicy: IfNeeded`, the number of changes after its invocation.
-    seen: HashMap<usize, usize>,
+    /// For each position with `reinvocationPolicy: IfNeeded`, the value of `changes` when its call
+    /// returned.
+    changes_seen: HashMap<usize, usize>,
 }
 
 impl Rounds {
     pub(crate) const COUNT: usize = 2;
 
-    /// Notes that something changed the object.
+    /// Records a change of the object from outside a round.
     pub(crate) fn changed(&mut self) {
         self.changes += 1;
     }
@@ -28,20 +39,20 @@ impl Rounds {
     fn is_due(&self, position: usize) -> bool {
         self.finished == 0
             || self
-                .seen
+                .changes_seen
                 .get(&position)
-                .is_some_and(|seen| *seen < self.changes)
+                .is_some_and(|changes_seen| *changes_seen < self.changes)
     }
 
     fn invoked(&mut self, position: usize, changed: bool, reinvoked: bool) {
         self.changes += usize::from(changed);
         if reinvoked {
-            self.seen.insert(position, self.changes);
+            self.changes_seen.insert(position, self.changes);
         }
     }
 }
 
-/// Returns the objects if any policy or webhook changed the new one.
+/// Runs one round. Returns the objects if any policy or webhook changed the new one.
 pub(super) async fn round(
     request: &Request<'_>,
     phase: &Phase,
@@ -66,13 +77,13 @@ pub(super) async fn round(
         if !rounds.is_due(position) {
             continue;
         }
-        let Some(shown) = webhook::selected(request, hook, &objects).await? else {
+        let Some(versioned) = webhook::selected(request, hook, &objects).await? else {
             continue;
         };
         let call = format!("round_{}_index_{index}", rounds.finished);
-        let patched = webhook::call(request, hook, &shown, &call)
+        let patched = webhook::call(request, hook, &versioned, &call)
             .await?
-            .filter(|patched| *patched != shown.new);
+            .filter(|patched| *patched != versioned.new);
         let record = json!({"configuration": hook.configuration, "webhook": hook.spec.name, "mutated": patched.is_some()});
         request.annotate(
             format!("mutation.webhook.admission.k8s.io/{call}"),
@@ -87,7 +98,11 @@ pub(super) async fn round(
             objects = adopt(
                 request,
                 &objects,
-                &Objects::new(shown.resource_type.clone(), patched, shown.old.clone()),
+                &Objects::new(
+                    versioned.resource_type.clone(),
+                    patched,
+                    versioned.old.clone(),
+                ),
             )
             .await?;
         }
@@ -96,7 +111,8 @@ pub(super) async fn round(
     Ok((rounds.changes > before).then_some(objects))
 }
 
-/// `objects` with the new object of `mutated`, which may be in another version.
+/// Replaces the new object in `objects` with that of `mutated`, converted to the version of
+/// `objects`.
 async fn adopt(
     request: &Request<'_>,
     objects: &Objects,

@@ -13,7 +13,8 @@ use caravel_api::{ApiError, Revision};
 use caravel_cel::Value;
 use std::sync::Arc;
 
-/// The objects in the policy's version, if both the policy and the binding match.
+/// Returns the objects in the version that the policy matches, if both the policy and the binding
+/// match.
 async fn selected(
     request: &Request<'_>,
     policy: &Policy,
@@ -29,7 +30,8 @@ async fn selected(
     }
 }
 
-/// The policy is evaluated once for each of these. An error is subject to its failure policy.
+/// Loads the parameter objects that the binding selects. The policy is evaluated once for each. An
+/// error is subject to its `failurePolicy`.
 async fn params(
     request: &Request<'_>,
     policy: &Policy,

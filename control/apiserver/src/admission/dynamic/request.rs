@@ -1,4 +1,5 @@
-//! A request as webhooks and policies see it: its attributes, and its objects as JSON in the version that a rule asks for.
+//! A request as webhooks and policies see it: its attributes, and its objects as JSON in the API
+//! version that a rule matches.
 
 use super::Dynamic;
 use super::matching::{Matcher, Subject};
@@ -17,17 +18,18 @@ use serde_json::{Value, json};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, OnceLock};
 
-/// Who writes, and how.
+/// The origin of a request: its user, its audit annotations, and whether it is a dry run.
 #[derive(Clone, Copy)]
 pub(crate) struct Caller<'a> {
     pub dynamic: &'a Dynamic,
     pub user: &'a UserInfo,
-    /// None for a write from this process.
+    /// Collects audit annotations and warnings. `None` for a write from inside this process.
     pub annotations: Option<&'a Annotations>,
     pub dry_run: bool,
 }
 
-/// The responses so far, by a webhook's address in memory and the review that it was sent.
+/// The webhook responses so far, for reuse by retries. The key is the `Webhook`'s address in memory
+/// and the request that was sent to it.
 type Responses = HashMap<(usize, Bytes), Result<Bytes, String>>;
 
 pub(super) struct Request<'a> {
@@ -41,12 +43,13 @@ pub(super) struct Request<'a> {
     body_kind: Option<(&'static str, &'static str, &'static str)>,
 }
 
-/// The object as it is to be and as it is, in one version. An absent one is null.
+/// The new and the old object as JSON, in one API version. An absent object is null.
 pub(super) struct Objects {
     pub resource_type: ResourceTypeRef,
     pub new: Value,
     pub old: Arc<Value>,
-    /// `object`, `oldObject`, `request` and `namespaceObject` in CEL, each made on first use.
+    /// The CEL variables `object`, `oldObject`, `request` and `namespaceObject`, each built on
+    /// first use.
     pub variables: [OnceLock<caravel_cel::Value>; 4],
 }
 
@@ -88,7 +91,7 @@ impl Identity {
             labels: new
                 .into_iter()
                 .chain(old)
-                .map(|it| labels(it).unwrap_or_default())
+                .map(|object| labels(object).unwrap_or_default())
                 .collect(),
         }
     }
@@ -163,7 +166,8 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// A new object has the name in its body, which is empty until one is generated.
+    /// The object's name. On creation it comes from the body, and is empty until a name has been
+    /// generated.
     pub(super) fn name<'s>(&'s self, in_body: Option<&'s str>) -> &'s str {
         match self.operation == "CREATE" && self.body_kind.is_none() {
             true => in_body.unwrap_or_default(),
@@ -192,7 +196,8 @@ impl<'a> Request<'a> {
             .ok_or_else(|| ApiError::not_found(resource_type, name))
     }
 
-    /// The version in which `matcher` wants this request, if its rules and selectors match.
+    /// The API version in which `matcher` matches this request, or `None` if its rules or selectors
+    /// do not match.
     pub(super) fn matched(
         &self,
         matcher: &Matcher,
@@ -287,7 +292,7 @@ impl<'a> Request<'a> {
         attributes
     }
 
-    /// `pods "x" is forbidden: why`.
+    /// A 403 error for this request, such as `pods "x" is forbidden: why`.
     pub(super) fn forbidden(&self, objects: &Objects, why: &str) -> ApiError {
         let (resource_type, meta) = (&self.target.version, &objects.new["metadata"]);
         let name = match self.name(meta["name"].as_str()) {
@@ -297,7 +302,8 @@ impl<'a> Request<'a> {
         ApiError::forbidden_because(&resource_type.group, &resource_type.plural, name, why)
     }
 
-    /// The objects in the version of the request.
+    /// Encodes the objects as JSON in the request's API version, or as Scales for the `scale`
+    /// subresource.
     pub(super) async fn present(
         &self,
         new: Option<&dyn Object>,
@@ -320,7 +326,8 @@ impl<'a> Request<'a> {
         Ok(Objects::new(resource_type.clone(), new, Arc::new(old)))
     }
 
-    /// `object` as a mutation of its presented form has left it.
+    /// The inverse of `present`: decodes the mutated JSON. For a Scale, copies its replica count
+    /// into `object`.
     pub(super) fn absorb(
         &self,
         mutated: &Value,
@@ -334,7 +341,9 @@ impl<'a> Request<'a> {
         let number = if replicas.is_null() {
             Some(0)
         } else {
-            replicas.as_i64().and_then(|it| i32::try_from(it).ok())
+            replicas
+                .as_i64()
+                .and_then(|number| i32::try_from(number).ok())
         };
         let number = number.ok_or_else(|| {
             ApiError::internal(
@@ -369,6 +378,7 @@ impl<'a> Request<'a> {
         Ok(version::shown(resource_type, &*object))
     }
 
+    /// Converts both objects to another API version of their resource.
     pub(super) async fn in_version(
         &self,
         objects: &Arc<Objects>,

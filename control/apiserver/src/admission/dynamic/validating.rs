@@ -1,4 +1,5 @@
-//! The validating phase: policies, then all webhooks in parallel. The first denial in their order is the response.
+//! The validating phase: runs policies, then all webhooks in parallel. If several deny the request,
+//! the first in configuration order gives the error.
 
 use super::configuration::{Phase, Webhook};
 use super::request::{Objects, Request};
@@ -7,7 +8,7 @@ use caravel_api::ApiError;
 use futures::StreamExt;
 use std::sync::Arc;
 
-/// Webhooks that one write calls at a time.
+/// The maximum number of concurrent webhook calls for one write.
 const PARALLEL: usize = 32;
 
 pub(super) async fn validate(

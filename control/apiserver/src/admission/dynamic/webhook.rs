@@ -17,14 +17,15 @@ use serde_json::Value;
 use std::sync::Arc;
 use tokio::time::Instant;
 
-/// Room for a patch, in base64, that replaces the largest object.
+/// The maximum size of a response. It fits a base64 patch that replaces the largest object.
 const MAX_RESPONSE: usize = 4 << 20;
 
 fn ignores_failures(hook: &Webhook) -> bool {
     hook.spec.failure_policy.as_deref() == Some("Ignore")
 }
 
-/// A node renewing its Lease. If a webhook could fail or delay that, every node would be marked as lost.
+/// Whether a node is renewing its Lease. Webhooks skip this write: if one could fail or delay it,
+/// every node would be marked as lost.
 fn is_heartbeat(request: &Request<'_>) -> bool {
     let target = &request.target;
     request.caller.user.as_node().is_some()
@@ -35,7 +36,7 @@ fn is_heartbeat(request: &Request<'_>) -> bool {
         && target.namespace == "kube-node-lease"
 }
 
-/// The objects in the webhook's version, if it is to be called.
+/// Returns the objects in the webhook's API version, or `None` if the webhook does not apply.
 pub(super) async fn selected(
     request: &Request<'_>,
     hook: &Webhook,
@@ -117,7 +118,8 @@ pub(super) async fn call(
     })
 }
 
-/// The outer error is a failed call, which the failure policy may ignore; the inner one rejects the request.
+/// Interprets the webhook's response. The outer error is a failed call, which `failurePolicy` may
+/// ignore. The inner one rejects the request.
 fn decide(
     request: &Request<'_>,
     hook: &Webhook,
@@ -163,7 +165,8 @@ fn decide(
     }))
 }
 
-/// The response, and whether the webhook was called for it: a retried write reuses the response to an identical review.
+/// Returns the webhook's response, and whether a call was made. A retried write reuses the response
+/// to an identical review.
 async fn response(
     request: &Request<'_>,
     hook: &Webhook,

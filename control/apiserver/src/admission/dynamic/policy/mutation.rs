@@ -13,7 +13,8 @@ use caravel_schema::{TypeRef, managed};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// If the policy was invoked: the objects in its version, and whether it changed the new one.
+/// Returns `None` if the policy was not invoked. Otherwise returns the objects in the policy's
+/// version, and whether it changed the new one.
 pub(in crate::admission::dynamic) async fn mutate(
     request: &Request<'_>,
     policy: &Policy,

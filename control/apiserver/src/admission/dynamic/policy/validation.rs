@@ -12,9 +12,9 @@ use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// A longer result of a `messageExpression` is not used.
+/// The maximum length, in bytes, of a `messageExpression`'s result. A longer one is ignored.
 const MAX_MESSAGE: usize = 5 * 1024;
-/// Failures that are recorded in one audit event.
+/// The maximum number of failures that one audit event records.
 const MAX_AUDITED: usize = 50;
 
 /// A validation that is false or cannot be evaluated.
@@ -53,7 +53,7 @@ pub(in crate::admission::dynamic) async fn validate(
         let Some(objects) = selected(request, policy, binding, objects).await? else {
             continue;
         };
-        let who = format!(
+        let source = format!(
             "ValidatingAdmissionPolicy '{}' with binding '{}'",
             policy.name, binding.name
         );
@@ -62,7 +62,7 @@ pub(in crate::admission::dynamic) async fn validate(
             .unwrap_or_else(|why| {
                 if !policy.ignores_failures {
                     denial.get_or_insert_with(|| {
-                        deny(request, &objects, &who, &Violation::error(0, why))
+                        deny(request, &objects, &source, &Violation::error(0, why))
                     });
                 }
                 Vec::new()
@@ -102,9 +102,11 @@ pub(in crate::admission::dynamic) async fn validate(
                     );
                     match action.as_str() {
                         "Deny" if denial.is_none() => {
-                            denial = Some(deny(request, &objects, &who, &violation))
+                            denial = Some(deny(request, &objects, &source, &violation))
                         }
-                        "Warn" => request.warn(&format!("Validation failed for {who}: {message}")),
+                        "Warn" => {
+                            request.warn(&format!("Validation failed for {source}: {message}"))
+                        }
                         "Audit" if audited.len() < MAX_AUDITED => audited.push(json!({
                             "message": message, "policy": policy.name, "binding": binding.name,
                             "expressionIndex": index, "validationActions": binding.actions,
@@ -127,8 +129,8 @@ pub(in crate::admission::dynamic) async fn validate(
     denial.map_or(Ok(()), Err)
 }
 
-fn deny(request: &Request<'_>, objects: &Objects, who: &str, violation: &Violation) -> ApiError {
-    let message = format!("{who} denied request: {}", violation.message);
+fn deny(request: &Request<'_>, objects: &Objects, source: &str, violation: &Violation) -> ApiError {
+    let message = format!("{source} denied request: {}", violation.message);
     let mut error = request.forbidden(objects, &message);
     (error.code, error.reason) = match violation.reason.as_deref() {
         Some("Forbidden") => (403, "Forbidden"),
@@ -144,33 +146,33 @@ fn deny(request: &Request<'_>, objects: &Objects, who: &str, violation: &Violati
 }
 
 fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
-    let mut found = Evaluation::default();
+    let mut evaluation = Evaluation::default();
     match scope.holds(&policy.conditions) {
         Ok(true) => {}
-        Ok(false) => return found,
+        Ok(false) => return evaluation,
         Err(why) => {
-            found.violations.push(Violation::error(0, why));
-            return found;
+            evaluation.violations.push(Violation::error(0, why));
+            return evaluation;
         }
     }
     let budget = &mut Budget::default();
     for (index, (validation, test, explanation)) in policy.validations.iter().enumerate() {
         match scope.test(test, budget) {
             Ok(true) => {}
-            Ok(false) => found.violations.push(Violation {
+            Ok(false) => evaluation.violations.push(Violation {
                 index,
                 message: message(scope, validation, explanation.as_ref(), budget),
                 reason: validation.reason.clone(),
                 errored: false,
             }),
-            Err(why) => found.violations.push(Violation::error(index, why)),
+            Err(why) => evaluation.violations.push(Violation::error(index, why)),
         }
     }
     let budget = &mut Budget::default();
     for (index, (key, expression)) in policy.annotations.iter().enumerate() {
         match scope.evaluate(expression, budget) {
             Ok(Value::Text(text)) if !text.trim().is_empty() => {
-                found
+                evaluation
                     .annotations
                     .push((key.clone(), text.trim().chars().take(10 * 1024).collect()));
             }
@@ -181,12 +183,12 @@ fn evaluate(scope: &Scope<'_>, policy: &Policy) -> Evaluation {
                     expression.source,
                     other.type_name()
                 );
-                found.violations.push(Violation::error(index, why));
+                evaluation.violations.push(Violation::error(index, why));
             }
-            Err(why) => found.violations.push(Violation::error(index, why)),
+            Err(why) => evaluation.violations.push(Violation::error(index, why)),
         }
     }
-    found
+    evaluation
 }
 
 fn message(

@@ -1,6 +1,7 @@
 //! `/debug/webhooks`: whether this server can call each admission and conversion webhook. `caravel doctor` reads it.
 //!
-//! It opens a TLS connection to each and sends no review. A webhook that connects and then fails shows by its latest call.
+//! It opens a TLS connection to each webhook and sends no review. A webhook that accepts
+//! connections but fails its calls is reported with the error of its latest call.
 
 use crate::admission::dynamic::Dynamic;
 use crate::outbound::Outbound;
@@ -14,7 +15,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const PARALLEL: usize = 64;
-/// An older failure says little about a webhook that has not been called since.
+/// How long a failed call is reported. An older one says little about the webhook's present state.
 const RECENT: Duration = Duration::from_secs(300);
 
 pub(crate) async fn report(dynamic: &Dynamic) -> Result<Value, ApiError> {

@@ -7,7 +7,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{StatusCause, StatusDetails}
 use serde::Deserialize;
 use std::collections::BTreeMap;
 
-/// Characters of a webhook's message, and causes, that reach the client.
+/// The maximum number of characters of a webhook's message, and of its causes, that the client
+/// receives.
 const MAX_MESSAGE: usize = 32 << 10;
 const MAX_CAUSES: usize = 100;
 const REASONS: &[&str] = &[
@@ -76,7 +77,7 @@ struct Cause {
     reason: Option<String>,
 }
 
-/// Text from a webhook, short enough for an error message.
+/// Truncates text from a webhook for use in an error message.
 pub(super) fn cut(text: &str) -> String {
     text.chars().take(1024).collect()
 }
@@ -91,12 +92,13 @@ fn review(body: &[u8]) -> Result<(Response, Option<String>, Option<String>), Str
     ))
 }
 
-/// A body that was verified before.
+/// Decodes a body that has already passed `verify`.
 pub(super) fn decode(body: &[u8]) -> Result<Response, String> {
     review(body).map(|(response, ..)| response)
 }
 
-/// Responses in `v1beta1` need not repeat the uid, the version or the patch type.
+/// Decodes a response and checks it against the request. In `v1beta1` it need not repeat the uid,
+/// the version or the patch type.
 pub(super) fn verify(
     body: &[u8],
     version: &str,
@@ -142,7 +144,7 @@ pub(super) fn verify(
 }
 
 impl Response {
-    /// None if there is no operation in it.
+    /// The decoded JSON patch, or `None` if it has no operations.
     pub(super) fn patch(&self) -> Result<Option<Vec<u8>>, String> {
         let text = self
             .patch
