@@ -1,7 +1,12 @@
-//! API groups that other servers serve, registered by APIService objects. Upstream: k8s.io/kube-aggregator.
+//! The aggregation layer: API groups that APIService objects register. Upstream:
+//! k8s.io/kube-aggregator.
 //!
-//! `proxy` passes requests on, `backend` finds the way, `availability` checks each backend and keeps what it serves, and
-//! `discovery` merges that with our own.
+//! A *backend* is the extension API server behind an APIService, and such an APIService is
+//! *remote*. A *computed* API is built in, but stores no objects: the metrics APIs (see
+//! `computed`).
+//!
+//! `proxy` forwards requests to a backend, and `backend` builds its address and TLS settings.
+//! `availability` checks each backend and caches its discovery, which `discovery` merges with ours.
 
 pub(crate) mod availability;
 mod backend;
@@ -21,7 +26,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The API groups that are served besides the stored ones.
+/// The state of the API groups that are not served from the store.
 pub(crate) struct Aggregator {
     pub store: Store,
     pub computed: computed::Groups,
@@ -39,7 +44,8 @@ pub(crate) struct BackendDiscovery {
     swagger: Option<Extension>,
 }
 
-/// Stored kinds come first: only what the catalog lacks can be served elsewhere.
+/// Whether a backend serves this APIService. A group version that the catalog has is always served
+/// locally.
 fn is_remote(snapshot: &Snapshot, api: &APIService) -> bool {
     service(api).is_some()
         && !snapshot.catalog().resource_types().any(|resource_type| {
@@ -47,6 +53,7 @@ fn is_remote(snapshot: &Snapshot, api: &APIService) -> bool {
         })
 }
 
+/// The APIService of a group version, if a backend serves it.
 pub(crate) fn remote(snapshot: &Snapshot, group: &str, version: &str) -> Option<Arc<APIService>> {
     snapshot
         .get(&ObjectName::cluster(format!("{version}.{group}")))
@@ -54,6 +61,7 @@ pub(crate) fn remote(snapshot: &Snapshot, group: &str, version: &str) -> Option<
         .filter(|api| group_version(api) == (group, version) && is_remote(snapshot, api))
 }
 
+/// All APIServices that a backend serves.
 pub(crate) fn remotes(snapshot: &Snapshot) -> Vec<Arc<APIService>> {
     snapshot
         .all(None)

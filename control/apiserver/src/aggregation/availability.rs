@@ -1,4 +1,5 @@
-//! Asks each backend what it serves. Every server does so for its own discovery; the leader also writes the condition.
+//! Checks each APIService's backend periodically, by fetching its discovery document. Every server
+//! does so, to fill its own discovery. The leader also writes the condition `Available`.
 
 use super::metrics::Outages;
 use super::{BackendDiscovery, name, proxy, remotes};
@@ -30,16 +31,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, interval, sleep, timeout};
 
-/// How often it is looked for new and changed APIServices.
-const LOOK: Duration = Duration::from_millis(500);
-/// Between two checks of a backend that answers, of one that does not, and between two reads of its OpenAPI.
-const WELL: Duration = Duration::from_secs(10);
-const FAILING: Duration = Duration::from_secs(2);
-const OPENAPI: Duration = Duration::from_secs(60);
-const WITHIN: Duration = Duration::from_secs(15);
-const MOST_BYTES: usize = 16 << 20;
+/// How often the store is polled for new and changed APIServices.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The intervals between checks of an available backend, between checks of a failing one, and
+/// between fetches of its OpenAPI documents.
+const AVAILABLE_INTERVAL: Duration = Duration::from_secs(10);
+const FAILING_INTERVAL: Duration = Duration::from_secs(2);
+const OPENAPI_INTERVAL: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
+const MAX_RESPONSE_BYTES: usize = 16 << 20;
 
-/// The inputs of the availability checks.
+/// The dependencies of the availability checks.
 pub(crate) struct Checker {
     pub aggregator: Arc<Aggregator>,
     pub outbound: Arc<Outbound>,
@@ -47,16 +49,20 @@ pub(crate) struct Checker {
     pub outages: IntCounterVec,
 }
 
-/// Never returns. A slow backend holds up no other.
+/// Checks all remote APIServices concurrently, so that a slow backend delays no other. Never
+/// returns.
 pub(crate) async fn follow(checker: &Checker) {
-    // An APIService may have been deleted since this loop last ran.
+    // An APIService may have been deleted before this component was restarted.
     checker.aggregator.backends.lock().clear();
-    let (mut followed, mut checks, mut look) =
-        (BTreeSet::new(), FuturesUnordered::new(), interval(LOOK));
+    let (mut followed, mut checks, mut poll) = (
+        BTreeSet::new(),
+        FuturesUnordered::new(),
+        interval(POLL_INTERVAL),
+    );
     loop {
         tokio::select! {
-            Some(ended) = checks.next() => drop(followed.remove(&ended)),
-            _ = look.tick() => checker.outbound.connections.sweep(),
+            Some(finished) = checks.next() => drop(followed.remove(&finished)),
+            _ = poll.tick() => checker.outbound.connections.sweep(),
         }
         for api in remotes(&checker.aggregator.store.snapshot()) {
             if followed.insert(name(&api).to_owned()) {
@@ -66,7 +72,8 @@ pub(crate) async fn follow(checker: &Checker) {
     }
 }
 
-/// Returns the APIService's name. A panic only delays the next check of this backend.
+/// Runs `follow_one`, and returns the APIService's name. A panic only delays the next check of this
+/// backend.
 async fn follow_guarded(checker: &Checker, api: Arc<APIService>) -> String {
     let name = name(&api).to_owned();
     let checks = AssertUnwindSafe(follow_one(checker, api).boxed());
@@ -74,12 +81,12 @@ async fn follow_guarded(checker: &Checker, api: Arc<APIService>) -> String {
     checker.aggregator.backends.lock().remove(&name);
     if has_panicked {
         tracing::error!(name, "checking an APIService panicked; this is a bug");
-        sleep(WELL).await;
+        sleep(AVAILABLE_INTERVAL).await;
     }
     name
 }
 
-/// Returns when the APIService is changed or deleted.
+/// Checks one backend repeatedly. Returns when the APIService's spec changes or it is deleted.
 async fn follow_one(checker: &Checker, first: Arc<APIService>) {
     let (group, version) = group_version(&first);
     let name = name(&first).to_owned();
@@ -90,7 +97,7 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
         .filter(|now| now.spec == first.spec && now.metadata.uid == first.metadata.uid)
     {
         if Instant::now() < due {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
             continue;
         }
         let round = caravel_supervisor::busy();
@@ -113,11 +120,16 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
             swagger = document.ok().and_then(|json| {
                 offload::run_now(json.len(), || Extension::read(&json, group, version))
             });
-            openapi_due = Instant::now() + OPENAPI;
+            openapi_due = Instant::now() + OPENAPI_INTERVAL;
         }
         drop(round);
         let mut checked = (*api).clone();
-        due = Instant::now() + if found.is_ok() { WELL } else { FAILING };
+        due = Instant::now()
+            + if found.is_ok() {
+                AVAILABLE_INTERVAL
+            } else {
+                FAILING_INTERVAL
+            };
         match found {
             Ok(resources) => {
                 checker.aggregator.backends.lock().insert(
@@ -141,13 +153,13 @@ async fn follow_one(checker: &Checker, first: Arc<APIService>) {
             && let Err(error) = write_status(checker, epoch, &checked).await
         {
             tracing::debug!(name, %error, "availability not written");
-            due = Instant::now() + LOOK;
+            due = Instant::now() + POLL_INTERVAL;
         }
     }
 }
 
-/// Checks a backend that has served a request ahead of its first periodic check, so that the client then finds its resources
-/// in discovery and the condition `Available`.
+/// Checks a backend that has served a request before its first periodic check. The client then
+/// finds its resources in discovery, and the condition `Available`.
 pub(crate) async fn discover(checker: &Checker, api: &APIService) {
     if !checker.aggregator.backends.lock().contains_key(name(api)) {
         let Ok(resources) = resources(&checker.outbound, api).await else {
@@ -189,7 +201,8 @@ async fn write_status(
 
 async fn resources(outbound: &Outbound, api: &APIService) -> Result<Arc<[Value]>, Unavailable> {
     let (group, version) = group_version(api);
-    // Typed, so that one backend's nonsense cannot break discovery for all groups.
+    // Decoding into the typed list keeps one backend's malformed response from breaking discovery
+    // for all groups.
     let list: k8s_openapi::apimachinery::pkg::apis::meta::v1::APIResourceList =
         serde_json::from_slice(&get(outbound, api, format!("/apis/{group}/{version}")).await?)
             .map_err(|error| {
@@ -217,20 +230,20 @@ async fn get(outbound: &Outbound, api: &APIService, path: String) -> Result<Byte
         .body(empty())
         .map_err(|error| failed(error.to_string()))?;
     let user = UserInfo::new("system:kube-aggregator", &["system:masters"]);
-    let asked = async {
+    let exchange = async {
         let response = proxy::send(outbound, api, &user, request).await?;
         if !response.status().is_success() {
             return Err(failed(format!("bad status {}", response.status())));
         }
         let body: crate::connection::body::Body =
-            Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
+            Limited::new(response.into_body(), MAX_RESPONSE_BYTES).boxed_unsync();
         Ok(body
             .collect()
             .await
             .map_err(|error| failed(error.to_string()))?
             .to_bytes())
     };
-    timeout(WITHIN, Box::pin(asked))
+    timeout(REQUEST_TIMEOUT, Box::pin(exchange))
         .await
         .map_err(|_| failed("the request timed out".into()))?
 }

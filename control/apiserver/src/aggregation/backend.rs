@@ -1,4 +1,5 @@
-//! The backend of an APIService: its Service, and how its certificate is verified.
+//! Builds the outbound address of an APIService's backend: its Service, and how its certificate is
+//! verified.
 
 use crate::outbound::backend::{Backend, Location};
 use crate::outbound::tls::Tls;
@@ -7,10 +8,10 @@ use caravel_registry::aggregation::service;
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 
 pub(super) fn of(api: &APIService) -> Backend {
-    let (to, spec) = (service(api).cloned().unwrap_or_default(), api.spec.as_ref());
+    let (reference, spec) = (service(api).cloned().unwrap_or_default(), api.spec.as_ref());
     let name = ObjectName::new(
-        to.namespace.unwrap_or_default(),
-        to.name.unwrap_or_default(),
+        reference.namespace.unwrap_or_default(),
+        reference.name.unwrap_or_default(),
     );
     Backend {
         tls: Tls {
@@ -21,6 +22,6 @@ pub(super) fn of(api: &APIService) -> Backend {
             skip_verify: spec.is_some_and(|spec| spec.insecure_skip_tls_verify == Some(true)),
             front_proxy: true,
         },
-        location: Location::Service(name, to.port.unwrap_or(443)),
+        location: Location::Service(name, reference.port.unwrap_or(443)),
     }
 }

@@ -29,36 +29,40 @@ mod render;
 /// A built-in API group whose objects are computed for each request, not stored.
 #[async_trait]
 pub trait ComputedApi: Send + Sync + 'static {
-    /// `metrics.k8s.io`
+    /// The group's name, such as `metrics.k8s.io`.
     fn group(&self) -> &'static str;
 
-    /// The preferred one first.
+    /// The group's versions, the preferred one first.
     fn versions(&self) -> &'static [&'static str];
 
-    /// What there is to ask for, as discovery tells it.
+    /// The resources of a version, for discovery.
     fn resources(&self, version: &str) -> Vec<ApiResource>;
 
-    /// Whether every server knows the resources by itself. Otherwise a server that does not lead asks the leader for them.
+    /// Whether every server can list the resources by itself. If not, a follower fetches the list
+    /// from the leader.
     fn resources_are_fixed(&self) -> bool {
         true
     }
 
-    /// The kinds as OpenAPI v3 has them, by full names; definitions of `meta.v1` may be referred to. Without any, `kubectl explain`
-    /// knows nothing of the group.
+    /// The OpenAPI v3 schemas of the group's kinds, by full name. They may refer to the schemas of
+    /// `meta.v1`. If there are none, `kubectl explain` does not know the group.
     fn schemas(&self, _version: &str) -> Map<String, Value> {
         Map::new()
     }
 
-    /// A `get` or a `list`, authorized, on the server that leads. What is not known yet is 503, never a guess. The answer keeps to
-    /// what was authorized: what belongs to the whole cluster is not found below a namespace, and a list heeds [`ComputedRequest::fields`].
-    async fn answer(&self, asked: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError>;
+    /// Serves an authorized `get` or `list` on the leader. Data that is not known yet gives 503,
+    /// never a guess.
+    ///
+    /// The response must stay within what was authorized: a namespaced request must not return
+    /// cluster-scoped data, and a list must apply [`ComputedRequest::fields`].
+    async fn answer(&self, request: &ComputedRequest<'_>) -> Result<ComputedResponse, ApiError>;
 }
 
 /// One resource of a group, as discovery lists it.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub struct ApiResource {
-    /// `pods`, or with what is asked of them: `pods/http_requests`.
+    /// The resource, such as `pods`, or a resource and a metric, such as `pods/http_requests`.
     pub name: Cow<'static, str>,
     pub singular_name: &'static str,
     pub namespaced: bool,
@@ -69,30 +73,31 @@ pub struct ApiResource {
 /// A request to a computed API, with the attributes that were authorized.
 pub struct ComputedRequest<'a> {
     pub version: &'a str,
-    /// Empty: of all namespaces, or of none.
+    /// Empty for a cluster-scoped request, or one across all namespaces.
     pub namespace: &'a str,
     pub resource: &'a str,
-    /// Empty: all of them.
+    /// Empty for a list.
     pub name: &'a str,
-    /// `http_requests` of `pods/*/http_requests`.
+    /// For example `http_requests` in `pods/*/http_requests`.
     pub subresource: &'a str,
-    /// Whether rows of a table are wanted, and so [`Item::cells`].
+    /// Whether the client requested a Table, so that each item needs its cells.
     pub table: bool,
     query: &'a Query,
     info: &'a RequestInfo,
 }
 
 impl ComputedRequest<'_> {
-    /// A parameter of the query that is not empty.
+    /// The value of a query parameter, unless it is absent or empty.
     #[must_use]
     pub fn parameter(&self, name: &str) -> Option<&str> {
         self.query.text(name)
     }
 
-    /// The label selector in `parameter`; without one, everything.
+    /// Parses the label selector in the query parameter `parameter`. An absent one selects
+    /// everything.
     ///
     /// # Errors
-    /// 400 for text that is no selector.
+    /// 400 if the selector is not valid.
     pub fn labels(&self, parameter: &str) -> Result<Selector, ApiError> {
         self.query
             .text(parameter)
@@ -100,10 +105,10 @@ impl ComputedRequest<'_> {
             .map_err(bad)
     }
 
-    /// The requirements of `fieldSelector`, each of one of the fields `known`.
+    /// The requirements of `fieldSelector`, which may name only the fields in `known`.
     ///
     /// # Errors
-    /// 400, in upstream's words for a field that cannot be selected by.
+    /// 400, with upstream's message, if the selector names another field.
     pub fn fields(&self, known: &[&str]) -> Result<Vec<FieldRequirement>, ApiError> {
         if let Some(unclear) = &self.info.unclear {
             return Err(ApiError::bad_request(unclear.to_string()));
@@ -136,17 +141,19 @@ pub struct ComputedResponse {
     columns: Vec<Column>,
 }
 
-/// One object: JSON without `kind` and `apiVersion`, and what stands in its row of a table.
+/// One object of a response: its JSON without `kind` and `apiVersion`, and the cells of its Table
+/// row.
 pub struct Item {
     object: Vec<u8>,
     cells: Vec<Value>,
 }
 
 impl Item {
-    /// `cells` are as many as the answer's columns, or none where no table was asked for.
+    /// `cells` has one value for each column of the response, or is empty if no Table was
+    /// requested.
     ///
     /// # Errors
-    /// 500 for what cannot be written as JSON.
+    /// 500 if the object cannot be encoded as JSON.
     pub fn new(object: &impl Serialize, cells: Vec<Value>) -> Result<Self, ApiError> {
         let object = serde_json::to_vec(object).map_err(ApiError::internal)?;
         Ok(Self { object, cells })
@@ -154,7 +161,7 @@ impl Item {
 }
 
 impl ComputedResponse {
-    /// An object of this kind.
+    /// A response with one object of this kind.
     #[must_use]
     pub fn one(kind: &'static str, item: Item) -> Self {
         Self {
@@ -165,7 +172,7 @@ impl ComputedResponse {
         }
     }
 
-    /// A list; `kind` is the list's own: `PodMetricsList`.
+    /// A response with a list. `kind` is the kind of the list, such as `PodMetricsList`.
     #[must_use]
     pub fn list(kind: &'static str, items: Vec<Item>) -> Self {
         Self {
@@ -176,14 +183,15 @@ impl ComputedResponse {
         }
     }
 
-    /// Can be shown as a table with these columns. What cannot is shown as it is.
+    /// Sets the columns for a Table. A response without columns is returned as objects, even if a
+    /// Table was requested.
     #[must_use]
     pub fn with_columns(self, columns: Vec<Column>) -> Self {
         Self { columns, ..self }
     }
 }
 
-/// The groups of one server.
+/// The computed API groups of this server, with their cached discovery and OpenAPI documents.
 pub(crate) struct Groups {
     apis: Vec<Arc<dyn ComputedApi>>,
     leader: Leader,

@@ -1,4 +1,4 @@
-//! Merges what other servers serve into discovery and OpenAPI.
+//! Merges the discovery and OpenAPI documents of APIService backends into ours.
 
 use super::{name, remotes};
 use crate::aggregation::Aggregator;
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-/// Adds to the groups of `/apis` in the older form.
+/// Adds the remote groups to `/apis` in the legacy format.
 pub(crate) fn groups(aggregator: &Aggregator, groups: &mut Value) {
     merge(aggregator, groups, "/name", |api| {
         let (group, version) = group_version(api);
@@ -25,7 +25,8 @@ pub(crate) fn groups(aggregator: &Aggregator, groups: &mut Value) {
     }
 }
 
-/// Adds to the items of `/apis` in the aggregated form. A backend that does not answer is stale.
+/// Adds the remote groups to `/apis` in the aggregated format. An unavailable backend is marked
+/// `Stale`.
 pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
     merge(aggregator, items, "/metadata/name", |api| {
         let (group, version) = group_version(api);
@@ -41,11 +42,13 @@ pub(crate) fn items(aggregator: &Aggregator, items: &mut Value) {
     });
 }
 
-/// `entries` gives an APIService's empty group and its version; `named` points to a group's name.
+/// Adds each remote APIService to `groups`, and sorts them by priority. `entries` builds an
+/// APIService's empty group entry and its version entry. `name_pointer` is the JSON pointer to a
+/// group's name.
 fn merge(
     aggregator: &Aggregator,
     groups: &mut Value,
-    named: &str,
+    name_pointer: &str,
     entries: impl Fn(&APIService) -> (Value, Value),
 ) {
     let snapshot = aggregator.store.snapshot();
@@ -61,7 +64,7 @@ fn merge(
     };
     let name_of = |group: &Value| {
         group
-            .pointer(named)
+            .pointer(name_pointer)
             .and_then(Value::as_str)
             .unwrap_or_default()
             .to_owned()
@@ -79,7 +82,8 @@ fn merge(
         let Some(versions) = groups[at]["versions"].as_array_mut() else {
             continue;
         };
-        // An adapter that takes over one version of a built-in metrics group is meant for all of it: clients must prefer its versions.
+        // An adapter that takes over one version of a built-in metrics group is meant to replace
+        // the whole group, so its versions sort first.
         versions.retain(|known| known["version"] != version["version"]);
         versions.push(version);
         let overrides = aggregator.computed.find(&name).is_some();
@@ -102,7 +106,7 @@ fn merge(
     });
 }
 
-/// Puts the backends' documents in the place of ours, by path.
+/// Replaces our OpenAPI v3 documents, by path, with those of the backends.
 pub(crate) fn openapi(
     aggregator: &Aggregator,
     mut documents: BTreeMap<String, Document>,
@@ -123,7 +127,7 @@ pub(crate) fn openapi(
     documents
 }
 
-/// What the backends add to OpenAPI v2.
+/// The parts that the backends add to the OpenAPI v2 document.
 pub(crate) fn swagger(aggregator: &Aggregator) -> Vec<Extension> {
     let backends = aggregator.backends.lock();
     let parts = backends

@@ -1,4 +1,4 @@
-//! How the server that leads is found.
+//! Locates the leader, for requests that only it can serve.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -6,20 +6,20 @@ use std::sync::Arc;
 /// Where the leader is, as this server sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderLocation {
-    /// This one.
+    /// This server is the leader.
     Here,
-    /// The one whose API is reached here.
+    /// The leader serves the API at this address.
     At(SocketAddr),
-    /// None that is known.
+    /// No leader is known.
     Nobody,
 }
 
-/// How the server that leads is found and spoken to.
+/// Locates the leader, and holds the TLS settings for connecting to it.
 #[derive(Clone)]
 pub struct Leader {
     pub who: Arc<dyn Fn() -> LeaderLocation + Send + Sync>,
-    /// The API address of the server with a member ID.
+    /// Looks up a server's API address by its Raft member ID.
     pub address: Arc<dyn Fn(u64) -> Option<SocketAddr> + Send + Sync>,
-    /// Shows the front proxy's certificate.
+    /// Presents the front-proxy client certificate.
     pub tls: Arc<rustls::ClientConfig>,
 }

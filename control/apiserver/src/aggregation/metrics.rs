@@ -1,4 +1,4 @@
-//! The availability of APIServices as metrics. An APIService's series end when it is deleted.
+//! The metrics of APIService availability. An APIService's series are removed when it is deleted.
 
 use caravel_api::ObjectMetaExt;
 use caravel_exporter::prometheus::IntCounterVec;
@@ -21,20 +21,21 @@ pub(crate) fn register_outages(registry: &Registry) -> Result<IntCounterVec, Met
     Ok(outages)
 }
 
+/// Renders the gauge of unavailable APIServices in the Prometheus text format.
 pub(crate) fn unavailable(snapshot: &Snapshot) -> String {
     const NAME: &str = "aggregator_unavailable_apiservice";
-    let mut page = String::new();
+    let mut text = String::new();
     family(
-        &mut page,
+        &mut text,
         NAME,
         "gauge",
         "1 if an APIService is not available.",
     );
     for api in snapshot.all::<APIService>(None).flatten() {
-        let value = u8::from(available(&api).is_none_or(|it| it.status != "True"));
-        let _ = writeln!(page, "{NAME}{{name=\"{}\"}} {value}", api.metadata.name());
+        let value = u8::from(available(&api).is_none_or(|condition| condition.status != "True"));
+        let _ = writeln!(text, "{NAME}{{name=\"{}\"}} {value}", api.metadata.name());
     }
-    page
+    text
 }
 
 /// Counts the outages that this server's checks of one APIService find.
@@ -50,7 +51,7 @@ impl<'a> Outages<'a> {
         Self {
             counter,
             name: api.metadata.name(),
-            was_available: available(api).is_some_and(|it| it.status == "True"),
+            was_available: available(api).is_some_and(|condition| condition.status == "True"),
             reasons: BTreeSet::new(),
         }
     }

@@ -1,4 +1,4 @@
-//! Passes an authorized request to an APIService's server, with the user in the headers of a front proxy.
+//! Proxies an authorized request to an APIService's backend, with the user in front-proxy headers.
 
 use super::backend;
 use crate::aggregation::computed::forward::of_user;
@@ -18,9 +18,10 @@ use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Until the response begins, connecting included.
+/// The time limit for connecting and receiving the response's headers.
 const RESPONSE_HEAD: Duration = Duration::from_secs(45);
 
+/// Proxies a client's request. Fails with 503 if the backend is unavailable.
 pub(crate) async fn pass(
     outbound: &Outbound,
     api: &APIService,
@@ -36,7 +37,7 @@ pub(crate) async fn pass(
     let mut response = send(outbound, api, user, request)
         .await
         .map_err(|(_, why)| unavailable(&why))?;
-    // Our client would follow it with its own credentials.
+    // A redirect is refused, because the client would follow it with its own credentials.
     if response.status().is_redirection() && response.headers().contains_key("location") {
         return Err(ApiError::new(
             502,
@@ -56,7 +57,7 @@ pub(super) async fn send(
 ) -> Result<Response<Body>, Unavailable> {
     let failed = |why: String| (NO_RESPONSE, why);
     let headers = request.headers_mut();
-    // The backend believes these, so none of the client's may get there.
+    // The backend trusts these headers, so any that the client sent must be removed.
     let claimed: Vec<_> = headers
         .keys()
         .filter(|name| name.as_str().starts_with("x-remote-"))

@@ -14,12 +14,12 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Discovery waits no longer than this for the leader.
-const WITHIN: Duration = Duration::from_secs(2);
+/// How long discovery waits for the leader.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 /// The leader's resource list is cached for this long, since every kubectl command may request it.
-const GOOD_FOR: Duration = Duration::from_secs(10);
+const CACHE_TTL: Duration = Duration::from_secs(10);
 
-/// `/apis`: the groups' entries.
+/// The entries of the computed groups in `/apis`, in the legacy format.
 pub(crate) fn groups(groups: &Groups) -> Vec<Value> {
     groups.iter().map(members).collect()
 }
@@ -34,7 +34,7 @@ fn members(api: &dyn ComputedApi) -> Value {
     json!({"name": group, "versions": versions, "preferredVersion": versions.first()})
 }
 
-/// `/apis/<group>/<version>`
+/// The APIResourceList at `/apis/<group>/<version>`.
 pub(crate) async fn resource_list(groups: &Groups, group: &str, version: &str) -> Option<Value> {
     let group = groups.find(group)?;
     let version = group.versions().iter().find(|known| **known == version)?;
@@ -45,12 +45,12 @@ pub(crate) async fn resource_list(groups: &Groups, group: &str, version: &str) -
     )
 }
 
-/// `/apis` in the aggregated form: the groups' items.
+/// The entries of the computed groups in `/apis`, in the aggregated format.
 pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
-    let mut asked = Vec::new();
+    let mut requests = Vec::new();
     for group in groups.iter() {
         for version in group.versions() {
-            asked.push(async move {
+            requests.push(async move {
                 let (resources, fresh) = resources(groups, group, version).await;
                 let resources = nested(group.group(), version, &resources);
                 let freshness = if fresh { "Current" } else { "Stale" };
@@ -60,8 +60,9 @@ pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
             });
         }
     }
-    // At one time: a leader that is silent holds a client up once, not for each of them.
-    let discovered = join_all(asked).await;
+    // The requests run concurrently, so an unresponsive leader costs the client one timeout in
+    // total.
+    let discovered = join_all(requests).await;
     let items = groups.iter().map(|group| {
         let of_group = discovered.iter().filter(|(name, _)| *name == group.group());
         let versions: Vec<&Value> = of_group.map(|(_, version)| version).collect();
@@ -71,11 +72,12 @@ pub(crate) async fn aggregated(groups: &Groups) -> Vec<Value> {
     items.collect()
 }
 
-/// The resources in the older form, and whether they are as the leader has them now.
+/// The resources of a version in the legacy format, and whether the list is current. It is stale if
+/// the leader could not be reached.
 async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (Vec<Value>, bool) {
     let own = || {
         let offered = group.resources(version);
-        offered.iter().map(|one| json!(one)).collect()
+        offered.iter().map(|resource| json!(resource)).collect()
     };
     if group.resources_are_fixed() {
         return (own(), true);
@@ -93,14 +95,14 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
         }
     };
     if let Some((at, resources)) = &cached
-        && at.elapsed() < GOOD_FOR
+        && at.elapsed() < CACHE_TTL
     {
         return (resources.clone(), true);
     }
     let headers = forward::of_user(&UserInfo::apiserver()).unwrap_or_default();
-    let asked = async {
-        let answer = forward::get(&groups.leader, leader, &path, headers).await?;
-        let body = answer.into_body().collect().await;
+    let exchange = async {
+        let response = forward::get(&groups.leader, leader, &path, headers).await?;
+        let body = response.into_body().collect().await;
         let body = body.map_err(ApiError::internal)?.to_bytes();
         let mut list: Value = serde_json::from_slice(&body).map_err(ApiError::internal)?;
         match list["resources"].take() {
@@ -108,7 +110,7 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
             _ => Err(ApiError::internal("the response has no resource list")),
         }
     };
-    match tokio::time::timeout(WITHIN, asked).await {
+    match tokio::time::timeout(LEADER_TIMEOUT, exchange).await {
         Ok(Ok(resources)) => {
             let now = (Instant::now(), resources.clone());
             groups.cache.lock().insert(path, now);
@@ -128,27 +130,28 @@ async fn resources(groups: &Groups, group: &dyn ComputedApi, version: &str) -> (
     }
 }
 
-/// `pods/http_requests` becomes a subresource of `pods`, which is made up where nobody serves it.
+/// Converts resources to the aggregated format, where `pods/http_requests` is a subresource of
+/// `pods`. A parent that is not served itself gets a placeholder entry.
 pub(crate) fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Value> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
-    let kind = |one: &Value| {
-        let group = one["group"].as_str().unwrap_or(group);
-        let version = one["version"].as_str().unwrap_or(version);
-        json!({"group": group, "version": version, "kind": one["kind"]})
+    let kind = |resource: &Value| {
+        let group = resource["group"].as_str().unwrap_or(group);
+        let version = resource["version"].as_str().unwrap_or(version);
+        json!({"group": group, "version": version, "kind": resource["kind"]})
     };
     let mut order = Vec::new();
     let mut found: BTreeMap<String, Value> = BTreeMap::new();
-    for whole in [true, false] {
-        for one in resources {
-            let name = text(&one["name"]);
+    for top_level in [true, false] {
+        for resource in resources {
+            let name = text(&resource["name"]);
             let (parent, sub) = match name.split_once('/') {
                 Some((parent, sub)) => (parent.to_owned(), Some(sub.to_owned())),
                 None => (name, None),
             };
-            if sub.is_none() != whole {
+            if sub.is_none() != top_level {
                 continue;
             }
-            let scope = if one["namespaced"] == true {
+            let scope = if resource["namespaced"] == true {
                 "Namespaced"
             } else {
                 "Cluster"
@@ -159,17 +162,17 @@ pub(crate) fn nested(group: &str, version: &str, resources: &[Value]) -> Vec<Val
             });
             match sub {
                 None => {
-                    entry["responseKind"] = kind(one);
-                    entry["singularResource"] = one["singularName"].clone();
+                    entry["responseKind"] = kind(resource);
+                    entry["singularResource"] = resource["singularName"].clone();
                     for list in ["shortNames", "categories"] {
-                        if let Some(words) = one.get(list) {
+                        if let Some(words) = resource.get(list) {
                             entry[list] = words.clone();
                         }
                     }
-                    entry["verbs"] = one["verbs"].clone();
+                    entry["verbs"] = resource["verbs"].clone();
                 }
                 Some(sub) => {
-                    let sub = json!({"subresource": sub, "responseKind": kind(one), "verbs": one["verbs"]});
+                    let sub = json!({"subresource": sub, "responseKind": kind(resource), "verbs": resource["verbs"]});
                     match &mut entry["subresources"] {
                         Value::Array(subs) => subs.push(sub),
                         none => *none = json!([sub]),
@@ -186,19 +189,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subresources_lie_under_their_resource() {
-        let one = |name: &str| json!({"name": name, "singularName": "", "namespaced": true, "kind": "K", "verbs": ["get"]});
+    fn subresources_are_nested_under_their_resource() {
+        let resource = |name: &str| json!({"name": name, "singularName": "", "namespaced": true, "kind": "K", "verbs": ["get"]});
         let got = nested(
             "g",
             "v",
-            &[one("pods/a"), one("nodes"), one("pods/b"), one("nodes/c")],
+            &[
+                resource("pods/a"),
+                resource("nodes"),
+                resource("pods/b"),
+                resource("nodes/c"),
+            ],
         );
         let names: Vec<String> = got
             .iter()
-            .map(|one| {
-                let subs = one["subresources"].as_array().into_iter().flatten();
+            .map(|resource| {
+                let subs = resource["subresources"].as_array().into_iter().flatten();
                 let subs: Vec<&str> = subs.filter_map(|s| s["subresource"].as_str()).collect();
-                format!("{} {} {}", one["resource"], one["verbs"], subs.join(","))
+                format!(
+                    "{} {} {}",
+                    resource["resource"],
+                    resource["verbs"],
+                    subs.join(",")
+                )
             })
             .collect();
         assert_eq!(names, [r#""nodes" ["get"] c"#, r#""pods" [] a,b"#]);

@@ -7,7 +7,7 @@ use crate::request::offload;
 use caravel_api::ApiError;
 use http::{Response, Uri};
 
-/// Answers an authorized request for something in `group`.
+/// Serves an authorized request for a resource of `group`.
 pub(crate) async fn answer(
     groups: &Groups,
     group: &dyn ComputedApi,
@@ -32,7 +32,7 @@ pub(crate) async fn answer(
     if let Some(response) = forward::to_leader(&groups.leader, context, uri).await? {
         return Ok(response);
     }
-    let asked = ComputedRequest {
+    let request = ComputedRequest {
         version: &info.version,
         namespace: &info.namespace,
         resource: &info.resource,
@@ -45,7 +45,7 @@ pub(crate) async fn answer(
     if info.verb == "list" && info.namespace.is_empty() {
         offload::reserve(offload::MEDIUM).await;
     }
-    let answer = group.answer(&asked).await?;
-    offload::reserve(answer.items.iter().map(|item| item.object.len()).sum()).await;
-    render::show(context, answer)
+    let computed = group.answer(&request).await?;
+    offload::reserve(computed.items.iter().map(|item| item.object.len()).sum()).await;
+    render::show(context, computed)
 }

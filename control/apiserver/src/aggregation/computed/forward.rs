@@ -17,18 +17,20 @@ use std::net::SocketAddr;
 
 use std::time::Duration;
 
-/// Marks a request that was handed over once: a server that does not lead either refuses it.
-const HANDED: &str = "caravel-handed-over";
-/// From asking the leader to the last byte of its answer.
-const WITHIN: Duration = Duration::from_secs(20);
-/// The longest answer: some 100,000 pods.
-const MOST: usize = 64 * 1024 * 1024;
+/// Marks a forwarded request. A server that is not the leader refuses it instead of forwarding it
+/// again.
+const FORWARDED_HEADER: &str = "caravel-handed-over";
+/// The time limit from sending the request to the last byte of the leader's response.
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum size of a response: about 100,000 pods.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
 
 pub(crate) fn is_forwarded(context: &RequestContext) -> bool {
-    context.headers.contains_key(HANDED)
+    context.headers.contains_key(FORWARDED_HEADER)
 }
 
-/// The leader's answer; none where this server leads.
+/// Forwards the request and returns the leader's response. Returns `None` if this server is the
+/// leader.
 pub(crate) async fn to_leader(
     leader: &Leader,
     context: &RequestContext,
@@ -49,7 +51,7 @@ pub(crate) async fn to_leader(
         .map(Some)
 }
 
-/// Asks the server at `address` for `target` (path and query).
+/// Sends a GET for `target`, a path and query, to the server at `address`.
 pub(super) async fn get(
     leader: &Leader,
     address: SocketAddr,
@@ -69,19 +71,20 @@ pub(super) async fn get(
         host: address.ip().to_string(),
         port: address.port(),
     };
-    let asked = async {
+    let exchange = async {
         let response = kubelet::send_to_server(leader.tls.clone(), &endpoint, request)
             .await
             .map_err(|error| failed(&error))?;
         let (parts, body) = response.into_parts();
-        // Whole: an answer that breaks off becomes an error, not half a list.
-        let body = Limited::new(body, MOST)
+        // The body is buffered, so that an interrupted response becomes an error and not half a
+        // list.
+        let body = Limited::new(body, MAX_RESPONSE_BYTES)
             .collect()
             .await
             .map_err(|error| failed(&error))?;
         Ok::<_, ApiError>((parts, body.to_bytes()))
     };
-    let (parts, body) = tokio::time::timeout(WITHIN, asked)
+    let (parts, body) = tokio::time::timeout(TIMEOUT, exchange)
         .await
         .map_err(|_| failed(&"it did not respond in time"))??;
     let mut response = Response::new(full(body));
@@ -94,7 +97,7 @@ pub(super) async fn get(
     Ok(response)
 }
 
-/// Only what the answer depends on is passed on, and who asks.
+/// The headers to forward: the user, the audit ID, and those that the response depends on.
 fn headers(context: &RequestContext) -> Result<HeaderMap, ApiError> {
     let mut headers = of_user(&context.user).map_err(ApiError::internal)?;
     for name in [ACCEPT, USER_AGENT] {
@@ -106,10 +109,11 @@ fn headers(context: &RequestContext) -> Result<HeaderMap, ApiError> {
     Ok(headers)
 }
 
-/// A user as a front proxy tells of it. Upstream: apiserver/pkg/util/proxy, transport.SetAuthProxyHeaders.
+/// Encodes a user as front-proxy headers. Upstream: apiserver/pkg/util/proxy,
+/// transport.SetAuthProxyHeaders.
 pub(crate) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
-    headers.insert(HANDED, HeaderValue::from_static("1"));
+    headers.insert(FORWARDED_HEADER, HeaderValue::from_static("1"));
     headers.insert(
         "x-remote-user",
         HeaderValue::from_bytes(user.name.as_bytes())?,
@@ -133,7 +137,7 @@ pub(crate) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
     Ok(headers)
 }
 
-/// A key may hold what no header's name may.
+/// Percent-encodes an extra's key, which may contain characters that a header name may not.
 fn escaped(key: &str) -> String {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
     let mut out = String::with_capacity(key.len());

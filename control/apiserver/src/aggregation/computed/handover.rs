@@ -16,6 +16,7 @@ use caravel_registry::aggregation::{group_version, is_managed};
 use k8s_openapi::kube_aggregator::pkg::apis::apiregistration::v1::APIService;
 use std::sync::Arc;
 
+/// The APIService of this name, if it is the server's own entry for a computed API.
 fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
     let found = aggregator
         .store
@@ -26,7 +27,9 @@ fn built_in(aggregator: &Aggregator, name: &str) -> Option<Arc<APIService>> {
         .then_some(found)
 }
 
-/// Helm's GET is 404, and its server-side apply creates a new object. Programs that embed Helm have its name in theirs.
+/// Gives Helm 404 for a GET of a built-in entry, and deletes the entry before Helm's server-side
+/// apply, which then creates a new object. Programs that embed Helm have its name in their
+/// User-Agent too.
 pub(crate) async fn hide_from_helm(
     aggregator: &Aggregator,
     pipeline: &Pipeline,
@@ -49,7 +52,8 @@ pub(crate) async fn hide_from_helm(
     }
 }
 
-/// Removes the built-in entry that made a create fail. Returns whether to try again.
+/// Deletes the built-in entry that made a create fail with AlreadyExists. Returns whether to retry
+/// the create.
 pub(crate) async fn make_way(
     aggregator: &Aggregator,
     pipeline: &Pipeline,

@@ -8,7 +8,8 @@ use std::collections::BTreeMap;
 
 const SCHEMAS: &str = "#/components/schemas/";
 
-/// Of each group version that describes itself, by path: `apis/metrics.k8s.io/v1beta1`.
+/// The document of each group version that has schemas, by path, such as
+/// `apis/metrics.k8s.io/v1beta1`.
 pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
     groups.documents.get_or_init(|| {
         let parse = |document: Document| serde_json::from_slice::<Value>(&document.body());
@@ -29,7 +30,8 @@ pub(crate) fn documents(groups: &Groups) -> &BTreeMap<String, Document> {
     })
 }
 
-/// None for a group that describes nothing. `known` are the definitions that it may refer to.
+/// Builds one document, or returns `None` if the group has no schemas. `known` holds the core
+/// schemas that they may refer to.
 fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<Value> {
     let mut schemas = group.schemas(version);
     if schemas.is_empty() {
@@ -46,16 +48,16 @@ fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<V
         }
     }
     let mut paths = Map::new();
-    for one in group.resources(version) {
+    for resource in group.resources(version) {
         let root = format!("/apis/{}/{version}", group.group());
-        let place = if one.namespaced {
+        let place = if resource.namespaced {
             "/namespaces/{namespace}"
         } else {
             ""
         };
-        let kind = json!({"group": group.group(), "version": version, "kind": one.kind});
+        let kind = json!({"group": group.group(), "version": version, "kind": resource.kind});
         let read = |action| json!({"get": {"x-kubernetes-action": action, "x-kubernetes-group-version-kind": kind, "responses": {"200": {"description": "OK"}}}});
-        let collection = format!("{root}{place}/{}", one.name);
+        let collection = format!("{root}{place}/{}", resource.name);
         paths.insert(format!("{collection}/{{name}}"), read("get"));
         paths.insert(collection, read("list"));
     }
@@ -67,7 +69,7 @@ fn of_version(group: &dyn ComputedApi, version: &str, known: &Value) -> Option<V
     }))
 }
 
-/// The definitions that a schema refers to.
+/// Appends the names of the schemas that `schema` refers to.
 fn references(schema: &Value, found: &mut Vec<String>) {
     let mut targets = Vec::new();
     openapi::references(schema, &mut targets);

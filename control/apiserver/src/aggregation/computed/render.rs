@@ -17,21 +17,24 @@ pub(super) fn as_table(context: &RequestContext) -> bool {
     context.accepted.shape == Shape::Table
 }
 
+/// Encodes the response in the form that the request's `Accept` header selected.
 pub(super) fn show(
     context: &RequestContext,
-    answer: ComputedResponse,
+    response: ComputedResponse,
 ) -> Result<Response<Body>, ApiError> {
     let api_version = format!("{}/{}", context.info.group, context.info.version);
     let ok = |json: Bytes| Ok(respond::document(StatusCode::OK, json, context.accepted));
     match context.accepted.shape {
-        // Without rows there are no columns either, as metrics-server has it.
-        Shape::Table if !answer.columns.is_empty() || answer.items.is_empty() => {
+        // An empty list gives a Table without columns, as metrics-server does.
+        Shape::Table if !response.columns.is_empty() || response.items.is_empty() => {
             let include = Include::parse(context.query.get("includeObject"))?;
-            return ok(table(answer, &api_version, include)?);
+            return ok(table(response, &api_version, include)?);
         }
-        Shape::Metadata if !answer.list => return ok(shape::metadata(&only(answer)?)?),
-        Shape::Metadata | Shape::MetadataList if answer.list => {
-            let objects = answer
+        Shape::Metadata if !response.list => {
+            return ok(shape::metadata(&single_object(response)?)?);
+        }
+        Shape::Metadata | Shape::MetadataList if response.list => {
+            let objects = response
                 .items
                 .into_iter()
                 .map(|item| Bytes::from(item.object).into());
@@ -39,17 +42,21 @@ pub(super) fn show(
         }
         _ => {}
     }
-    if !answer.list {
-        let kind = answer.kind;
-        return ok(named(&only(answer)?, kind, &api_version));
+    if !response.list {
+        let kind = response.kind;
+        return ok(with_type_meta(
+            &single_object(response)?,
+            kind,
+            &api_version,
+        ));
     }
-    let objects = answer
+    let objects = response
         .items
         .into_iter()
         .map(|item| Bytes::from(item.object).into());
     List::objects(
         &api_version,
-        answer.kind,
+        response.kind,
         json!({}),
         objects.collect(),
         None,
@@ -57,14 +64,14 @@ pub(super) fn show(
     .respond(context)
 }
 
-fn only(answer: ComputedResponse) -> Result<Vec<u8>, ApiError> {
-    let item = answer.items.into_iter().next();
+fn single_object(response: ComputedResponse) -> Result<Vec<u8>, ApiError> {
+    let item = response.items.into_iter().next();
     item.map(|item| item.object)
         .ok_or_else(|| ApiError::internal("the response has no object"))
 }
 
-/// An object with its kind before the rest.
-fn named(object: &[u8], kind: &str, api_version: &str) -> Bytes {
+/// Inserts `kind` and `apiVersion` at the start of an object's JSON.
+fn with_type_meta(object: &[u8], kind: &str, api_version: &str) -> Bytes {
     let mut out = format!("{{\"kind\":\"{kind}\",\"apiVersion\":\"{api_version}\"").into_bytes();
     let members = object.get(1..).unwrap_or(b"}");
     if members != b"}" {
@@ -74,22 +81,26 @@ fn named(object: &[u8], kind: &str, api_version: &str) -> Bytes {
     out.into()
 }
 
-fn table(answer: ComputedResponse, api_version: &str, include: Include) -> Result<Bytes, ApiError> {
-    let columns: Vec<Value> = if answer.items.is_empty() {
+fn table(
+    response: ComputedResponse,
+    api_version: &str,
+    include: Include,
+) -> Result<Bytes, ApiError> {
+    let columns: Vec<Value> = if response.items.is_empty() {
         Vec::new()
     } else {
-        answer.columns.iter().map(Column::definition).collect()
+        response.columns.iter().map(Column::definition).collect()
     };
-    let kind = answer.kind.strip_suffix("List").unwrap_or(answer.kind);
+    let kind = response.kind.strip_suffix("List").unwrap_or(response.kind);
     let raw = |json: Bytes| -> Result<Box<RawValue>, ApiError> {
         let text = String::from_utf8(json.into()).map_err(ApiError::internal)?;
         RawValue::from_string(text).map_err(ApiError::internal)
     };
-    let rows = answer.items.into_iter().map(|item| {
+    let rows = response.items.into_iter().map(|item| {
         let object = match include {
             Include::None => to_raw_value(&Value::Null).map_err(ApiError::internal)?,
             Include::Metadata => raw(shape::metadata(&item.object)?)?,
-            Include::Object => raw(named(&item.object, kind, api_version))?,
+            Include::Object => raw(with_type_meta(&item.object, kind, api_version))?,
         };
         Ok(TableRow {
             cells: item.cells,
