@@ -1,6 +1,8 @@
 //! OIDC authentication, configured by the `--oidc-*` flags or an AuthenticationConfiguration file. See docs/operate/access.md.
 //!
-//! A token passes [`issuers`], [`jwt`], [`jwks`] and [`mapping`]. Certificates and service account tokens are `caravel_auth`'s.
+//! [`jwt`] parses an ID token, [`issuers`] selects its provider, [`jwks`] verifies its signature,
+//! and [`mapping`] turns its claims into a user. Client certificates and service account tokens are
+//! handled by `caravel_auth`.
 
 mod config;
 mod expression;

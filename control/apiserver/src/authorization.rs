@@ -8,6 +8,7 @@ use caravel_api::ApiError;
 use caravel_auth::{Attributes, Authorizer, Decision};
 use caravel_store::Store;
 
+/// Authorizes on the current snapshot. A member of `system:masters` is always allowed.
 pub(crate) fn decide(store: &Store, attributes: &Attributes<'_>) -> Decision {
     if attributes.user.is_master() {
         return Decision::Allow(String::new());
@@ -16,6 +17,7 @@ pub(crate) fn decide(store: &Store, attributes: &Attributes<'_>) -> Decision {
     Authorizer.authorize(attributes, &View(&snapshot))
 }
 
+/// Turns a denial into a 403 error with upstream's message.
 pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Result<(), ApiError> {
     if decision.is_allowed() {
         return Ok(());
@@ -29,7 +31,8 @@ pub(crate) fn allowed(attributes: &Attributes<'_>, decision: &Decision) -> Resul
     Err(error)
 }
 
-/// For requests that do more than their method says: whether `verb` is allowed, too, on the very same object.
+/// Requires that `verb` is also allowed on the request's object. It is for requests that do more
+/// than their method implies, such as an apply that creates.
 pub(crate) fn also(store: &Store, context: &RequestContext, verb: &str) -> Result<(), ApiError> {
     let attributes = Attributes {
         verb,

@@ -1,4 +1,5 @@
-//! The AuthenticationConfiguration file, whose three versions have the same fields, and the `--oidc-*` flags as one.
+//! The AuthenticationConfiguration file, whose three API versions have the same fields. The
+//! `--oidc-*` flags are converted to the same type.
 //!
 //! Upstream: apiserver/pkg/apis/apiserver/v1 and pkg/kubeapiserver/options/authentication.go.
 
@@ -103,7 +104,10 @@ pub(crate) struct Condition {
 
 impl Anonymous {
     pub(crate) fn allows(&self, path: &str) -> bool {
-        let listed = self.conditions.iter().any(|it| it.path == path);
+        let listed = self
+            .conditions
+            .iter()
+            .any(|condition| condition.path == path);
         self.enabled && (listed || self.conditions.is_empty())
     }
 }

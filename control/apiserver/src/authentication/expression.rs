@@ -7,7 +7,7 @@ use serde_json::Value as Json;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// The one variable of an expression.
+/// The one variable that an expression can read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Variable {
     Claims,
@@ -46,7 +46,7 @@ pub(crate) struct Expression {
 }
 
 impl Expression {
-    /// `result` names the type that it must have, or is `dyn`.
+    /// `result` names the type that the expression must return, or is `dyn` for any.
     pub(crate) fn compile(source: &str, variable: Variable, result: &str) -> Result<Self, String> {
         let failed = |why| format!("compilation failed: {why}");
         let program = Program::parse(source).map_err(failed)?;
@@ -62,12 +62,13 @@ impl Expression {
         })
     }
 
-    /// Whether it reads `claims.NAME` or `claims.?NAME`.
+    /// Whether the source text reads `claims.NAME` or `claims.?NAME`.
     pub(crate) fn selects(&self, claim: &str) -> bool {
         let is_word = |letter: char| letter.is_alphanumeric() || letter == '_';
         self.source.split("claims").skip(1).any(|rest| {
             let field = rest.trim_start().strip_prefix('.').unwrap_or_default();
-            let field = field.trim_start_matches(|it: char| it == '?' || it.is_whitespace());
+            let field =
+                field.trim_start_matches(|letter: char| letter == '?' || letter.is_whitespace());
             field.split(|letter| !is_word(letter)).next() == Some(claim)
         })
     }
@@ -81,14 +82,16 @@ impl Expression {
     }
 }
 
-/// As Go decodes JSON, every number is a double. With `escaped`, `a__dot__b` selects the member `a.b`.
+/// Converts JSON to a CEL value. Every number becomes a double, as in Go. With `escaped`,
+/// `a__dot__b` selects the member `a.b`.
 fn value(json: &Json, escaped: bool) -> Value {
     match json {
         Json::Number(number) => Value::Double(number.as_f64().unwrap_or_default()),
         Json::Array(items) => Value::list(items.iter().map(|item| value(item, escaped))),
         Json::Object(members) => {
             let members = members.iter();
-            let members = members.map(|(key, it)| (key.as_str().into(), value(it, escaped)));
+            let members =
+                members.map(|(key, member)| (key.as_str().into(), value(member, escaped)));
             match escaped {
                 true => Value::Object(Arc::new(members.collect())),
                 false => Value::Map(Arc::new(members.collect())),

@@ -21,7 +21,7 @@ pub(crate) fn parse(url: &str) -> Result<Url, String> {
     parsed.ok_or_else(|| format!("{:?} is not an https URL", abbreviated(url)))
 }
 
-/// The body of a successful response.
+/// Sends a GET, follows redirects, and returns the body of a successful response.
 pub(crate) async fn get(outbound: &Outbound, issuer: &Issuer, url: &str) -> Result<Bytes, String> {
     let mut url = parse(url)?;
     for _ in 0..=MAX_REDIRECTS {
@@ -43,7 +43,7 @@ pub(crate) async fn get(outbound: &Outbound, issuer: &Issuer, url: &str) -> Resu
     Err(format!("GET {url}: too many redirects"))
 }
 
-/// One request. Redirects are not followed.
+/// Sends one request. Redirects are not followed.
 pub(crate) async fn send(
     outbound: &Outbound,
     issuer: &Issuer,

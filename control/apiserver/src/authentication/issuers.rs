@@ -1,4 +1,4 @@
-//! The providers that are configured now, and the choice among them by a token's `iss` claim.
+//! Holds the configured OIDC providers, and selects one by a token's `iss` claim.
 
 use super::config::Configuration;
 use super::jwt::Token;
@@ -11,10 +11,11 @@ use caravel_auth::authority::DEFAULT_ISSUER;
 use parking_lot::RwLock;
 use std::sync::Arc;
 
+/// The OIDC providers in use. A reload of the configuration file replaces them.
 pub(crate) struct Authentication {
     pub settings: AuthenticationSettings,
     /// The issuers of service account tokens.
-    own: Vec<String>,
+    service_account_issuers: Vec<String>,
     providers: RwLock<Vec<Arc<Provider>>>,
 }
 
@@ -23,12 +24,12 @@ impl Authentication {
         settings: AuthenticationSettings,
         issuers: &[String],
     ) -> Result<Self, String> {
-        let mut own = issuers.to_vec();
-        own.push(DEFAULT_ISSUER.to_owned());
-        own.dedup();
+        let mut service_account_issuers = issuers.to_vec();
+        service_account_issuers.push(DEFAULT_ISSUER.to_owned());
+        service_account_issuers.dedup();
         let this = Self {
             settings,
-            own,
+            service_account_issuers,
             providers: RwLock::default(),
         };
         this.apply(&this.settings.config)?;
@@ -41,16 +42,21 @@ impl Authentication {
 
     pub(crate) fn provider(&self, issuer: &str) -> Option<Arc<Provider>> {
         let providers = self.providers.read();
-        providers.iter().find(|it| it.issuer.url == issuer).cloned()
+        providers
+            .iter()
+            .find(|provider| provider.issuer.url == issuer)
+            .cloned()
     }
 
-    /// `/readyz` stays open: nodes probe it without credentials to choose a server.
+    /// Whether anonymous requests may use this path. `/readyz` is always allowed, because nodes
+    /// probe it without credentials to choose a server.
     pub(crate) fn allows_anonymous(&self, path: &str) -> bool {
         let anonymous = self.settings.config.anonymous.as_ref();
-        path == "/readyz" || anonymous.is_none_or(|it| it.allows(path))
+        path == "/readyz" || anonymous.is_none_or(|anonymous| anonymous.allows(path))
     }
 
-    /// Applies a changed configuration file, or nothing of it.
+    /// Applies a changed configuration file. After an error, the previous configuration stays in
+    /// use.
     pub(crate) fn reload(&self, bytes: &[u8]) -> Result<(), String> {
         let config = settings::parse(bytes)?;
         if config.anonymous != self.settings.config.anonymous {
@@ -59,9 +65,10 @@ impl Authentication {
         self.apply(&config)
     }
 
-    /// An issuer keeps its cached keys, so that a change while it is down signs nobody out.
+    /// Replaces the providers. An issuer keeps its cached keys, so that a reload while it is down
+    /// signs nobody out.
     fn apply(&self, config: &Configuration) -> Result<(), String> {
-        let mappings = validation::compile(config, &self.own)?;
+        let mappings = validation::compile(config, &self.service_account_issuers)?;
         let providers = config.jwt.iter().zip(mappings).map(|(jwt, mapping)| {
             let old = self.provider(&jwt.issuer.url);
             let cache = old.map(|old| old.cache.borrow().clone());
@@ -72,13 +79,17 @@ impl Authentication {
         Ok(())
     }
 
-    /// The user of an ID token. `None` if there is no provider, or the token is not a JWT or is a service account's.
+    /// Returns the user of an ID token. Returns `None` if no provider is configured, or if the
+    /// token is not a JWT or is a service account's.
     pub(crate) async fn authenticate(&self, token: &str) -> Option<Result<UserInfo, String>> {
         if self.providers.read().is_empty() {
             return None;
         }
-        let token =
-            Token::parse(token).filter(|token| self.own.iter().all(|own| own != token.issuer()))?;
+        let token = Token::parse(token).filter(|token| {
+            self.service_account_issuers
+                .iter()
+                .all(|own| own != token.issuer())
+        })?;
         let algorithms = &self.settings.algorithms;
         let user = match self.provider(token.issuer()) {
             Some(provider) => provider.authenticate(&token, algorithms).await,
@@ -90,7 +101,8 @@ impl Authentication {
         Some(user.map_err(|why| format!("oidc: {why}")))
     }
 
-    /// As [`Self::authenticate`], with the audiences for a TokenReview's status. An ID token is valid only for the API's.
+    /// Like [`Self::authenticate`], but also returns the audiences for a TokenReview's status. An
+    /// ID token is valid only for the API server's audiences.
     pub(crate) async fn review(
         &self,
         token: &str,

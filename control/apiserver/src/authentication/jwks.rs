@@ -14,7 +14,7 @@ use serde_json::value::RawValue;
 pub(crate) const ALGORITHMS: [&str; 9] = [
     "ES256", "ES384", "ES512", "PS256", "PS384", "PS512", "RS256", "RS384", "RS512",
 ];
-/// A token without a key ID is tried against each.
+/// Bounds the work for a token without a key ID, which is tried against every key.
 const MAX_KEYS: usize = 100;
 
 #[derive(Debug, Default, Deserialize)]
@@ -75,7 +75,7 @@ impl KeySet {
 
 impl Key {
     fn of(jwk: &Jwk) -> Option<Self> {
-        // Providers add padding and leading zeros, or omit the zeros, against the RFC.
+        // Contrary to the RFC, some providers add base64 padding, or add or omit leading zeros.
         let number = |text: &str| {
             let bytes = URL_SAFE_NO_PAD.decode(text.trim_end_matches('=')).ok()?;
             let first = bytes.iter().position(|byte| *byte != 0)?;

@@ -10,7 +10,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-/// Bytes. Enough for a thousand groups.
+/// The maximum size of a token in bytes, which is enough for a thousand groups.
 const MAX_TOKEN: usize = 64 * 1024;
 /// Seconds by which the provider's clock may be ahead.
 const LEEWAY: f64 = 60.0;
@@ -26,9 +26,9 @@ pub(crate) struct Header {
 
 pub struct Token<'a> {
     pub(crate) header: Header,
-    /// An object.
+    /// Always a JSON object.
     pub(crate) claims: Value,
-    /// The header and the claims, as they were signed.
+    /// The signed part of the token: the encoded header and claims.
     pub(crate) message: &'a str,
     pub(crate) signature: Vec<u8>,
 }
@@ -57,7 +57,8 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// Everything but the signature, so that such a token causes no request to the provider. `now` is in Unix seconds.
+    /// Checks everything except the signature. It runs first, so that an invalid token causes no
+    /// request to the provider. `now` is in Unix seconds.
     pub fn check(&self, algorithms: &[&str], audiences: &[String], now: i64) -> Result<(), String> {
         if !algorithms.contains(&self.header.alg.as_str()) {
             return Err(format!(
@@ -72,7 +73,10 @@ impl<'a> Token<'a> {
             Value::Array(given) => given.as_slice(),
             one => std::slice::from_ref(one),
         };
-        if !given.iter().any(|it| audiences.iter().any(|own| it == own)) {
+        if !given
+            .iter()
+            .any(|audience| audiences.iter().any(|own| audience == own))
+        {
             let given = self.claims["aud"].to_string();
             return Err(format!(
                 "expected audience in {audiences:?} got {}",
@@ -94,11 +98,14 @@ impl<'a> Token<'a> {
         }
     }
 
-    /// Some providers quote their numbers.
+    /// Reads a claim in Unix seconds. Some providers send the number as a string.
     fn time(&self, name: &str) -> Result<Option<f64>, String> {
         let seconds = match &self.claims[name] {
             Value::Null => return Ok(None),
-            Value::String(text) => text.parse().ok().filter(|it: &f64| it.is_finite()),
+            Value::String(text) => text
+                .parse()
+                .ok()
+                .filter(|seconds: &f64| seconds.is_finite()),
             other => other.as_f64(),
         };
         let seconds = seconds.ok_or_else(|| format!("the {name} claim is not a number"))?;

@@ -1,4 +1,9 @@
-//! Rate and concurrency limits of the sign-in endpoints, in constant memory: client addresses are hashed to a few buckets.
+//! Rate and concurrency limits of the sign-in endpoints.
+//!
+//! Client addresses are hashed to a fixed number of buckets, so memory is constant. The rate limit
+//! is GCRA: each request moves its bucket's time forward by its *cost*, and is refused if that time
+//! would be more than `BURST` in the future. At 500 ms, a client gets 30 requests at once, and then
+//! 2 a second.
 
 use caravel_api::ApiError;
 use parking_lot::Mutex;
@@ -9,18 +14,18 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
-/// What a request costs its client: 20 lists or 2 relayed requests a second.
+/// The cost of listing the providers (20 a second) and of relaying a token request (2 a second).
 pub(super) const LIST: Duration = Duration::from_millis(50);
 pub(super) const RELAY: Duration = Duration::from_millis(500);
-/// How far ahead a client may spend.
+/// How far into the future a bucket's time may move.
 const BURST: Duration = Duration::from_secs(15);
 const BUCKETS: u64 = 256;
 const MAX_RELAYED: usize = 32;
 
 pub(crate) struct Limits {
     hasher: RandomState,
-    /// Until when each bucket has spent.
-    spent: Mutex<HashMap<u64, Instant>>,
+    /// Each bucket's time: when its past requests will have been paid for.
+    paid_until: Mutex<HashMap<u64, Instant>>,
     relayed: Semaphore,
 }
 
@@ -28,7 +33,7 @@ impl Default for Limits {
     fn default() -> Self {
         Self {
             hasher: RandomState::new(),
-            spent: Mutex::default(),
+            paid_until: Mutex::default(),
             relayed: Semaphore::new(MAX_RELAYED),
         }
     }
@@ -40,18 +45,18 @@ fn too_many() -> ApiError {
 
 impl Limits {
     pub(super) fn charge(&self, client: Option<IpAddr>, cost: Duration) -> Result<(), ApiError> {
-        // One IPv6 host may use a whole /64.
+        // IPv6 clients count by their /64, because one host may use all of it.
         let client = client.map(|address| match address.to_canonical() {
             IpAddr::V4(address) => u128::from(address.to_bits()),
             IpAddr::V6(address) => address.to_bits() >> 64,
         });
         let (bucket, now) = (self.hasher.hash_one(client) % BUCKETS, Instant::now());
-        let mut spent = self.spent.lock();
-        let until = spent.get(&bucket).map_or(now, |it| now.max(*it)) + cost;
+        let mut paid_until = self.paid_until.lock();
+        let until = paid_until.get(&bucket).map_or(now, |until| now.max(*until)) + cost;
         if until > now + BURST {
             return Err(too_many());
         }
-        spent.insert(bucket, until);
+        paid_until.insert(bucket, until);
         Ok(())
     }
 

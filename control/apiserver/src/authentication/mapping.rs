@@ -112,7 +112,8 @@ impl Mapping {
             }
         };
         let groups = match claims.get(name) {
-            // Signing in without the groups would get past rules that exclude one.
+            // A distributed groups claim is refused: signing in without the groups would evade
+            // rules that exclude a group.
             None if claims["_claim_names"].get(name).is_some() => {
                 return Err(format!(
                     "could not expand distributed claims: {name:?} is a distributed claim, which is not supported"
@@ -139,10 +140,12 @@ fn text(source: &Source, what: &str, claims: &Json, budget: &mut Budget) -> Resu
             None => Err(format!("parse {what} claim {name:?}: claim not present")),
         },
         Source::Expression(expression) => {
-            let text = expression.evaluate(claims, budget).and_then(|it| match it {
-                Value::Text(text) => Ok(text.to_string()),
-                _ => Err(format!("{what} claim expression must return a string")),
-            });
+            let text = expression
+                .evaluate(claims, budget)
+                .and_then(|value| match value {
+                    Value::Text(text) => Ok(text.to_string()),
+                    _ => Err(format!("{what} claim expression must return a string")),
+                });
             text.map_err(|why| format!("error evaluating {what} claim expression: {why}"))
         }
     }

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::Instant;
 
-/// How long a request waits for new keys, and how many may.
+/// How long a request waits for new keys, and how many requests may wait at once.
 const WAIT: Duration = Duration::from_secs(10);
 const MAX_WAITING: usize = 256;
 
@@ -29,12 +29,13 @@ pub(crate) struct Discovery {
     pub token_endpoint_auth_methods_supported: Option<Vec<String>>,
 }
 
-/// A failed attempt leaves the document and the keys in place.
+/// The results of fetching from the provider. A failed attempt keeps the previous document and
+/// keys.
 #[derive(Clone, Default)]
 pub(crate) struct Cache {
     pub discovery: Option<Arc<Discovery>>,
     pub keys: Option<Arc<KeySet>>,
-    /// When the last finished attempt began, and why it failed.
+    /// When the last finished attempt began. `error` is set if it failed.
     pub attempt: Option<Instant>,
     pub error: Option<String>,
 }
@@ -43,7 +44,7 @@ pub(crate) struct Provider {
     pub issuer: Issuer,
     mapping: Mapping,
     pub cache: watch::Sender<Cache>,
-    /// Asks for the keys to be fetched again.
+    /// Notifies the refresh loop to fetch the keys again.
     pub stale: Notify,
     waiting: Semaphore,
 }
@@ -73,7 +74,7 @@ impl Provider {
     }
 
     async fn verify(&self, token: &Token<'_>) -> Result<(), String> {
-        let verifies = |cache: &Cache| cache.keys.as_ref().is_some_and(|it| it.verifies(token));
+        let verifies = |cache: &Cache| cache.keys.as_ref().is_some_and(|keys| keys.verifies(token));
         let (arrived, mut cache) = (Some(Instant::now()), self.cache.borrow().clone());
         if verifies(&cache) {
             return Ok(());
@@ -83,8 +84,10 @@ impl Provider {
         {
             self.stale.notify_one();
             let mut changes = self.cache.subscribe();
-            // An attempt that began earlier may have missed the key.
-            let fetched = changes.wait_for(|it| it.attempt >= arrived || it.error.is_some());
+            // Wait for an attempt that began after this request arrived: an earlier one may have
+            // missed the key.
+            let fetched =
+                changes.wait_for(|cache| cache.attempt >= arrived || cache.error.is_some());
             let _ = tokio::time::timeout(WAIT, fetched).await;
             cache = self.cache.borrow().clone();
             if verifies(&cache) {

@@ -20,29 +20,33 @@ use tokio::time::{Instant, sleep, timeout};
 /// The shortest and the longest time between two fetches of the keys. The second bounds how long a withdrawn key works.
 const MIN_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_INTERVAL: Duration = Duration::from_secs(300);
-/// The longest pause after a failure; upstream's.
+/// The longest pause after a failure, as upstream.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 const FILE_POLL: Duration = Duration::from_secs(2);
 
-/// Runs until it is dropped.
+/// Refreshes the providers' keys and watches the configuration file, until the future is dropped.
 pub(crate) async fn run(authentication: &Authentication, outbound: &Outbound) {
     let mut file = authentication.settings.file.clone();
     loop {
         let providers = authentication.providers();
-        let following = future::join_all(providers.iter().map(|it| follow(outbound, it)));
+        let refreshing = future::join_all(
+            providers
+                .iter()
+                .map(|provider| keep_keys_current(outbound, provider)),
+        );
         let Some(file) = &mut file else {
-            following.await;
+            refreshing.await;
             return;
         };
         if let Either::Left((_, reloaded)) =
-            future::select(following, pin!(reload(authentication, file))).await
+            future::select(refreshing, pin!(reload(authentication, file))).await
         {
             reloaded.await;
         }
     }
 }
 
-/// Returns when a changed file was applied.
+/// Polls the configuration file, and returns once a change has been applied.
 async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
     let mut unreadable = false;
     let mut warning = None;
@@ -56,7 +60,8 @@ async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
                 Err(error)
             }
             Ok(bytes) => {
-                // After a read error the same content is loaded again, which settles the warning.
+                // After a read error, even unchanged content is loaded again, which clears the
+                // warning.
                 if !std::mem::take(&mut unreadable) && bytes == file.bytes {
                     continue;
                 }
@@ -79,7 +84,7 @@ async fn reload(authentication: &Authentication, file: &mut ConfigFile) {
     }
 }
 
-async fn follow(outbound: &Outbound, provider: &Provider) {
+async fn keep_keys_current(outbound: &Outbound, provider: &Provider) {
     let issuer = &provider.issuer.url;
     let mut backoff = Backoff::new(MIN_INTERVAL, MAX_BACKOFF);
     let mut discovered = None::<Instant>;

@@ -1,4 +1,7 @@
-//! Refuses the credentials of revoked machines, and aborts the requests that they have open (ADR 74).
+//! Refuses the credentials of revoked machines, and aborts their open requests (ADR 74).
+//!
+//! A *machine* is a node name together with the UID in its credentials. Revoking a name stores a
+//! new UID for it, so credentials with any other UID are refused.
 
 use crate::connection::streams::Revocable;
 use caravel_auth::UserInfo;
@@ -15,10 +18,10 @@ pub fn machine_uid(snapshot: &Snapshot, node: &str) -> Option<String> {
     Some(snapshot.entry(&key(node))?.meta.uid.to_string())
 }
 
-/// The machine that holds the user's credential, if any.
+/// Returns the machine that the user's credential was issued to, if any.
 ///
 /// # Errors
-/// That machine is revoked.
+/// Fails if that machine has been revoked.
 pub fn check(snapshot: &Snapshot, user: &UserInfo) -> Result<Option<Machine>, Revoked> {
     let machine = Machine::of(user);
     if let Some(machine) = &machine {

@@ -10,7 +10,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use tokio::io::AsyncReadExt as _;
 
-/// Bytes. Room for 64 issuers with large CA bundles.
+/// The maximum size of the file in bytes, which fits 64 issuers with large CA bundles.
 const MAX_FILE: u64 = 8 << 20;
 
 /// The path of `--authentication-config`, and what was last read from it.
@@ -20,7 +20,8 @@ pub(crate) struct ConfigFile {
     pub bytes: Vec<u8>,
 }
 
-/// The default has no OIDC provider and allows anonymous requests.
+/// The OIDC providers and the web UI's sign-in options. The default has no provider and allows
+/// anonymous requests.
 #[derive(Clone, Default)]
 pub struct AuthenticationSettings {
     pub(crate) config: Configuration,
@@ -28,7 +29,8 @@ pub struct AuthenticationSettings {
     pub(crate) algorithms: Vec<&'static str>,
     /// The web UI's client secrets, by issuer.
     pub(crate) client_secrets: BTreeMap<String, String>,
-    /// The scopes that the web UI requests. Empty: the usual ones that the provider supports.
+    /// The scopes that the web UI requests. If empty, it requests the usual ones that the provider
+    /// supports.
     pub scopes: Vec<String>,
     /// Whether the web UI sends `prompt=consent`. OIDC Core, section 11, asks for it with `offline_access`, but it locks users out
     /// of Entra ID tenants where only administrators may consent.
@@ -64,7 +66,7 @@ impl AuthenticationSettings {
         Self::new(flags.into(), algorithms?, None)
     }
 
-    /// The server reloads the file when it changes.
+    /// Reads an AuthenticationConfiguration file. The server reloads it when it changes.
     pub fn from_file(path: &Path) -> Result<Self, AuthenticationError> {
         let failed = |why: String| AuthenticationError::Load(path.to_owned(), why);
         let mut bytes = Vec::new();
@@ -95,7 +97,8 @@ impl AuthenticationSettings {
         self.config.jwt.iter().any(|jwt| jwt.issuer.url == issuer)
     }
 
-    /// A secret is bound to one issuer, so that a provider that is added later never receives it.
+    /// Sets the web UI's client secret. A secret is bound to one issuer, so that a provider that is
+    /// added later never receives it.
     pub fn add_client_secret(
         &mut self,
         issuer: Option<&str>,

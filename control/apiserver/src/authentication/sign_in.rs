@@ -29,10 +29,10 @@ const PROVIDERS: &str = "/ui/oidc/providers";
 const TOKEN: &str = "/ui/oidc/token";
 const MAX_BODY: usize = 32 * 1024;
 const BODY_DEADLINE: Duration = Duration::from_secs(5);
-/// Requested besides `openid`, where the provider supports them.
+/// The scopes that are requested besides `openid`, if the provider supports them.
 const USUAL_SCOPES: [&str; 4] = ["email", "profile", "groups", "offline_access"];
 
-/// The inputs of the two endpoints.
+/// The dependencies of the two endpoints.
 pub(crate) struct SignIn {
     pub authentication: Arc<Authentication>,
     pub outbound: Arc<Outbound>,
@@ -49,14 +49,16 @@ pub(crate) async fn serve(
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     let peer = request.extensions().get::<Peer>();
-    let client = peer.and_then(|peer| peer.address).map(|it| it.ip());
+    let client = peer
+        .and_then(|peer| peer.address)
+        .map(|address| address.ip());
     let document = match (&context.method, context.info.path.as_str()) {
         (&Method::GET, PROVIDERS) => {
             sign_in.limits.charge(client, limit::LIST)?;
             let providers = sign_in.authentication.providers();
             providers
                 .iter()
-                .filter_map(|it| offer(sign_in, it))
+                .filter_map(|provider| offer(sign_in, provider))
                 .collect()
         }
         (&Method::POST, TOKEN) => {
@@ -72,7 +74,8 @@ pub(crate) async fn serve(
     Ok(response)
 }
 
-/// What the UI needs to send the browser to a provider; only the issuer if it has not been reached.
+/// The parameters that the UI needs to redirect the browser to a provider. If discovery has not
+/// succeeded yet, only the issuer is returned.
 fn offer(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     let Some(discovery) = provider.cache.borrow().discovery.clone() else {
         return Some(json!({ "issuer": provider.issuer.url }));
@@ -82,9 +85,9 @@ fn offer(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     if scopes.is_empty() {
         let supported = discovery.scopes_supported.as_ref();
         scopes = USUAL_SCOPES.map(str::to_owned).into();
-        scopes.retain(|it| supported.map_or(it == "email", |all| all.contains(it)));
+        scopes.retain(|scope| supported.map_or(scope == "email", |all| all.contains(scope)));
     }
-    scopes.retain(|it| it != "openid");
+    scopes.retain(|scope| scope != "openid");
     scopes.insert(0, "openid".to_owned());
     Some(json!({
         "issuer": provider.issuer.url,
@@ -95,6 +98,7 @@ fn offer(sign_in: &SignIn, provider: &Provider) -> Option<Value> {
     }))
 }
 
+/// The body of a token request: an authorization code with its PKCE verifier, or a refresh token.
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct Grant {
@@ -148,7 +152,8 @@ async fn read(context: &RequestContext, body: Body) -> Result<Grant, ApiError> {
     let body: Body = Limited::new(body, MAX_BODY).boxed_unsync();
     match tokio::time::timeout(BODY_DEADLINE, body.collect()).await {
         Ok(Ok(body)) => serde_json::from_slice(&body.to_bytes()).map_err(|error| {
-            // The cause would quote the request, and so a credential, into the audit log.
+            // The parser's message is omitted: it could quote a credential from the request into
+            // the audit log.
             let column = error.column();
             ApiError::bad_request(format!("invalid token request at column {column}"))
         }),
@@ -240,7 +245,12 @@ async fn post(
 
 fn wants_secret_in_form(discovery: &Discovery) -> bool {
     let methods = &discovery.token_endpoint_auth_methods_supported;
-    let has = |method: &str| methods.iter().flatten().any(|it| it == method);
+    let has = |method: &str| {
+        methods
+            .iter()
+            .flatten()
+            .any(|supported| supported == method)
+    };
     has("client_secret_post") && !has("client_secret_basic")
 }
 
@@ -263,7 +273,7 @@ mod tests {
             (code(43, "https://api/ui/?a"), "redirectURI"),
         ] {
             let parsed = Grant::deserialize(&grant).unwrap();
-            let found = parsed.fields().map_or_else(|why| why, |it| it[0].1);
+            let found = parsed.fields().map_or_else(|why| why, |fields| fields[0].1);
             assert!(found.starts_with(expected), "{grant}: {found}");
         }
     }

@@ -15,9 +15,10 @@ const NEITHER: &str = "claim or expression is required";
 const ONLY_WITH_CLAIM: &str = "may not be specified when expression is set";
 const UNVERIFIED_EMAIL: &str = "claims.email_verified must be used in claimMappings.username.expression or claimMappings.extra[*].valueExpression or claimValidationRules[*].expression when claims.email is used in claimMappings.username.expression";
 
-/// The mapping of each issuer, in order. `own` are the issuers of service account tokens.
+/// Returns the mapping of each issuer, in order. `own` are the issuers of service account tokens,
+/// which no provider may use.
 pub(crate) fn compile(config: &Configuration, own: &[String]) -> Result<Vec<Mapping>, String> {
-    let (mut found, root) = (ErrorList(FieldErrors::new()), Path::new("jwt"));
+    let (mut errors, root) = (ErrorList(FieldErrors::new()), Path::new("jwt"));
     if config.jwt.len() > MAX_ISSUERS {
         return Err(FieldError::too_many(&root, config.jwt.len(), MAX_ISSUERS).to_string());
     }
@@ -25,28 +26,32 @@ pub(crate) fn compile(config: &Configuration, own: &[String]) -> Result<Vec<Mapp
     let mut mappings = Vec::new();
     for (index, jwt) in config.jwt.iter().enumerate() {
         let at = root.index(index).child("issuer");
-        found.issuer(&jwt.issuer, own, &at);
-        mappings.push(found.mapping(jwt, &root.index(index)));
-        found.unique(&mut urls, &jwt.issuer.url, &at.child("url"));
+        errors.issuer(&jwt.issuer, own, &at);
+        mappings.push(errors.mapping(jwt, &root.index(index)));
+        errors.unique(&mut urls, &jwt.issuer.url, &at.child("url"));
         if !jwt.issuer.discovery_url.is_empty() {
             let at = at.child("discoveryURL");
-            found.unique(&mut discovery_urls, &jwt.issuer.discovery_url, &at);
+            errors.unique(&mut discovery_urls, &jwt.issuer.discovery_url, &at);
         }
     }
     if let Some(anonymous) = &config.anonymous
         && !anonymous.enabled
         && !anonymous.conditions.is_empty()
     {
-        let paths: Vec<_> = anonymous.conditions.iter().map(|it| &*it.path).collect();
-        found.0.push(FieldError::invalid(
+        let paths: Vec<_> = anonymous
+            .conditions
+            .iter()
+            .map(|condition| &*condition.path)
+            .collect();
+        errors.0.push(FieldError::invalid(
             &Path::new("anonymous").child("conditions"),
             paths,
             "enabled should be set to true when conditions are defined",
         ));
     }
-    match found.0.is_empty() {
+    match errors.0.is_empty() {
         true => Ok(mappings),
-        false => Err(found.0.message()),
+        false => Err(errors.0.message()),
     }
 }
 
@@ -174,7 +179,8 @@ impl ErrorList {
             let rules = mapping.claim_rules.iter().map(|(rule, _)| rule);
             let extra = mapping.extra.iter().map(|(_, value)| value);
             let mut all = rules.chain(extra).chain([name]);
-            if name.selects("email") && !all.any(|it| it.selects("email_verified")) {
+            if name.selects("email") && !all.any(|expression| expression.selects("email_verified"))
+            {
                 let at = at.child("username").child("expression");
                 self.invalid(&at, &name.source, UNVERIFIED_EMAIL);
             }
@@ -230,9 +236,10 @@ impl ErrorList {
                     }
                     let at = at.child("expression");
                     if self.unique(&mut expressions, source, &at)
-                        && let Some(it) = self.expression(source, Variable::Claims, "bool", &at)
+                        && let Some(compiled) =
+                            self.expression(source, Variable::Claims, "bool", &at)
                     {
-                        mapping.claim_rules.push((it, rule.message.clone()));
+                        mapping.claim_rules.push((compiled, rule.message.clone()));
                     }
                 }
                 (claim, _) => self.invalid(&at, claim, BOTH),
@@ -251,15 +258,16 @@ impl ErrorList {
             let at = at.child("valueExpression");
             if source.is_empty() {
                 self.required(&at, "");
-            } else if let Some(it) = self.expression(source, Variable::Claims, "dyn", &at) {
-                mapping.extra.push((key.clone(), it));
+            } else if let Some(compiled) = self.expression(source, Variable::Claims, "dyn", &at) {
+                mapping.extra.push((key.clone(), compiled));
             }
         }
     }
 
     fn extra_key(&mut self, key: &str, at: &Path) {
         let (domain, path) = key.split_once('/').unwrap_or_default();
-        let in_path = |it: char| it.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(it);
+        let in_path =
+            |letter: char| letter.is_ascii_alphanumeric() || "/-._~%!$&'()*+,;=:".contains(letter);
         if key.is_empty() {
             self.required(at, "");
         } else if domain.is_empty() || path.is_empty() {
@@ -289,9 +297,9 @@ impl ErrorList {
             if source.is_empty() {
                 self.required(&at, "");
             } else if self.unique(&mut seen, source, &at)
-                && let Some(it) = self.expression(source, Variable::User, "bool", &at)
+                && let Some(compiled) = self.expression(source, Variable::User, "bool", &at)
             {
-                mapping.user_rules.push((it, rule.message.clone()));
+                mapping.user_rules.push((compiled, rule.message.clone()));
             }
         }
     }

@@ -1,4 +1,5 @@
-//! Implements the view traits of authentication and authorization on one snapshot.
+//! Gives the authenticators and authorizers of `caravel_auth` access to one snapshot of the store,
+//! by implementing their view traits.
 //!
 //! An object that cannot be decoded counts as absent, which can only reduce access.
 
@@ -28,7 +29,7 @@ fn decoded<K: Kind>(entry: &Arc<Entry>) -> Option<Arc<K>> {
     object.ok()
 }
 
-/// One snapshot, seen as a source of identities and rights.
+/// A snapshot, from which RBAC objects, pods and service accounts are looked up.
 pub(crate) struct View<'a>(pub &'a Snapshot);
 
 impl View<'_> {
@@ -36,7 +37,7 @@ impl View<'_> {
         decoded(&self.0.entry(&K::resource_type().key(namespace, name))?)
     }
 
-    /// The bindings that name the user or one of their groups, by name.
+    /// The bindings whose subjects include the user or one of their groups, sorted by name.
     fn bindings<K: Kind>(
         &self,
         index: &'static Index<K>,
@@ -111,7 +112,8 @@ impl NodeView for View<'_> {
             .clone()
     }
 
-    /// Only where both name each other: a claim may name any volume.
+    /// The CSI source of a claim's volume, only if the volume's `claimRef` points back to the
+    /// claim. A claim alone can name any volume.
     fn csi_source(
         &self,
         namespace: &str,
@@ -125,17 +127,17 @@ impl NodeView for View<'_> {
         let driver = self.get::<k8s_openapi::api::storage::v1::CSIDriver>("", name);
         let requests = driver
             .iter()
-            .flat_map(|it| &it.spec.token_requests)
+            .flat_map(|driver| &driver.spec.token_requests)
             .flatten();
-        requests.map(|it| it.audience.clone()).collect()
+        requests.map(|request| request.audience.clone()).collect()
     }
 
     fn volume_of_claim(&self, namespace: &str, name: &str) -> Option<String> {
         let claim = self.get::<PersistentVolumeClaim>(namespace, name)?;
         let volume =
             self.get::<PersistentVolume>("", claim.spec.as_ref()?.volume_name.as_ref()?)?;
-        let of = volume.spec.as_ref()?.claim_ref.as_ref()?;
-        (of.uid == claim.metadata.uid).then(|| volume.metadata.name.clone())?
+        let claim_ref = volume.spec.as_ref()?.claim_ref.as_ref()?;
+        (claim_ref.uid == claim.metadata.uid).then(|| volume.metadata.name.clone())?
     }
 }
 
