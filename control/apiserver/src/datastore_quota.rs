@@ -1,6 +1,16 @@
 //! Refuses writes that would make the stored objects outgrow the servers' memory (ADR 73).
 //!
-//! The server that receives a write decides before it proposes it, so every release applies the log alike.
+//! The server that receives a write decides before it proposes the write to Raft. The decision is
+//! thus not part of applying the log, which every release must do identically.
+//!
+//! A write's *growth* is the number of bytes that it adds. An admitted write holds a *reservation*
+//! for its growth, in this server's *ledger*, until the server's own snapshot includes the write:
+//!
+//! ```text
+//! reserve      ledger += growth     507 if the stored objects leave no room
+//! commit       the reservation is kept until its revision is applied here
+//! applied      ledger -= growth     the snapshot's usage now counts it
+//! ```
 
 mod growth;
 mod limit;
@@ -16,20 +26,21 @@ use growth::Growth;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 
-/// What an administrator does about a full datastore.
+/// The advice to an administrator whose datastore is full.
 pub const REMEDY: &str = "delete objects that are not needed, or give the servers more memory and raise datastore-quota if it is set";
 
-/// Admits everything until it has a limit.
+/// The datastore quota of one server. It admits every write until a limit is set.
 #[derive(Default)]
 pub struct DatastoreQuota(Mutex<Ledger>);
 
-/// The admitted growth that this server's state does not show yet.
+/// The growth that was admitted, but that this server's snapshot does not include yet.
 #[derive(Default)]
 struct Ledger {
     limit: Option<Limit>,
     total: u64,
     namespaces: HashMap<String, u64>,
-    /// The leader acknowledges a write before a follower has applied it.
+    /// Committed writes that are not applied here yet. The leader acknowledges a write before a
+    /// follower has applied it.
     committed: VecDeque<(Revision, Growth)>,
 }
 
@@ -54,7 +65,7 @@ impl Ledger {
     }
 }
 
-/// The space of a write in flight. Dropping it releases the space.
+/// The space reserved for a write in flight. Dropping it releases the space.
 pub(crate) struct Reservation<'a> {
     quota: &'a DatastoreQuota,
     growth: Option<Growth>,
@@ -82,7 +93,8 @@ impl DatastoreQuota {
         self.0.lock().limit = Some(limit);
     }
 
-    /// Fails with 507 if the write does not fit, and with 429 if that depends on the writes in flight.
+    /// Reserves space for a transaction. Fails with 507 if it does not fit, and with 429 if it
+    /// would not fit once the writes in flight have committed.
     pub(crate) fn reserve(
         &self,
         txn: &Txn,
@@ -92,7 +104,8 @@ impl DatastoreQuota {
         let growth = Growth::of(txn, author, &current());
         if let Some(growth) = &growth {
             let mut ledger = self.0.lock();
-            // An earlier snapshot could lack writes that another thread has released since.
+            // The snapshot is taken under the lock: an earlier one could lack writes whose
+            // reservations another thread has released since.
             let snapshot = current();
             ledger.release_applied(snapshot.revision());
             check(&ledger, growth, &snapshot)?;
@@ -113,30 +126,30 @@ fn check(ledger: &Ledger, growth: &Growth, snapshot: &Snapshot) -> Result<(), Ap
     let Some(limit) = ledger.limit else {
         return Ok(());
     };
-    let own = snapshot.usage().of(&growth.namespace);
+    let in_namespace = snapshot.usage().of(&growth.namespace);
     let total = snapshot.usage().total();
     let largest = || snapshot.usage().largest().map_or(0, |(_, bytes)| bytes);
-    let fits = |own, total| {
+    let fits = |in_namespace, total| {
         limit.allows(
             growth.priority,
-            own + growth.bytes,
+            in_namespace + growth.bytes,
             total + growth.bytes,
             largest,
         )
     };
-    if !fits(own, total) {
+    if !fits(in_namespace, total) {
         return Err(ApiError::insufficient_storage(format!(
             "the datastore has no room for more {}: they take {:.1} MiB, and the quota of {} MiB is {} % used. To make room, {REMEDY}",
             objects_of(&growth.namespace),
-            own as f64 / f64::from(1 << 20),
+            in_namespace as f64 / f64::from(1 << 20),
             limit.bytes >> 20,
             limit.percent(total),
         )));
     }
     // Every other server may have as much in flight as this one.
-    let own_pending = ledger.namespaces.get(&growth.namespace).unwrap_or(&0);
+    let pending_in_namespace = ledger.namespaces.get(&growth.namespace).unwrap_or(&0);
     if !fits(
-        own + own_pending * limit.servers,
+        in_namespace + pending_in_namespace * limit.servers,
         total + ledger.total * limit.servers,
     ) {
         return Err(ApiError::too_many_requests(

@@ -1,7 +1,16 @@
-//! Commits the writes that charge a namespace's ResourceQuotas in batches, so that they do not conflict with each other.
+//! Commits the writes that charge a namespace's ResourceQuotas in batches. Each of them updates the
+//! quota's `status.used`, so separate transactions would conflict with each other.
 //!
-//! One batch of a namespace is in Raft at a time, and the writes that arrive meanwhile form the next. A batch is one transaction,
-//! with one update of each quota. All its writers poll it, so none depends on another's client staying connected.
+//! A *batch* is one transaction, with one update of each quota. Only one batch of a namespace is in
+//! Raft at a time, which is its *turn*, and the writes that arrive meanwhile form the next. A write
+//! that no longer fits is *deferred*: it gets a conflict, and passes through admission again.
+//!
+//! ```text
+//! batch 1   pod a,        used.pods = 1     b, c and d arrive meanwhile
+//! batch 2   pods b and c, used.pods = 3     hard.pods is 3, so d is deferred
+//! ```
+//!
+//! Every writer of a batch polls its future, so none depends on another's client staying connected.
 
 pub(crate) mod ledger;
 
@@ -18,30 +27,34 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Of one batch. A write that exceeds either is alone in its batch.
+/// The limits of one batch. A write that exceeds either gets a batch of its own.
 const MAX_CHANGES: usize = 256;
 const MAX_BYTES: usize = 256 << 10;
-/// A batch can still conflict with the quota controller or another server. After so many attempts, its writes start over.
+/// A batch can still conflict with the quota controller or another server. After this many
+/// attempts, its writes are deferred.
 const ATTEMPTS: usize = 4;
-/// How long a follower waits to apply the previous batch.
+/// How long a follower waits until it has applied the previous batch.
 const CATCH_UP: Duration = Duration::from_secs(3);
 
 type Outcome = Result<Committed, CommitError>;
 
+/// The batches of all namespaces on this server.
 #[derive(Default)]
 pub(crate) struct QuotaBatches {
-    /// Held by a namespace's batch in flight. It has the latest revision that a batch has committed or conflicted with.
+    /// For each namespace, the lock that its batch in flight holds. It guards the latest revision
+    /// that a batch has committed or conflicted with.
     turns: Keyed<String, tokio::sync::Mutex<Revision>>,
-    /// The newest batch. The writes of controllers and of clients are apart, since a transaction has one epoch.
+    /// The newest batch of each namespace and epoch. Controllers and clients use separate batches,
+    /// because a transaction has only one epoch.
     newest: Keyed<(String, Option<Epoch>), Mutex<Weak<Batch>>>,
-    /// The bytes of large writes that a namespace may have in batches.
+    /// For each namespace, limits the bytes of large writes that are in batches.
     windows: Keyed<String, Semaphore>,
 }
 
 struct Batch {
-    /// `None` once its turn has come.
+    /// The writes that have joined so far. `None` once the batch's turn has begun.
     waiting: Arc<Mutex<Option<Waiting>>>,
-    /// Gives the revision on which its deferred writes are admitted again.
+    /// Commits the batch. It yields the revision at which deferred writes are admitted again.
     done: Shared<BoxFuture<'static, Result<Revision, ApiError>>>,
 }
 
@@ -61,7 +74,8 @@ struct Write {
 }
 
 impl QuotaBatches {
-    /// Admits two batches of a namespace's large writes. The others wait here, so that they hold no permit of the write queue.
+    /// Lets in two batches' worth of a namespace's large writes. Further ones wait here, so that
+    /// they hold no permit of the write queue.
     pub(crate) async fn enter(
         &self,
         size: usize,
@@ -80,7 +94,8 @@ impl QuotaBatches {
             .ok()
     }
 
-    /// Commits `txn` with its charges, if it has any. One that no longer fits its quotas gets a conflict on the first of them.
+    /// Commits `txn` with its charges, if it has any. A deferred write gets a conflict on the key
+    /// of its first quota.
     pub(crate) async fn commit(
         &self,
         store: &Store,
@@ -137,7 +152,8 @@ impl Batch {
                     break;
                 }
                 match propose(&store, epoch, txn).await {
-                    // The revision of a deletion is unknown, but it is later than the snapshot.
+                    // A conflict with a deletion gives no revision, but the deletion is later than
+                    // the snapshot.
                     Err(CommitError::Conflict(_, found)) => {
                         *latest = found.max(Revision(latest.0 + 1))
                     }
@@ -158,7 +174,7 @@ impl Batch {
         }
     }
 
-    /// Returns whether the batch took the write.
+    /// Adds a write, unless the batch is full or has begun. Returns whether it was added.
     fn join(&self, write: &Arc<Write>) -> bool {
         let mut waiting = self.waiting.lock();
         let Some(waiting) = waiting.as_mut() else {
@@ -175,7 +191,8 @@ impl Batch {
     }
 }
 
-/// The transaction of the writes that can be committed together, and those writes.
+/// Merges the writes that can be committed together into one transaction. Returns it and those
+/// writes.
 fn merge(snapshot: &Snapshot, writes: &[Weak<Write>]) -> Result<(Txn, Vec<Arc<Write>>), ApiError> {
     let undecided = writes
         .iter()

@@ -1,4 +1,5 @@
-//! Finds how much a transaction adds to the datastore, and how much the cluster needs it.
+//! Computes how many bytes a transaction adds to the datastore, and its priority when space is
+//! short.
 
 use super::limit::Priority;
 use caravel_api::{Key, Meta};
@@ -11,9 +12,10 @@ const SMALL: u64 = 8 << 10;
 const EVENTS: &str = "/registry/core/events/";
 const RESOURCE_QUOTAS: &str = "/registry/core/resourcequotas/";
 
+/// The origin of a write, which affects its priority.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Author {
-    /// A server writes its built-in objects, without which it does not start.
+    /// A server that writes its built-in objects, without which it cannot start.
     Server,
     /// A built-in controller or the scheduler.
     Controller,
@@ -42,7 +44,8 @@ pub(super) struct Growth {
 }
 
 impl Growth {
-    /// `None` for a write that always passes. The first change is the object itself; allocations and quota statuses follow it.
+    /// Returns `None` for a write that is always admitted. The transaction's first change is the
+    /// object itself; allocations and quota statuses follow it.
     pub(super) fn of(txn: &Txn, author: Author, snapshot: &Snapshot) -> Option<Self> {
         let Change::Put { key, object, .. } = txn.changes.first()? else {
             return None;

@@ -1,4 +1,4 @@
-//! Tables for the quota's decisions, and writes in flight.
+//! Tests of the quota's decisions, and of reservations for writes in flight.
 
 use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
@@ -31,7 +31,7 @@ fn write(place: &str, bytes: usize) -> Txn {
 }
 
 #[test]
-fn only_growth_is_judged_and_large_objects_of_clients_get_no_priority() {
+fn only_growth_is_limited_and_large_objects_of_clients_get_no_priority() {
     use Author::{Client, Controller, Node, Server};
     let lease = "coordination.k8s.io/leases/a";
     // The old and the new object: their bytes, and whether they are terminating.
@@ -101,7 +101,7 @@ fn the_largest_namespace_is_refused_first() {
     }
 }
 
-/// Adds the most that `namespace` may, up to `wanted`, and returns it.
+/// Grows `namespace` by as much as the limit allows, up to `wanted`, and returns the bytes added.
 fn grow(sizes: &mut [u64], namespace: usize, priority: Priority, wanted: u64) -> u64 {
     let mut added = 0;
     for step in (0..24).rev().map(|power| 1 << power) {
@@ -132,7 +132,8 @@ fn the_reserves_of_a_namespace_leave_smaller_ones_their_ordinary_space() {
                 random.random_range(0..LIMIT.bytes / 2),
             );
             assert!(sizes.iter().sum::<u64>() < LIMIT.bytes, "{seed}");
-            // Next to a larger namespace, its reserves may take the space of those with more than two thirds of its size.
+            // If the writer is not the largest namespace, its reserves may take space from those
+            // that have more than two thirds of its size.
             let is_largest = sizes.iter().all(|size| *size <= sizes[writer]);
             let protected = if is_largest {
                 sizes[writer]

@@ -1,4 +1,5 @@
-//! Decides which writes of a batch fit their quotas and each other on one snapshot, and sums their charges. Pure.
+//! Decides, on one snapshot, which writes of a batch fit their quotas and do not conflict with each
+//! other, and sums their charges. Pure.
 
 use crate::replacement::replacement;
 use caravel_api::{ApiError, Key, Kind, ObjectMetaExt, Revision};
@@ -11,14 +12,15 @@ use std::sync::Arc;
 /// What one write adds to the usage of one quota.
 pub(crate) struct Charge {
     pub key: Key,
-    /// As admission saw it.
+    /// The quota as admission read it.
     quota: Arc<ResourceQuota>,
     hard: ResourceList,
     more: ResourceList,
 }
 
 impl Charge {
-    /// Fails with the reason if the quota has no room. `hard` has every resource of `more`.
+    /// Fails with upstream's message if the quota would be exceeded. `hard` must list every
+    /// resource of `more`.
     pub(crate) fn new(
         quota: Arc<ResourceQuota>,
         hard: ResourceList,
@@ -47,7 +49,7 @@ fn used(quota: &ResourceQuota) -> ResourceList {
 
 /// Why a write is left out of a batch.
 pub(super) enum Exclusion {
-    /// An expectation of its own does not hold.
+    /// One of the write's own preconditions does not hold.
     Conflict(Key, Revision),
     /// A quota is full or has changed, or an earlier write has the same key. Admission decides again after the batch.
     Deferred,
@@ -55,9 +57,9 @@ pub(super) enum Exclusion {
 
 pub(super) struct Ledger<'a> {
     snapshot: &'a Snapshot,
-    /// The charged quotas, with their new usage.
+    /// The charged quotas, with their usage after the accepted writes.
     quotas: BTreeMap<Key, (Arc<ResourceQuota>, ResourceList)>,
-    /// Whether each key of the accepted writes is changed, or only checked.
+    /// The keys of the accepted writes, and whether each is written (true) or only checked.
     keys: BTreeMap<Key, bool>,
 }
 
@@ -79,7 +81,8 @@ impl<'a> Ledger<'a> {
             if ![Expect::Any, found.map_or(Expect::Absent, Expect::At)].contains(&change.expect()) {
                 return Err(Exclusion::Conflict(key.clone(), found.unwrap_or_default()));
             }
-            // The store compares every expectation with the state before the transaction.
+            // The store checks every precondition against the state before the transaction, so two
+            // writes cannot share a key that one of them changes.
             if self
                 .keys
                 .get(key)
@@ -90,7 +93,7 @@ impl<'a> Ledger<'a> {
         }
         let charged = charges
             .iter()
-            .map(|charge| Some((charge.key.clone(), self.after(charge)?)));
+            .map(|charge| Some((charge.key.clone(), self.usage_after(charge)?)));
         let charged: Option<Vec<_>> = charged.collect();
         self.quotas.extend(charged.ok_or(Exclusion::Deferred)?);
         for change in changes {
@@ -99,7 +102,7 @@ impl<'a> Ledger<'a> {
         Ok(())
     }
 
-    fn after(&self, charge: &Charge) -> Option<(Arc<ResourceQuota>, ResourceList)> {
+    fn usage_after(&self, charge: &Charge) -> Option<(Arc<ResourceQuota>, ResourceList)> {
         let (quota, mut used) = self.quotas.get(&charge.key).cloned().or_else(|| {
             let quota = self
                 .snapshot
