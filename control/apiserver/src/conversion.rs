@@ -1,6 +1,7 @@
 //! Converts custom resources between versions through their CRD's webhook.
 //!
-//! Objects that are in the wanted version already are never sent, and nothing here applies to other kinds.
+//! Objects that are already in the requested version are never sent. Kinds without a conversion
+//! webhook are not handled here.
 //! Follows `apiextensions-apiserver/pkg/apiserver/conversion`.
 
 mod review;
@@ -21,10 +22,10 @@ use std::sync::Arc;
 use std::time::Instant;
 
 const TIMEOUT_SECONDS: u64 = 30;
-/// One review holds objects up to about this size.
+/// The approximate maximum size of the objects in one ConversionReview.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// The inputs of a conversion.
+/// The dependencies of webhook conversion.
 pub(crate) struct Converter {
     store: Store,
     outbound: Arc<Outbound>,
@@ -53,7 +54,7 @@ impl Converter {
     }
 }
 
-/// The rules of a kind whose CRD has a conversion webhook.
+/// The kind's schema and conversion settings, if its CRD has a conversion webhook.
 pub(crate) fn rules(resource_type: &ResourceType) -> Option<&Rules> {
     custom::rules(resource_type).filter(|rules| rules.conversion_webhook().is_some())
 }
@@ -68,7 +69,7 @@ pub(crate) fn version_of(json: &[u8]) -> String {
     split_api_version(&api_version).1.to_owned()
 }
 
-/// The row of the version that an object is stored in, if that version is served.
+/// The resource type of the version that an object is stored in, if that version is served.
 pub(crate) fn stored_type(
     converter: &Converter,
     resource_type: &ResourceType,
@@ -84,7 +85,7 @@ pub(crate) fn stored_type(
         .cloned()
 }
 
-/// A stored object in the version of `resource_type`, pruned and defaulted.
+/// Converts a stored object to the version of `resource_type`, and prunes and defaults it.
 pub(crate) async fn read(
     converter: &Converter,
     resource_type: &ResourceType,
@@ -99,7 +100,7 @@ pub(crate) async fn read(
         .unwrap_or_default())
 }
 
-/// As [`read`], with many objects in one review.
+/// Like [`read`] for many objects, which are sent to the webhook in batches.
 pub(crate) async fn read_all(
     converter: &Converter,
     resource_type: &ResourceType,
@@ -116,10 +117,10 @@ pub(crate) async fn read_all(
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(mut json) = rest.next_if(|_| bytes < BATCH_BYTES) {
             // The webhook sees the defaults of the version that it converts from.
-            if let Some(own) = stored_type(converter, resource_type, &json)
-                .filter(|own| own.version != resource_type.version)
+            if let Some(stored_as) = stored_type(converter, resource_type, &json)
+                .filter(|stored_as| stored_as.version != resource_type.version)
             {
-                json = shape::versioned(&own, json, Revision(0))?;
+                json = shape::versioned(&stored_as, json, Revision(0))?;
             }
             bytes += json.len();
             batch.push(serde_json::from_slice(&json).map_err(ApiError::internal)?);
@@ -143,7 +144,8 @@ pub(crate) async fn read_all(
     Ok(done)
 }
 
-/// An object in the version of `resource_type` as it is stored: converted, and pruned by the storage version's schema.
+/// Converts an object from the version of `resource_type` to the storage version, and prunes it by
+/// that version's schema.
 pub(crate) async fn for_storage(
     converter: &Converter,
     resource_type: &ResourceType,
@@ -168,25 +170,26 @@ pub(crate) async fn for_storage(
         .map_err(ApiError::internal)
 }
 
-/// `objects` in `api_version`, in the same order. `resource_type` is any version of their kind.
+/// Converts `objects` to `api_version`, and keeps their order. `resource_type` is any version of
+/// their kind.
 pub(crate) async fn convert(
     converter: &Converter,
     resource_type: &ResourceType,
     mut objects: Vec<Value>,
     api_version: &str,
 ) -> Result<Vec<Value>, ApiError> {
-    let mut others: Vec<&mut Value> = objects
+    let mut to_convert: Vec<&mut Value> = objects
         .iter_mut()
         .filter(|object| object["apiVersion"] != api_version)
         .collect();
-    let Some(from) = others
+    let Some(from) = to_convert
         .first()
         .map(|first| first["apiVersion"].as_str().unwrap_or_default().to_owned())
     else {
         return Ok(objects);
     };
     let started = Instant::now();
-    let result = call(converter, resource_type, &mut others, api_version).await;
+    let result = call(converter, resource_type, &mut to_convert, api_version).await;
     let labels = [
         &resource_type.group_resource(),
         split_api_version(api_version).1,

@@ -1,9 +1,14 @@
-//! gRPC on the API's port: the same TLS, the same users, the same rules. A call's path is a non-resource URL for RBAC,
-//! with the verb `post`.
+//! Serves gRPC on the API server's port, with the same TLS, authentication and authorization as
+//! HTTP. For RBAC, a call's path is a non-resource URL with the verb `post`.
 //!
-//! Open to everybody: health (as `/healthz` is) and joining, whose credential is a token of its own. Objects are let
-//! through too: each of their calls becomes a request over HTTP, which is asked the same questions. Every caller is
-//! authenticated before its message is read, and one without a user may send only a few KiB.
+//! Three services skip that check:
+//!
+//! - Health is open to everybody, like `/healthz`.
+//! - Join checks its own credential, a join token.
+//! - Objects turns each call into an HTTP request, which is authorized like any other.
+//!
+//! Except for Health, a caller is authenticated before its message is read. An anonymous caller may
+//! send only a few KiB.
 
 mod call;
 mod health;
@@ -35,10 +40,10 @@ use tonic::{Code, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tower::ServiceExt as _;
 
-/// Services that need no user.
+/// The path prefixes of the services that anonymous callers may use.
 const JOIN: &str = "/caravel.cluster.v1.Join/";
 const HEALTH: &str = "/grpc.health.v1.Health/";
-/// Whose calls are let in one by one, as what they become.
+/// The service whose calls are authorized as the HTTP requests that they become.
 const OBJECTS: &str = "/caravel.cluster.v1.Objects/";
 /// The only service whose requests are a stream.
 const REFLECTION: &str = "/grpc.reflection.";
@@ -50,7 +55,7 @@ const SERVICES: &[&str] = &[
     "grpc.health.v1.Health",
 ];
 
-/// The inputs of a gRPC call.
+/// The dependencies of gRPC calls.
 pub(crate) struct Grpc {
     pub routes: Option<Routes>,
     pub stack: Arc<Stack>,
@@ -58,7 +63,7 @@ pub(crate) struct Grpc {
     pub streams: Arc<Streams>,
 }
 
-/// `routes` with the services that every server has: objects, health, reflection.
+/// Adds the services that every server has to `routes`: Objects, Health and reflection.
 pub(crate) fn with_own(
     routes: Routes,
     health: Arc<HealthChecks>,
@@ -94,7 +99,7 @@ pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
     kind.is_some_and(|kind| kind.starts_with("application/grpc"))
 }
 
-/// Answers a call.
+/// Serves one gRPC call.
 pub(crate) async fn call(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
     let Some(routes) = grpc.routes.clone() else {
         return refused(Status::unimplemented("this server offers no gRPC services"));
@@ -111,7 +116,8 @@ pub(crate) async fn call(grpc: &Grpc, mut request: Request<Body>) -> Response<Bo
     context.keep_revocable(response)
 }
 
-/// Finds out who calls, and returns the largest message that the caller may send.
+/// Authenticates and authorizes the caller as its service requires. Returns the size of the largest
+/// message that it may send.
 async fn admit(
     grpc: &Grpc,
     context: &mut RequestContext,
@@ -122,7 +128,8 @@ async fn admit(
         return Ok(message::SMALL);
     }
     if path.starts_with(OBJECTS) {
-        // A failure is answered and audited by the HTTP request that the call becomes.
+        // An authentication failure is reported and audited by the HTTP request that the call
+        // becomes.
         let _ =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
@@ -137,7 +144,8 @@ async fn admit(
     }
     let mut trail = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
     if path.starts_with(JOIN) {
-        // Who has a credential may be known by it: a node that renews its certificates shows the old one.
+        // Authentication is optional here. A node that renews its certificates presents the old
+        // one.
         let known =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
@@ -195,7 +203,7 @@ async fn serve(
         owns_frames: true,
         ..Footprint::default()
     });
-    Ok(response.map(|answer| body::keeping(answer.map_err(Into::into).boxed_unsync(), slot)))
+    Ok(response.map(|message| body::keeping(message.map_err(Into::into).boxed_unsync(), slot)))
 }
 
 fn refused(status: Status) -> Response<Body> {

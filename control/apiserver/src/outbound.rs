@@ -12,12 +12,12 @@ use caravel_auth::Authority;
 use caravel_store::Store;
 use std::sync::Arc;
 
-/// The inputs of a request to a webhook, an aggregated API server or an OIDC provider.
+/// The dependencies of requests to webhooks, aggregated API servers and OIDC providers.
 pub(crate) struct Outbound {
     pub store: Store,
     pub nodes: nodes::Nodes,
     pub authority: Arc<Authority>,
-    /// It presents the front proxy's client certificate.
+    /// The TLS settings that present the front-proxy client certificate.
     pub front_proxy_tls: Arc<rustls::ClientConfig>,
     pub connections: pool::Pool,
 }

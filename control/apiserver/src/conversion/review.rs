@@ -4,22 +4,23 @@ use caravel_api::field::abbreviated;
 use caravel_api::names;
 use serde_json::Value;
 
-/// The converted objects. A response in `v1beta1` need not repeat the uid or the version.
+/// Checks the response and returns its converted objects. In `v1beta1` it need not repeat the uid
+/// or the version.
 pub(super) fn objects(body: &[u8], version: &str, uid: &str) -> Result<Vec<Value>, String> {
     let mut review: Value =
         serde_json::from_slice(body).map_err(|error| format!("not a ConversionReview: {error}"))?;
     let response = review
         .get("response")
-        .filter(|it| it.is_object())
+        .filter(|response| response.is_object())
         .ok_or("no response provided")?;
     if version == "v1" {
-        same(
+        expect_equal(
             "apiVersion",
             &"apiextensions.k8s.io/v1".into(),
             &review["apiVersion"],
         )?;
-        same("kind", &"ConversionReview".into(), &review["kind"])?;
-        same("response.uid", &uid.into(), &response["uid"])?;
+        expect_equal("kind", &"ConversionReview".into(), &review["kind"])?;
+        expect_equal("response.uid", &uid.into(), &response["uid"])?;
     }
     let result = &response["result"];
     if let Some(message) = result["message"]
@@ -28,7 +29,7 @@ pub(super) fn objects(body: &[u8], version: &str, uid: &str) -> Result<Vec<Value
     {
         return Err(message.chars().take(4096).collect());
     }
-    same(
+    expect_equal(
         "response.result.status",
         &"Success".into(),
         &result["status"],
@@ -39,7 +40,7 @@ pub(super) fn objects(body: &[u8], version: &str, uid: &str) -> Result<Vec<Value
     }
 }
 
-fn same(field: &str, expected: &Value, got: &Value) -> Result<(), String> {
+fn expect_equal(field: &str, expected: &Value, got: &Value) -> Result<(), String> {
     // Go writes an absent string as an empty one.
     if expected == got || (expected.is_null() && got == "") {
         return Ok(());
@@ -50,17 +51,18 @@ fn same(field: &str, expected: &Value, got: &Value) -> Result<(), String> {
     ))
 }
 
-/// `converted` with the metadata of `original`, but for its labels and annotations.
+/// Checks a converted object, and restores the metadata of `original` except for labels and
+/// annotations.
 pub(super) fn checked(
     original: &Value,
     mut converted: Value,
     api_version: &str,
 ) -> Result<Value, String> {
-    same("apiVersion", &api_version.into(), &converted["apiVersion"])?;
-    same("kind", &original["kind"], &converted["kind"])?;
+    expect_equal("apiVersion", &api_version.into(), &converted["apiVersion"])?;
+    expect_equal("kind", &original["kind"], &converted["kind"])?;
     let (before, after) = (&original["metadata"], &converted["metadata"]);
     for field in ["name", "namespace", "uid"] {
-        same(&format!("metadata.{field}"), &before[field], &after[field])?;
+        expect_equal(&format!("metadata.{field}"), &before[field], &after[field])?;
     }
     let mut meta = before.as_object().cloned().unwrap_or_default();
     for field in ["labels", "annotations"]

@@ -20,16 +20,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Code, Request, Status};
 
-/// Limits of a response that is read whole.
+/// The size and time limits of a response that is buffered.
 const MAX_RESPONSE: usize = 256 << 20;
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// Who makes a call, as it shows itself.
+/// The parts of a gRPC call that identify its caller.
 #[derive(Clone)]
 struct Caller {
     peer: Option<Peer>,
     abort: Option<Abort>,
-    /// Its credentials, what it impersonates and what it calls itself.
+    /// The headers for credentials, impersonation, the user agent and the audit ID.
     headers: HeaderMap,
 }
 
@@ -53,12 +53,13 @@ impl Caller {
     }
 }
 
-/// An extension of a handler's response: the response to send instead. tonic would encode the whole message in memory.
+/// A response extension that holds the response to send in place of the handler's. It lets a large
+/// message stream, whereas tonic would encode all of it in memory.
 #[derive(Clone)]
 pub(super) struct StreamedResponse(Arc<Mutex<Option<http::Response<Body>>>>);
 
 impl StreamedResponse {
-    /// The body of `response` is a gRPC message with its prefix.
+    /// The body of `response` must be one gRPC message with its length prefix.
     pub(super) fn new(response: http::Response<Body>) -> Self {
         let (mut head, message) = response.into_parts();
         head.headers.remove(header::CACHE_CONTROL);
@@ -74,7 +75,7 @@ impl StreamedResponse {
     }
 }
 
-/// One HTTP request to be made.
+/// Sends HTTP requests through the server's own filter stack, on behalf of one gRPC caller.
 #[derive(Clone)]
 pub(super) struct Call {
     stack: Arc<Stack>,
@@ -128,17 +129,17 @@ impl Call {
             return Ok(response);
         }
         let code = code(response.status());
-        let said = whole(response.into_body()).await?;
+        let error_body = whole(response.into_body()).await?;
         let catalog = self.stack.store.snapshot().catalog();
         let explanation = match code {
             Code::NotFound | Code::Unimplemented => {
-                unrouted::explain(&method, uri.path(), &said, &catalog)
+                unrouted::explain(&method, uri.path(), &error_body, &catalog)
             }
             _ => None,
         };
         Err(Status::new(
             code,
-            explanation.unwrap_or_else(|| respond::status_message(&said)),
+            explanation.unwrap_or_else(|| respond::status_message(&error_body)),
         ))
     }
 
@@ -153,6 +154,7 @@ impl Call {
     }
 }
 
+/// Buffers a response body, within `MAX_RESPONSE` and `DEADLINE`.
 pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
     let body: Body = Limited::new(body, MAX_RESPONSE).boxed_unsync();
     match tokio::time::timeout(DEADLINE, body.collect()).await {
@@ -165,6 +167,7 @@ pub(super) async fn whole(body: Body) -> Result<Bytes, Status> {
     }
 }
 
+/// Maps an HTTP status to a gRPC code.
 pub(super) fn code(status: StatusCode) -> Code {
     match status.as_u16() {
         400 | 406 | 414 | 415 | 422 => Code::InvalidArgument,
@@ -181,14 +184,14 @@ pub(super) fn code(status: StatusCode) -> Code {
     }
 }
 
-/// The path of a resource, or of one object of it.
+/// The URL path of a collection, or of one object if `name` is not empty.
 pub(super) fn path(
     resource: Option<&Resource>,
     namespace: &str,
     name: &str,
 ) -> Result<String, Status> {
     let resource = resource.ok_or_else(|| Status::invalid_argument("resource: required"))?;
-    // At the start of a path, these are verbs.
+    // In a path without a namespace, these words would be parsed as verbs.
     if namespace.is_empty() && matches!(&*resource.resource, "watch" | "proxy") {
         let verb = &resource.resource;
         return Err(Status::invalid_argument(format!(
@@ -233,7 +236,7 @@ pub(super) fn resource(group: &str, version: &str, resource: &str) -> Resource {
     }
 }
 
-/// A part of a path must not become several, or a query.
+/// Checks that `text` is a single path segment, which cannot add further segments or a query.
 fn part<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
     let plain =
         |character: char| character.is_ascii_alphanumeric() || "-._:~@$!".contains(character);
@@ -248,12 +251,12 @@ fn part<'a>(field: &str, text: &'a str) -> Result<&'a str, Status> {
     Ok(text)
 }
 
-/// `path` with the parameters that have a value.
+/// Appends the parameters whose value is not empty to `path`.
 pub(super) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
     let mut uri = path.to_owned();
-    let mut between = '?';
+    let mut separator = '?';
     for (name, value) in parameters.iter().filter(|(_, value)| !value.is_empty()) {
-        uri.push(between);
+        uri.push(separator);
         uri.push_str(name);
         uri.push('=');
         for byte in value.bytes() {
@@ -264,12 +267,12 @@ pub(super) fn with_query(path: &str, parameters: &[(&str, &str)]) -> String {
                 let _ = write!(uri, "%{byte:02X}");
             }
         }
-        between = '&';
+        separator = '&';
     }
     uri
 }
 
-/// The value of a boolean query parameter; false leaves it out.
+/// The value of a boolean query parameter. It is empty for false, so `with_query` omits it.
 pub(super) fn flag(set: bool) -> &'static str {
     if set { "true" } else { "" }
 }
@@ -287,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_is_the_path_it_stands_for() {
+    fn a_call_maps_to_its_url_path() {
         let pods = resource("", "v1", "pods");
         let apps = resource("apps", "v1", "deployments");
         let of = |resource, namespace, name| path(Some(resource), namespace, name).unwrap();

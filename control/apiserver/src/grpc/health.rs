@@ -1,7 +1,8 @@
-//! The standard health service: what `/readyz` says, for each service and (the empty name) for the server.
+//! The standard gRPC health service (grpc.health.v1). It reports the result of `/readyz` for every
+//! service, and for the server as a whole under the empty name.
 //!
-//! Computed when it is asked, so that it cannot lag. Protocol: grpc.health.v1, which asks for NOT_FOUND of a service
-//! nobody has (`Check`) and SERVICE_UNKNOWN of one (`Watch`).
+//! The status is computed for each request, so it cannot be stale. As the protocol requires, an
+//! unknown service gives NOT_FOUND from `Check` and SERVICE_UNKNOWN from `Watch`.
 
 use super::SERVICES;
 use crate::endpoints::health::{HealthChecks, is_ready};
@@ -15,8 +16,8 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_server::Health;
 use tonic_health::pb::{HealthCheckRequest, HealthCheckResponse};
 
-/// How often a watch looks.
-const LOOK: Duration = Duration::from_millis(500);
+/// How often a `Watch` call evaluates readiness.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Clone)]
 pub(crate) struct HealthService(pub Arc<HealthChecks>);
@@ -48,7 +49,7 @@ impl HealthWatch {
             if self.last.is_some() && ending.is_cancelled() {
                 return None;
             }
-            // The last word is that nothing is served any more.
+            // Shutdown interrupts the wait, so that the client's last message is NOT_SERVING.
             ending.run_until_cancelled(self.tick.tick()).await;
             let now = status(&self.checks, &self.service);
             if self.last.replace(now) != Some(now) {
@@ -80,7 +81,7 @@ impl Health for HealthService {
         &self,
         request: Request<HealthCheckRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
-        let mut tick = interval(LOOK);
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let watching = HealthWatch {
             checks: self.0.clone(),

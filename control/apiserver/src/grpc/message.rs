@@ -1,4 +1,5 @@
-//! Reads a call's message before tonic does, through the same pool and deadline as an HTTP body.
+//! Reads a call's message before tonic does, so that it is subject to the same memory pool and
+//! deadline as an HTTP body.
 
 use crate::connection::body::{self, Body, ReadError};
 use crate::connection::holder::Holder;
@@ -6,16 +7,18 @@ use crate::connection::inbox::{Charge, Inbox};
 use http::Request;
 use tonic::Status;
 
-/// For health, reflection, and calls on objects without a user. Those may still be allowed by RBAC, and are audited if they are not.
+/// The size limit for Health, reflection, and anonymous calls to Objects. RBAC may still allow the
+/// latter, and they are audited if it does not.
 pub(super) const SMALL: usize = 8 << 10;
-/// Two certificate requests and a node's addresses.
+/// The size limit for Join, which fits two certificate requests and a node's addresses.
 pub(super) const JOIN: usize = 32 << 10;
-/// gRPC's default.
+/// The size limit for other calls, which is gRPC's default.
 pub(super) const LARGE: usize = 4 << 20;
-/// A flag and the message's length.
+/// The size of a message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
 
-/// Replaces the request's body with one in memory, of at most `limit` bytes.
+/// Reads a message of at most `limit` bytes, and replaces the request's body with the buffered
+/// copy.
 pub(super) async fn read<'a>(
     inbox: &'a Inbox,
     holder: Holder,
@@ -27,7 +30,7 @@ pub(super) async fn read<'a>(
     let message = body::read_within(
         request.body_mut(),
         PREFIX + limit,
-        announced,
+        announced_length,
         Some(&mut charge),
     )
     .await?;
@@ -35,7 +38,7 @@ pub(super) async fn read<'a>(
     Ok(charge)
 }
 
-fn announced(start: &[u8]) -> Option<usize> {
+fn announced_length(start: &[u8]) -> Option<usize> {
     let length = u32::from_be_bytes(*start.get(1..)?.first_chunk()?);
     Some(PREFIX.saturating_add(length as usize))
 }

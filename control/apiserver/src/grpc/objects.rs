@@ -1,7 +1,9 @@
-//! The cluster's objects over gRPC: each call is made into the HTTP request it stands for and goes through the whole
-//! stack, so that there is one way to be let in, one admission and one audit.
+//! The Objects service: the cluster's objects over gRPC. Each call becomes the equivalent HTTP
+//! request and passes through the whole filter stack, so both protocols share authorization,
+//! admission and audit.
 //!
-//! Nothing is decided here. Credentials are those of the call; impersonation headers are passed on.
+//! This module makes no access decision. It passes on the call's credentials and impersonation
+//! headers.
 
 use super::call::{
     Call, StreamedResponse, code, dry_run, flag, object_path, path, whole, with_query,
@@ -28,8 +30,8 @@ use serde_json::value::RawValue;
 use std::collections::VecDeque;
 use tonic::{Code, Request, Response, Status};
 
-/// Longest line of a watch: an object of the greatest size, with what is around it.
-const LINE: usize = 8 << 20;
+/// The maximum length of a line in a watch: the largest object, with its event envelope.
+const MAX_LINE_BYTES: usize = 8 << 20;
 
 #[derive(Clone)]
 pub(crate) struct ObjectsService;
@@ -72,8 +74,8 @@ struct RawWatchEvent<'a> {
 /// Relays an HTTP watch as a gRPC stream.
 struct WatchRelay {
     body: Body,
-    read: BytesMut,
-    /// Bytes at the beginning that hold no end of a line.
+    buffer: BytesMut,
+    /// The number of bytes at the start of `buffer` that are known to contain no newline.
     scanned: usize,
     lines: VecDeque<Bytes>,
     ended: bool,
@@ -97,7 +99,7 @@ impl WatchRelay {
                     return Some((Err(Status::unavailable(error.to_string())), self));
                 }
             }
-            if self.read.len() > LINE {
+            if self.buffer.len() > MAX_LINE_BYTES {
                 self.ended = true;
                 return Some((Err(Status::internal("an event is too long")), self));
             }
@@ -105,19 +107,19 @@ impl WatchRelay {
     }
 
     fn take(&mut self, data: &[u8]) {
-        self.read.extend_from_slice(data);
-        while let Some(at) = self.read[self.scanned..]
+        self.buffer.extend_from_slice(data);
+        while let Some(at) = self.buffer[self.scanned..]
             .iter()
             .position(|byte| *byte == b'\n')
         {
-            let line = self.read.split_to(self.scanned + at).freeze();
-            self.read.advance(1);
+            let line = self.buffer.split_to(self.scanned + at).freeze();
+            self.buffer.advance(1);
             self.scanned = 0;
             if !line.is_empty() {
                 self.lines.push_back(line);
             }
         }
-        self.scanned = self.read.len();
+        self.scanned = self.buffer.len();
     }
 }
 
@@ -159,15 +161,15 @@ impl Objects for ObjectsService {
         request: Request<ListObjectsRequest>,
     ) -> Result<Response<ListObjectsResponse>, Status> {
         let call = Call::of(&request)?;
-        let asked = request.into_inner();
-        let path = path(asked.resource.as_ref(), &asked.namespace, "")?;
+        let message = request.into_inner();
+        let path = path(message.resource.as_ref(), &message.namespace, "")?;
         let uri = with_query(
             &path,
             &[
-                ("labelSelector", &asked.label_selector),
-                ("fieldSelector", &asked.field_selector),
-                ("limit", &number(asked.limit)),
-                ("continue", &asked.r#continue),
+                ("labelSelector", &message.label_selector),
+                ("fieldSelector", &message.field_selector),
+                ("limit", &number(message.limit)),
+                ("continue", &message.r#continue),
             ],
         );
         let response = call.send(Method::GET, uri, None).await?;
@@ -203,23 +205,23 @@ impl Objects for ObjectsService {
         request: Request<WatchObjectsRequest>,
     ) -> Result<Response<Self::WatchObjectsStream>, Status> {
         let call = Call::of(&request)?;
-        let asked = request.into_inner();
-        let path = path(asked.resource.as_ref(), &asked.namespace, "")?;
+        let message = request.into_inner();
+        let path = path(message.resource.as_ref(), &message.namespace, "")?;
         let uri = with_query(
             &path,
             &[
                 ("watch", "true"),
                 ("allowWatchBookmarks", "true"),
-                ("labelSelector", &asked.label_selector),
-                ("fieldSelector", &asked.field_selector),
-                ("resourceVersion", &asked.resource_version),
-                ("timeoutSeconds", &number(asked.timeout_seconds)),
+                ("labelSelector", &message.label_selector),
+                ("fieldSelector", &message.field_selector),
+                ("resourceVersion", &message.resource_version),
+                ("timeoutSeconds", &number(message.timeout_seconds)),
             ],
         );
         let response = call.send(Method::GET, uri, None).await?;
         let watching = WatchRelay {
             body: response.into_body(),
-            read: BytesMut::new(),
+            buffer: BytesMut::new(),
             scanned: 0,
             lines: VecDeque::new(),
             ended: false,
@@ -241,16 +243,16 @@ impl Objects for ObjectsService {
         request: Request<DeleteObjectRequest>,
     ) -> Result<Response<DeleteObjectResponse>, Status> {
         let call = Call::of(&request)?;
-        let asked = request.into_inner();
-        let path = object_path(asked.resource.as_ref(), &asked.namespace, &asked.name)?;
+        let message = request.into_inner();
+        let path = object_path(message.resource.as_ref(), &message.namespace, &message.name)?;
         let given = |text: String| Some(text).filter(|text| !text.is_empty());
         let options = json!({
             "apiVersion": "v1",
             "kind": "DeleteOptions",
-            "propagationPolicy": given(asked.propagation_policy),
-            "gracePeriodSeconds": asked.grace_period_seconds,
-            "preconditions": {"uid": given(asked.uid), "resourceVersion": given(asked.resource_version)},
-            "dryRun": asked.dry_run.then_some(["All"]),
+            "propagationPolicy": given(message.propagation_policy),
+            "gracePeriodSeconds": message.grace_period_seconds,
+            "preconditions": {"uid": given(message.uid), "resourceVersion": given(message.resource_version)},
+            "dryRun": message.dry_run.then_some(["All"]),
         });
         let content = ("application/json", options.to_string().into());
         let object = call
@@ -322,8 +324,9 @@ async fn get(
     subresource: &str,
 ) -> Result<Response<GetObjectResponse>, Status> {
     let call = Call::of(&request)?;
-    let asked = request.into_inner();
-    let path = object_path(asked.resource.as_ref(), &asked.namespace, &asked.name)? + subresource;
+    let message = request.into_inner();
+    let path =
+        object_path(message.resource.as_ref(), &message.namespace, &message.name)? + subresource;
     let object = call.bytes(Method::GET, path, None).await?.into();
     Ok(Response::new(GetObjectResponse { object }))
 }
@@ -333,17 +336,18 @@ async fn apply(
     subresource: &str,
 ) -> Result<Response<ApplyObjectResponse>, Status> {
     let call = Call::of(&request)?;
-    let asked = request.into_inner();
-    let path = object_path(asked.resource.as_ref(), &asked.namespace, &asked.name)? + subresource;
+    let message = request.into_inner();
+    let path =
+        object_path(message.resource.as_ref(), &message.namespace, &message.name)? + subresource;
     let uri = with_query(
         &path,
         &[
-            ("fieldManager", &asked.field_manager),
-            ("force", flag(asked.force)),
-            dry_run(asked.dry_run),
+            ("fieldManager", &message.field_manager),
+            ("force", flag(message.force)),
+            dry_run(message.dry_run),
         ],
     );
-    let content = ("application/apply-patch+yaml", asked.object);
+    let content = ("application/apply-patch+yaml", message.object);
     let object = call.bytes(Method::PATCH, uri, Some(content)).await?.into();
     Ok(Response::new(ApplyObjectResponse { object }))
 }
@@ -354,7 +358,7 @@ mod tests {
     use crate::connection::body;
 
     #[tokio::test]
-    async fn a_watch_is_cut_into_its_events() {
+    async fn a_watch_is_split_into_its_events() {
         let frames = [
             &b"{\"type\":\"ADDED\",\"object\":{\"a\":1}}\n{\"type\":\"MODI"[..],
             b"FIED\",\"object\":{\"a\":2}}\n",
@@ -367,7 +371,7 @@ mod tests {
             }));
         let watching = WatchRelay {
             body: http_body_util::StreamBody::new(frames).boxed_unsync(),
-            read: BytesMut::new(),
+            buffer: BytesMut::new(),
             scanned: 0,
             lines: VecDeque::new(),
             ended: false,

@@ -1,4 +1,5 @@
-//! A container's log as a gRPC stream: the bytes of `pods/log`, read from the node as fast as the client takes them.
+//! Streams a container's log over gRPC. The bytes of `pods/log` are read from the node only as fast
+//! as the client reads them.
 
 use super::call::{Call, flag, object_path, resource, with_query};
 use caravel_rpc::cluster::v1::{StreamPodLogsRequest, StreamPodLogsResponse};
@@ -13,7 +14,7 @@ pub(super) type Logs = BoxStream<'static, Result<StreamPodLogsResponse, Status>>
 pub(super) async fn stream(call: Call, request: StreamPodLogsRequest) -> Result<Logs, Status> {
     let pods = resource("", "v1", "pods");
     let pod = object_path(Some(&pods), &request.namespace, &request.name)?;
-    let number = |value: Option<i64>| value.map(|it| it.to_string()).unwrap_or_default();
+    let number = |value: Option<i64>| value.map(|number| number.to_string()).unwrap_or_default();
     let uri = with_query(
         &format!("{pod}/log"),
         &[

@@ -28,7 +28,7 @@ pub(super) async fn update(call: Call, request: UpdateScaleRequest) -> Result<Sc
 
 fn scale(json: &[u8]) -> Result<Scale, Status> {
     let scale: Value = decode(json)?;
-    let count = |value: &Value| value.as_i64().and_then(|it| it.try_into().ok());
+    let count = |value: &Value| value.as_i64().and_then(|number| number.try_into().ok());
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     Ok(Scale {
         replicas: count(&scale["spec"]["replicas"]).unwrap_or_default(),

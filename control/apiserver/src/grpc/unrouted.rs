@@ -5,7 +5,7 @@ use crate::request::query::Query;
 use caravel_api::Catalog;
 use http::Method;
 
-/// `None` if the path is served, so that the failure has another cause.
+/// Returns `None` if the path is served, in which case the failure has another cause.
 pub(super) fn explain(
     method: &Method,
     path: &str,

@@ -9,7 +9,8 @@ use http::Method;
 use serde::Deserialize;
 use tonic::Status;
 
-/// A PodMetrics, a NodeMetrics, a container of the first, or a list of either.
+/// One type that decodes a PodMetrics, one of its containers, a NodeMetrics, or a list of either
+/// kind.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Sample {

@@ -17,11 +17,12 @@ use k8s_openapi::api::core::v1::Service;
 use rustls::pki_types::ServerName;
 use std::time::Duration;
 
-/// Endpoints that are tried for one request, and the time for each. A host outside the cluster gets longer.
-const TRIES: usize = 3;
-const CONNECT: Duration = Duration::from_secs(4);
+/// How many endpoints one request tries, and the connect timeout for each. A host outside the
+/// cluster gets a longer timeout.
+const MAX_ENDPOINTS_TRIED: usize = 3;
+const ENDPOINT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A reason, as an APIService's condition `Available` has it, and a message.
+/// Why a backend is unavailable: a reason for an APIService's condition `Available`, and a message.
 pub(crate) type Unavailable = (&'static str, String);
 pub(crate) const NO_RESPONSE: &str = "FailedDiscoveryCheck";
 
@@ -33,41 +34,45 @@ pub(crate) enum Location {
     Host(String),
 }
 
+/// A server that the API server calls: its location and its TLS settings.
 pub(crate) struct Backend {
     pub location: Location,
     pub tls: Tls,
 }
 
 impl Backend {
-    /// A connection outside the pool: for upgrades and health checks.
+    /// Opens a connection outside the pool, for upgrades and health checks.
     pub(crate) async fn connect(&self, outbound: &Outbound) -> Result<Stream, Unavailable> {
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in self
             .addresses(&outbound.store.snapshot())?
             .iter()
-            .take(TRIES)
+            .take(MAX_ENDPOINTS_TRIED)
         {
             match self.dial(outbound, address).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => last = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        Err((NO_RESPONSE, last))
+        Err((NO_RESPONSE, last_error))
     }
 
-    /// The backend may close a pooled connection just as it is used. The request is then sent again on a new one if
-    /// nothing was written, or if it is safe to repeat: `replay` is then its body.
+    /// Sends a request, on a pooled connection if there is one.
+    ///
+    /// The backend may close that connection just as it is used. The request is then retried on a
+    /// new one if nothing was written yet, or if `replay` holds a copy of its body, which marks it
+    /// as safe to repeat.
     pub(crate) async fn send(
         &self,
         outbound: &Outbound,
         mut request: Request<Body>,
         replay: Option<Bytes>,
     ) -> Result<Response<Incoming>, Unavailable> {
-        let mut last = String::new();
+        let mut last_error = String::new();
         for address in self
             .addresses(&outbound.store.snapshot())?
             .iter()
-            .take(TRIES)
+            .take(MAX_ENDPOINTS_TRIED)
         {
             let cas = (self.tls.front_proxy).then(|| front_proxy_epoch(outbound));
             let key = (address.host_port.clone(), self.tls.clone(), cas);
@@ -90,10 +95,10 @@ impl Backend {
                     outbound.connections.put(key, sender);
                     return response.map_err(|error| (NO_RESPONSE, error.to_string()));
                 }
-                Err(error) => last = error.to_string(),
+                Err(error) => last_error = error.to_string(),
             }
         }
-        Err((NO_RESPONSE, last))
+        Err((NO_RESPONSE, last_error))
     }
 
     async fn open(&self, outbound: &Outbound, to: &Address) -> Result<SendRequest<Body>, BoxError> {
@@ -124,7 +129,7 @@ impl Backend {
                     .await
                 }
                 (None, Location::Host(_)) => caravel_http::connect(&to.host_port, secure).await,
-                // A Service's name is in the cluster's domain, which no proxy serves.
+                // A Service's name is in the cluster's domain, so an HTTP proxy is bypassed.
                 (None, Location::Service(..)) => {
                     secure(caravel_http::connect_directly(&to.host_port).await?).await
                 }
@@ -133,7 +138,7 @@ impl Backend {
         });
         let is_address = to.host_port.parse::<std::net::SocketAddr>().is_ok();
         let limit = match self.location {
-            Location::Service(..) if is_address => CONNECT,
+            Location::Service(..) if is_address => ENDPOINT_TIMEOUT,
             _ => caravel_http::CONNECT_TIMEOUT,
         };
         let dialled = tokio::time::timeout(limit, dial).await;
@@ -158,14 +163,18 @@ impl Backend {
         if let (Some("ExternalName"), Some(host)) = (spec.type_.as_deref(), &spec.external_name) {
             return direct(format!("{host}:{port}"));
         }
-        let own = spec.ports.iter().flatten().find(|own| own.port == port);
-        let own = own.ok_or_else(|| {
+        let service_port = spec
+            .ports
+            .iter()
+            .flatten()
+            .find(|service_port| service_port.port == port);
+        let service_port = service_port.ok_or_else(|| {
             (
                 "ServicePortError",
                 format!("{shown} is not listening on port {port}"),
             )
         })?;
-        let port = own.name.as_deref().unwrap_or_default();
+        let port = service_port.name.as_deref().unwrap_or_default();
         let found = pod_network::endpoints(snapshot, name, port);
         if found.is_empty() {
             return Err((

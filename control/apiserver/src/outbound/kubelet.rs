@@ -1,7 +1,8 @@
-//! Requests to a node's own port: logs, exec, attach, port-forward and the node proxy.
+//! Requests to a node's kubelet API: logs, exec, attach, port-forward and the node proxy.
 //!
-//! The connection is TLS with the API server's client certificate, one per request, directly or through the node's tunnel. An upgraded
-//! one is copied as bytes, so this side knows neither SPDY nor WebSocket. Upstream: pkg/registry/core/pod/rest, .../node/strategy.go.
+//! Each request opens its own TLS connection with the API server's client certificate, directly or
+//! through the node's tunnel. An upgraded connection is copied as bytes, so this code parses
+//! neither SPDY nor WebSocket. Upstream: pkg/registry/core/pod/rest, .../node/strategy.go.
 
 use crate::connection::body::{Body, BoxError, empty};
 use crate::connection::spawn;
@@ -16,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-const CONNECT: Duration = Duration::from_secs(10);
-const HEAD: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 const PORT: u16 = 10250;
 
-/// Why a node could not be asked.
+/// Why a request to a node failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KubeletError {
     #[error("no preferred addresses found; known addresses: []")]
@@ -70,7 +71,7 @@ pub fn target(node: &Node) -> Result<Target, KubeletError> {
     Ok(Target { name, host, port })
 }
 
-/// Sends a request to the node and gives its response back, body streamed.
+/// Sends a request to the node, and returns its response with the body still streaming.
 pub async fn send(
     dialer: &Dialer,
     node: &Target,
@@ -80,26 +81,26 @@ pub async fn send(
     send_over(stream, &node.into(), request).await
 }
 
-/// As [`send`], to another server. Servers always reach each other directly.
+/// Like [`send`], but to another server. Servers always connect to each other directly.
 pub(crate) async fn send_to_server(
     tls: Arc<rustls::ClientConfig>,
     server: &Endpoint,
     request: Request<Body>,
 ) -> Result<Response<hyper::body::Incoming>, KubeletError> {
     let connecting = caravel_tls::connect(tls, &server.host, server.port);
-    let stream = Box::new(in_time(server.clone(), Box::pin(connecting)).await?);
+    let stream = Box::new(with_connect_timeout(server.clone(), Box::pin(connecting)).await?);
     send_over(stream, server, request).await
 }
 
 pub(crate) async fn connect(dialer: &Dialer, node: &Target) -> Result<Connection, KubeletError> {
-    in_time(node.into(), Box::pin(dialer.connect(node))).await
+    with_connect_timeout(node.into(), Box::pin(dialer.connect(node))).await
 }
 
-async fn in_time<T>(
+async fn with_connect_timeout<T>(
     Endpoint { host, port }: Endpoint,
     connecting: BoxFuture<'_, std::io::Result<T>>,
 ) -> Result<T, KubeletError> {
-    tokio::time::timeout(CONNECT, connecting)
+    tokio::time::timeout(CONNECT_TIMEOUT, connecting)
         .await
         .map_err(|_| KubeletError::Timeout(host.clone(), port))?
         .map_err(|error| KubeletError::Dial(host, port, error))
@@ -120,14 +121,14 @@ async fn send_over(
             tracing::debug!(%error, "connection to node ended");
         }
     });
-    tokio::time::timeout(HEAD, sender.send_request(request))
+    tokio::time::timeout(RESPONSE_HEAD_TIMEOUT, sender.send_request(request))
         .await
         .map_err(|_| KubeletError::Timeout(host.clone(), port))?
         .map_err(failed)
 }
 
-/// Headers that belong to one connection and are not passed on (except by an upgrade).
-const HOP: [header::HeaderName; 6] = [
+/// The hop-by-hop headers, which are not forwarded. An upgrade keeps `Connection`.
+const HOP_BY_HOP: [header::HeaderName; 6] = [
     header::CONNECTION,
     header::PROXY_AUTHENTICATE,
     header::PROXY_AUTHORIZATION,
@@ -136,9 +137,10 @@ const HOP: [header::HeaderName; 6] = [
     header::TRANSFER_ENCODING,
 ];
 
+/// The headers to forward: without hop-by-hop headers, credentials, impersonation and `Host`.
 pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     let mut out = headers.clone();
-    for name in HOP {
+    for name in HOP_BY_HOP {
         if !(upgrade && name == header::CONNECTION) {
             out.remove(name);
         }
@@ -146,7 +148,8 @@ pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     if !upgrade {
         out.remove(header::UPGRADE);
     }
-    // The caller's credentials end here: the node is spoken to as the API server.
+    // The caller's credentials are removed, including a token in a WebSocket protocol. The API
+    // server authenticates as itself.
     out.remove(header::AUTHORIZATION);
     out.remove(header::SEC_WEBSOCKET_PROTOCOL);
     for offered in headers.get_all(header::SEC_WEBSOCKET_PROTOCOL) {
@@ -156,7 +159,7 @@ pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
             .split(',')
             .map(str::trim);
         let rest: Vec<&str> = protocols
-            .filter(|one| !one.starts_with(caravel_auth::authn::TOKEN_PROTOCOL))
+            .filter(|protocol| !protocol.starts_with(caravel_auth::authn::TOKEN_PROTOCOL))
             .collect();
         if let Ok(rest) = HeaderValue::from_str(&rest.join(", "))
             && !rest.is_empty()
@@ -176,7 +179,7 @@ pub(crate) fn passed_on(headers: &HeaderMap, upgrade: bool) -> HeaderMap {
     out
 }
 
-/// Whether the client wants to leave HTTP.
+/// Whether the client requests a protocol upgrade.
 pub(crate) fn wants_upgrade(headers: &HeaderMap) -> bool {
     headers
         .get_all(header::CONNECTION)
@@ -189,7 +192,8 @@ pub(crate) fn wants_upgrade(headers: &HeaderMap) -> bool {
         })
 }
 
-/// Passes a request on to the node at `target` (path and query) and its answer back; a switch of protocols becomes a tunnel.
+/// Forwards a request to `target`, a path and query on the node, and returns the response. After a
+/// protocol upgrade, it copies bytes in both directions.
 pub(crate) async fn forward(
     dialer: &Dialer,
     node: &Target,
@@ -204,7 +208,7 @@ pub(crate) async fn forward(
 #[derive(Clone)]
 pub(crate) struct ClientHost(pub String);
 
-/// As [`forward`], on a connection that is open.
+/// Like [`forward`], but on a connection that is already open.
 pub(crate) async fn forward_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     node: &Endpoint,
@@ -245,7 +249,7 @@ pub(crate) async fn forward_over(
         return Ok(Response::from_parts(parts, empty()));
     }
     let (mut parts, body) = response.into_parts();
-    for name in HOP {
+    for name in HOP_BY_HOP {
         parts.headers.remove(name);
     }
     Ok(Response::from_parts(
@@ -254,7 +258,7 @@ pub(crate) async fn forward_over(
     ))
 }
 
-/// A plain GET, as log reading does.
+/// Sends a GET without a body, for example to read a log.
 pub(crate) async fn get(
     dialer: &Dialer,
     node: &Target,
@@ -300,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_do_not_travel() {
+    fn credentials_are_not_forwarded() {
         let mut headers = HeaderMap::new();
         for (name, value) in [
             ("authorization", "Bearer x"),

@@ -1,4 +1,4 @@
-//! Finds the address of a node by its name, and reports a node that cannot be reached.
+//! Looks up a node's address by its name, and builds the error for a node that cannot be reached.
 
 use super::kubelet::{self, KubeletError};
 use caravel_api::{ApiError, Kind, ObjectName};
@@ -25,7 +25,7 @@ impl Nodes {
     }
 }
 
-/// Upstream's text before the cause, which `caravel doctor` looks for.
+/// Upstream's prefix for a failed connection to a node. `caravel doctor` searches errors for it.
 pub const DIAL_ERROR: &str = "error dialing backend: ";
 
 pub(crate) fn unreachable(error: KubeletError) -> ApiError {

@@ -1,4 +1,5 @@
-//! The way to pods for a server that has no route to them: a Service's ready endpoints, and a connection through an endpoint's node.
+//! Connects to pods from a server that has no route to the pod network. It lists a Service's ready
+//! endpoints, and tunnels a connection through an endpoint's node.
 
 use crate::connection::body::{BoxError, empty};
 use crate::outbound::kubelet;
@@ -17,11 +18,11 @@ static OF_SERVICE: Index<EndpointSlice> = Index::of_meta(|meta| {
 
 pub(crate) struct Address {
     pub host_port: String,
-    /// None for what is no pod of this cluster.
+    /// The node of the endpoint's pod. `None` for an address that is not a pod of this cluster.
     pub node: Option<String>,
 }
 
-/// The ready endpoints of the Service's port that has this name, in random order.
+/// The ready endpoints of the Service port named `port`, in random order.
 pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -> Vec<Address> {
     let slices = snapshot.lookup(&OF_SERVICE, Some(&service.namespace), &service.name);
     let mut found = Vec::new();
@@ -30,17 +31,19 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
             .ports
             .iter()
             .flatten()
-            .find(|own| own.name.as_deref().unwrap_or_default() == port)
-            .and_then(|own| own.port);
-        let ready = slice
-            .endpoints
-            .iter()
-            .flatten()
-            .filter(|one| one.conditions.as_ref().and_then(|said| said.ready) != Some(false));
-        found.extend(ready.filter_map(|one| {
+            .find(|slice_port| slice_port.name.as_deref().unwrap_or_default() == port)
+            .and_then(|slice_port| slice_port.port);
+        let ready = slice.endpoints.iter().flatten().filter(|endpoint| {
+            endpoint
+                .conditions
+                .as_ref()
+                .and_then(|conditions| conditions.ready)
+                != Some(false)
+        });
+        found.extend(ready.filter_map(|endpoint| {
             Some(Address {
-                host_port: caravel_net::host_port(one.addresses.first()?, number?),
-                node: one.node_name.clone(),
+                host_port: caravel_net::host_port(endpoint.addresses.first()?, number?),
+                node: endpoint.node_name.clone(),
             })
         }));
     }
@@ -48,7 +51,8 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
     found
 }
 
-/// A TCP connection that the node makes. It makes none to an address that is not of one of its pods.
+/// Opens a TCP connection through the node, with HTTP CONNECT. The node connects only to the
+/// addresses of its own pods.
 pub(crate) async fn through(
     nodes: &Nodes,
     node: &str,

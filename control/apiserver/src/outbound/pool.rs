@@ -1,6 +1,7 @@
-//! Open HTTP/1.1 connections, by address and TLS settings.
+//! A pool of open HTTP/1.1 connections, by address and TLS settings.
 //!
-//! A connection returns as soon as its response begins, and can be taken again once that response was read to its end.
+//! A connection is put back as soon as its response begins, and can be taken again once that
+//! response has been read to its end.
 
 use super::tls::Tls;
 use crate::connection::body::Body;
@@ -16,7 +17,7 @@ const MAX_IDLE: Duration = Duration::from_secs(60);
 /// `host:port`, how the connection was verified, and the front proxy's CA bundle if it presents that certificate.
 /// An aggregated API server verifies the certificate for every request, so each step of a CA rotation needs new connections.
 pub(super) type Key = (String, Tls, Option<String>);
-/// The least recently used first.
+/// The connections of one key with their last use, the least recently used first.
 type Connections = VecDeque<(SendRequest<Body>, Instant)>;
 
 #[derive(Default)]

@@ -9,10 +9,11 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Tls {
     pub server_name: String,
-    /// PEM. Without it, an aggregated API server is checked against the cluster's CA and a webhook against the system's roots.
+    /// The trusted CAs in PEM. Without them, an aggregated API server is verified against the
+    /// cluster's CA, and a webhook against the system's roots.
     pub ca_bundle: Option<Vec<u8>>,
     pub skip_verify: bool,
-    /// Presents the front proxy's certificate. A webhook never gets it.
+    /// Whether to present the front-proxy client certificate. It is never presented to a webhook.
     pub front_proxy: bool,
 }
 

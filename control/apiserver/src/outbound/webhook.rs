@@ -23,7 +23,7 @@ pub(crate) struct Client {
     path: String,
 }
 
-/// The first of a webhook's review versions that this server sends.
+/// The first of a webhook's accepted review versions that this server supports.
 pub(crate) fn review_version(accepted: &[String]) -> &str {
     let mut accepted = accepted.iter().map(String::as_str);
     accepted
@@ -86,7 +86,8 @@ impl Client {
         })
     }
 
-    /// The body of a successful response, of at most `limit` bytes. Redirects are not followed.
+    /// Posts the review, and returns the body of a successful response of at most `limit` bytes.
+    /// Redirects are not followed.
     pub(crate) async fn post(
         &self,
         outbound: &Outbound,
@@ -102,7 +103,8 @@ impl Client {
             .map_err(|why| format!("Post \"https://{}{target}\": {why}", self.authority))
     }
 
-    /// A backend's error in upstream's words for webhooks, which differ from those for APIServices.
+    /// Words a backend's error as upstream does for webhooks, which differs from its wording for
+    /// APIServices.
     pub(crate) fn explain(&self, (reason, why): Unavailable) -> String {
         match &self.backend.location {
             Location::Service(service, _) if reason == "MissingEndpoints" => {

@@ -1,4 +1,10 @@
-//! Keeps a pod's redirects and the links of its HTML pages behind the proxy. Upstream: apimachinery/pkg/util/proxy/transport.go.
+//! Rewrites a pod's redirects and the links in its HTML pages, so that they lead through the proxy:
+//!
+//! ```text
+//! /login   becomes   /api/v1/namespaces/a/pods/web/proxy/login
+//! ```
+//!
+//! Upstream: apimachinery/pkg/util/proxy/transport.go.
 //!
 //! Pages are rewritten as they stream through, so their size does not matter.
 
@@ -13,15 +19,16 @@ use http_body_util::{BodyExt, StreamBody};
 use std::io::Write as _;
 use std::net::SocketAddr;
 
-/// Bytes rewritten at a time. gzip expands a thousandfold at most.
+/// How many bytes are rewritten at a time. The gzip piece is smaller, because it can expand a
+/// thousandfold.
 const PIECE: usize = 16 * 1024;
 const GZIP_PIECE: usize = 512;
 
 pub(super) struct Links {
     pub pod: SocketAddr,
-    /// The `Host` that the client sent, and so the pod received.
+    /// The `Host` header that the client sent, which the pod received unchanged.
     pub host: Option<String>,
-    /// The proxy's path, without the last slash.
+    /// The path of the proxy subresource, without a trailing slash.
     pub root: String,
 }
 
@@ -67,16 +74,23 @@ impl Links {
         Response::from_parts(parts, StreamBody::new(pieces).boxed_unsync())
     }
 
-    /// By its address or by the client's `Host`, whose port some servers, such as nginx, replace with their own.
+    /// Whether a URL's host means the pod: its address, or the client's `Host`. Some servers, such
+    /// as nginx, replace the port of that `Host` with their own.
     fn is_pod(&self, host: &str) -> bool {
         let own_port = format!(":{}", self.pod.port());
         let name = host.strip_suffix(&own_port).unwrap_or(host);
-        let is_client_host =
-            |sent: &str| sent == host || sent.rsplit_once(':').map_or(sent, |it| it.0) == name;
+        let is_client_host = |sent: &str| {
+            sent == host
+                || sent
+                    .rsplit_once(':')
+                    .map_or(sent, |(sent_name, _)| sent_name)
+                    == name
+        };
         name == self.pod.ip().to_string() || self.host.as_deref().is_some_and(is_client_host)
     }
 
-    /// An absolute path, or a URL of the pod itself, as the client can follow it.
+    /// Rewrites an absolute path, or a URL of the pod itself, to a path through the proxy. Returns
+    /// `None` for any other URL.
     fn behind_proxy(&self, url: &str) -> Option<String> {
         let path = match url.split_once("://") {
             _ if url.starts_with('/') && !url.starts_with("//") => url,

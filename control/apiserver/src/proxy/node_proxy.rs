@@ -1,4 +1,5 @@
-//! Requests that end on a node: logs, exec, attach, port-forward, and the node proxy. They are checked here and passed on as bytes.
+//! Requests that a node serves: logs, exec, attach, port-forward, and the node proxy. They are
+//! validated here and then forwarded as bytes.
 //! Upstream: pkg/registry/core/pod/strategy.go (`LogLocation`, `streamLocation`), pkg/registry/core/node/strategy.go.
 
 use crate::authorization;
@@ -36,14 +37,14 @@ fn node_name(pod: &Pod) -> &str {
         .unwrap_or_default()
 }
 
-/// Its client may let it wait: the node waits as well.
+/// Marks a response as relayed from a node, so that a client that reads slowly makes the node wait.
 fn passed_on(mut response: Response<Body>) -> Response<Body> {
     response.extensions_mut().insert(Pace::PassedOn);
     response
 }
 
-/// Which container is meant: the named one, else the only one.
-fn container(pod: &Pod, asked: Option<&str>) -> Result<String, ApiError> {
+/// Selects the container of a request: the one that it names, or else the pod's only one.
+fn container(pod: &Pod, requested: Option<&str>) -> Result<String, ApiError> {
     let name = pod.metadata.name();
     let Some(spec) = pod.spec.as_ref() else {
         return Err(ApiError::internal("the pod has no spec"));
@@ -65,14 +66,16 @@ fn container(pod: &Pod, asked: Option<&str>) -> Result<String, ApiError> {
         .flatten()
         .map(|container| container.name.as_str())
         .collect();
-    match (asked, mains.as_slice()) {
-        (Some(asked), _)
-            if mains.contains(&asked) || inits.contains(&asked) || ephemeral.contains(&asked) =>
+    match (requested, mains.as_slice()) {
+        (Some(requested), _)
+            if mains.contains(&requested)
+                || inits.contains(&requested)
+                || ephemeral.contains(&requested) =>
         {
-            Ok(asked.to_owned())
+            Ok(requested.to_owned())
         }
-        (Some(asked), _) => Err(ApiError::bad_request(format!(
-            "container {asked} is not valid for pod {name}"
+        (Some(requested), _) => Err(ApiError::bad_request(format!(
+            "container {requested} is not valid for pod {name}"
         ))),
         (None, [only]) => Ok((*only).to_owned()),
         (None, []) => Err(ApiError::bad_request(format!(
@@ -100,8 +103,8 @@ fn container(pod: &Pod, asked: Option<&str>) -> Result<String, ApiError> {
     }
 }
 
-/// Options of a log that are passed on as they are.
-const LOG: &[&str] = &[
+/// The log options that are forwarded to the node unchanged.
+const LOG_OPTIONS: &[&str] = &[
     "follow",
     "previous",
     "sinceSeconds",
@@ -149,7 +152,7 @@ fn check_log(query: &Query, pod: &str) -> Result<(), ApiError> {
     }
 }
 
-/// pods/log
+/// Serves `pods/log`.
 pub(crate) async fn log(
     nodes: &Nodes,
     context: &RequestContext,
@@ -160,11 +163,11 @@ pub(crate) async fn log(
     let container = container(&pod, context.query.text("container"))?;
     let name = node_name(&pod);
     if name.is_empty() {
-        // Not yet on a node: there is nothing to read, and that is no error.
+        // A pod that is not scheduled yet has an empty log, which is not an error.
         return Ok(text(StatusCode::OK, ""));
     }
     let endpoint = nodes.address(name)?;
-    let options: Vec<String> = LOG
+    let options: Vec<String> = LOG_OPTIONS
         .iter()
         .filter_map(|option| {
             context
@@ -198,13 +201,14 @@ pub(crate) async fn log(
             .unwrap_or_default();
     let said = String::from_utf8_lossy(&said).trim().to_owned();
     Err(match status {
-        // The node's refusals are the user's: upstream passes its words on as a bad request.
+        // These errors are caused by the user's request. Upstream also returns the node's message
+        // as a bad request.
         StatusCode::BAD_REQUEST | StatusCode::NOT_FOUND => ApiError::bad_request(said),
         _ => ApiError::internal(format!("the node responded with {status}: {said}")),
     })
 }
 
-/// pods/exec, pods/attach, pods/portforward
+/// Serves `pods/exec`, `pods/attach` and `pods/portforward`.
 pub(crate) async fn stream(
     nodes: &Nodes,
     query: &Query,
@@ -253,14 +257,14 @@ pub(crate) async fn stream(
                     "you must specify at least 1 command for the container",
                 ));
             }
-            for (name, kubelets) in [
+            for (name, kubelet_name) in [
                 ("stdin", "input"),
                 ("stdout", "output"),
                 ("stderr", "error"),
                 ("tty", "tty"),
             ] {
                 if wants(name) {
-                    options.push(format!("{kubelets}=1"));
+                    options.push(format!("{kubelet_name}=1"));
                 }
             }
             options.extend(
@@ -295,7 +299,7 @@ pub(crate) async fn stream(
         .map_err(unreachable)
 }
 
-/// nodes/proxy
+/// Serves `nodes/proxy`.
 pub(crate) async fn proxy(
     nodes: &Nodes,
     context: &RequestContext,
@@ -303,13 +307,14 @@ pub(crate) async fn proxy(
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if kubelet::wants_upgrade(request.headers()) {
-        // Commands in containers are begun this way, with a GET as well.
+        // An upgrade can run commands in containers even with a GET, so it also requires `create`.
         authorization::also(&nodes.store, context, "create")?;
     }
     let invalid = || ApiError::bad_request(format!("invalid node request {:?}", target.name));
     let wanted = wanted(&target.name).ok_or_else(invalid)?;
     let endpoint = nodes.address(wanted.name)?;
-    // A node writes its own address, so other ports would let it direct a server anywhere, unauthenticated.
+    // A node writes its own address. Allowing other ports would let it send the server's requests
+    // to any host, without authentication.
     if !wanted.port.is_empty() && wanted.port.parse() != Ok(endpoint.port) {
         return Err(ApiError::bad_request(format!(
             "only port {} of node {:?} can be proxied to",
@@ -332,11 +337,18 @@ pub(crate) async fn proxy(
     };
     let connection = kubelet::connect(&nodes.dialer, &endpoint).await;
     let (stream, is_tunnelled, (from, until)) = connection
-        .map(|it| (it.stream, it.is_tunnelled, it.validity))
+        .map(|connection| {
+            (
+                connection.stream,
+                connection.is_tunnelled,
+                connection.validity,
+            )
+        })
         .map_err(unreachable)?;
     let response = kubelet::forward_over(stream, &(&endpoint).into(), &path, request).await;
     let mut response = response.map_err(unreachable)?;
-    // For `caravel doctor`, which may have no route to the node.
+    // These headers tell `caravel doctor`, which may have no route to the node, how it was reached
+    // and when its certificate is valid.
     let route = if is_tunnelled { "tunnel" } else { "direct" };
     let validity = HeaderValue::try_from(format!("{from},{until}")).map_err(ApiError::internal)?;
     let headers = response.headers_mut();
@@ -364,19 +376,20 @@ mod tests {
             }))
             .unwrap()
         };
-        let say = |pod: Pod, asked| container(&pod, asked).unwrap_or_else(|error| error.message);
-        assert_eq!(say(pod(&["a"], &["i"]), None), "a");
-        assert_eq!(say(pod(&["a"], &["i"]), Some("i")), "i");
+        let chosen =
+            |pod: Pod, requested| container(&pod, requested).unwrap_or_else(|error| error.message);
+        assert_eq!(chosen(pod(&["a"], &["i"]), None), "a");
+        assert_eq!(chosen(pod(&["a"], &["i"]), Some("i")), "i");
         assert_eq!(
-            say(pod(&["a"], &[]), Some("nobody")),
+            chosen(pod(&["a"], &[]), Some("nobody")),
             "container nobody is not valid for pod p"
         );
         assert_eq!(
-            say(pod(&["a", "b"], &[]), None),
+            chosen(pod(&["a", "b"], &[]), None),
             "a container name must be specified for pod p, choose one of: [a b]"
         );
         assert_eq!(
-            say(pod(&["a", "b"], &["i"]), None),
+            chosen(pod(&["a", "b"], &["i"]), None),
             "a container name must be specified for pod p, choose one of: [a b] or one of the init containers: [i]"
         );
     }

@@ -1,4 +1,5 @@
-//! The path of a proxy subresource: `[scheme:]name[:port]`, and the slash after `proxy`.
+//! Parses the `[scheme:]name[:port]` in a proxy subresource's path, and redirects a path that lacks
+//! the slash after `proxy`.
 
 use crate::connection::body::{Body, empty};
 use crate::outbound::kubelet;
@@ -9,7 +10,7 @@ use http::{Method, Request, Response, StatusCode, header};
 pub(super) struct ProxyTarget<'a> {
     pub secure: bool,
     pub name: &'a str,
-    /// Empty for the only one, or the first.
+    /// A port's name or number. If empty, the pod's first port or the Service's only port is used.
     pub port: &'a str,
 }
 
@@ -38,6 +39,7 @@ pub(super) fn add_slash(
         .ok()
 }
 
+/// Parses `[scheme:]name[:port]`. Returns `None` if it is malformed.
 pub(super) fn wanted(text: &str) -> Option<ProxyTarget<'_>> {
     let (secure, name, port) = match text.split(':').collect::<Vec<_>>()[..] {
         [name] => (false, name, ""),

@@ -1,7 +1,9 @@
-//! pods/proxy and services/proxy: HTTP to a port of a pod, named as `[scheme:]name[:port]`.
+//! Serves `pods/proxy` and `services/proxy`: forwards HTTP to a port of a pod, named as
+//! `[scheme:]name[:port]`.
 //!
-//! Every connection is made by the pod's node, so an endpoint that a user wrote cannot lead the server to other hosts. No
-//! credentials are shown to the pod. Upstream: `ResourceLocation` in pkg/registry/core/{pod,service}.
+//! The pod's node opens every connection, so an endpoint that a user wrote cannot direct the server
+//! to other hosts. The pod receives no credentials. Upstream: `ResourceLocation` in
+//! pkg/registry/core/{pod,service}.
 
 use crate::connection::body::{Body, BoxError};
 use crate::connection::outbox::Pace;
@@ -24,7 +26,7 @@ use tokio::time::timeout;
 
 const HANDSHAKE: Duration = Duration::from_secs(10);
 
-/// A port of a pod, and the pod's node.
+/// A pod's IP and port, and the name of its node.
 type PodEndpoint = (SocketAddr, String);
 
 pub(crate) async fn proxy(
@@ -47,10 +49,13 @@ pub(crate) async fn proxy(
     }
     let query = request.uri().query().map(|query| format!("?{query}"));
     let path = format!("/{}{}", context.info.rest, query.unwrap_or_default());
-    if let Ok(asked) = HeaderValue::from_str(request.uri().path()) {
-        request.headers_mut().insert("x-forwarded-uri", asked);
+    if let Ok(original_path) = HeaderValue::from_str(request.uri().path()) {
+        request
+            .headers_mut()
+            .insert("x-forwarded-uri", original_path);
     }
-    // Web applications compare it with `Origin` and build URLs from it.
+    // The client's `Host` is kept: web applications compare it with `Origin` and build URLs from
+    // it.
     let host = request.headers().get(header::HOST);
     let host = (host.and_then(|host| host.to_str().ok()))
         .or(request.uri().authority().map(Authority::as_str))
@@ -88,16 +93,19 @@ fn of_pod(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodEndpo
     let number = match port {
         "" => Some(ports.next().map_or(80, |first| first.container_port)),
         _ => port.parse().ok().or_else(|| {
-            let named = ports.find(|own| own.name.as_deref() == Some(port));
+            let named = ports.find(|candidate| candidate.name.as_deref() == Some(port));
             named.map(|named| named.container_port)
         }),
     };
     let number = number
         .and_then(|number| u16::try_from(number).ok())
         .ok_or_else(|| ApiError::bad_request(format!("pod {} has no port {port:?}", name.name)))?;
-    let ip = pod.status.as_ref().and_then(|it| it.pod_ip.as_ref());
+    let ip = pod
+        .status
+        .as_ref()
+        .and_then(|status| status.pod_ip.as_ref());
     let node = pod.spec.as_ref().and_then(|spec| spec.node_name.clone());
-    // A pod that has ended keeps its address in its status, while another may have it now.
+    // A terminated pod keeps its IP in its status, although another pod may have that IP now.
     match (ip.and_then(|ip| ip.parse::<IpAddr>().ok()), node) {
         (Some(ip), Some(node)) if !caravel_pod::status::is_terminal(&pod) => {
             Ok((SocketAddr::new(ip, number), node))
@@ -114,9 +122,9 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodE
     let ports = service.spec.as_ref().and_then(|spec| spec.ports.as_deref());
     let chosen = match ports.unwrap_or_default() {
         [only] if port.is_empty() => Some(only),
-        all => all
-            .iter()
-            .find(|own| own.name.as_deref() == Some(port) || port.parse() == Ok(own.port)),
+        all => all.iter().find(|candidate| {
+            candidate.name.as_deref() == Some(port) || port.parse() == Ok(candidate.port)
+        }),
     };
     let name_only = &name.name;
     let chosen = chosen.ok_or_else(|| {
@@ -127,19 +135,25 @@ fn of_service(snapshot: &Snapshot, name: &ObjectName, port: &str) -> Result<PodE
     let port = chosen.name.as_deref().unwrap_or_default();
     pod_network::endpoints(snapshot, name, port)
         .into_iter()
-        .filter_map(|one| Some((one.host_port.parse::<SocketAddr>().ok()?, one.node?)))
+        .filter_map(|endpoint| {
+            Some((
+                endpoint.host_port.parse::<SocketAddr>().ok()?,
+                endpoint.node?,
+            ))
+        })
         .find(|(address, node)| is_pod_of(snapshot, &name.namespace, node, address.ip()))
         .ok_or_else(|| {
             ApiError::unavailable(format!("no endpoints available for service {name_only:?}"))
         })
 }
 
-/// Whoever may write endpoints in a namespace must not reach the pods of another by them.
+/// Whether a pod of this namespace on this node has the IP. A user who may write endpoints in one
+/// namespace must not reach the pods of another through them.
 fn is_pod_of(snapshot: &Snapshot, namespace: &str, node: &str, ip: IpAddr) -> bool {
     let (pods, ip) = (Pod::resource_type().prefix(None).start, ip.to_string());
     let has_ip = |status: &k8s_openapi::api::core::v1::PodStatus| {
-        let all = status.pod_ips.iter().flatten().map(|it| &it.ip);
-        all.chain(&status.pod_ip).any(|it| *it == ip)
+        let all = status.pod_ips.iter().flatten().map(|pod_ip| &pod_ip.ip);
+        all.chain(&status.pod_ip).any(|pod_ip| *pod_ip == ip)
     };
     snapshot
         .on_node(node)
@@ -167,7 +181,7 @@ async fn send(
     if !secure {
         return Ok(kubelet::forward_over(stream, &to, path, request).await?);
     }
-    // As upstream: no authority vouches for a pod's address.
+    // The certificate is not verified, as upstream: no CA issues one for a pod's IP.
     let config = caravel_http::Tls {
         skip_verify: true,
         ..Default::default()

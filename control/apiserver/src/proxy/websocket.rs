@@ -1,4 +1,4 @@
-//! Sends a pod's log or a watch as WebSocket messages to a client that asks for an upgrade.
+//! Sends a pod's log or a watch as WebSocket messages, if the client requests that upgrade.
 //! Upstream: streaming/pkg/httpstream/wsstream, and `HandleWS` in apiserver/pkg/endpoints/handlers/watch.go.
 
 use crate::connection::body::{Body, BoxError, empty};
@@ -25,9 +25,9 @@ use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
 
 const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
-/// For the opening and the closing handshake.
+/// The time limit of the opening and of the closing handshake.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// The client has nothing to say.
+/// The maximum size of a client's message. It is small, because the client sends no data.
 const INCOMING_MAX: usize = 4096;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,14 +36,14 @@ pub(crate) enum Content {
     Watch,
 }
 
-/// How the stream is cut into messages.
+/// How the stream is split into messages.
 #[derive(Clone, Copy)]
 enum Framing {
     Binary,
     Base64,
     /// A text message for each JSON event.
     Lines,
-    /// A binary message for each protobuf event, without its length.
+    /// A binary message for each protobuf event, without its length prefix.
     Prefixed,
 }
 
@@ -63,7 +63,7 @@ impl Framing {
             Self::Prefixed => {
                 let end = data
                     .first_chunk()
-                    .map(|it| 4 + u32::from_be_bytes(*it) as usize);
+                    .map(|prefix| 4 + u32::from_be_bytes(*prefix) as usize);
                 let end = end.filter(|end| *end <= data.len());
                 end.map(|end| Message::Binary(data.split_to(end).freeze().slice(4..)))
             }
@@ -71,7 +71,8 @@ impl Framing {
     }
 }
 
-/// `stream` as it is, unless the request is a WebSocket handshake.
+/// Upgrades to WebSocket and sends `stream` as messages, if the request is a WebSocket handshake.
+/// Otherwise returns `stream` unchanged.
 pub(crate) fn offer(
     outbox: &Arc<Outbox>,
     mut stream: Response<Body>,
@@ -115,7 +116,7 @@ pub(crate) fn offer(
         }
     }
     let is_json = (stream.headers().get(header::CONTENT_TYPE))
-        .is_some_and(|it| it.as_bytes().starts_with(b"application/json"));
+        .is_some_and(|media_type| media_type.as_bytes().starts_with(b"application/json"));
     let framing = match content {
         Content::Log if chosen == Some(&BASE64) => Framing::Base64,
         Content::Log => Framing::Binary,
@@ -145,7 +146,7 @@ pub(crate) fn offer(
     response.body(empty()).map_err(ApiError::internal)
 }
 
-/// Until the stream ends or the client disconnects.
+/// Sends messages until the stream ends or the client disconnects.
 async fn send(mut stream: Body, client: OnUpgrade, framing: Framing) -> Result<(), BoxError> {
     let client = TokioIo::new(timeout(HANDSHAKE, client).await??);
     let config = WebSocketConfig::default()

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-/// A longer tag is passed on as it is.
+/// A longer tag is passed on without being rewritten.
 const TAG_MAX: usize = 8 * 1024;
 
 /// Attributes that hold one URL.
@@ -30,14 +30,14 @@ type Replace<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 #[derive(Default)]
 pub(super) struct Scanner {
-    /// Input that may be the start of a tag or of `until`.
+    /// Input that is held back, because it may be the start of a tag or of `until`.
     pending: Vec<u8>,
-    /// The end of the comment or the raw text that the input is in.
+    /// Inside a comment or a raw text element, the text that ends it.
     until: Option<&'static str>,
 }
 
 impl Scanner {
-    /// The output for as much of the input as can be decided.
+    /// Consumes more input, and returns the output so far. An incomplete tag is held back.
     pub(super) fn push(&mut self, input: &[u8], replace: Replace<'_>) -> Vec<u8> {
         let mut pending = std::mem::take(&mut self.pending);
         pending.extend_from_slice(input);
@@ -58,7 +58,7 @@ impl Scanner {
         let unchanged = match (self.until, rest) {
             (Some(end), _) => match rest
                 .windows(end.len())
-                .position(|it| it.eq_ignore_ascii_case(end.as_bytes()))
+                .position(|window| window.eq_ignore_ascii_case(end.as_bytes()))
             {
                 Some(at) => {
                     self.until = None;
