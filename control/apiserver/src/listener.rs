@@ -2,8 +2,8 @@
 //!
 //! A connection has timeouts for the handshake, its first request, request headers and idleness, a
 //! limit on streams, and bounded buffers in both directions. On shutdown it is closed after a short
-//! grace period. Connections are shared by address and user ([`crate::connection::slots`]). A client that stops reading is
-//! disconnected ([`crate::connection::outbox`]).
+//! grace period. The number of connections is shared fairly among addresses and users ([`crate::connection::slots`]). A client
+//! that stops reading is disconnected ([`crate::connection::outbox`]).
 
 use crate::connection::activity::Activity;
 use crate::connection::body::{Body, BoxError};
@@ -33,27 +33,28 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 const MAX_STREAMS: u32 = 250;
-const HEAD: Duration = Duration::from_secs(20);
-/// A connection on which nothing was asked for so long is closed, as upstream's.
+const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// A connection without a request for this long is closed, as upstream.
 const IDLE: Duration = Duration::from_secs(90);
-/// Header lines of a request: a proxy that impersonates sends one a group.
+/// The most header lines of a request. A proxy that impersonates a user sends one for each group.
 const MAX_HEADERS: usize = 1_000;
 /// How long open requests may finish after shutdown began.
 const GRACE: Duration = Duration::from_secs(5);
-/// What a client may send ahead of being read: upstream's figure for a stream, which 99 of 100 objects fit in, and a few of those.
+/// The HTTP/2 flow control windows. That of a stream is upstream's, which 99 of 100 objects fit in. A connection gets a few of
+/// those.
 const STREAM_WINDOW: u32 = 256 * 1024;
 const WINDOW: u32 = 4 * STREAM_WINDOW;
-/// Kept for one HTTP/2 stream whose client does not take it.
+/// The most bytes that are buffered for one HTTP/2 stream whose client is not reading.
 const SEND_BUFFER: usize = 128 * 1024;
-/// Bytes that the kernel takes for a client beyond what is on its way.
+/// `TCP_NOTSENT_LOWAT`: the most bytes that the kernel buffers for a client without having sent them.
 const UNSENT: u32 = 128 * 1024;
 
 tokio::task_local! {
-    /// Ends the HTTP/2 stream whose task this is.
+    /// Aborts the HTTP/2 stream that the current task serves.
     static STREAM: CancellationToken;
 }
 
-/// Runs each HTTP/2 stream as a task that can be ended alone; hyper resets the stream then and forgets what waits for it.
+/// Runs each HTTP/2 stream as a task that can be aborted on its own. hyper then resets the stream and drops its buffered data.
 #[derive(Clone)]
 struct Streams {
     placement: Arc<Placement>,
@@ -73,7 +74,7 @@ where
                 () = ended.cancelled() => {}
             }
         });
-        // hyper has shown the request to the service by now.
+        // hyper has already passed the request to the service, so the placement is up to date.
         if self.placement.wants_dedicated() {
             caravel_host::spawn(task);
         } else {
@@ -98,7 +99,7 @@ pub(crate) struct Server {
     pub ending: CancellationToken,
 }
 
-/// Accepts connections until `shutdown`, then lets open requests finish for a moment.
+/// Accepts connections until `shutdown`, and then gives open requests [`GRACE`] to finish.
 pub(crate) async fn serve(
     server: Arc<Server>,
     listener: TcpListener,
@@ -127,7 +128,7 @@ pub(crate) async fn serve(
         let (stream, address) = match accepted {
             Ok(accepted) => accepted,
             Err(error) => {
-                // Out of descriptors, mostly: waiting a little beats spinning.
+                // The usual cause is a lack of file descriptors. Sleep instead of spinning.
                 tracing::warn!(%error, "accept connection");
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 continue;
@@ -161,7 +162,7 @@ pub(crate) async fn serve(
             }
         });
     }
-    // From here on a client is refused, and goes to another server, instead of waiting for a handshake.
+    // Close the port, so that a client is refused and tries another server instead of waiting for a handshake.
     drop(listener);
     server.ending.cancel();
     tracker.close();
@@ -216,7 +217,7 @@ async fn connection(
     let peer = Peer::new(Some(address), certificates);
     let revoked = server.authority.revoked(peer.certificates.clone());
     let identity = (server.authority.clone(), peer.clone());
-    let asked = activity.clone();
+    let requests = activity.clone();
     let closed = client.end.clone();
     let streams = Streams {
         placement: placement.clone(),
@@ -224,9 +225,9 @@ async fn connection(
     };
     let service =
         hyper::service::service_fn(move |mut request: http::Request<hyper::body::Incoming>| {
-            let renewal = placement.arrive(&request, asked.is_idle());
+            let renewal = placement.arrive(&request, requests.is_idle());
             let (placement, peer) = (placement.clone(), peer.clone());
-            let (server, open) = (server.clone(), Activity::open(&asked));
+            let (server, open) = (server.clone(), Activity::open(&requests));
             let client = client.clone();
             let pacer = pacer.clone();
             let slot = slot.clone();
@@ -272,12 +273,13 @@ async fn connection(
     builder
         .http1()
         .timer(TokioTimer::new())
-        // hyper counts from the previous response, so this is the idle timeout. `Activity` gives the first request `HEAD`.
+        // hyper counts from the previous response, so this is the idle timeout. `Activity` gives the first request `FIRST_REQUEST_TIMEOUT`.
         .header_read_timeout(IDLE)
         .max_buf_size(READ_BUFFER)
         .max_headers(MAX_HEADERS)
-        // Not `pipeline_flush`: with it hyper reads a whole answer into memory, however slowly its client takes it.
-        // Queues the body's pieces. Otherwise hyper copies them into a buffer that every connection keeps at its largest size.
+        // `pipeline_flush` stays off: with it, hyper reads a whole response into memory, however slowly its client reads.
+        // `writev` queues the body's pieces. Otherwise hyper copies them into a buffer that every connection keeps at its largest
+        // size.
         .writev(true);
     builder
         .http2()
@@ -297,7 +299,7 @@ async fn connection(
             () = closed.cancelled() => false,
             () = shutdown.cancelled() => true,
             // A client that has sent no request has nothing to finish.
-            () = activity.idle(HEAD, IDLE) => activity.asked(),
+            () = activity.idle(FIRST_REQUEST_TIMEOUT, IDLE) => activity.had_request(),
         }
     });
     tokio::select! {

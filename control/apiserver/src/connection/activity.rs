@@ -1,7 +1,7 @@
-//! Whether anybody still wants a connection: how many of its requests are open, and since when none is.
+//! Detects idle connections, by counting each connection's open requests and noting when the last one finished.
 //!
-//! A request is open until the last byte of its answer was sent, so that a watch keeps its connection. Upstream: `http.Server`'s
-//! `IdleTimeout` of 90 s.
+//! A request is open until the last byte of its response has been sent, so a watch keeps its connection alive. Upstream:
+//! `http.Server`'s `IdleTimeout` of 90 s.
 
 use crate::connection::body::{self, Body};
 use std::sync::Arc;
@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The requests of one connection. Counting costs two atomics a request: nobody is woken by it.
+/// The request counter of one connection. Counting uses only atomics, and wakes no task.
 pub(crate) struct Activity {
     since: Instant,
     open: AtomicUsize,
-    asked: AtomicBool,
-    /// When the last request was over, milliseconds from `since`.
-    ended: AtomicU64,
+    had_request: AtomicBool,
+    /// When the last request finished, in milliseconds after `since`.
+    last_finished: AtomicU64,
 }
 
-/// One request; dropped when it is over.
+/// A guard that counts one request as open until it is dropped.
 pub(crate) struct Open(Arc<Activity>);
 
 impl Activity {
@@ -26,14 +26,14 @@ impl Activity {
         Self {
             since: Instant::now(),
             open: AtomicUsize::new(0),
-            asked: AtomicBool::new(false),
-            ended: AtomicU64::new(0),
+            had_request: AtomicBool::new(false),
+            last_finished: AtomicU64::new(0),
         }
     }
 
     pub(crate) fn open(this: &Arc<Self>) -> Open {
         this.open.fetch_add(1, Ordering::SeqCst);
-        this.asked.store(true, Ordering::SeqCst);
+        this.had_request.store(true, Ordering::SeqCst);
         Open(this.clone())
     }
 
@@ -41,19 +41,20 @@ impl Activity {
         self.open.load(Ordering::SeqCst) == 0
     }
 
-    pub(crate) fn asked(&self) -> bool {
-        self.asked.load(Ordering::SeqCst)
+    pub(crate) fn had_request(&self) -> bool {
+        self.had_request.load(Ordering::SeqCst)
     }
 
-    /// Returns when there was no request for `first` from now, or later none open for `idle`.
+    /// Completes if no request arrives within `first`, or else once no request has been open for `idle`.
     pub(crate) async fn idle(&self, first: Duration, idle: Duration) {
         sleep(first).await;
-        while self.asked() {
+        while self.had_request() {
             let unused = if self.open.load(Ordering::SeqCst) > 0 {
                 Duration::ZERO
             } else {
-                let ended = Duration::from_millis(self.ended.load(Ordering::SeqCst));
-                self.since.elapsed().saturating_sub(ended)
+                let last_finished =
+                    Duration::from_millis(self.last_finished.load(Ordering::SeqCst));
+                self.since.elapsed().saturating_sub(last_finished)
             };
             match idle.checked_sub(unused) {
                 Some(rest) if !rest.is_zero() => sleep(rest).await,
@@ -64,7 +65,7 @@ impl Activity {
 }
 
 impl Open {
-    /// The request's answer keeps it open.
+    /// Keeps the request open until its response body has been sent.
     pub(crate) fn until_sent(self, body: Body) -> Body {
         body::keeping(body, self)
     }
@@ -73,7 +74,7 @@ impl Open {
 impl Drop for Open {
     fn drop(&mut self) {
         let now = u64::try_from(self.0.since.elapsed().as_millis()).unwrap_or(u64::MAX);
-        self.0.ended.store(now, Ordering::SeqCst);
+        self.0.last_finished.store(now, Ordering::SeqCst);
         self.0.open.fetch_sub(1, Ordering::SeqCst);
     }
 }
@@ -93,7 +94,7 @@ mod tests {
         let activity = Arc::new(Activity::new());
         activity.idle(FIRST, IDLE).await;
         assert_eq!(start.elapsed(), FIRST, "nothing was ever asked");
-        assert!(!activity.asked());
+        assert!(!activity.had_request());
 
         let body = Activity::open(&activity).until_sent(full("watch"));
         let other = Activity::open(&activity);

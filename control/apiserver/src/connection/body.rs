@@ -1,7 +1,7 @@
-//! Bodies: reading one within a size and a time, and making the few kinds that are sent.
+//! Reads request bodies within limits on size and time, and builds response bodies.
 //!
-//! A request body is never held beyond [`MAX_BODY`]; a list is copied out a piece at a time, so that its
-//! memory is the snapshot it shares and one buffer. Nothing here parses.
+//! At most [`MAX_BODY`] bytes of a request body are buffered. A list is copied out one piece at a time, so it needs only one
+//! buffer beside the snapshot that it shares. Nothing here parses a body.
 
 use crate::connection::inbox::Charge;
 use crate::connection::retry_after::too_many_requests;
@@ -22,28 +22,28 @@ pub type Body = http_body_util::combinators::UnsyncBoxBody<Bytes, BoxError>;
 
 /// Upstream's limit of a request body, bytes.
 pub const MAX_BODY: usize = 3 * 1024 * 1024;
-/// Objects with members in one body. Parsed, each takes some 600 bytes, however short its text is.
+/// The most non-empty JSON objects in one body. Each takes about 600 bytes once parsed, however short its text is.
 pub(crate) const MAX_OBJECTS: usize = 100_000;
-/// A whole body must have arrived after this.
+/// The time within which a whole request body must arrive.
 const BODY_DEADLINE: Duration = Duration::from_secs(30);
-/// How much of a body that is too large is read and thrown away, and for how long.
+/// The most bytes of a rejected body that are read and discarded.
 const DRAIN: usize = 32 * 1024 * 1024;
 const DRAIN_DEADLINE: Duration = Duration::from_secs(5);
-/// Pieces in which a list is sent.
+/// The size of the pieces in which a list is sent.
 const PIECE: usize = 64 * 1024;
 
 /// Why a body could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Larger than this limit.
+    /// The body is larger than this limit.
     #[error("limit is {0}")]
     TooLarge(usize),
     #[error("the client's request bodies use too much memory")]
     OverShare,
-    /// Not complete in time.
+    /// The body did not arrive in time.
     #[error("request body was not received within {} s", BODY_DEADLINE.as_secs())]
     Slow,
-    /// The client went away or broke the framing.
+    /// The client disconnected or broke the framing.
     #[error("unexpected end of request body: {0}")]
     Cut(#[source] BoxError),
 }
@@ -62,21 +62,19 @@ impl From<ReadError> for ApiError {
 /// A response extension: the memory that its body holds beside the frames that it has yielded.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Footprint {
-    /// Bytes of its own.
+    /// The bytes that only this response keeps in memory.
     pub retained: usize,
-    /// Bytes of stored objects, which cost memory once they are superseded.
+    /// The bytes of the stored objects that it refers to. They cost memory once the store has newer revisions of them.
     pub pinned: usize,
     /// Its frames are cut from a buffer of its own, so they look shared although no other response has them.
     pub owns_frames: bool,
 }
 
-/// No bytes.
 #[must_use]
 pub fn empty() -> Body {
     Empty::new().map_err(|never| match never {}).boxed_unsync()
 }
 
-/// These bytes.
 #[must_use]
 pub fn full(bytes: impl Into<Bytes>) -> Body {
     Full::new(bytes.into())
@@ -84,7 +82,7 @@ pub fn full(bytes: impl Into<Bytes>) -> Body {
         .boxed_unsync()
 }
 
-/// The same body; `kept` is dropped when it was sent, or given up.
+/// Attaches the guard `kept` to a body. The guard is dropped when the body has been sent or abandoned.
 pub(crate) fn keeping<T: Send + Unpin + 'static>(body: Body, kept: T) -> Body {
     GuardedBody { body, _kept: kept }.boxed_unsync()
 }
@@ -129,7 +127,7 @@ pub(crate) async fn read_charged(
 ) -> Result<Bytes, ReadError> {
     let read = read_within(&mut body, MAX_BODY, |_| None, charge).await;
     if matches!(read, Err(ReadError::TooLarge(_) | ReadError::OverShare)) {
-        // A client that is still sending reads no answer: let it finish, within reason.
+        // A client that is still sending does not read the response, so let it finish, within limits.
         let _ = tokio::time::timeout(DRAIN_DEADLINE, drain(&mut body)).await;
     }
     read
@@ -154,8 +152,7 @@ pub(crate) async fn read_within(
     }
 }
 
-/// Reads on and throws away, up to [`DRAIN`] bytes.
-/// Returns whether the body ended.
+/// Reads and discards up to [`DRAIN`] bytes. Returns whether it reached the end of the body.
 pub(crate) async fn drain(body: &mut Body) -> bool {
     let mut left = DRAIN;
     while let Some(frame) = body.frame().await {

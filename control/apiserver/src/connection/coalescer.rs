@@ -3,8 +3,13 @@
 //! A write costs a wake, a TLS record and a system call, however few events it carries. While the server's watches write often, one
 //! that keeps writing waits for the end of the current *tick*, and then sends all its events at once. An event after silence never waits.
 //!
-//! A tick is long under load, when several clients' writes are committed together. Events that are committed one at a time get a tick
-//! that is only as long as their fan-out takes.
+//! A *joint commit* commits several clients' writes together, which happens under load, and makes the next tick long. Events that
+//! are committed one at a time get a tick that is only as long as their fan-out takes.
+//!
+//! ```text
+//! 10 watches, one event each millisecond: no event waits
+//! 100 watches, five events each millisecond: a watch writes every 10 ms
+//! ```
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,14 +19,14 @@ use tokio::time::Instant;
 
 /// The most that an event is delayed.
 const LONGEST_TICK: Duration = Duration::from_millis(10);
-/// Timers are no finer, so nothing waits for a shorter tick.
+/// The resolution of timers. Nothing waits for a shorter tick.
 const SHORTEST_TICK: Duration = Duration::from_millis(1);
-/// About the CPU time of a write. A tick of lone events lasts this long for each write of the tick before.
+/// The approximate CPU time of a write. Without joint commits, a tick lasts this long for each write of the previous tick.
 const WRITE_TIME: Duration = Duration::from_micros(20);
-/// With more writes of all watches in a tick, events that are committed together make the next one long.
+/// A tick that has a joint commit and more writes than this, over all watches, makes the next tick the longest.
 const BUSY_WRITES: u32 = 32;
 
-/// Each watch has a clone of the server's.
+/// Each watch has its own clone, and all clones of a server share the current tick.
 #[derive(Clone, Default)]
 pub(crate) struct Coalescer {
     tick: Arc<Mutex<Tick>>,
@@ -33,8 +38,8 @@ pub(crate) struct Coalescer {
 #[derive(Default)]
 struct Tick {
     end: Option<Instant>,
-    /// Otherwise the tick only counts the writes.
-    holds: bool,
+    /// Whether watches wait for the end of this tick. Otherwise it only counts their writes.
+    delays_writes: bool,
     writes: u32,
     saw_joint_commit: bool,
 }
@@ -47,10 +52,16 @@ impl Tick {
         } else {
             LONGEST_TICK.min(WRITE_TIME * self.writes)
         };
-        let holds = is_adjacent && hold >= SHORTEST_TICK;
+        let delays_writes = is_adjacent && hold >= SHORTEST_TICK;
         Tick {
-            end: Some(now + if holds { hold } else { 2 * SHORTEST_TICK }),
-            holds,
+            end: Some(
+                now + if delays_writes {
+                    hold
+                } else {
+                    2 * SHORTEST_TICK
+                },
+            ),
+            delays_writes,
             ..Tick::default()
         }
     }
@@ -62,7 +73,8 @@ impl Coalescer {
         self.saw_joint_commit |= self.last_commit.replace(committed) == Some(committed);
     }
 
-    /// Counts a write that left the watch without events. Returns until when it should not look for more.
+    /// Counts a write that sent all of the watch's pending events. Returns the time before which it should not poll for more, if
+    /// any.
     pub(crate) fn wrote(&mut self, now: Instant) -> Option<Instant> {
         let last_write = self.last_write.replace(now);
         let is_sustained = last_write.is_some_and(|last| now - last < 2 * LONGEST_TICK);
@@ -72,7 +84,7 @@ impl Coalescer {
         }
         tick.writes += 1;
         tick.saw_joint_commit |= std::mem::take(&mut self.saw_joint_commit);
-        tick.end.filter(|_| is_sustained && tick.holds)
+        tick.end.filter(|_| is_sustained && tick.delays_writes)
     }
 }
 

@@ -1,10 +1,10 @@
-//! Who is charged for a part of a shared pool (`docs/project/pools.md`).
+//! Identifies the user, namespace or address that is charged for a part of a shared pool (`docs/project/pools.md`).
 
 use caravel_auth::UserInfo;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-/// Also an extension of every response.
+/// The party that a request's resources are charged to. Every response carries it as an extension.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Holder {
     /// The server's own work.

@@ -1,4 +1,8 @@
-//! The memory of request bodies, over HTTP and gRPC. It is charged as bytes arrive, so announcing a body takes nothing from others.
+//! Limits the memory of request bodies, over HTTP and gRPC.
+//!
+//! A body is charged to its [`Holder`] as its bytes arrive, so a client that only announces a large body takes nothing from
+//! others. A body that grows beyond [`SMALL`] also needs a *turn*: a reservation of its announced size in a semaphore of its
+//! holder.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -12,17 +16,17 @@ use tokio_util::sync::WaitForCancellationFutureOwned;
 const TOTAL: usize = 192 << 20;
 /// Smaller bodies never wait.
 const SMALL: usize = 64 << 10;
-/// A request's task and context, beside its headers.
+/// The memory of a request's task and context, without its headers.
 const REQUEST: usize = 8 << 10;
-/// What HTTP/2 buffers for a body that waits.
+/// The bytes that HTTP/2 buffers for a body that waits for its turn.
 const WINDOW: usize = 256 << 10;
 
 fn total() -> usize {
     TOTAL.min(memory::REQUEST_BODIES.bytes())
 }
 
-/// One holder's large bodies wait for each other above this announced size. Otherwise a burst would fill the pool with halves of
-/// bodies, and none would finish.
+/// The total announced size of the large bodies that one holder may send at once; further ones wait. Otherwise a burst would fill
+/// the pool with partial bodies, and none would finish.
 fn max_announced() -> usize {
     total() / 3 * 2
 }
@@ -32,7 +36,7 @@ pub(crate) struct Inbox {
     announced: Keyed<Holder, Semaphore>,
 }
 
-/// The memory of one request, until dropped.
+/// The memory charged for one request. Dropping it releases the memory.
 pub(crate) struct Charge<'a> {
     inbox: &'a Inbox,
     holder: Holder,

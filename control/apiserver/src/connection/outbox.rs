@@ -1,8 +1,16 @@
-//! Counts the memory of responses until their clients have read them, for each connection, each holder and in all.
+//! Limits the memory of responses that clients have not read yet, for each connection, for each holder and in total.
 //!
-//! A response's bytes are counted until their last copy is dropped, wherever hyper keeps them. One that makes no progress for
-//! [`PATIENCE`] is ended. While more than [`total`] is in use, the largest holders' responses are ended sooner and their requests are
-//! refused. Upstream: apiserver/pkg/storage/cacher/cache_watcher.go (`add`), apiserver/pkg/server/filters/timeout.go.
+//! A response's bytes are counted until their last copy is dropped, wherever hyper keeps them. Once a second, a *sweep* aborts
+//! the responses that have made no progress for [`STALL_TIMEOUT`]. The outbox is *full* while more than [`total`] bytes are in
+//! use. A holder is then *over its share* if it has at least half as much as the largest one: its stalled responses are aborted
+//! sooner, and its requests get 429.
+//!
+//! ```text
+//! namespace a has 280 MiB unread: it gets 429, and its stalled responses are aborted after 5 s
+//! namespace b has 2 MiB unread: it is served, and may stall for 60 s
+//! ```
+//!
+//! Upstream: apiserver/pkg/storage/cacher/cache_watcher.go (`add`), apiserver/pkg/server/filters/timeout.go.
 
 use crate::connection::body::{Body, BoxError, Footprint};
 use crate::connection::holder::Holder;
@@ -23,34 +31,34 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Kept for all clients together, bytes; the present objects and the past of the watches' rings are not among them.
-const ROOM: u64 = 256 << 20;
-/// Kept for one client; who has more waiting is refused.
-const CLIENT_ROOM: u64 = 64 << 20;
-/// Who takes nothing for so long is gone, or stuck.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// The same for the largest holders while the outbox is full, and while it is overfull by half.
-const HURRY: Duration = Duration::from_secs(5);
-const RUSH: Duration = Duration::from_secs(1);
-/// An answer that does not last as long as its client likes has to be taken by then while there is no room.
-const WHOLE: Duration = Duration::from_secs(60);
-/// Bytes handed over at once: less is under way for one who stops, and what moves is seen sooner.
+/// The limit for all clients together, in bytes. Current objects and the watch history do not count.
+const MAX_TOTAL_BYTES: u64 = 256 << 20;
+/// The limit for one connection. With more unread bytes, its requests get 429.
+const MAX_CONNECTION_BYTES: u64 = 64 << 20;
+/// A response is aborted if its client reads nothing for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The stall timeouts for a holder that is over its share: while the outbox is full, and while it exceeds its limit by half.
+const STALL_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(5);
+const STALL_TIMEOUT_WHEN_OVERFULL: Duration = Duration::from_secs(1);
+/// The time in which a holder that is over its share must read a whole response, unless that has a [`Pace`].
+const RESPONSE_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(60);
+/// The most bytes that are handed to hyper at once. Small pieces buffer less for a stalled client, and show progress sooner.
 const PIECE: usize = 64 * 1024;
 /// After this long, a list that waits for its client gives up its seat, so that slow readers cannot occupy a priority level.
-const SEAT_PATIENCE: Duration = Duration::from_secs(1);
+const SEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Responses are listed under this many locks, so that neither other cores nor a sweep make a request wait.
 const SHARDS: usize = 32;
 
 fn total() -> u64 {
-    ROOM.min(memory::RESPONSES.bytes() as u64)
+    MAX_TOTAL_BYTES.min(memory::RESPONSES.bytes() as u64)
 }
 
-/// How long an answer may take, where that is not as long as it is large: an extension of the response.
+/// A response extension that marks a response of unlimited duration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Pace {
-    /// As long as its client likes (a watch), if that takes what there is.
+    /// A watch or similar stream, which stays open as long as its client keeps reading.
     Lasting,
-    /// It is passed on from somewhere else, which waits with it. It is ended only if its holder is over its share.
+    /// A proxied response, whose backend waits for the client too. It is aborted only if its holder is over its share.
     PassedOn,
 }
 
@@ -59,11 +67,11 @@ pub(crate) enum Pace {
 #[derive(Clone)]
 pub(crate) struct Seat(pub Arc<dyn Send + Sync>);
 
-/// One connection.
+/// The count of one connection's unread bytes.
 #[derive(Clone)]
 pub(crate) struct Client {
     bytes: Arc<AtomicU64>,
-    /// Ends the connection.
+    /// Closes the connection.
     pub end: CancellationToken,
 }
 
@@ -76,10 +84,10 @@ impl Client {
     }
 }
 
-/// All answers that are under way.
+/// Tracks all responses that are being sent.
 pub(crate) struct Outbox {
     begun: Instant,
-    answers: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
+    responses: [Mutex<Vec<Weak<ResponseState>>>; SHARDS],
     bytes: AtomicU64,
     full: AtomicBool,
     /// The largest holders at the last sweep, if the outbox was full.
@@ -91,7 +99,7 @@ pub(crate) struct Outbox {
 struct ResponseState {
     outbox: Arc<Outbox>,
     client: Client,
-    /// Ends what it is sent on alone: its HTTP/2 stream.
+    /// Aborts only this response's HTTP/2 stream.
     stream: CancellationToken,
     begun: Instant,
     pace: Option<Pace>,
@@ -99,17 +107,17 @@ struct ResponseState {
     footprint: Footprint,
     bytes: AtomicU64,
     seat: Mutex<Option<Arc<dyn Send + Sync>>>,
-    /// What was handed over and not taken.
-    due: AtomicUsize,
-    /// When something was taken last, or handed over first; milliseconds from the outbox's beginning.
-    moved: AtomicU64,
+    /// The number of live [`PendingData`] guards. It is not zero while the response waits for its client.
+    pending: AtomicUsize,
+    /// When the client last read a piece, or the response began to wait for it, in milliseconds after `Outbox::begun`.
+    last_progress: AtomicU64,
 }
 
 impl Outbox {
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
             begun: Instant::now(),
-            answers: Default::default(),
+            responses: Default::default(),
             bytes: AtomicU64::new(0),
             full: AtomicBool::new(false),
             over_share: Mutex::default(),
@@ -121,8 +129,10 @@ impl Outbox {
         self.bytes.load(Relaxed)
     }
 
+    /// Checks that a large response may be started.
+    ///
     /// # Errors
-    /// 429 while so much is kept for others that nothing large should be begun.
+    /// 429 while the outbox is full.
     pub(crate) fn room(&self) -> Result<(), ApiError> {
         if self.full.load(Relaxed) {
             Err(self.retry_after.lock().reject())
@@ -143,7 +153,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// The same response, counted from now on. `stream` ends it. A client with too many unread bytes gets 429 instead.
+    /// Starts to track a response, which `stream` can abort. A connection with too many unread bytes gets 429 instead.
     pub(crate) fn send(
         self: &Arc<Self>,
         mut response: Response<Body>,
@@ -155,12 +165,12 @@ impl Outbox {
         if response.body().is_end_stream() {
             return Ok(response);
         }
-        if client.bytes.load(Relaxed) > CLIENT_ROOM {
+        if client.bytes.load(Relaxed) > MAX_CONNECTION_BYTES {
             return Err(too_many_requests(1));
         }
         let mut footprint: Footprint = response.extensions_mut().remove().unwrap_or_default();
         footprint.owns_frames |= pace == Some(Pace::PassedOn);
-        let answer = Arc::new(ResponseState {
+        let state = Arc::new(ResponseState {
             outbox: self.clone(),
             client: client.clone(),
             stream,
@@ -170,55 +180,60 @@ impl Outbox {
             footprint,
             bytes: AtomicU64::new(0),
             seat: Mutex::new(seat.map(|seat| seat.0)),
-            due: AtomicUsize::new(0),
-            moved: AtomicU64::new(0),
+            pending: AtomicUsize::new(0),
+            last_progress: AtomicU64::new(0),
         });
-        let shard = &self.answers[caravel_host::random::range(0..SHARDS)];
-        shard.lock().push(Arc::downgrade(&answer));
+        let shard = &self.responses[caravel_host::random::range(0..SHARDS)];
+        shard.lock().push(Arc::downgrade(&state));
         Ok(response.map(|body| {
             let sending = TrackedBody {
                 body,
                 rest: Bytes::new(),
-                kept: None,
-                due: None,
-                _retained: FrameMemory::new(&answer, footprint.retained),
-                answer,
+                memory: None,
+                pending: None,
+                _retained: FrameMemory::new(&state, footprint.retained),
+                state,
             };
             sending.boxed_unsync()
         }))
     }
 
-    /// Whether more is kept than there is room for, with the bytes that readers keep of the past.
-    pub(crate) fn is_over(&self, past: u64) -> bool {
-        self.bytes.load(Relaxed) + past > total()
+    /// Whether the limit is exceeded. `superseded` is the size of the old revisions of objects that readers keep in memory.
+    pub(crate) fn is_over(&self, superseded: u64) -> bool {
+        self.bytes.load(Relaxed) + superseded > total()
     }
 
-    /// Ends the answers that are not taken. To be called each second.
-    pub(crate) fn sweep(&self, past: u64) -> usize {
-        let full = self.is_over(past);
+    /// Aborts the stalled responses, and returns their number. Call it once a second.
+    pub(crate) fn sweep(&self, superseded: u64) -> usize {
+        let full = self.is_over(superseded);
         self.full.store(full, Relaxed);
-        let mut answers = Vec::new();
-        for shard in &self.answers {
-            shard.lock().retain(|answer| {
-                let answer = answer.upgrade();
-                let lives = answer.is_some();
-                answers.extend(answer);
-                lives
+        let mut responses = Vec::new();
+        for shard in &self.responses {
+            shard.lock().retain(|state| {
+                let state = state.upgrade();
+                let is_alive = state.is_some();
+                responses.extend(state);
+                is_alive
             });
         }
-        answers.iter().for_each(|answer| answer.free_seat_if_slow());
+        responses.iter().for_each(|state| state.free_seat_if_slow());
         let over_share = if full {
-            largest_holders(&answers, past)
+            largest_holders(&responses, superseded)
         } else {
             HashSet::new()
         };
         let is_overfull = self.bytes.load(Relaxed) > total() + total() / 2;
-        let hurry = if is_overfull { RUSH } else { HURRY };
-        answers
-            .retain(|answer| answer.is_stuck(over_share.contains(&answer.holder).then_some(hurry)));
+        let short_timeout = if is_overfull {
+            STALL_TIMEOUT_WHEN_OVERFULL
+        } else {
+            STALL_TIMEOUT_WHEN_FULL
+        };
+        responses.retain(|state| {
+            state.is_stuck(over_share.contains(&state.holder).then_some(short_timeout))
+        });
         *self.over_share.lock() = over_share;
-        answers.iter().for_each(|answer| answer.give_up());
-        answers.len()
+        responses.iter().for_each(|state| state.abort());
+        responses.len()
     }
 
     fn now(&self) -> u64 {
@@ -226,17 +241,17 @@ impl Outbox {
     }
 }
 
-/// The holders with at least half as much as the largest. `past` is the size of the superseded objects that responses still pin.
-fn largest_holders(answers: &[Arc<ResponseState>], past: u64) -> HashSet<Holder> {
+/// The holders with at least half as much as the largest. `superseded` is the size of the old revisions that responses still pin.
+fn largest_holders(responses: &[Arc<ResponseState>], superseded: u64) -> HashSet<Holder> {
     let mut holdings = HashMap::<&Holder, (u64, u64)>::new();
-    for answer in answers {
-        let (bytes, pinned) = holdings.entry(&answer.holder).or_default();
-        *bytes += answer.bytes.load(Relaxed);
-        if answer.due.load(Relaxed) > 0 {
-            *pinned += answer.footprint.pinned as u64;
+    for state in responses {
+        let (bytes, pinned) = holdings.entry(&state.holder).or_default();
+        *bytes += state.bytes.load(Relaxed);
+        if state.pending.load(Relaxed) > 0 {
+            *pinned += state.footprint.pinned as u64;
         }
     }
-    let size = |(bytes, pinned): &(u64, u64)| bytes + past.min(*pinned);
+    let size = |(bytes, pinned): &(u64, u64)| bytes + superseded.min(*pinned);
     let largest = holdings.values().map(size).max().unwrap_or(0);
     holdings.retain(|_, holding| 2 * size(holding) >= largest.max(1));
     holdings.into_keys().cloned().collect()
@@ -244,27 +259,32 @@ fn largest_holders(answers: &[Arc<ResponseState>], past: u64) -> HashSet<Holder>
 
 impl ResponseState {
     fn free_seat_if_slow(&self) {
-        if self.due.load(Relaxed) > 0 && self.begun.elapsed() >= SEAT_PATIENCE {
+        if self.pending.load(Relaxed) > 0 && self.begun.elapsed() >= SEAT_TIMEOUT {
             let seat = self.seat.lock().take();
             drop(seat);
         }
     }
 
-    /// `hurry` is the patience for a holder that is over its share.
-    fn is_stuck(&self, hurry: Option<Duration>) -> bool {
-        if hurry.is_none() && self.pace == Some(Pace::PassedOn) {
+    /// `short_timeout` is the stall timeout of a holder that is over its share.
+    fn is_stuck(&self, short_timeout: Option<Duration>) -> bool {
+        if short_timeout.is_none() && self.pace == Some(Pace::PassedOn) {
             return false;
         }
-        let unmoved = match self.due.load(Relaxed) {
+        let stalled_for = match self.pending.load(Relaxed) {
             0 => 0,
-            _ => self.outbox.now().saturating_sub(self.moved.load(Relaxed)),
+            _ => self
+                .outbox
+                .now()
+                .saturating_sub(self.last_progress.load(Relaxed)),
         };
-        Duration::from_millis(unmoved) >= hurry.unwrap_or(PATIENCE)
-            || (hurry.is_some() && self.pace.is_none() && self.begun.elapsed() > WHOLE)
+        Duration::from_millis(stalled_for) >= short_timeout.unwrap_or(STALL_TIMEOUT)
+            || (short_timeout.is_some()
+                && self.pace.is_none()
+                && self.begun.elapsed() > RESPONSE_TIMEOUT_WHEN_FULL)
     }
 
-    /// Its stream first; what a finished stream left behind goes with the connection.
-    fn give_up(&self) {
+    /// Resets the stream. If that was done before and the response still holds memory, closes the connection.
+    fn abort(&self) {
         if self.stream.is_cancelled() {
             self.client.end.cancel();
         } else {
@@ -275,18 +295,18 @@ impl ResponseState {
 
 /// The memory that one frame of a response holds.
 struct FrameMemory {
-    answer: Arc<ResponseState>,
+    state: Arc<ResponseState>,
     bytes: u64,
 }
 
 impl FrameMemory {
-    fn new(answer: &Arc<ResponseState>, bytes: usize) -> Arc<Self> {
+    fn new(state: &Arc<ResponseState>, bytes: usize) -> Arc<Self> {
         let bytes = bytes as u64;
-        answer.bytes.fetch_add(bytes, Relaxed);
-        answer.outbox.bytes.fetch_add(bytes, Relaxed);
-        answer.client.bytes.fetch_add(bytes, Relaxed);
+        state.bytes.fetch_add(bytes, Relaxed);
+        state.outbox.bytes.fetch_add(bytes, Relaxed);
+        state.client.bytes.fetch_add(bytes, Relaxed);
         Arc::new(Self {
-            answer: answer.clone(),
+            state: state.clone(),
             bytes,
         })
     }
@@ -294,36 +314,36 @@ impl FrameMemory {
 
 impl Drop for FrameMemory {
     fn drop(&mut self) {
-        self.answer.bytes.fetch_sub(self.bytes, Relaxed);
-        self.answer.outbox.bytes.fetch_sub(self.bytes, Relaxed);
-        self.answer.client.bytes.fetch_sub(self.bytes, Relaxed);
+        self.state.bytes.fetch_sub(self.bytes, Relaxed);
+        self.state.outbox.bytes.fetch_sub(self.bytes, Relaxed);
+        self.state.client.bytes.fetch_sub(self.bytes, Relaxed);
     }
 }
 
-/// Data that the client has not read yet.
+/// A guard for data that the client has not read yet.
 struct PendingData(Arc<ResponseState>);
 
 impl PendingData {
-    fn new(answer: &Arc<ResponseState>) -> Self {
-        if answer.due.fetch_add(1, Relaxed) == 0 {
-            answer.moved.store(answer.outbox.now(), Relaxed);
+    fn new(state: &Arc<ResponseState>) -> Self {
+        if state.pending.fetch_add(1, Relaxed) == 0 {
+            state.last_progress.store(state.outbox.now(), Relaxed);
         }
-        Self(answer.clone())
+        Self(state.clone())
     }
 }
 
 impl Drop for PendingData {
     fn drop(&mut self) {
-        self.0.moved.store(self.0.outbox.now(), Relaxed);
-        self.0.due.fetch_sub(1, Relaxed);
+        self.0.last_progress.store(self.0.outbox.now(), Relaxed);
+        self.0.pending.fetch_sub(1, Relaxed);
     }
 }
 
-/// A part of a frame, on its way; dropped when the last of it was written.
+/// A part of a frame that was handed to hyper. It is dropped when its last byte has been written.
 struct Piece {
     bytes: Bytes,
-    _kept: Arc<FrameMemory>,
-    _due: PendingData,
+    _memory: Arc<FrameMemory>,
+    _pending: PendingData,
 }
 
 impl AsRef<[u8]> for Piece {
@@ -335,13 +355,13 @@ impl AsRef<[u8]> for Piece {
 /// A response body whose memory and progress are tracked.
 struct TrackedBody {
     body: Body,
-    /// Of the last frame, what was not handed over yet.
+    /// The part of the last frame that was not handed to hyper yet.
     rest: Bytes,
-    kept: Option<Arc<FrameMemory>>,
-    /// From when a piece is handed over until the next one is asked for: where it is copied, it says nothing itself.
-    due: Option<PendingData>,
+    memory: Option<Arc<FrameMemory>>,
+    /// Held from handing over a piece until the next poll. If hyper copies a piece, it drops it before the client has read it.
+    pending: Option<PendingData>,
     _retained: Arc<FrameMemory>,
-    answer: Arc<ResponseState>,
+    state: Arc<ResponseState>,
 }
 
 impl http_body::Body for TrackedBody {
@@ -352,9 +372,9 @@ impl http_body::Body for TrackedBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        self.due = None;
+        self.pending = None;
         if self.rest.is_empty() {
-            self.kept = None;
+            self.memory = None;
             let frame = match ready!(Pin::new(&mut self.body).poll_frame(cx)) {
                 Some(Ok(frame)) => frame,
                 other => return Poll::Ready(other),
@@ -364,20 +384,20 @@ impl http_body::Body for TrackedBody {
                 Ok(data) => self.rest = data,
                 Err(trailers) => return Poll::Ready(Some(Ok(trailers))),
             }
-            // What others have as well (an event, for all who watch) costs nothing more.
-            let is_own = self.answer.footprint.owns_frames || self.rest.is_unique();
+            // A shared buffer, such as an event for all watchers, costs no extra memory.
+            let is_own = self.state.footprint.owns_frames || self.rest.is_unique();
             let bytes = if is_own { self.rest.len() } else { 0 };
-            self.kept = Some(FrameMemory::new(&self.answer, bytes));
+            self.memory = Some(FrameMemory::new(&self.state, bytes));
         }
         let size = self.rest.len().min(PIECE);
         let piece = self.rest.split_to(size);
-        self.due = Some(PendingData::new(&self.answer));
-        let piece = match &self.kept {
+        self.pending = Some(PendingData::new(&self.state));
+        let piece = match &self.memory {
             None => piece,
-            Some(kept) => Bytes::from_owner(Piece {
+            Some(memory) => Bytes::from_owner(Piece {
                 bytes: piece,
-                _kept: kept.clone(),
-                _due: PendingData::new(&self.answer),
+                _memory: memory.clone(),
+                _pending: PendingData::new(&self.state),
             }),
         };
         Poll::Ready(Some(Ok(Frame::data(piece))))

@@ -1,10 +1,12 @@
 //! Limits how many lists and watches are runnable at once, so that short requests do not queue behind thousands of them.
 //!
-//! The runtime runs its tasks in order. When every node lists, or one event goes to every node, a Lease renewal would wait for all
-//! of them at each of its steps. So streams share a budget of bytes for each round of the runtime, and wait here in order when it is
-//! spent. No stream holds a permit, so a client that stops reading delays no other. A watch that waits sends its events in one batch.
-//! Lists and watches wait in separate queues, which take turns: a list has many pieces, and would wait for every watch at each.
-//! In each queue, holders take turns.
+//! The runtime runs its tasks in order. When every node lists, or one event goes to every node, a Lease renewal would wait for
+//! all of them at each of its steps. So all *streams* (list and watch responses) share a budget of bytes for each *round*, in
+//! which the runtime runs its ready tasks once. When the budget is spent, streams wait here in order for a later round.
+//!
+//! No stream holds a permit, so a client that stops reading delays no other. A watch that waits sends its events in one batch.
+//! Each [`Class`] has its own queue, and the queues take turns: a list has many pieces, and would otherwise wait for every watch
+//! at each. Within a queue, holders take turns.
 
 use std::collections::{HashMap, VecDeque};
 use std::pin::Pin;
@@ -27,9 +29,9 @@ const BUDGET: usize = 512 << 10;
 /// A write of any size costs about as much as encrypting this many bytes.
 const WRITE: usize = 8 << 10;
 
-/// Tasks in the runtime's global queue, which takes the overflow of the workers' own, at which a round is put off.
+/// The next round is postponed while the runtime's global queue, which takes the workers' overflow, has this many tasks.
 const BACKLOG: usize = 64;
-/// So that streams advance however many short requests there are.
+/// The longest postponement, so that streams advance however many short requests there are.
 const MAX_PAUSE: Duration = Duration::from_millis(20);
 const PAUSE: Duration = Duration::from_millis(1);
 /// A small write after this long without data is free. Otherwise the bookmarks and heartbeats of idle streams fill the queue.
@@ -44,7 +46,7 @@ pub(crate) struct Pacer {
 #[derive(Default)]
 struct State {
     used: usize,
-    /// By [`Class`].
+    /// One queue for each [`Class`].
     waiting: [Waiting; 3],
 }
 
@@ -53,7 +55,7 @@ type Waiter = (usize, oneshot::Sender<()>);
 
 #[derive(Default)]
 struct Waiting {
-    /// No queue is empty.
+    /// A holder is removed when its queue becomes empty.
     by_holder: HashMap<Holder, VecDeque<Waiter>>,
     turns: VecDeque<Holder>,
 }
@@ -143,7 +145,7 @@ impl Pacer {
         }
     }
 
-    /// Whether it resumed any stream.
+    /// Starts a round with a fresh budget. Returns whether it resumed any stream.
     fn next_round(&self) -> bool {
         let mut resumed = Vec::new();
         let mut state = self.state.lock();

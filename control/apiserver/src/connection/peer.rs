@@ -1,4 +1,4 @@
-//! The other end of a connection.
+//! The address and the client certificate of a connection's peer.
 
 use caravel_auth::UserInfo;
 use caravel_auth::validity::Validity;
@@ -9,23 +9,23 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 use tokio::time::Instant;
 
-/// Who is at the other end of a connection.
+/// The client of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The peer's address; absent for calls without a socket.
     pub address: Option<SocketAddr>,
-    /// The certificate chain it showed, not yet believed.
+    /// The certificate chain that it presented, which is not verified yet.
     pub certificates: Arc<[CertificateDer<'static>]>,
-    /// Who the certificate was found to be, and when: verifying a chain costs more than most requests.
+    /// When the chain was last verified, and its user. This is cached because verification costs more than most requests.
     known: Arc<Mutex<Option<(Instant, UserInfo)>>>,
     not_after: Arc<OnceLock<Option<SystemTime>>>,
 }
 
-/// After this a connection's certificate is verified again, for it may have expired.
-const KNOWN_FOR: Duration = Duration::from_secs(60);
+/// The time after which a connection's certificate is verified again, since it may have expired.
+const VERIFIED_FOR: Duration = Duration::from_secs(60);
 
 impl Peer {
-    /// Somebody at an address, with the chain it showed (leaf first).
+    /// `certificates` is the chain that the client presented, leaf first.
     #[must_use]
     pub fn new(address: Option<SocketAddr>, certificates: Vec<CertificateDer<'static>>) -> Self {
         Self {
@@ -40,7 +40,7 @@ impl Peer {
         self.known
             .lock()
             .as_ref()
-            .filter(|(at, _)| at.elapsed() < KNOWN_FOR)
+            .filter(|(at, _)| at.elapsed() < VERIFIED_FOR)
             .map(|(_, user)| user.clone())
     }
 
@@ -52,7 +52,7 @@ impl Peer {
             .is_some_and(|(_, user)| user.as_node().is_some())
     }
 
-    /// The same for a node's DNS server or Ingress proxy.
+    /// Whether a request has authenticated with the certificate as a node's DNS server or Ingress proxy.
     pub(crate) fn is_node_service(&self) -> bool {
         use caravel_auth::user::{DNS_SERVER, INGRESS_PROXY};
         let known = self.known.lock();

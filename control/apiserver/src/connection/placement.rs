@@ -24,7 +24,7 @@ const LEASES: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/le
 /// A connection that renews more often is served by the workers.
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Where one connection runs.
+/// Decides whether one connection runs on the workers or on the dedicated thread.
 #[derive(Default)]
 pub(crate) struct Placement {
     wants_dedicated: AtomicBool,
@@ -37,7 +37,8 @@ pub(crate) struct Placement {
 pub(crate) struct Arrival(u64, Instant);
 
 impl Placement {
-    /// Notes a request. If it is a renewal that may run on the dedicated thread, the result is for [`Self::renewed`].
+    /// Records a request; `is_alone` means that its connection has no other open. If it is a renewal that may run on the
+    /// dedicated thread, returns the value to pass to [`Self::renewed`].
     pub(crate) fn arrive<B>(&self, request: &Request<B>, is_alone: bool) -> Option<Arrival> {
         let mut latest = self.latest.lock();
         let arrival = Arrival(latest.map_or(0, |latest| latest.0 + 1), Instant::now());
@@ -68,7 +69,8 @@ impl Placement {
         self.is_dedicated.load(SeqCst)
     }
 
-    /// For a request that runs in the connection's own task, as with HTTP/1. It needs no waker: [`Self::run`] polls after a move.
+    /// Waits until the connection has moved to where it belongs. This is for a request that runs in the connection's own task, as
+    /// with HTTP/1. It needs no waker, because [`Self::run`] polls after a move.
     pub(crate) async fn settled(&self) {
         poll_fn(|_| {
             if self.is_dedicated() == self.wants_dedicated() {

@@ -1,6 +1,7 @@
-//! The pool of connections, and that of the handshakes and request headers that they have sent in part.
+//! Limits the number of connections, and the memory of their unfinished *heads*: TLS handshakes and request headers.
 //!
-//! A connection counts for its address until a request has authenticated, and then for that user: all pods of a node share an address.
+//! A connection is charged to its address until a request has authenticated, and then to that user, because all pods of a node
+//! share an address. A connection with a large read buffer is charged as several; that number is its *weight*.
 
 use crate::connection::holder::Holder;
 use caravel_host::memory;
@@ -17,7 +18,7 @@ const CONNECTIONS_PER_CORE: usize = 8_192;
 const HEADS: usize = 32 << 20;
 /// The limit of HTTP/1's read buffer.
 pub(crate) const READ_BUFFER: usize = 256 << 10;
-/// An ordinary handshake and request are not charged.
+/// A head of up to this size is not charged, which covers an ordinary handshake and request.
 const FREE_HEAD: usize = 8 << 10;
 
 #[derive(Clone)]
@@ -37,7 +38,7 @@ pub(crate) struct Slot {
 struct State {
     holder: Holder,
     permit: Option<Permit<Holder>>,
-    /// How many connections it counts for.
+    /// The number of connections that it is charged as.
     weight: usize,
     /// Bytes read since the last request arrived, while none was open.
     head_bytes: usize,
@@ -92,8 +93,8 @@ impl Slot {
         Ok(())
     }
 
-    /// A connection keeps the buffer that its largest request needed, and counts for that much more. `body` is how many bytes will
-    /// pass through that buffer after the headers.
+    /// Releases the head, and raises the weight if needed, because a connection keeps the buffer that its largest request
+    /// required. `body` is how many bytes will pass through that buffer after the headers.
     pub(crate) fn request_arrived(&self, body: usize) {
         let mut state = self.state.lock();
         let buffer = std::mem::take(&mut state.head_bytes).max(body);
@@ -109,7 +110,7 @@ impl Slot {
         self.state.lock().is_upgraded = true;
     }
 
-    /// The first user of a connection takes it over from its address.
+    /// Charges the connection to its first authenticated user instead of its address.
     pub(crate) fn used_by(&self, user: &Holder) {
         let mut state = self.state.lock();
         let is_first = matches!(state.holder, Holder::Address(_));

@@ -14,19 +14,19 @@ pub(crate) type Revocable = Arc<CancellationToken>;
 /// A machine with one core gets as many as one with two.
 const WATCHES_PER_CORE: usize = 32_768;
 const SESSIONS_PER_CORE: usize = 2_048;
-/// The memory of an idle one, without its client's connection.
+/// The memory of an idle watch, and below of an idle session, without the client's connection.
 const WATCH: usize = 12 << 10;
 const SESSION: usize = 64 << 10;
 /// The memory of a parsed selector, for each byte of its text.
 const SELECTOR: usize = 32;
 
-/// A request extension: ends its HTTP/2 stream, or its HTTP/1 connection. Requests from this process have none.
+/// A request extension that aborts its HTTP/2 stream, or its HTTP/1 connection. Requests from this process have none.
 #[derive(Clone)]
 pub(crate) struct Abort(pub CancellationToken);
 
 #[derive(Clone, Copy)]
 pub(crate) enum Kind {
-    /// With the length of its query, whose parsed selectors it keeps.
+    /// A watch, with the length of its query string, since it keeps the parsed selectors in memory.
     Watch(usize),
     /// Logs, exec, attach, port-forward and proxy, which hold a second connection; and gRPC calls other than those on objects.
     Session,

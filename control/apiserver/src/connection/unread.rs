@@ -1,9 +1,9 @@
-//! What a handler leaves unread of a request's body.
+//! Drains the part of a request body that its handler did not read.
 //!
-//! Over HTTP/2 a stream that is answered before its request has ended is reset after the answer, and a client that still sends
-//! may drop the answer with it (curl before 8: "stream was not closed cleanly"). So what is left is taken first. Over
-//! HTTP/1.1 the next request follows the body, so the rest is read too, or the response says `Connection: close`. A client that
-//! waits for `100 Continue` is not asked to send.
+//! Over HTTP/2, a stream is reset if its response is complete before its request. A client that is still sending may then discard
+//! the response (curl before 8: "stream was not closed cleanly"), so the rest of the body is read first. Over HTTP/1.1 the next
+//! request follows the body, so the rest is read too, or the response says `Connection: close`. A client that waits for
+//! `100 Continue` never receives it.
 
 use crate::connection::body::{self, BoxError};
 use bytes::Bytes;
@@ -16,13 +16,13 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-/// Who asked may be refused altogether, and is not waited for longer.
+/// The longest wait for the rest. It is short because the client may not even be authorized.
 const DEADLINE: Duration = Duration::from_secs(1);
 
 struct Rest {
-    /// `None` once it has ended.
+    /// `None` once the body has been read to its end, or has failed.
     body: Option<body::Body>,
-    /// A handler that began to read has already read as much as is reasonable.
+    /// Whether the handler began to read. If so, it has already read as much as is reasonable.
     begun: bool,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct UnreadBody {
 }
 
 impl UnreadBody {
-    /// The same request, and what its handler will leave of its body.
+    /// Wraps the request's body, so that its unread part can be drained later.
     pub(crate) fn of(request: Request<body::Body>) -> (Request<body::Body>, Self) {
         let http1 = request.version() != Version::HTTP_2;
         let mut unread = Self {
@@ -57,7 +57,8 @@ impl UnreadBody {
         (Request::from_parts(head, body), unread)
     }
 
-    /// Takes it and throws it away, within reason; not from one who still reads it, as what is passed on to a node may be.
+    /// Reads and discards the rest, within limits. A body that is still being read, for example by a proxy to a node, is left
+    /// alone.
     pub(crate) async fn take(self, response: &mut Response<body::Body>) {
         let rest = self.rest.and_then(Arc::into_inner);
         let Some(Rest {
@@ -67,9 +68,10 @@ impl UnreadBody {
         else {
             return;
         };
-        let leave = self.expects_continue || (self.http1 && begun);
+        let skips_drain = self.expects_continue || (self.http1 && begun);
         let drained = body.is_end_stream()
-            || (!leave && tokio::time::timeout(DEADLINE, body::drain(&mut body)).await == Ok(true));
+            || (!skips_drain
+                && tokio::time::timeout(DEADLINE, body::drain(&mut body)).await == Ok(true));
         if self.http1 && !drained {
             response
                 .headers_mut()

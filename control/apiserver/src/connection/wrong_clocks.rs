@@ -1,6 +1,7 @@
-//! Warns of clients that refuse this server's certificate as expired. A node whose clock is far ahead can report nothing else.
+//! Warns of clients that reject this server's certificate as expired. A node whose clock is far ahead has no other way to report
+//! that.
 //!
-//! Anybody can send that TLS alert, so it is only a notice, for a few addresses.
+//! Anybody can send that TLS alert, so the warning is only a notice, and lists only a few addresses.
 
 use caravel_exporter::warnings::Warning;
 use parking_lot::Mutex;
@@ -10,7 +11,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 const MAX_CLIENTS: usize = 8;
-/// Longer than a node waits between attempts.
+/// How long a warning stays. It is longer than a node waits between attempts.
 const LISTED_FOR: Duration = Duration::from_secs(40);
 const REMEDY: &str = "synchronize its clock with NTP (systemd-timesyncd or chrony)";
 
@@ -18,7 +19,7 @@ const REMEDY: &str = "synchronize its clock with NTP (systemd-timesyncd or chron
 pub(crate) struct WrongClocks(Mutex<BTreeMap<IpAddr, (Instant, Warning)>>);
 
 impl WrongClocks {
-    /// Takes the error of any failed handshake.
+    /// Records `client` if its handshake failed with the alert `certificate_expired`, and ignores other errors.
     pub fn note(&self, client: IpAddr, error: &std::io::Error) {
         let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
         if cause

@@ -38,7 +38,7 @@ async fn piece(sent: &mut Sent) -> Bytes {
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_takes_nothing_is_given_up_first_its_stream_then_its_connection() {
+async fn a_stalled_client_loses_its_stream_and_then_its_connection() {
     let outbox = Outbox::new();
     let client = Client::new(CancellationToken::new());
     let mut stuck = send(&outbox, &client, MB, None);
@@ -83,7 +83,7 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
     assert_eq!(taken(), 3);
     drop(fast.collect().await);
     assert_eq!(taken(), 2);
-    tokio::time::advance(SEAT_PATIENCE).await;
+    tokio::time::advance(SEAT_TIMEOUT).await;
     outbox.sweep(0);
     assert_eq!(
         taken(),
@@ -96,11 +96,11 @@ async fn a_list_holds_its_seat_until_it_is_sent_or_its_client_is_slow() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn all_together_and_each_have_a_bound() {
+async fn each_connection_and_the_total_are_limited() {
     let outbox = Outbox::new();
     let greedy = Client::new(CancellationToken::new());
     let mut sent = Vec::new();
-    // One client gets no more than its share, whatever it asks for.
+    // One client gets no more than its share, whatever it requests.
     let refused = loop {
         let mut answer = send(&outbox, &greedy, 20 * MB, None);
         if answer.body.size_hint().exact() != Some(20 * MB as u64) {
@@ -112,10 +112,10 @@ async fn all_together_and_each_have_a_bound() {
     assert!(String::from_utf8_lossy(&refused).contains("TooManyRequests"));
     assert_eq!(sent.len(), 4);
     assert!(outbox.sweep(0) == 0 && outbox.admit(&Holder::Server).is_ok());
-    // What lists keep of the past counts as well. Those who move go on.
-    tokio::time::advance(HURRY).await;
+    // Superseded objects that lists pin count too. A response that makes progress is not aborted.
+    tokio::time::advance(STALL_TIMEOUT_WHEN_FULL).await;
     sent[0].1 = piece(&mut sent[0].0).await;
-    assert_eq!(outbox.sweep(ROOM), 3);
+    assert_eq!(outbox.sweep(MAX_TOTAL_BYTES), 3);
     assert_eq!(outbox.admit(&Holder::Server).unwrap_err().code, 429);
     assert!(!sent[0].0.stream.is_cancelled());
     sent.truncate(1);
@@ -133,11 +133,11 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
         pinned: 20 * MB,
         ..Footprint::default()
     };
-    for (size, footprint, past, pace) in [
+    for (size, footprint, superseded, pace) in [
         (20 * MB, Footprint::default(), 0, Pace::Lasting),
         (20 * MB, Footprint::default(), 0, Pace::PassedOn),
         (MB, retained, 0, Pace::Lasting),
-        (1, pinned, 2 * ROOM, Pace::Lasting),
+        (1, pinned, 2 * MAX_TOTAL_BYTES, Pace::Lasting),
     ] {
         let outbox = Outbox::new();
         let [greedy, other] = ["greedy", "other"].map(|name| Holder::Namespace(name.into()));
@@ -159,8 +159,8 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
         for _ in 0..14 {
             flood.push(unread(&greedy, size, footprint).await);
         }
-        tokio::time::advance(HURRY).await;
-        assert_eq!(outbox.sweep(past), flood.len());
+        tokio::time::advance(STALL_TIMEOUT_WHEN_FULL).await;
+        assert_eq!(outbox.sweep(superseded), flood.len());
         assert_eq!(outbox.admit(&greedy).unwrap_err().code, 429);
         assert!(outbox.admit(&other).is_ok() && !slow.0.is_cancelled());
     }
