@@ -8,7 +8,8 @@ use caravel_store::{Entry, Serialization};
 
 use crate::encoding::shape;
 
-/// An entry of a built-in kind that is requested in its storage version, so that its responses depend on nothing else.
+/// A stored object of a built-in kind that is requested in its storage version. Its serializations depend on nothing else, so
+/// they can be cached.
 pub(crate) struct Cacheable(Arc<Entry>);
 
 impl Cacheable {
@@ -17,7 +18,7 @@ impl Cacheable {
         applies.then(|| Self(entry.clone()))
     }
 
-    /// The bytes, if they need no encoding.
+    /// The serialization, if it is cached or equals the stored bytes.
     pub(crate) fn ready(&self, serialization: Serialization) -> Option<Bytes> {
         if serialization == Serialization::Json && caravel_protobuf::is_complete(&self.0.json) {
             return Some(self.0.json.clone());
@@ -25,7 +26,7 @@ impl Cacheable {
         self.0.serialized(serialization)
     }
 
-    /// With the keys that Go always writes.
+    /// The JSON, with the keys that Go always writes.
     pub(crate) fn json(&self) -> Bytes {
         self.ready(Serialization::Json).unwrap_or_else(|| {
             let json = shape::completed(self.0.json.clone());

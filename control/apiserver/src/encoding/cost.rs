@@ -5,7 +5,7 @@ use crate::request::negotiate::{Accepted, Encoding, Shape};
 use caravel_api::ResourceType;
 use caravel_store::Entry;
 
-/// The cost of showing a stored object in the form that a client accepts, as [`offload`](crate::request::offload) counts.
+/// The cost of encoding a stored object in the form that a client accepts, in the units of [`offload`](crate::request::offload).
 pub(crate) fn encoding_cost(
     resource_type: &ResourceType,
     accepted: Accepted,

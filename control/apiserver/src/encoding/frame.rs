@@ -14,7 +14,7 @@ pub(crate) fn media_type(encoding: Encoding) -> &'static str {
     }
 }
 
-/// An event of a type, such as `ADDED`, around an object's JSON.
+/// Encodes a watch event of a type such as `ADDED`, given its object's JSON.
 pub(crate) fn of(encoding: Encoding, event: &str, object: &[u8]) -> Result<Bytes, ApiError> {
     if encoding != Encoding::Protobuf {
         return Ok(caravel_store::frame(event, object));

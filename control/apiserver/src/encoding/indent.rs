@@ -1,4 +1,4 @@
-//! JSON for people: the same document over several lines, nothing reordered. Go's `json.Indent`, with two spaces.
+//! Pretty-prints JSON without reordering its keys, like Go's `json.Indent` with two spaces.
 
 /// Deeper levels are not indented further, so that nesting cannot multiply the size.
 const MAX_INDENT: usize = 32;
@@ -19,9 +19,9 @@ pub(crate) fn indent_at(json: &[u8], mut depth: usize) -> Vec<u8> {
     while let Some((&byte, after)) = rest.split_first() {
         match byte {
             b'"' => {
-                let text = string(rest);
-                out.extend_from_slice(&rest[..text]);
-                rest = &rest[text..];
+                let length = string_length(rest);
+                out.extend_from_slice(&rest[..length]);
+                rest = &rest[length..];
                 continue;
             }
             b'{' | b'[' => {
@@ -51,8 +51,8 @@ pub(crate) fn indent_at(json: &[u8], mut depth: usize) -> Vec<u8> {
     out
 }
 
-/// How long the string is that `json` begins with, quotes included.
-fn string(json: &[u8]) -> usize {
+/// The length of the string at the start of `json`, including its quotes.
+fn string_length(json: &[u8]) -> usize {
     let mut escaped = false;
     let end = json.iter().skip(1).position(|byte| {
         let ends = *byte == b'"' && !escaped;

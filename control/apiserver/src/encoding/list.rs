@@ -1,5 +1,5 @@
-//! List responses, in every shape and encoding. A large one is encoded while it is sent (KEP-5116), so it holds one piece of memory
-//! beside the stored objects. In JSON the stored bytes are joined without being parsed.
+//! List responses, in every shape and encoding. A large list is encoded while it is sent (KEP-5116), so it needs memory for only
+//! one piece beside the stored objects. In JSON the stored bytes are joined without being parsed.
 
 mod format;
 mod item;
@@ -36,7 +36,7 @@ pub(crate) struct List {
 }
 
 impl List {
-    /// `built_in` is the kind of the items, where it is built in. As upstream's, such items omit `apiVersion` and `kind`.
+    /// `built_in` is the kind of the items, if that is a built-in one. Such items omit `apiVersion` and `kind`, as upstream's do.
     pub(crate) fn objects(
         api_version: &str,
         kind: &str,
@@ -157,7 +157,7 @@ impl List {
         (format!(r#"{head},"columnDefinitions":{columns}"#), "rows")
     }
 
-    /// JSON whose parts share the stored bytes.
+    /// Builds the list's JSON from slices of the stored bytes, without copying them.
     fn joined(self, head: &str) -> Listing {
         let mut parts = Vec::with_capacity(self.items.len() * 2 + 2);
         parts.push(Bytes::from(format!(r#"{head},"items":["#)));

@@ -1,6 +1,6 @@
-//! Answers: JSON as it lies, YAML and protobuf made of it, error Statuses, warnings, and gzip for what is large.
+//! Builds HTTP responses: JSON documents and their YAML and protobuf forms, error Statuses, warnings, and gzip compression.
 //!
-//! It never looks into an object; shapes other than the object itself are made in `shape`.
+//! This module does not interpret objects. Tables and metadata-only responses are built in `shape`.
 
 use crate::connection::body::{Body, BoxError, Footprint, full};
 use crate::encoding::indent::indent;
@@ -16,7 +16,7 @@ use std::io::Write;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
-/// Answers larger than this are compressed when the client takes gzip (upstream's figure).
+/// Responses larger than this are compressed if the client accepts gzip. The threshold is upstream's.
 const GZIP_FROM: u64 = 128 * 1024;
 /// Bytes that are compressed before other tasks get their turn.
 const GZIP_SLICE: usize = 64 * 1024;
@@ -30,7 +30,7 @@ pub(crate) const OFFERED: &[&str] = &[
     "application/vnd.kubernetes.protobuf",
 ];
 
-/// A JSON document in the encoding asked for.
+/// A response with a JSON document, converted to the accepted encoding.
 pub(crate) fn document(status: StatusCode, json: Bytes, accepted: Accepted) -> Response<Body> {
     match accepted.encoding {
         Encoding::Json if accepted.pretty => {
@@ -39,7 +39,7 @@ pub(crate) fn document(status: StatusCode, json: Bytes, accepted: Accepted) -> R
         Encoding::Json => plain(status, "application/json", json),
         Encoding::Protobuf => match caravel_protobuf::from_json(&json) {
             Ok(bytes) => plain(status, caravel_protobuf::MEDIA_TYPE, bytes.into()),
-            // Such as /version, which is no kind. Clients decode by the content type.
+            // The document has no protobuf form, as with /version. Clients decode by the content type.
             Err(_) => plain(status, "application/json", json),
         },
         Encoding::Yaml => match yaml(&json) {
@@ -57,7 +57,7 @@ fn yaml(json: &[u8]) -> Result<String, BoxError> {
     Ok(caravel_yaml::to_string(&value))
 }
 
-/// Bytes of a content type.
+/// A response with a buffered body.
 pub(crate) fn plain(
     status: StatusCode,
     content_type: &'static str,
@@ -66,7 +66,7 @@ pub(crate) fn plain(
     stream(status, content_type, full(bytes))
 }
 
-/// A body of a content type.
+/// A response with a streamed body.
 pub(crate) fn stream(status: StatusCode, content_type: &'static str, body: Body) -> Response<Body> {
     let mut response = Response::new(body);
     *response.status_mut() = status;
@@ -79,8 +79,8 @@ pub(crate) fn stream(status: StatusCode, content_type: &'static str, body: Body)
     response
 }
 
-/// A failure as a Status object; as upstream, a path that nobody serves is answered in plain text. Clients in Go make a Status with
-/// details of that, and some of kubectl's commands (debug) look into these.
+/// A response with the error's Status object. An unknown path gets plain text instead, as upstream: client-go turns that into a
+/// Status with details, which some kubectl commands, such as `debug`, inspect.
 pub(crate) fn error(error: &ApiError, accepted: Accepted) -> Response<Body> {
     if error.is_no_such_resource() {
         let mut response = plain(
@@ -133,7 +133,7 @@ pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
     }
 }
 
-/// Compresses a large answer.
+/// Compresses a response if it is large.
 pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
     let mut footprint: Footprint = response.extensions().get().copied().unwrap_or_default();
     let size = response.body().size_hint().exact();
@@ -221,7 +221,7 @@ impl http_body::Body for Gzip {
     }
 }
 
-/// Plain text.
+/// A `text/plain` response.
 pub(crate) fn text(status: StatusCode, text: impl Into<bytes::Bytes>) -> Response<Body> {
     let mut response = stream(status, "text/plain; charset=utf-8", full(text));
     response.headers_mut().insert(

@@ -4,8 +4,7 @@ use caravel_api::ResourceType;
 use caravel_api::selector::Selector;
 use serde_json::{Value, json};
 
-/// The scale of a workload, as `autoscaling/v1 Scale`. A custom resource that does not say how many replicas it wants has a null
-/// there.
+/// Builds the `Scale` of an object. Its `spec.replicas` is null for a custom resource that does not set its desired replicas.
 pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, String> {
     let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
     let (wanted, found, selector) = match caravel_registry::replicas(resource_type) {

@@ -1,4 +1,4 @@
-//! The shapes in which objects are shown: as they lie, as rows of a Table, or their metadata only.
+//! Converts stored objects for responses: to the requested version, to rows of a Table, or to their metadata only.
 //! Upstream: apiserver/pkg/endpoints/handlers/response.go.
 
 use crate::request::negotiate::Shape;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
 use serde_json::{Value, json};
 
-/// What of each object a Table row carries.
+/// The part of its object that a Table row includes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Include {
     None,
@@ -17,7 +17,7 @@ pub(crate) enum Include {
 }
 
 impl Include {
-    /// `includeObject` of the query.
+    /// Parses the query parameter `includeObject`.
     pub(crate) fn parse(text: Option<&str>) -> Result<Self, ApiError> {
         match text.unwrap_or_default() {
             "None" => Ok(Self::None),
@@ -31,17 +31,17 @@ impl Include {
 }
 
 #[derive(Deserialize)]
-struct Outline<'a> {
+struct MetadataOnly<'a> {
     #[serde(borrow)]
     metadata: Option<&'a RawValue>,
 }
 
 /// `PartialObjectMetadata` of an object.
 pub(crate) fn metadata(object: &[u8]) -> Result<Bytes, ApiError> {
-    let outline: Outline<'_> = serde_json::from_slice(object).map_err(ApiError::internal)?;
+    let parsed: MetadataOnly<'_> = serde_json::from_slice(object).map_err(ApiError::internal)?;
     let mut out = BytesMut::with_capacity(object.len().min(2048));
     out.put_slice(br#"{"kind":"PartialObjectMetadata","apiVersion":"meta.k8s.io/v1","metadata":"#);
-    out.put_slice(outline.metadata.map_or("{}", RawValue::get).as_bytes());
+    out.put_slice(parsed.metadata.map_or("{}", RawValue::get).as_bytes());
     out.put_u8(b'}');
     Ok(out.freeze())
 }
@@ -116,7 +116,7 @@ pub(crate) fn table(
         .map_err(ApiError::internal)
 }
 
-/// One object in a shape. A list shape for one object is an error of the client (406), found earlier.
+/// Converts one object to `shape`. A request for a list shape was already rejected with 406.
 pub(crate) fn one(
     resource_type: &ResourceType,
     object: Bytes,
@@ -149,12 +149,12 @@ pub(crate) fn is_served_as_stored(
         && (resource_type.custom.is_some() || caravel_protobuf::is_complete(json))
 }
 
-/// A built-in object with the keys that Go always writes. Anything else is returned as it is.
+/// Adds the keys that Go always writes to a built-in object. Any other document is returned unchanged.
 pub(crate) fn completed(json: Bytes) -> Bytes {
     caravel_protobuf::complete(&json).map_or(json, Bytes::from)
 }
 
-/// An object that was written at some revision, in the version of `resource_type`.
+/// Converts an object that was stored at the revision `written` to the version of `resource_type`.
 pub(crate) fn versioned(
     resource_type: &ResourceType,
     json: Bytes,
@@ -185,7 +185,7 @@ fn remove_nulls(value: &mut Value) {
         Value::Array(items) => items.iter_mut().for_each(remove_nulls),
         Value::Object(members) => {
             members.retain(|_, member| !member.is_null());
-            // A ControllerRevision's data is its owner's own JSON.
+            // A ControllerRevision's `data` is arbitrary JSON, whose nulls are kept.
             let typed = members.iter_mut().filter(|(name, _)| *name != "data");
             typed.for_each(|(_, member)| remove_nulls(member));
         }

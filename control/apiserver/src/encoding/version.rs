@@ -1,13 +1,14 @@
-//! Between the version in which a client speaks and the one that rules, field ownership and the store know.
+//! Converts between the API version that a client uses and the *typed* version, which has a Rust type.
 //!
-//! A version with a Rust type speaks for itself; the JSON of any other is converted here, on its way in and out.
+//! Validation, field management and the store use only typed versions. The JSON of any other version is converted here, in
+//! requests and in responses.
 
 use caravel_api::{ResourceType, versions};
 use caravel_registry::{DecodeError, Object};
 use caravel_schema::patch::{PatchError, json};
 use serde_json::Value;
 
-/// A client's JSON as an object.
+/// Decodes a client's JSON into an object of the typed version.
 pub(crate) fn decode(version: &ResourceType, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
     if version.conversion.is_none() {
         return caravel_registry::resource(version).decode(json);
@@ -27,7 +28,7 @@ pub(crate) fn from_value(
     let typed = typed(version, value)?;
     let decoded = caravel_registry::resource(version).from_value(typed);
     decoded.map_err(|error| match error {
-        // The client asked in its own version.
+        // The error names the version that the client used.
         DecodeError::Type { kind, cause, .. } => DecodeError::Type {
             kind,
             version: version.version.to_string(),
@@ -37,7 +38,7 @@ pub(crate) fn from_value(
     })
 }
 
-/// A client's JSON, which may be a part of an object, in the version that has a Rust type.
+/// Converts a client's JSON, which may be a partial object, to the typed version.
 pub(crate) fn typed(version: &ResourceType, mut value: Value) -> Result<Value, DecodeError> {
     if version.conversion.is_none() {
         return Ok(value);
@@ -69,7 +70,7 @@ pub(crate) fn typed(version: &ResourceType, mut value: Value) -> Result<Value, D
     Ok(value)
 }
 
-/// An object as a client's version has it.
+/// Converts an object to JSON in the client's version.
 pub(crate) fn shown(version: &ResourceType, object: &dyn Object) -> Value {
     let mut value = object.to_value();
     if version.conversion.is_some() {

@@ -55,7 +55,7 @@ pub(crate) struct FromGrpc;
 /// Resources, each as its API group and its plural name.
 pub type Resources = &'static [(&'static str, &'static str)];
 
-/// A request on its way: what is known of it.
+/// The state of one request, which the filters complete and the handlers read.
 pub(crate) struct RequestContext {
     pub method: http::Method,
     pub info: RequestInfo,
@@ -66,15 +66,16 @@ pub(crate) struct RequestContext {
     pub revocable: Option<Revocable>,
     pub address: Option<IpAddr>,
     pub is_from_grpc: bool,
-    /// It is set if the request is for an extra route that replaces watches of these resources.
+    /// The resources whose watches this request replaces, if it is for an extra route that does so.
     pub replaced_watches: Option<Resources>,
-    /// A leader's request writes only under its reign.
+    /// Set for a request of the leader's own components. Its writes are refused once another leader has begun.
     pub epoch: Option<Epoch>,
     pub accepted: Accepted,
+    /// The value of the `Audit-Id` header.
     pub audit: HeaderValue,
-    /// The name of what a create made.
+    /// The name of the object that this request created, which may have been generated.
     pub created: OnceLock<String>,
-    /// It is set if this create would replace a built-in APIService, were it not a dry run.
+    /// Set if this create is a dry run, and a real one would replace a built-in APIService.
     pub would_replace: OnceLock<()>,
     pub annotations: Annotations,
 }
@@ -121,7 +122,7 @@ impl RequestContext {
         Holder::of(&self.user, self.address)
     }
 
-    /// Watches, logs and upgraded connections last as long as they last.
+    /// Whether the request is exempt from the request timeout, as watches, logs and upgraded connections are.
     pub(crate) fn is_long_running(&self) -> bool {
         self.info.verb == "watch"
             || matches!(
@@ -135,8 +136,12 @@ impl RequestContext {
 
     /// Whether the body is a server-side apply.
     pub(crate) fn is_apply(&self) -> bool {
-        let kind = self.headers.get(header::CONTENT_TYPE);
-        kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/apply-patch"))
+        let content_type = self.headers.get(header::CONTENT_TYPE);
+        content_type.is_some_and(|content_type| {
+            content_type
+                .as_bytes()
+                .starts_with(b"application/apply-patch")
+        })
     }
 
     pub(crate) fn user_agent(&self) -> Option<&str> {
@@ -146,7 +151,7 @@ impl RequestContext {
     }
 }
 
-/// A proxy in front may have given the request its id.
+/// The `Audit-Id` that a proxy in front of the server gave the request, if any.
 fn given_id(headers: &HeaderMap) -> Option<&str> {
     let id = headers.get("audit-id")?.to_str().ok()?;
     (!id.is_empty() && id.len() <= 64).then_some(id)

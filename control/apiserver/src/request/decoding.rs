@@ -1,7 +1,8 @@
 //! Bounds the memory of the objects that requests and controllers have decoded, for each user and each namespace.
 //!
-//! A write keeps several copies of its object while it waits for webhooks and for Raft, and a patch of a few bytes decodes an object
-//! of any size. So it reserves memory by the worst case for its JSON, and waits while the same account's earlier writes use the budget.
+//! A write keeps several copies of its object while it waits for webhooks and for Raft, and a patch of a few bytes decodes an
+//! object of any size. So a write first reserves the *price* of its JSON, which is the most memory that it can take when decoded.
+//! It waits while earlier writes of the same [`Account`] use up the budget.
 
 use crate::connection::holder::Holder;
 use crate::connection::keyed::Keyed;
@@ -10,27 +11,27 @@ use caravel_host::memory;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// The worst case: a pod's volume takes 15 bytes of JSON, and 4 KiB once it is decoded.
+/// The most memory for each byte of JSON. A pod's volume takes 15 bytes of JSON, and 4 KiB once it is decoded.
 pub(crate) const EXPANSION: usize = 256;
 const MAX_PRICE: usize = memory::LARGEST_WRITE;
-/// The JSON that has that price.
+/// The size of JSON at which the price reaches its maximum.
 pub(crate) const MAX_PRICED: usize = MAX_PRICE / EXPANSION;
-/// Less JSON never waits.
+/// JSON below this size needs no reservation.
 pub(crate) const SMALL: usize = 2 << 10;
 /// Objects from this size on have budgets of their own, so that ordinary ones never wait for them.
 const LARGE: usize = 32 << 10;
 
-/// Each has its budgets in every namespace, since a node or an operator works for many tenants.
+/// The owner of a budget. An account has separate budgets in each namespace, since a node or an operator works for many tenants.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) enum Account {
-    /// Apart from writes, since the webhook that a write waits for may read as the same user.
+    /// Reads are separate from writes, since the webhook that a write waits for may read as the same user.
     Reads(Holder),
     Writes(Holder),
     /// The writes of all built-in controllers.
     Controllers,
 }
 
-/// By account, namespace, and whether the objects are large.
+/// The budgets, keyed by account, namespace, and whether the objects are large.
 #[derive(Default)]
 pub(crate) struct DecodingBudgets(Keyed<(Account, String, bool), Budget>);
 

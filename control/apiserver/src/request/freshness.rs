@@ -1,6 +1,6 @@
-//! How new the state is that a request is answered from, and the errors of one that is not new enough.
+//! Gets a snapshot that is recent enough for a request.
 //!
-//! `current` shows every write acknowledged before, whichever server is asked; `at_least` waits a little for a revision.
+//! `current` includes every write that any server has acknowledged. `at_least` waits briefly for a given revision.
 //! Upstream: apiserver/pkg/storage/cacher (`waitUntilFreshAndBlock`, 3 s).
 
 use caravel_api::{ApiError, Revision};
@@ -17,7 +17,7 @@ pub(crate) async fn current(store: &Store) -> Result<Snapshot, ApiError> {
 }
 
 /// # Errors
-/// 504 with a hint when to retry, if this server does not reach it in time.
+/// 504 with a retry hint, if this server does not reach `revision` in time.
 pub(crate) async fn at_least(store: &Store, revision: Revision) -> Result<Snapshot, ApiError> {
     store
         .at_least(revision, Instant::now() + CATCH_UP)

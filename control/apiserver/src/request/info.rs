@@ -1,7 +1,8 @@
-//! What a request is about, worked out once from its method, path and query. Authorization, audit, routing and the verbs read this
-//! one value, so that what is authorized is what is done. Upstream: apiserver/pkg/endpoints/request/requestinfo.go.
+//! Parses a request's attributes once from its method, path and query. Authorization, audit, routing and the verbs all read this
+//! one value, so the action that is authorized is the one that is performed. Upstream:
+//! apiserver/pkg/endpoints/request/requestinfo.go.
 //!
-//! What nothing serves is authorized all the same, and is not found only then: whoever may not ask does not learn what there is.
+//! A path that is not served is authorized before it gets 404, so an unauthorized client cannot learn which paths exist.
 
 use crate::request::query::{Query, unescape};
 use caravel_api::kinds::Subresource;
@@ -28,57 +29,58 @@ pub struct RequestInfo {
     pub resource: String,
     /// Subresource, empty for the object itself.
     pub subresource: String,
-    /// Namespace, empty for cluster scope or all namespaces. A Namespace lies in itself.
+    /// Namespace, empty for cluster scope or all namespaces. For a Namespace object it is that object's name.
     pub namespace: String,
-    /// Object name, empty for collections; of a collection, the one name that is selected.
+    /// Object name. For a collection it is empty, unless a list or watch selects one `metadata.name`.
     pub name: String,
-    /// What follows the subresource (proxy paths), as it came, without a leading slash.
+    /// The path after the subresource (for proxies), still escaped, without a leading slash.
     pub rest: String,
     /// The terms of a collection's field selector.
     pub fields: Vec<FieldRequirement>,
-    /// Why there are none although some were sent.
+    /// The parse error of the field selector. If it is set, `fields` is empty.
     pub unclear: Option<BadSelector>,
-    /// What answers.
+    /// The kind of handler that serves the path.
     pub place: Route,
-    form: Form,
+    form: PathForm,
 }
 
-/// What of a path decides on who answers, beside its words.
+/// The structure of a resource path, which routing needs beside the names in it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Form {
-    /// Something in a namespace is meant.
-    below: bool,
-    /// One object is meant, not all.
+struct PathForm {
+    /// The path is below `namespaces/NAME/`, and is not a subresource of that Namespace.
+    in_namespace: bool,
+    /// The path names one object, not a collection.
     named: bool,
-    /// The old way to watch, and whether more is said than the object.
-    old_watch: bool,
-    deeper: bool,
-    reads: bool,
-    /// Some step of the path means different things to different readers.
-    unclear: bool,
+    /// The path has the deprecated `/watch/` prefix.
+    has_watch_prefix: bool,
+    has_subresource: bool,
+    is_read: bool,
+    /// Some segment, such as `..` or one with an escaped slash, could be read differently by a proxy or a backend.
+    is_ambiguous: bool,
 }
 
-/// What answers a path.
+/// The kind of handler that serves a path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Route {
-    /// A page of the server's own, if anything.
+    /// A non-resource URL, such as `/version`. It may not exist.
     #[default]
     Page,
-    /// Objects of a kind, one of them, or a part of one.
+    /// A collection, an object or a subresource of a kind in the catalog.
     Kind(ResourceTypeRef, Option<&'static Subresource>),
-    /// A resource that the catalog of kinds does not have: of a group that is answered, or newer, if anything.
+    /// A resource that is not in the catalog. It may belong to an aggregated or computed group, or to a CRD that was just
+    /// created.
     Elsewhere,
-    /// Something, but no request of this method.
+    /// The path is served, but not for this method (405).
     OtherMethod,
-    /// Nothing.
+    /// The path is not served (404).
     Nowhere,
 }
 
-/// Of the longest form: `apis/GROUP/VERSION/watch/namespaces/NAMESPACE/RESOURCE/NAME/SUBRESOURCE`, and what follows.
+/// The number of segments in `apis/GROUP/VERSION/watch/namespaces/NAMESPACE/RESOURCE/NAME/SUBRESOURCE/REST`, the longest form.
 const SEGMENTS: usize = 10;
 
 impl RequestInfo {
-    /// Reads the attributes of one request to a server that serves these kinds.
+    /// Parses the attributes of a request, and routes it among the kinds of `catalog`.
     #[must_use]
     pub fn parse(method: &Method, path: &str, query: &Query, catalog: &Catalog) -> Self {
         let whole = path.trim_start_matches('/');
@@ -103,15 +105,15 @@ impl RequestInfo {
             _ => return info,
         };
         info.is_resource = true;
-        let old_watch = rest.len() > 1 && rest[0] == "watch";
-        if old_watch {
+        let has_watch_prefix = rest.len() > 1 && rest[0] == "watch";
+        if has_watch_prefix {
             rest = &rest[1..];
         }
-        let mut below = false;
+        let mut in_namespace = false;
         if rest.len() > 1 && rest[0] == "namespaces" {
             info.namespace.push_str(&rest[1]);
-            below = rest.len() > 2 && !matches!(&*rest[2], "status" | "finalize");
-            if below {
+            in_namespace = rest.len() > 2 && !matches!(&*rest[2], "status" | "finalize");
+            if in_namespace {
                 rest = &rest[2..];
             }
         }
@@ -124,7 +126,7 @@ impl RequestInfo {
             info.rest.push('/');
         }
         let named = rest.len() > 1;
-        info.verb = verb(method, named, old_watch, query).to_owned();
+        info.verb = verb(method, named, has_watch_prefix, query).to_owned();
         if !named {
             info.select(query);
         }
@@ -135,33 +137,34 @@ impl RequestInfo {
                 is_segment(part)
             }
         };
-        info.form = Form {
-            below,
+        info.form = PathForm {
+            in_namespace,
             named,
-            old_watch,
-            deeper: rest.len() > 2,
-            reads: matches!(*method, Method::GET | Method::HEAD),
-            unclear: !parts[..used].iter().enumerate().all(is_clear),
+            has_watch_prefix,
+            has_subresource: rest.len() > 2,
+            is_read: matches!(*method, Method::GET | Method::HEAD),
+            is_ambiguous: !parts[..used].iter().enumerate().all(is_clear),
         };
         info.place = info.placed(catalog);
         info
     }
 
-    /// What answers if these are the kinds.
+    /// Routes the request among the kinds of `catalog`.
     #[must_use]
     pub fn placed(&self, catalog: &Catalog) -> Route {
         let form = self.form;
-        if form.unclear {
+        if form.is_ambiguous {
             return Route::Nowhere;
         }
         match self.place(catalog) {
-            Route::Kind(..) if form.old_watch && form.deeper => Route::Nowhere,
-            Route::Kind(..) if form.old_watch && !form.reads => Route::OtherMethod,
+            Route::Kind(..) if form.has_watch_prefix && form.has_subresource => Route::Nowhere,
+            Route::Kind(..) if form.has_watch_prefix && !form.is_read => Route::OtherMethod,
             place => place,
         }
     }
 
-    /// The selection of a collection. A rule for one name allows to list and to watch that one.
+    /// Parses a collection's field selector. Selecting `metadata.name` sets the name, so that a rule with `resourceNames` allows
+    /// a list or watch of that object.
     fn select(&mut self, query: &Query) {
         match parse_fields(query.text("fieldSelector").unwrap_or_default()) {
             Ok(fields) => self.fields = fields,
@@ -176,9 +179,14 @@ impl RequestInfo {
         }
     }
 
-    /// Kinds that live in namespaces are served there, and all their objects together to who reads; others only outside of them.
+    /// A namespaced kind is served inside a namespace, and can be listed and watched across all. A cluster-scoped kind is served
+    /// only outside namespaces.
     fn place(&self, catalog: &Catalog) -> Route {
-        let Form { below, named, .. } = self.form;
+        let PathForm {
+            in_namespace,
+            named,
+            ..
+        } = self.form;
         let Some(resource_type) = catalog.by_resource(&self.group, &self.version, &self.resource)
         else {
             return match self.rest.is_empty() {
@@ -186,38 +194,39 @@ impl RequestInfo {
                 false => Route::Nowhere,
             };
         };
-        let part = match self.subresource.as_str() {
+        let subresource = match self.subresource.as_str() {
             "" => None,
             name => match resource_type.subresource(name) {
                 None => return Route::Nowhere,
                 found => found,
             },
         };
-        let goes_on = part.is_some_and(|part| part.name == "proxy");
-        let kept = resource_type.is_stored();
-        if !self.rest.is_empty() && !goes_on || named && !resource_type.has_verb("get") {
+        let takes_path = subresource.is_some_and(|subresource| subresource.name == "proxy");
+        let is_stored = resource_type.is_stored();
+        if !self.rest.is_empty() && !takes_path || named && !resource_type.has_verb("get") {
             return Route::Nowhere;
         }
-        match (resource_type.is_namespaced(), below) {
-            (true, true) | (false, false) => Route::Kind(resource_type.clone(), part),
-            (true, false) if kept && !named => match self.verb.as_str() {
-                "list" | "watch" => Route::Kind(resource_type.clone(), part),
+        match (resource_type.is_namespaced(), in_namespace) {
+            (true, true) | (false, false) => Route::Kind(resource_type.clone(), subresource),
+            (true, false) if is_stored && !named => match self.verb.as_str() {
+                "list" | "watch" => Route::Kind(resource_type.clone(), subresource),
                 _ => Route::OtherMethod,
             },
             _ => Route::Nowhere,
         }
     }
 
-    /// The group and version whose own server could answer. Not of a path that it might read otherwise than it was authorized here.
+    /// The group and version by which to find an extension server. It is `None` for a path that such a server might read
+    /// differently from how it was authorized here.
     pub(crate) fn extension(&self) -> Option<(&str, &str)> {
-        let mut steps = self.path.strip_prefix("/apis/")?.split('/');
-        let is_plain = !self.form.unclear
-            && steps.clone().all(is_segment)
-            && (self.is_resource || steps.clone().count() == 2);
-        is_plain.then_some((steps.next()?, steps.next()?))
+        let mut segments = self.path.strip_prefix("/apis/")?.split('/');
+        let is_plain = !self.form.is_ambiguous
+            && segments.clone().all(is_segment)
+            && (self.is_resource || segments.clone().count() == 2);
+        is_plain.then_some((segments.next()?, segments.next()?))
     }
 
-    /// As authorizers see it.
+    /// The attributes for the authorizers.
     #[must_use]
     pub fn attributes<'a>(&'a self, user: &'a UserInfo) -> Attributes<'a> {
         Attributes {
@@ -235,9 +244,9 @@ impl RequestInfo {
     }
 }
 
-fn verb(method: &Method, named: bool, old_watch: bool, query: &Query) -> &'static str {
+fn verb(method: &Method, named: bool, has_watch_prefix: bool, query: &Query) -> &'static str {
     match *method {
-        _ if old_watch => "watch",
+        _ if has_watch_prefix => "watch",
         Method::GET | Method::HEAD if named => "get",
         Method::GET | Method::HEAD if query.flag("watch") => "watch",
         Method::GET | Method::HEAD => "list",
@@ -250,7 +259,7 @@ fn verb(method: &Method, named: bool, old_watch: bool, query: &Query) -> &'stati
     }
 }
 
-/// What can be one step of a path: everything else has another meaning to somebody on the way.
+/// Whether `text` is a path segment that every proxy and backend reads in the same way.
 fn is_segment(text: &str) -> bool {
     is_name(text) && !text.chars().any(char::is_control)
 }
@@ -341,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_served() {
+    fn paths_are_routed_by_scope_and_method() {
         for (method, target, want) in [
             ("GET", "/api/v1/pods", "pods"),
             ("GET", "/api/v1/namespaces/a/pods/b/log", "pods log"),
@@ -352,7 +361,7 @@ mod tests {
             ("DELETE", "/api/v1/pods", "other method"),
             ("POST", "/api/v1/watch/namespaces/a/pods", "other method"),
             ("GET", "/version", "page"),
-            // Cluster-wide kinds are not in a namespace, and objects of others are in one.
+            // Cluster-scoped objects are not served in a namespace, and namespaced objects only in one.
             ("GET", "/api/v1/namespaces/a/namespaces", "nowhere"),
             ("DELETE", "/api/v1/namespaces/a/namespaces/b", "nowhere"),
             ("GET", "/api/v1/namespaces/a/nodes/n", "nowhere"),
@@ -365,7 +374,7 @@ mod tests {
             ("GET", "/apis/apps/v1/namespaces/a", "elsewhere"),
             ("GET", "/apis/a.example/v1/namespaces/a/b/*/c", "elsewhere"),
             ("GET", "/apis/a.example/v1/namespaces/a/b/c/d/e", "nowhere"),
-            // What one side takes for a step of the path, and the other for two, or for none.
+            // These have a segment that another server could read as two, or as none.
             ("DELETE", "/api/v1/namespaces//pods", "nowhere"),
             ("GET", "/api/v1//pods", "nowhere"),
             ("GET", "/api/v1/namespaces/a%2Fpods", "nowhere"),
@@ -395,7 +404,7 @@ mod tests {
     }
 
     #[test]
-    fn one_name_is_selected_as_it_is_read() {
+    fn a_field_selector_sets_the_name_only_if_it_requires_one() {
         for (selector, name) in [
             ("metadata.name=x", "x"),
             ("metadata.name==x,spec.nodeName=n", "x"),
@@ -417,7 +426,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_proxy_is_asked_for_stays_as_it_came() {
+    fn a_proxied_path_is_kept_unchanged() {
         for (path, rest) in [
             ("stats/summary", "stats/summary"),
             ("logs/", "logs/"),

@@ -1,10 +1,10 @@
-//! Which form a response takes and which form a body has: the `Accept` and `Content-Type` headers.
+//! Content negotiation: the format of a response from `Accept`, and that of a request body from `Content-Type`.
 //! Upstream: apiserver/pkg/endpoints/handlers/negotiation.
 
 use http::HeaderMap;
 use http::header::{ACCEPT, ACCEPT_ENCODING, CONTENT_TYPE};
 
-/// How bytes are written.
+/// The serialization format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Encoding {
     /// `application/json`.
@@ -16,7 +16,7 @@ pub enum Encoding {
     Protobuf,
 }
 
-/// What shape an object or a list is given.
+/// The representation of an object or a list, which the `as` parameter of `Accept` selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub enum Shape {
     /// The object itself.
@@ -37,11 +37,9 @@ pub enum Shape {
 /// The chosen response form.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Accepted {
-    /// Bytes.
     pub encoding: Encoding,
-    /// Shape.
     pub shape: Shape,
-    /// Indented JSON was asked for.
+    /// Whether the client requested indented JSON.
     pub pretty: bool,
 }
 
@@ -109,12 +107,12 @@ pub fn accept(
     })
 }
 
-/// The same among the forms that an answer can be given.
+/// Chooses the response form among those for which `is_offered` is true; `None` is 406.
 #[must_use]
 pub fn accept_if(
     headers: &HeaderMap,
     pretty: bool,
-    has: impl Fn(Encoding, Shape) -> bool,
+    is_offered: impl Fn(Encoding, Shape) -> bool,
 ) -> Option<Accepted> {
     let header = headers
         .get(ACCEPT)
@@ -149,7 +147,7 @@ pub fn accept_if(
             };
             let encodable = encoding != Encoding::Protobuf
                 || matches!(shape, Shape::Object | Shape::Metadata | Shape::MetadataList);
-            (encodable && has(encoding, shape)).then_some(Accepted {
+            (encodable && is_offered(encoding, shape)).then_some(Accepted {
                 encoding,
                 shape,
                 pretty,
@@ -181,7 +179,7 @@ pub fn body_encoding(headers: &HeaderMap) -> Result<Encoding, String> {
     }
 }
 
-/// Whether the client takes gzip.
+/// Whether the client accepts gzip.
 #[must_use]
 pub fn takes_gzip(headers: &HeaderMap) -> bool {
     headers
@@ -235,7 +233,8 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, header.parse().unwrap());
             assert_eq!(
-                accept(&headers, false, || false).map(|it| (it.encoding, it.shape)),
+                accept(&headers, false, || false)
+                    .map(|accepted| (accepted.encoding, accepted.shape)),
                 want,
                 "{header}"
             );

@@ -1,8 +1,9 @@
 //! Moves work whose size a client chooses off the async workers: large bodies, objects and lists.
 //!
-//! A request runs in a [`scope`] and calls [`reserve`] once it knows a size. Small requests go on in place and pay nothing. A large
-//! one is polled as blocking work from then on, while another thread takes over the worker. Permits bound how many such requests
-//! decode and encode at once, and so their threads and memory. Holders get them in turns.
+//! A request runs in a [`scope`], and calls [`reserve`] once it knows the *cost* of its work, measured in bytes of JSON to
+//! decode. A small request continues in place at no expense. A larger one is *offloaded*: from then on it is polled as blocking
+//! work, while another thread takes over the worker. Permits bound how many such requests decode and encode at once, and so their
+//! threads and memory. Holders get the permits in turns.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -14,7 +15,7 @@ use caravel_host::{Backoff, PerHost, blocking};
 
 use crate::connection::holder::Holder;
 
-/// Costs are in bytes of JSON to decode. Work of this size takes a few milliseconds. A debug build is several times slower.
+/// The cost from which work is offloaded. It takes a few milliseconds. A debug build is several times slower.
 pub(crate) const MEDIUM: usize = if cfg!(debug_assertions) {
     8 << 10
 } else {
@@ -58,7 +59,8 @@ static PERMITS: PerHost<Permits> = PerHost::new(|| {
     }
 });
 
-/// A stream is not polled while its client does not read. In a semaphore's queue it would be given a permit and keep it.
+/// Retries instead of queueing. A stream is not polled while its client does not read, so in a semaphore's queue it would be
+/// given a permit and keep it.
 async fn stream_permit(pool: &Pool<Holder>, holder: Holder) -> Permit<Holder> {
     let mut backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(64));
     loop {
@@ -166,12 +168,12 @@ pub fn run_future<F: Future>(cost: usize, work: F) -> impl Future<Output = F::Ou
     poll_fn(move |context| run_now(cost, || work.as_mut().poll(context)))
 }
 
-/// Adds up the cost of work whose size shows only while it runs.
+/// Adds up the cost of work whose size is known only as it runs.
 #[derive(Default)]
 pub(crate) struct Meter(usize);
 
 impl Meter {
-    /// Calls [`reserve`] when the sum has grown to another size.
+    /// Calls [`reserve`] when the sum reaches a larger [`Size`].
     pub(crate) async fn add(&mut self, cost: usize) {
         let before = Size::of(self.0);
         self.0 = self.0.saturating_add(cost);

@@ -1,10 +1,10 @@
-//! What a write says about itself beside its object: dry run, field validation, field manager.
+//! Parses the options of a write: `dryRun`, `fieldValidation`, `fieldManager` and `force`.
 //! Upstream: apimachinery/pkg/apis/meta/v1/validation, with its messages.
 
 use crate::request::query::Query;
 use caravel_api::{ApiError, FieldError, FieldErrors, Path};
 
-/// What to do about fields nobody knows.
+/// The `fieldValidation` option, which says how unknown fields are handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub(crate) enum Validation {
     Ignore,
@@ -18,7 +18,7 @@ pub(crate) enum Validation {
 pub(crate) struct WriteOptions {
     pub dry_run: bool,
     pub validation: Validation,
-    /// Who writes, for managedFields.
+    /// The field manager that is recorded in managedFields.
     pub manager: String,
     /// Whether the client named the manager itself.
     pub manager_given: bool,
@@ -91,7 +91,7 @@ fn dry_run<'a>(values: impl Iterator<Item = &'a str>, errors: &mut Vec<FieldErro
     dry
 }
 
-/// As of a list in a body (`DeleteOptions.dryRun`).
+/// Validates a `dryRun` list from a request body (`DeleteOptions.dryRun`), and returns whether it requests a dry run.
 pub(crate) fn dry_run_list(values: &[String], kind: &str) -> Result<bool, ApiError> {
     let mut errors = Vec::new();
     let dry = dry_run(values.iter().map(String::as_str), &mut errors);
@@ -99,7 +99,7 @@ pub(crate) fn dry_run_list(values: &[String], kind: &str) -> Result<bool, ApiErr
     Ok(dry)
 }
 
-/// 422 about an options object, if there is anything wrong.
+/// Returns 422 for the options object `kind` unless `errors` is empty.
 pub(crate) fn refuse(kind: &str, errors: Vec<FieldError>) -> Result<(), ApiError> {
     if errors.is_empty() {
         Ok(())
@@ -113,7 +113,7 @@ pub(crate) fn refuse(kind: &str, errors: Vec<FieldError>) -> Result<(), ApiError
     }
 }
 
-/// The first word of the user agent, as upstream names a manager that did not say its name.
+/// The default field manager, which is the user agent up to its first slash, as upstream.
 fn manager_of(user_agent: Option<&str>) -> String {
     let name = user_agent
         .unwrap_or_default()

@@ -60,10 +60,10 @@ impl Query {
             .is_some_and(|value| !matches!(value.to_ascii_lowercase().as_str(), "0" | "false"))
     }
 
-    /// A whole number; `Err` carries the text that was none.
+    /// The value of `key` as an integer, `None` when it is absent or empty.
     ///
     /// # Errors
-    /// When the value is present, not empty and no integer.
+    /// The value itself, if it is not an integer.
     pub fn number(&self, key: &str) -> Result<Option<i64>, String> {
         match self.text(key) {
             None => Ok(None),
@@ -106,7 +106,7 @@ pub fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
         .into()
 }
 
-/// A text as one value of a query, or one step of a path.
+/// Percent-encodes a query value or a path segment.
 pub(crate) fn escape(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     for byte in text.bytes() {

@@ -38,7 +38,7 @@ enum Source {
     Name,
     Namespace,
     Node,
-    /// With the digest of the requirement's value.
+    /// A field of the decoded object, and the digest of the value that the requirement names.
     Decoded(Field, u64),
     /// A webhook has to convert the object first: see [`Selection::matches_converted`].
     Converted,
@@ -83,7 +83,7 @@ fn node_of(entry: &Entry) -> &str {
 }
 
 fn decoded_field(resource_type: &ResourceTypeRef, path: &str) -> Field {
-    let definition = resource_type
+    let crd_revision = resource_type
         .custom
         .as_ref()
         .map(|custom| custom.source.revision);
@@ -91,7 +91,7 @@ fn decoded_field(resource_type: &ResourceTypeRef, path: &str) -> Field {
         &*resource_type.group,
         &*resource_type.version,
         &*resource_type.plural,
-        definition,
+        crd_revision,
         path,
     );
     let resource_type = resource_type.clone();
@@ -113,7 +113,7 @@ fn names_values(requirement: &Requirement) -> bool {
     matches!(requirement.operator, Operator::Equals | Operator::In)
 }
 
-/// Lower for fields whose value few objects share.
+/// Ranks a field for the choice of an index. The rank is lower for fields whose value few objects share.
 fn breadth(path: &str) -> usize {
     let narrow = ["uid", "IP", "name", "Name"]
         .iter()
@@ -122,7 +122,7 @@ fn breadth(path: &str) -> usize {
 }
 
 impl Selection {
-    /// What a collection's request selects; a field that cannot be selected by is 400. The fields are those that were authorized.
+    /// Parses the selectors of a request. An unsupported field gives 400. The field selector is the one that was authorized.
     pub(crate) fn of(
         resource_type: &ResourceTypeRef,
         context: &RequestContext,
@@ -138,7 +138,7 @@ impl Selection {
             return Err(ApiError::bad_request(bad.to_string()));
         }
         let mut fields = context.info.fields.clone();
-        // An old path to watch one object names it.
+        // The deprecated `/watch/` path of one object has its name in the path instead of a selector.
         if !context.info.name.is_empty() && fields.is_empty() {
             fields.push(FieldRequirement {
                 path: NAME.to_owned(),

@@ -1,14 +1,13 @@
-//! The object that a request is about.
+//! Identifies the object that a request addresses.
 
 use caravel_api::{Key, ResourceTypeRef};
 use caravel_registry::Resource;
 
-/// Which object.
 #[derive(Clone, Debug)]
 pub(crate) struct Target {
-    /// The kind in the version that has rules: all is decided on this one.
+    /// The kind in the version that has a Rust type. Defaults, admission and validation use this one.
     pub resource_type: ResourceTypeRef,
-    /// The version in which the client speaks and is answered.
+    /// The kind in the version that the client sends and receives.
     pub version: ResourceTypeRef,
     pub namespace: String,
     pub name: String,

@@ -1,7 +1,7 @@
 //! Admits large writes to the store in turns by holder.
 //!
-//! The store refuses every write while 64 MiB of them wait. Small writes are bounded by the seats of priority and fairness, and
-//! these turns keep the others below the rest.
+//! The store refuses every write while 64 MiB of them wait. Small writes are bounded by the seats of priority and fairness. This
+//! queue bounds the medium and large ones, so that all together stay below that limit.
 
 use crate::connection::holder::Holder;
 use caravel_host::fair::{FairPermit, FairSemaphore};

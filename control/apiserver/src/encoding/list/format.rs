@@ -1,4 +1,4 @@
-//! The encodings of a list, as what precedes its items, a run of items, and what follows them.
+//! Encodes a list in each format, in three parts: the bytes before its items, a batch of items, and the bytes after them.
 
 use std::borrow::Cow;
 
@@ -51,7 +51,8 @@ pub(super) struct Encoder {
 }
 
 impl Encoder {
-    /// What precedes and what follows the items, of which there is at least one. `length` is theirs, if the format needs it.
+    /// The bytes before and after the items, of which there must be at least one. `length` is the items' encoded length, if the
+    /// format needs it.
     pub(super) fn envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
         let opening = || format!(r#"{},"{}":["#, self.head, self.field).into_bytes();
         match self.format {
@@ -162,7 +163,7 @@ impl Encoder {
         items.iter().map(length).sum()
     }
 
-    /// The cost of encoding `items`, as [`crate::request::offload`] counts.
+    /// The cost of encoding `items`, in the units of [`crate::request::offload`].
     pub(super) fn cost(&self, items: &[Item]) -> usize {
         if let Some(length) = self.cached_length(items) {
             return length / 256;
@@ -200,7 +201,8 @@ fn push_field(out: &mut Vec<u8>, number: u8, bytes: &[u8]) {
     out.extend_from_slice(bytes);
 }
 
-/// Over gRPC every object names its kind; the items of a built-in list over HTTP do not.
+/// Adds `apiVersion` and `kind` to an item that lacks them. Over gRPC every object has them, unlike the items of a built-in list
+/// over HTTP.
 pub(crate) fn with_type<'a>(item: &'a [u8], api_version: &str, list_kind: &str) -> Cow<'a, [u8]> {
     match (item.strip_prefix(b"{"), list_kind.strip_suffix("List")) {
         (Some(members), Some(kind))

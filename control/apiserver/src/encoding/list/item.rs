@@ -12,14 +12,14 @@ use crate::encoding::shape::{self, Include};
 
 pub(crate) struct Item {
     pub(super) json: Bytes,
-    /// The version to show it in and the revision that wrote it, unless it is served as it is.
+    /// The version to convert it to, and the revision that wrote it. It is `None` if the stored bytes are served unchanged.
     conversion: Option<(ResourceTypeRef, Revision)>,
     pub(super) cacheable: Option<Cacheable>,
 }
 
 pub(super) enum ItemShape {
     Whole,
-    /// With the start of an object whose `kind` and `apiVersion` come first.
+    /// The object without `kind` and `apiVersion`. The string is the prefix to strip from an object that begins with those two.
     WithoutType(String),
     Metadata,
     Row(ResourceTypeRef, Include, jiff::Timestamp),
@@ -54,7 +54,7 @@ impl Item {
         self.conversion.is_none()
     }
 
-    /// Its JSON.
+    /// The item's JSON in the requested version and in `shape`.
     pub(super) fn shown(&self, shape: &ItemShape) -> Result<Bytes, ApiError> {
         let json = match (&self.conversion, &self.cacheable) {
             (None, _) => self.json.clone(),
@@ -81,7 +81,7 @@ impl Item {
     }
 }
 
-/// For objects with members between the two, such as a ConfigMap's `data`. The parts share the stored bytes.
+/// Appends slices of `item` that leave out `apiVersion` and `kind` wherever they are; a ConfigMap has its `data` between them.
 pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
     let mut spans: Vec<_> = ["apiVersion", "kind"]
         .into_iter()
@@ -90,7 +90,7 @@ pub(super) fn push_without_type_meta(parts: &mut Vec<Bytes>, item: &Bytes) {
     spans.sort_by_key(|span| span.start);
     let mut from = 0;
     for mut span in spans {
-        // Two leading members claim the same comma; the next one goes instead.
+        // If both members come first, their spans include the same comma. Remove the following comma instead.
         if span.start < from {
             span = from..span.end + usize::from(item.get(span.end) == Some(&b','));
         }

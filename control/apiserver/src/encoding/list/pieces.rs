@@ -20,8 +20,9 @@ use crate::request::offload;
 
 /// Bytes of objects in one piece.
 const PIECE: usize = 64 << 10;
-/// A format that begins with its length is encoded once to measure it. So many bytes of that are kept for all lists together; the
-/// rest is encoded again. No list waits for this memory or fails without it, so it needs no shares.
+/// A format that begins with its length is encoded once to measure it. All lists together keep this many bytes of that output,
+/// and encode the rest again when they send it. No list waits for this memory or fails without it, so it is not divided among
+/// holders.
 pub(super) const MEASURED_BYTES: usize = 32 << 20;
 static MEASURED: PerHost<Semaphore> = PerHost::new(|| Semaphore::new(MEASURED_BYTES));
 
