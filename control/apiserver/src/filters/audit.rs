@@ -1,9 +1,9 @@
-//! A record of every request: who asked for what, and what became of it. One `audit.k8s.io/v1` Event a line, at the level that
-//! the [`policy`] gives it. Without a policy that is Metadata: bodies are never recorded, so no secret can be.
+//! The audit log. Each line is an `audit.k8s.io/v1` Event, at the level that the [`policy`] gives its request. Without a policy
+//! the level is Metadata, which records no bodies and therefore no secrets.
 //!
-//! Follows `apiserver/pkg/audit` and its log backend. A [`AuditContext`] goes with a request; however the request ends, also with the
-//! client gone or the handler in panic, the trail ends in a record. Records wait in a bounded queue for the thread that writes
-//! them ([`file`]); where that cannot keep up, requests wait a moment for it, and what is lost then is counted.
+//! Follows `apiserver/pkg/audit` and its log backend. An [`AuditContext`] accompanies each request, and writes a record however
+//! the request ends, even if the client disconnects or the handler panics. Records wait in a bounded queue for the thread that
+//! writes them ([`file`]). If the queue is full, a request waits briefly; after that its record is dropped and counted.
 
 mod bodies;
 mod event;
@@ -30,23 +30,23 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// Records that wait for the disk.
+/// The most records that wait to be written.
 pub(crate) const QUEUE: usize = 4_096;
-/// Bytes of request and response bodies in those records.
+/// The most bytes of request and response bodies in those records.
 const QUEUED_BODIES: usize = 32 << 20;
 /// How long a request waits for a place in the queue before its record is lost.
-const PATIENCE: Duration = Duration::from_secs(1);
-/// How long the end of the server waits for the last records.
-const FLUSH: Duration = Duration::from_secs(2);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long shutdown waits for the last records to be written.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Where records go (`--audit-log-path` and its companions).
+/// The settings of the audit log (`--audit-log-path` and the related flags).
 #[derive(Clone, Debug)]
 pub struct AuditLog {
-    /// The file; its directory must be there.
+    /// The log file. Its directory must exist.
     pub path: PathBuf,
-    /// A file that would grow beyond this is put aside first, bytes.
+    /// The file is rotated before it would exceed this many bytes.
     pub max_bytes: u64,
-    /// So many files that were put aside are kept.
+    /// The number of rotated files that are kept.
     pub backups: usize,
     /// Without one, every request is recorded at level Metadata.
     pub policy: Option<Arc<AuditPolicy>>,
@@ -62,9 +62,9 @@ impl AuditLog {
 
 /// A message to the thread that writes the log.
 pub(crate) enum Job {
-    /// A record, and the room that its bodies take in the queue.
+    /// A record, and the permits for the memory of its bodies.
     Line(Vec<u8>, Vec<Permit<Holder>>),
-    /// Answered when everything before it is with the kernel.
+    /// A request for a signal once all earlier records have been written to the kernel.
     Flush(oneshot::Sender<()>),
 }
 
@@ -73,8 +73,9 @@ pub(crate) enum Job {
 pub(crate) struct Log {
     jobs: mpsc::Sender<Job>,
     policy: Option<Arc<AuditPolicy>>,
-    /// A revoked permit's record is still written, so that another user's bodies are never dropped for a larger holder's.
-    room: Pool<Holder>,
+    /// The memory of queued bodies. A record is written even if its permit is revoked, so a larger holder never displaces another
+    /// user's bodies.
+    permits: Pool<Holder>,
     events: IntCounter,
     errors: IntCounter,
 }
@@ -85,7 +86,7 @@ impl Log {
         async move { jobs.closed().await }
     }
 
-    /// The queue, its other end, and the counter of what could not be written.
+    /// Returns the log, the receiving end of its queue, and the counter of records that could not be written.
     pub(crate) fn new(
         registry: &Registry,
         policy: Option<Arc<AuditPolicy>>,
@@ -111,7 +112,7 @@ impl Log {
         let log = Self {
             jobs,
             policy,
-            room: Pool::new(QUEUED_BODIES),
+            permits: Pool::new(QUEUED_BODIES),
             events,
             errors: errors.clone(),
         };
@@ -123,7 +124,7 @@ impl Log {
         match self.jobs.try_send(line) {
             Ok(()) => {}
             Err(mpsc::error::TrySendError::Full(job)) => {
-                if self.jobs.send_timeout(job, PATIENCE).await.is_err() {
+                if self.jobs.send_timeout(job, QUEUE_TIMEOUT).await.is_err() {
                     self.errors.inc();
                 }
             }
@@ -131,7 +132,7 @@ impl Log {
         }
     }
 
-    /// For those who cannot wait: a drop.
+    /// Queues a record without waiting, for use in `Drop`.
     fn write_now(&self, line: Job) {
         self.events.inc();
         if self.jobs.try_send(line).is_err() {
@@ -139,7 +140,7 @@ impl Log {
         }
     }
 
-    /// Waits until what was recorded so far is with the kernel, for a moment.
+    /// Waits up to [`FLUSH_TIMEOUT`] until all queued records have been written to the kernel.
     pub(crate) async fn flush(&self) {
         let (done, written) = oneshot::channel();
         let flushed = async {
@@ -147,16 +148,16 @@ impl Log {
                 let _ = written.await;
             }
         };
-        if tokio::time::timeout(FLUSH, flushed).await.is_err() {
+        if tokio::time::timeout(FLUSH_TIMEOUT, flushed).await.is_err() {
             tracing::warn!("the last audit records were not written in time");
         }
     }
 }
 
 /// The audit event of one request. If it is dropped early, it records that the request did not complete.
-pub(crate) struct AuditContext(Option<Box<Open>>);
+pub(crate) struct AuditContext(Option<Box<PendingEvent>>);
 
-struct Open {
+struct PendingEvent {
     log: Log,
     event: Event,
     verdict: Verdict,
@@ -165,7 +166,7 @@ struct Open {
     response: Option<Captured>,
 }
 
-impl Open {
+impl PendingEvent {
     fn decide(&mut self, user: Option<&UserInfo>, context: &RequestContext) {
         if let Some(policy) = &self.log.policy {
             self.verdict = policy.verdict(user, &context.info);
@@ -173,7 +174,7 @@ impl Open {
         }
     }
 
-    /// Whether the bodies of this level are recorded. Those of streams and of paths that are not resources never are.
+    /// Whether the bodies of this level are recorded. Those of long-running requests and non-resource URLs never are.
     fn copies(&self, level: Level, context: &RequestContext) -> bool {
         self.verdict.level >= level && context.info.is_resource && !context.is_long_running()
     }
@@ -183,18 +184,18 @@ impl Open {
         if !self.verdict.records(stage) {
             return None;
         }
-        let mut room = Vec::new();
+        let mut permits = Vec::new();
         let [request, response] = [self.request.take(), self.response.take()].map(|body| {
             let json = body?.json(self.verdict.omit_managed_fields).transpose()?;
             let queued = json.and_then(|json| {
-                let permit = self.log.room.take(self.holder.clone(), json.get().len());
-                room.push(permit.map_err(|_| Truncated)?);
+                let permit = self.log.permits.take(self.holder.clone(), json.get().len());
+                permits.push(permit.map_err(|_| Truncated)?);
                 Ok(json)
             });
             queued.map_err(|Truncated| self.event.truncated()).ok()
         });
         (self.event.request_object, self.event.response_object) = (request, response);
-        Some(Job::Line(self.event.line(stage), room))
+        Some(Job::Line(self.event.line(stage), permits))
     }
 
     async fn write(&mut self, stage: Stage) {
@@ -203,7 +204,7 @@ impl Open {
         }
     }
 
-    /// For a request that gets one record in all, which omitting ResponseStarted must not hide.
+    /// Writes the only record of a tunnel or a call. If the policy omits ResponseStarted, it uses ResponseComplete instead.
     async fn write_started(&mut self) {
         let stage = match self.verdict.records(Stage::ResponseStarted) {
             true => Stage::ResponseStarted,
@@ -225,7 +226,7 @@ impl AuditContext {
             let id = context.audit.to_str().unwrap_or_default();
             let mut event = Event::begin(id, request.uri(), request.headers(), address);
             event.about(&context.info);
-            let mut open = Box::new(Open {
+            let mut pending = Box::new(PendingEvent {
                 log: log.clone(),
                 event,
                 verdict: Verdict::DEFAULT,
@@ -233,35 +234,35 @@ impl AuditContext {
                 request: None,
                 response: None,
             });
-            open.decide(None, context);
-            open
+            pending.decide(None, context);
+            pending
         }))
     }
 
-    /// What a create's object is called.
+    /// Records the name of the object that the request created.
     pub(crate) fn created(&mut self, name: &str) {
-        if let Some(open) = &mut self.0 {
-            open.event.created(name);
+        if let Some(pending) = &mut self.0 {
+            pending.event.created(name);
         }
     }
 
-    /// The user is known, and with it the policy's rule. Impersonation does not change the rule.
+    /// Records the authenticated user, and selects the policy's rule for that user. Impersonation does not change the rule.
     pub(crate) async fn authenticated(&mut self, context: &RequestContext) {
-        if let Some(open) = &mut self.0 {
-            open.event.user(&context.user);
-            open.holder = context.holder();
-            open.decide(Some(&context.user), context);
-            open.write(Stage::RequestReceived).await;
+        if let Some(pending) = &mut self.0 {
+            pending.event.user(&context.user);
+            pending.holder = context.holder();
+            pending.decide(Some(&context.user), context);
+            pending.write(Stage::RequestReceived).await;
         }
     }
 
     pub(crate) fn copy_request(&mut self, context: &RequestContext, request: &mut Request<Body>) {
-        if let Some(open) = self
+        if let Some(pending) = self
             .0
             .as_mut()
-            .filter(|it| it.copies(Level::Request, context))
+            .filter(|pending| pending.copies(Level::Request, context))
         {
-            open.request = Some(Captured::of_request(request));
+            pending.request = Some(Captured::of_request(request));
         }
     }
 
@@ -271,87 +272,87 @@ impl AuditContext {
         response: &mut Response<Body>,
         outcome: &Outcome,
     ) {
-        if let Some(open) = &mut self.0
-            && open.copies(Level::RequestResponse, context)
+        if let Some(pending) = &mut self.0
+            && pending.copies(Level::RequestResponse, context)
         {
             // The client may disconnect during the copy.
-            open.event.outcome(response.status().as_u16(), outcome);
-            open.response = Some(Box::pin(Captured::of_response(response)).await);
+            pending.event.outcome(response.status().as_u16(), outcome);
+            pending.response = Some(Box::pin(Captured::of_response(response)).await);
         }
     }
 
-    /// Whom they speak for.
+    /// Records the impersonated user.
     pub(crate) fn impersonates(&mut self, user: &UserInfo) {
-        if let Some(open) = &mut self.0 {
-            open.event.impersonates(user);
+        if let Some(pending) = &mut self.0 {
+            pending.event.impersonates(user);
         }
     }
 
-    /// Whether they may, and why.
+    /// Records the authorizer's decision and its reason.
     pub(crate) fn decided(&mut self, allowed: bool, reason: &str) {
-        if let Some(open) = &mut self.0 {
-            open.event.decided(allowed, reason);
+        if let Some(pending) = &mut self.0 {
+            pending.event.decided(allowed, reason);
         }
     }
 
     pub(crate) fn annotate(&mut self, key: String, value: String) {
-        if let Some(open) = &mut self.0 {
-            open.event.annotations.entry(key.into()).or_insert(value);
+        if let Some(pending) = &mut self.0 {
+            pending.event.annotations.entry(key.into()).or_insert(value);
         }
     }
 
-    /// The request has its answer. A long one is recorded now and at its end, others now.
+    /// Records the response. A long-running request gets a second record when its body ends.
     pub(crate) async fn answered(
         mut self,
         response: Response<Body>,
         outcome: Outcome,
         long: bool,
     ) -> Response<Body> {
-        let Some(mut open) = self.0.take() else {
+        let Some(mut pending) = self.0.take() else {
             return response;
         };
-        open.event.outcome(response.status().as_u16(), &outcome);
+        pending.event.outcome(response.status().as_u16(), &outcome);
         if !long || !response.status().is_success() && response.status().as_u16() != 101 {
             let stage = match outcome {
                 Outcome::Panicked => Stage::Panic,
                 _ => Stage::ResponseComplete,
             };
-            open.write(stage).await;
+            pending.write(stage).await;
             return response;
         }
         if response.status().as_u16() == 101 {
-            // The tunnel is no body of this answer; its end is not seen here.
-            open.write_started().await;
+            // The tunnel is not a response body, so its end cannot be observed here.
+            pending.write_started().await;
             return response;
         }
-        open.write(Stage::ResponseStarted).await;
-        let trail = AuditContext(Some(open));
-        // A long answer: its end ends the trail.
-        response.map(|answer| body::keeping(answer, trail))
+        pending.write(Stage::ResponseStarted).await;
+        let audit = AuditContext(Some(pending));
+        // Dropping the body drops the context, which writes the final record.
+        response.map(|sent| body::keeping(sent, audit))
     }
 }
 
 impl AuditContext {
-    /// The request is let in, and how it ends is not seen here: a tunnel, a call.
+    /// Records that a tunnel or a gRPC call was admitted. Its end cannot be observed here.
     pub(crate) async fn began(mut self) {
-        if let Some(mut open) = self.0.take() {
-            open.event.outcome(200, &Outcome::Answered);
-            open.write_started().await;
+        if let Some(mut pending) = self.0.take() {
+            pending.event.outcome(200, &Outcome::Answered);
+            pending.write_started().await;
         }
     }
 }
 
 impl Drop for AuditContext {
     fn drop(&mut self) {
-        if let Some(mut open) = self.0.take()
-            && let Some(record) = open.record(Stage::ResponseComplete)
+        if let Some(mut pending) = self.0.take()
+            && let Some(record) = pending.record(Stage::ResponseComplete)
         {
-            open.log.write_now(record);
+            pending.log.write_now(record);
         }
     }
 }
 
-/// The thread's other end, made with the server and run until it goes.
+/// Opens the log file. Returns the queue for requests, and the writer that must be run to drain it.
 pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
     log: &AuditLog,
     registry: &Registry,
@@ -370,7 +371,7 @@ pub(crate) fn open<E: From<caravel_exporter::MetricsError>>(
     ))
 }
 
-/// Writes what comes, until all senders are gone. Blocks: it wants a thread of its own.
+/// Writes queued records until all senders are dropped. It blocks, so it needs a thread of its own.
 pub(crate) struct Writer {
     queue: mpsc::Receiver<Job>,
     file: file::Rotating,
@@ -386,7 +387,7 @@ impl Writer {
             let failures = self.errors.get();
             for job in batch.drain(..) {
                 match job {
-                    Job::Line(line, _room) => self.write(&line),
+                    Job::Line(line, _permits) => self.write(&line),
                     Job::Flush(done) => flushed.push(done),
                 }
             }
@@ -441,13 +442,13 @@ mod tests {
             let mut request = request.body(body::full(json)).unwrap();
             let mut context = RequestContext::new(&store, &request);
             context.user = UserInfo::new(user, &[]);
-            let mut trail = AuditContext::begin(Some(&log), &context, &request);
-            trail.authenticated(&context).await;
-            let mut open = trail.0.take().unwrap();
-            open.request = Some(Captured::of_request(&mut request));
+            let mut audit = AuditContext::begin(Some(&log), &context, &request);
+            audit.authenticated(&context).await;
+            let mut pending = audit.0.take().unwrap();
+            pending.request = Some(Captured::of_request(&mut request));
             body::read(request.into_body()).await.unwrap();
-            let record = open.record(Stage::ResponseComplete);
-            open.event.request_object.is_some().then_some(record)
+            let record = pending.record(Stage::ResponseComplete);
+            pending.event.request_object.is_some().then_some(record)
         };
         let mut queued = Vec::new();
         while let Some(record) = record("greedy").await {

@@ -44,7 +44,7 @@ pub(crate) fn register_certificate_expiration(
     Ok(histogram)
 }
 
-/// After a failure, the user is anonymous.
+/// Sets the request's user. After a failure, the user is anonymous.
 pub(crate) async fn authenticate(
     filter: &Authenticators,
     context: &mut RequestContext,
@@ -71,7 +71,7 @@ async fn identify(
 ) -> Result<(), ApiError> {
     let peer = extensions.get::<Peer>();
     let certificates = peer.map(|peer| &*peer.certificates).unwrap_or_default();
-    // A caller in this process may bring its identity; nothing that came over a socket can.
+    // A caller in this process passes its identity as an extension, which a request from a socket cannot have.
     if let Some(user) = extensions.get::<UserInfo>() {
         context.user = user.clone();
         context.epoch = extensions.get::<Epoch>().copied();

@@ -10,11 +10,11 @@ use caravel_store::Store;
 pub(super) fn authorize(
     store: &Store,
     context: &RequestContext,
-    trail: &mut AuditContext,
+    audit: &mut AuditContext,
 ) -> Result<(), ApiError> {
     let mut check = |attributes: Attributes<'_>| {
         let decision = decide(store, &attributes);
-        trail.decided(decision.is_allowed(), decision.reason());
+        audit.decided(decision.is_allowed(), decision.reason());
         allowed(&attributes, &decision)
     };
     let Some(resources) = context.replaced_watches else {

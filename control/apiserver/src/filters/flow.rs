@@ -1,8 +1,11 @@
-//! How many requests run at once, and who waits: priority and fairness. A request of a person, a node or a workload gets a seat, or
-//! waits for one in a bounded queue of its flow for a bounded time; else 429 with Retry-After.
+//! API Priority and Fairness (APF): limits how many requests run at once, and queues the others fairly.
 //!
-//! Follows `apiserver/pkg/util/flowcontrol` with the cluster's FlowSchemas and priority levels ([`config`]); the decision is [`fair`]'s. Long-running
-//! requests (watches, logs, exec) take no seat, as upstream's after their start. Administrators (`system:masters`) are exempt.
+//! A FlowSchema assigns each request a priority level and a *flow*, such as its user. The request needs a *seat* of that level to
+//! run. If none is free, it waits for a limited time in a bounded queue of its flow, and otherwise gets 429 with Retry-After.
+//!
+//! Follows `apiserver/pkg/util/flowcontrol`. [`config`] reads the cluster's FlowSchemas and priority levels, and [`fair`] decides
+//! which request runs next. Long-running requests (watches, logs, exec) take no seat; upstream's hold one only while they start.
+//! Administrators (`system:masters`) are exempt.
 
 mod accounts;
 mod config;
@@ -34,13 +37,13 @@ use tokio::time::Instant;
 
 /// Upstream's defaults of `--max-requests-inflight` + `--max-mutating-requests-inflight`.
 const SEATS: usize = 600;
-/// A quarter of a request's deadline, as upstream.
-const PATIENCE: Duration = Duration::from_secs(15);
+/// The longest wait in a queue: a quarter of a request's deadline, as upstream.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The seats, the queues and their figures.
+/// The APF state of a server: its configuration, seats, queues and metrics.
 pub(crate) struct Flow {
-    room: Arc<Capacity>,
-    /// With the revision that it was read at.
+    capacity: Arc<Capacity>,
+    /// The configuration, with the revision and the version at which it was read.
     config: RwLock<(Revision, Version, Config)>,
     /// The newest revision at which `config` is known to be current.
     checked: AtomicU64,
@@ -48,7 +51,7 @@ pub(crate) struct Flow {
     hasher: RandomState,
     accounts: AccountFlows,
     relists: Relists,
-    /// By priority level.
+    /// The `Retry-After` of each priority level.
     retry_after: Mutex<HashMap<String, RetryAfter>>,
 }
 
@@ -56,20 +59,20 @@ struct Capacity {
     pool: Mutex<SeatPool<Waiter>>,
 }
 
-/// Who waits: is given its seat.
+/// A queued request, with the channel on which it receives its seat.
 struct Waiter {
     number: u64,
-    give: oneshot::Sender<Seat>,
+    sender: oneshot::Sender<Seat>,
 }
 
-/// A seat; dropping it lets the next one in.
+/// An occupied seat. Dropping it dispatches the next queued request.
 struct Seat {
-    room: Arc<Capacity>,
-    place: Ticket,
+    capacity: Arc<Capacity>,
+    ticket: Ticket,
     taken: bool,
 }
 
-/// Leave to run, until dropped.
+/// The permission to run a request, until it is dropped.
 pub(crate) struct Permit {
     _seat: Option<Seat>,
     _own_flow: Option<OwnFlow>,
@@ -84,7 +87,7 @@ impl Flow {
     fn with(registry: &Registry, seats: usize) -> Result<Self, MetricsError> {
         let config = Config::new(Vec::new(), Vec::new());
         let flow = Self {
-            room: Arc::new(Capacity {
+            capacity: Arc::new(Capacity {
                 pool: Mutex::new(SeatPool::new(&config.levels, seats)),
             }),
             config: RwLock::new((Revision(0), (0, Revision(0)), config)),
@@ -99,7 +102,7 @@ impl Flow {
         Ok(flow)
     }
 
-    /// The request's schema in the configuration of `snapshot`, or of a newer one.
+    /// Finds the request's FlowSchema, in the configuration of `snapshot` or in a newer one.
     pub(crate) fn classify(
         &self,
         snapshot: &Snapshot,
@@ -137,7 +140,7 @@ impl Flow {
     }
 
     fn apply(&self, config: &Config) {
-        let mut pool = self.room.pool.lock();
+        let mut pool = self.capacity.pool.lock();
         pool.configure(&config.levels);
         self.metrics.remove_levels();
         self.retry_after.lock().clear();
@@ -146,10 +149,10 @@ impl Flow {
             self.metrics.nominal(&level.name, seats);
         }
         drop(pool);
-        Capacity::let_in(&self.room);
+        Capacity::dispatch(&self.capacity);
     }
 
-    /// A seat to run in, at once or after a wait in its flow's queue.
+    /// Takes a seat, waiting in the flow's queue if necessary. `continues` is true for a list with a continue token.
     pub(crate) async fn enter(
         &self,
         schema: &Schema,
@@ -196,7 +199,7 @@ impl Flow {
         continues: bool,
         labels: Labels<'_>,
     ) -> Result<Seat, ApiError> {
-        let arrival = Capacity::arrive(&self.room, level, flow, continues);
+        let arrival = Capacity::arrive(&self.capacity, level, flow, continues);
         let mut waiting = match arrival {
             Ok(Entry::Seated(seat)) => {
                 self.metrics.waited(labels, true, Duration::ZERO);
@@ -243,15 +246,15 @@ impl Capacity {
             .position(level)
             .ok_or(fair::Refused::ConcurrencyLimit)?;
         match pool.arrive(level, flow, continues) {
-            Arrival::Runs(place) => Ok(Entry::Seated(Seat::new(this, place))),
+            Arrival::Runs(ticket) => Ok(Entry::Seated(Seat::new(this, ticket))),
             Arrival::Refused(why) => Err(why),
-            Arrival::Waits(place) => {
-                let (give, seat) = oneshot::channel();
+            Arrival::Waits(ticket) => {
+                let (sender, seat) = oneshot::channel();
                 let number = pool.number();
-                pool.wait(place, Waiter { number, give });
+                pool.wait(ticket, Waiter { number, sender });
                 Ok(Entry::Waiting(Waiting {
-                    room: this.clone(),
-                    place,
+                    capacity: this.clone(),
+                    ticket,
                     number,
                     seat,
                 }))
@@ -259,25 +262,25 @@ impl Capacity {
         }
     }
 
-    /// Gives every free seat to who is next.
-    fn let_in(this: &Arc<Self>) {
+    /// Gives each free seat to the next queued request.
+    fn dispatch(this: &Arc<Self>) {
         loop {
             let next = this.pool.lock().next();
-            let Some((place, waiter)) = next else { return };
-            if let Err(mut seat) = waiter.give.send(Seat::new(this, place)) {
-                // Gone in this moment: its seat goes to the next, here rather than by a drop within a drop.
+            let Some((ticket, waiter)) = next else { return };
+            if let Err(mut seat) = waiter.sender.send(Seat::new(this, ticket)) {
+                // The request was just cancelled. Free its seat here, because `Seat::drop` would recurse into this function.
                 seat.taken = false;
-                this.pool.lock().leave(place);
+                this.pool.lock().leave(ticket);
             }
         }
     }
 }
 
 impl Seat {
-    fn new(room: &Arc<Capacity>, place: Ticket) -> Self {
+    fn new(capacity: &Arc<Capacity>, ticket: Ticket) -> Self {
         Self {
-            room: room.clone(),
-            place,
+            capacity: capacity.clone(),
+            ticket,
             taken: true,
         }
     }
@@ -286,33 +289,33 @@ impl Seat {
 impl Drop for Seat {
     fn drop(&mut self) {
         if self.taken {
-            self.room.pool.lock().leave(self.place);
-            Capacity::let_in(&self.room);
+            self.capacity.pool.lock().leave(self.ticket);
+            Capacity::dispatch(&self.capacity);
         }
     }
 }
 
-/// A place in a queue; dropping it gives it up.
+/// A request's position in a queue. Dropping it removes the request from the queue.
 struct Waiting {
-    room: Arc<Capacity>,
-    place: Ticket,
+    capacity: Arc<Capacity>,
+    ticket: Ticket,
     number: u64,
     seat: oneshot::Receiver<Seat>,
 }
 
 impl Waiting {
     async fn seat(&mut self) -> Option<Seat> {
-        match tokio::time::timeout(PATIENCE, &mut self.seat).await {
+        match tokio::time::timeout(QUEUE_TIMEOUT, &mut self.seat).await {
             Ok(seat) => seat.ok(),
             Err(_) if self.give_up() => None,
-            // Let in at the last moment.
+            // The request got its seat just as the wait timed out.
             Err(_) => self.seat.try_recv().ok(),
         }
     }
 
     fn give_up(&self) -> bool {
-        let mut pool = self.room.pool.lock();
-        pool.give_up(self.place, |waiter| waiter.number == self.number)
+        let mut pool = self.capacity.pool.lock();
+        pool.give_up(self.ticket, |waiter| waiter.number == self.number)
     }
 }
 
@@ -355,7 +358,7 @@ mod tests {
         flow.enter(&schema, user, info, false).await
     }
 
-    fn figure(registry: &Registry, line: &str) -> bool {
+    fn has_metric(registry: &Registry, line: &str) -> bool {
         let text = String::from_utf8(registry.text().unwrap()).unwrap();
         text.lines().any(|found| found == line)
     }
@@ -364,11 +367,11 @@ mod tests {
     async fn a_flood_is_refused_and_others_run() {
         let (flow, registry) = flow();
         let (joe, ann, info) = (user("joe"), user("ann"), pods("a"));
-        let mut inside = Vec::new();
+        let mut running = Vec::new();
         while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
-            inside.push(permit);
+            running.push(permit);
         }
-        assert!(inside.len() > 2 && inside.len() < 24, "{}", inside.len());
+        assert!(running.len() > 2 && running.len() < 24, "{}", running.len());
         // An administrator and a node still run.
         let masters = UserInfo::new("admin", &["system:masters"]);
         assert!(enter(&flow, &masters, &info).now_or_never().is_some());
@@ -396,14 +399,14 @@ mod tests {
         // ann waits for one seat only, not for all of joe's.
         let mut ann_waits = enter(&flow, &ann, &info).boxed();
         assert!(ann_waits.as_mut().now_or_never().is_none());
-        inside.pop();
+        running.pop();
         assert!(
             ann_waits
                 .as_mut()
                 .now_or_never()
                 .is_some_and(|entry| entry.is_ok())
         );
-        assert!(figure(
+        assert!(has_metric(
             &registry,
             "apiserver_flowcontrol_rejected_requests_total{flow_schema=\"global-default\",priority_level=\"global-default\",reason=\"queue-full\"} 100"
         ));
@@ -455,30 +458,30 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_waits_too_long_is_refused_and_who_goes_leaves_nothing() {
+    async fn a_queued_request_times_out_and_a_cancelled_one_leaks_no_seat() {
         let (flow, registry) = flow();
         let (joe, info) = (user("joe"), pods("a"));
-        let mut inside = Vec::new();
+        let mut running = Vec::new();
         while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
-            inside.push(permit);
+            running.push(permit);
         }
-        let all = inside.len();
-        // The clock is paused: it moves when nothing else can.
+        let all = running.len();
+        // The clock is paused, so it jumps to the queue's timeout.
         let error = enter(&flow, &joe, &info).await.err().unwrap();
         assert_eq!(error.code, 429);
         let mut gone = enter(&flow, &joe, &info).boxed();
         assert!(gone.as_mut().now_or_never().is_none());
         drop(gone);
-        // Let in, and gone before it noticed.
+        // This request gets a seat, but is dropped before it is polled again.
         let mut late = enter(&flow, &joe, &info).boxed();
         assert!(late.as_mut().now_or_never().is_none());
-        inside.pop();
+        running.pop();
         drop(late);
-        inside.clear();
+        running.clear();
         while let Some(Ok(permit)) = enter(&flow, &joe, &info).now_or_never() {
-            inside.push(permit);
+            running.push(permit);
         }
-        assert_eq!(inside.len(), all, "no seat was lost");
+        assert_eq!(running.len(), all, "no seat was lost");
         for (line, holds) in [
             (
                 "apiserver_flowcontrol_current_inqueue_requests{flow_schema=\"global-default\",priority_level=\"global-default\"} 0",
@@ -489,7 +492,7 @@ mod tests {
                 true,
             ),
         ] {
-            assert_eq!(figure(&registry, line), holds, "{line}");
+            assert_eq!(has_metric(&registry, line), holds, "{line}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Replaces a request's user with the one that its `Impersonate-*` headers name, if the user may impersonate that one.
+//! Replaces a request's user with the one in its `Impersonate-*` headers, after checking the permission to impersonate.
 
 use crate::authorization::views::View;
 use crate::filters::audit::AuditContext;
@@ -10,7 +10,7 @@ use caravel_store::Store;
 pub(super) fn impersonate(
     store: &Store,
     context: &mut RequestContext,
-    trail: &mut AuditContext,
+    audit: &mut AuditContext,
 ) -> Result<(), ApiError> {
     let refused = |error: ImpersonationError| match error {
         ImpersonationError::Forbidden(message) => ApiError::new(403, "Forbidden", message),
@@ -24,6 +24,6 @@ pub(super) fn impersonate(
     let snapshot = store.snapshot();
     context.user =
         impersonation::impersonate(&context.user, wanted, &View(&snapshot)).map_err(refused)?;
-    trail.impersonates(&context.user);
+    audit.impersonates(&context.user);
     Ok(())
 }

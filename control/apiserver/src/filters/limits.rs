@@ -1,7 +1,8 @@
 //! Runs a request's handler within the server's limits (`docs/project/pools.md`).
 //!
 //! A long-running request holds a stream slot until its response is complete. Any other request has a deadline, and acquires four
-//! things in this order: memory for its body, memory for decoding, a seat of API priority and fairness, and a turn if its object is huge.
+//! things in this order: memory for its body, memory for decoding, a seat of API Priority and Fairness, and, if its object
+//! decodes to megabytes, one of the few turns for such objects.
 
 mod decoding;
 mod pools;
@@ -63,7 +64,7 @@ where
         &context.info,
     ));
     let continues = context.info.verb == "list" && context.query.text("continue").is_some();
-    // Before the seat, so that a slow sender holds none.
+    // The body is read before the seat is taken, so that a slow sender holds no seat.
     let charge = tokio::time::timeout(
         deadline,
         pools::read_body(limits, context, holder.clone(), &mut request),

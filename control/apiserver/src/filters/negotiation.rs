@@ -9,12 +9,12 @@ use http::header;
 
 pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
     let agent = context.user_agent().unwrap_or_default();
-    let person =
+    let is_interactive =
         agent.starts_with("curl") || agent.starts_with("Wget") || agent.starts_with("Mozilla/");
     let pretty = context
         .query
         .get("pretty")
-        .map_or(person, |_| context.query.flag("pretty"));
+        .map_or(is_interactive, |_| context.query.flag("pretty"));
     let has_protobuf = || match &context.info.place {
         Route::Kind(resource_type, _) => {
             resource_type.custom.is_none()
@@ -25,7 +25,7 @@ pub(super) fn negotiate(context: &mut RequestContext) -> Result<(), ApiError> {
     };
     match negotiate::accept(&context.headers, pretty, has_protobuf) {
         Some(accepted) => context.accepted = accepted,
-        // What is no API object (metrics, health, OpenAPI, proxies) speaks for itself.
+        // Responses that are not API objects (metrics, health, OpenAPI, proxies) choose their own media type.
         None if !context.info.is_resource
             || matches!(
                 context.info.subresource.as_str(),

@@ -6,11 +6,11 @@ use caravel_store::Store;
 
 /// Health, metrics and the version describe the server itself, so they are still served.
 pub(super) fn require(store: &Store, context: &RequestContext) -> Result<(), ApiError> {
-    let of_itself = ["/livez", "/readyz", "/healthz", "/metrics", "/version"];
+    let local_paths = ["/livez", "/readyz", "/healthz", "/metrics", "/version"];
     if *store.contact().borrow()
-        || of_itself
+        || local_paths
             .iter()
-            .any(|own| context.info.path.starts_with(own))
+            .any(|prefix| context.info.path.starts_with(prefix))
     {
         return Ok(());
     }

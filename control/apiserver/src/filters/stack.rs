@@ -49,34 +49,34 @@ impl Stack {
 async fn run(
     stack: &Stack,
     context: &mut RequestContext,
-    trail: &mut AuditContext,
+    audit_context: &mut AuditContext,
     flow: &mut Option<Arc<Schema>>,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
     if sign_in::serves(&context.info.path) {
-        trail.authenticated(context).await;
+        audit_context.authenticated(context).await;
         return Box::pin(sign_in::serve(&stack.sign_in, context, request)).await;
     }
-    admit(stack, context, trail, &mut request).await?;
-    trail.copy_request(context, &mut request);
+    admit(stack, context, audit_context, &mut request).await?;
+    audit_context.copy_request(context, &mut request);
     quorum::require(&stack.store, context)?;
     negotiation::negotiate(context)?;
     let route = |request| router::route(&stack.router, context, request);
     limits::enforce(&stack.limits, context, flow, request, route).await
 }
 
-/// The filters that decide who sends a request, and whether that user may. gRPC calls pass through them too.
+/// The filters for authentication, impersonation and authorization. gRPC calls pass through them too.
 pub(crate) async fn admit(
     stack: &Stack,
     context: &mut RequestContext,
-    trail: &mut AuditContext,
+    audit_context: &mut AuditContext,
     request: &mut Request<Body>,
 ) -> Result<(), ApiError> {
     uri::limit(request)?;
     authentication::authenticate(&stack.authenticators, context, request.extensions()).await?;
-    trail.authenticated(context).await;
-    impersonation::impersonate(&stack.store, context, trail)?;
-    authorization::authorize(&stack.store, context, trail)
+    audit_context.authenticated(context).await;
+    impersonation::impersonate(&stack.store, context, audit_context)?;
+    authorization::authorize(&stack.store, context, audit_context)
 }
 
 /// Runs the filters, and completes the response. An error or a panic becomes a Status.
@@ -86,12 +86,18 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     }
     let started = Instant::now();
     let mut context = context(stack, &request);
-    let mut trail = AuditContext::begin(stack.audit.as_ref(), &context, &request);
+    let mut audit_context = AuditContext::begin(stack.audit.as_ref(), &context, &request);
     let (request, unread) = UnreadBody::of(request);
     let mut flow = None;
-    let outcome = AssertUnwindSafe(run(stack, &mut context, &mut trail, &mut flow, request))
-        .catch_unwind()
-        .await;
+    let outcome = AssertUnwindSafe(run(
+        stack,
+        &mut context,
+        &mut audit_context,
+        &mut flow,
+        request,
+    ))
+    .catch_unwind()
+    .await;
     let (mut response, outcome) = match outcome {
         Ok(Ok(response)) => (response, Outcome::Answered),
         Ok(Err(error)) => (
@@ -106,7 +112,9 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
             (respond::error(&error, context.accepted), Outcome::Panicked)
         }
     };
-    trail.copy_response(&context, &mut response, &outcome).await;
+    audit_context
+        .copy_response(&context, &mut response, &outcome)
+        .await;
     if negotiate::takes_gzip(&context.headers) && context.info.verb != "watch" {
         response = respond::gzip(response);
     }
@@ -120,13 +128,13 @@ async fn respond_to(stack: &Stack, request: Request<Body>) -> Response<Body> {
     response.extensions_mut().insert(context.holder());
     response = metrics::record(&stack.metrics, &context, response, started.elapsed());
     if let Some(name) = context.created.get() {
-        trail.created(name);
+        audit_context.created(name);
     }
     respond::warn(&mut response, context.annotations.warnings.get_mut());
     for (key, value) in std::mem::take(context.annotations.audit.get_mut()) {
-        trail.annotate(key, value);
+        audit_context.annotate(key, value);
     }
-    let mut response = trail
+    let mut response = audit_context
         .answered(response, outcome, context.is_long_running())
         .await;
     unread.take(&mut response).await;

@@ -1,6 +1,7 @@
 //! Copies of request and response bodies for the audit levels Request and RequestResponse, as JSON and within a limit.
 //!
-//! The bodies themselves pass unchanged. A request's is copied as its handler reads it, so a forbidden request records none.
+//! The bodies themselves pass unchanged. A request body is copied as its handler reads it, so none is recorded for a forbidden
+//! request.
 
 use crate::connection::body::{self, Body, BoxError};
 use bytes::Bytes;
@@ -16,22 +17,23 @@ use std::time::Duration;
 
 /// The largest body that is recorded, in bytes of compact JSON. A request is copied in full first, so that padding cannot hide it.
 const MAX_BODY: usize = 256 * 1024;
-/// How long a response is held back for its copy. Only a body from another server takes any time.
+/// The longest time that a response is delayed in order to copy it. Only a body from another server takes any time.
 const READ_AHEAD: Duration = Duration::from_secs(1);
 
-/// A body that the record lacks: it is too large, or cannot be decoded.
+/// Marks a body that is left out of the record, because it is too large or cannot be decoded.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Truncated;
 
 type Bounded = Result<Vec<u8>, Truncated>;
 
+/// The copy of one body, which grows as the body is read.
 pub(super) struct Captured {
     media_type: String,
     bytes: Arc<Mutex<Bounded>>,
 }
 
 fn append(copy: &Mutex<Bounded>, frame: &Frame<Bytes>, limit: usize) {
-    let (mut copy, data) = (copy.lock(), frame.data_ref().map_or(&[][..], |it| it));
+    let (mut copy, data) = (copy.lock(), frame.data_ref().map_or(&[][..], |data| data));
     match &mut *copy {
         Ok(bytes) if bytes.len() + data.len() <= limit => bytes.extend_from_slice(data),
         _ => *copy = Err(Truncated),
@@ -41,8 +43,8 @@ fn append(copy: &Mutex<Bounded>, frame: &Frame<Bytes>, limit: usize) {
 impl Captured {
     fn new(headers: &HeaderMap) -> Self {
         let media_type = headers.get(header::CONTENT_TYPE);
-        let media_type = media_type.and_then(|it| it.to_str().ok());
-        let media_type = media_type.and_then(|it| it.split(';').next());
+        let media_type = media_type.and_then(|value| value.to_str().ok());
+        let media_type = media_type.and_then(|value| value.split(';').next());
         Self {
             media_type: media_type.unwrap_or_default().to_ascii_lowercase(),
             bytes: Arc::new(Mutex::new(Ok(Vec::new()))),
@@ -69,7 +71,7 @@ impl Captured {
             while let Some(frame) = body.frame().await {
                 let copied = frame
                     .as_ref()
-                    .map(|it| append(&captured.bytes, it, MAX_BODY))
+                    .map(|frame| append(&captured.bytes, frame, MAX_BODY))
                     .is_ok();
                 read.push(frame);
                 if !copied || captured.bytes.lock().is_err() {
@@ -90,7 +92,7 @@ impl Captured {
         captured
     }
 
-    /// `None` if it is empty.
+    /// The copy as compact JSON, or `None` if the body is empty.
     pub(super) fn json(self, omit_managed: bool) -> Result<Option<Box<RawValue>>, Truncated> {
         let bytes = std::mem::replace(&mut *self.bytes.lock(), Err(Truncated))?;
         let json = match self.media_type.trim() {
@@ -110,7 +112,7 @@ impl Captured {
     }
 }
 
-/// Valid JSON without its whitespace. Unlike decoding, this takes no more memory than the text.
+/// Validates JSON and strips its whitespace. Unlike decoding, this takes no more memory than the text.
 fn compact(mut json: Vec<u8>) -> Option<Vec<u8>> {
     serde_json::from_slice::<serde::de::IgnoredAny>(&json).ok()?;
     let (mut quoted, mut escaped) = (false, false);
@@ -122,10 +124,11 @@ fn compact(mut json: Vec<u8>) -> Option<Vec<u8>> {
     Some(json)
 }
 
-/// From an object, the items of a list, or the rows of a table.
+/// Removes `managedFields` from an object, from the items of a list, or from the rows of a Table.
 fn remove_managed_fields(value: &mut Value) {
     let remove = |object: Option<&mut Value>| {
-        if let Some(Value::Object(metadata)) = object.and_then(|it| it.get_mut("metadata")) {
+        if let Some(Value::Object(metadata)) = object.and_then(|object| object.get_mut("metadata"))
+        {
             metadata.remove("managedFields");
         }
     };
@@ -175,7 +178,7 @@ mod tests {
     /// A body of unknown length, in small frames.
     fn streamed(text: &str) -> Body {
         let frames = text.as_bytes().chunks(1000);
-        let frames = frames.map(|it| Ok(Frame::data(Bytes::copy_from_slice(it))));
+        let frames = frames.map(|chunk| Ok(Frame::data(Bytes::copy_from_slice(chunk))));
         StreamBody::new(stream::iter(frames.collect::<Vec<_>>())).boxed_unsync()
     }
 
@@ -219,7 +222,7 @@ mod tests {
             ] {
                 assert_eq!(body.collect().await.unwrap().to_bytes(), sent);
                 let json = captured.json(true);
-                let json = json.as_ref().map(|it| it.as_deref().map(RawValue::get));
+                let json = json.as_ref().map(|json| json.as_deref().map(RawValue::get));
                 assert_eq!(json, expected, "{media_type}");
             }
         }

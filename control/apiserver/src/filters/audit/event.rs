@@ -1,4 +1,4 @@
-//! An audit Event and its text. Pure but for the clock's reading; everything a client can make long is cut.
+//! Builds and serializes an audit Event. Every value whose length the client controls is truncated.
 
 use super::policy::{Level, Stage};
 use crate::request::info::RequestInfo;
@@ -10,12 +10,12 @@ use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-/// Longest text that a client chooses, in characters; the rest is left out.
-const LONG: usize = 2_048;
-/// Most addresses that are taken from X-Forwarded-For.
-const HOPS: usize = 16;
+/// The length at which a value from the client is truncated, in characters.
+const MAX_CHARS: usize = 2_048;
+/// The most addresses that are taken from X-Forwarded-For.
+const MAX_FORWARDED_ADDRESSES: usize = 16;
 
-/// What became of a request, beside the status code.
+/// How a request's handler finished.
 #[derive(Debug)]
 pub(crate) enum Outcome {
     Answered,
@@ -56,7 +56,7 @@ struct ResponseStatus {
     code: u16,
 }
 
-/// In upstream's order of members.
+/// An `audit.k8s.io/v1` Event, with its fields in upstream's order.
 #[derive(Clone, Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Event {
@@ -90,8 +90,8 @@ pub(crate) struct Event {
     pub(super) annotations: BTreeMap<std::borrow::Cow<'static, str>, String>,
 }
 
-fn cut(text: &str) -> String {
-    text.chars().take(LONG).collect()
+fn truncate(text: &str) -> String {
+    text.chars().take(MAX_CHARS).collect()
 }
 
 impl Event {
@@ -110,14 +110,15 @@ impl Event {
             level: Level::Metadata,
             audit_id: id.to_owned(),
             stage: Stage::ResponseComplete,
-            request_uri: cut(uri
-                .path_and_query()
-                .map_or(uri.path(), http::uri::PathAndQuery::as_str)),
+            request_uri: truncate(
+                uri.path_and_query()
+                    .map_or(uri.path(), http::uri::PathAndQuery::as_str),
+            ),
             verb: String::new(),
             user: UserInfo::default(),
             impersonated_user: None,
-            source_ips: sources(headers, peer),
-            user_agent: cut(agent.unwrap_or_default()),
+            source_ips: source_ips(headers, peer),
+            user_agent: truncate(agent.unwrap_or_default()),
             object_ref: None,
             response_status: None,
             request_object: None,
@@ -129,23 +130,23 @@ impl Event {
     }
 
     pub(super) fn about(&mut self, info: &RequestInfo) {
-        self.verb = cut(&info.verb);
+        self.verb = truncate(&info.verb);
         self.object_ref = info.is_resource.then(|| ObjectRef {
-            resource: cut(&info.resource),
-            namespace: cut(&info.namespace),
-            name: cut(&info.name),
-            api_group: cut(&info.group),
-            api_version: cut(&info.version),
-            subresource: cut(&info.subresource),
+            resource: truncate(&info.resource),
+            namespace: truncate(&info.namespace),
+            name: truncate(&info.name),
+            api_group: truncate(&info.group),
+            api_version: truncate(&info.version),
+            subresource: truncate(&info.subresource),
         });
     }
 
-    /// A new object's name, which is in its body and not in the path.
+    /// Sets the name of a created object, which is in the request's body and not in its path.
     pub(super) fn created(&mut self, name: &str) {
         if let Some(object) = &mut self.object_ref
             && object.name.is_empty()
         {
-            object.name = cut(name);
+            object.name = truncate(name);
         }
     }
 
@@ -162,22 +163,22 @@ impl Event {
         self.annotations
             .insert("authorization.k8s.io/decision".into(), decision.to_owned());
         self.annotations
-            .insert("authorization.k8s.io/reason".into(), cut(reason));
+            .insert("authorization.k8s.io/reason".into(), truncate(reason));
     }
 
     pub(super) fn outcome(&mut self, code: u16, outcome: &Outcome) {
-        let mut answer = ResponseStatus {
+        let mut status = ResponseStatus {
             code,
             ..ResponseStatus::default()
         };
         if let Outcome::Failed(error) = outcome {
             // Over gRPC, the HTTP status of a failure is 200.
-            answer.code = error.code;
-            answer.status = Some("Failure");
-            answer.message = Some(cut(&error.message));
-            answer.reason = Some(error.reason.to_string());
+            status.code = error.code;
+            status.status = Some("Failure");
+            status.message = Some(truncate(&error.message));
+            status.reason = Some(error.reason.to_string());
         }
-        self.response_status = Some(answer);
+        self.response_status = Some(status);
     }
 
     /// Marks the record as lacking a body that its level calls for.
@@ -186,7 +187,7 @@ impl Event {
             .insert("audit.k8s.io/truncated".into(), "true".to_owned());
     }
 
-    /// The record of a stage, with its line end.
+    /// Serializes the event for `stage` as one line, including the newline.
     pub(super) fn line(&mut self, stage: Stage) -> Vec<u8> {
         self.stage = stage;
         self.stage_timestamp = now();
@@ -196,7 +197,7 @@ impl Event {
                 "the client disconnected before the response was sent".to_owned(),
             );
         }
-        // Strings, numbers and valid JSON only: nothing in it can fail to be JSON.
+        // The event has only strings, numbers and valid JSON, so serializing it cannot fail.
         let mut line = serde_json::to_vec(self).unwrap_or_default();
         line.push(b'\n');
         line
@@ -207,17 +208,17 @@ fn now() -> String {
     time::rfc3339_micro(caravel_host::clock::machine_now())
 }
 
-/// As upstream: what proxies say, then the connection's own. Anybody may say the former.
-fn sources(headers: &HeaderMap, peer: Option<SocketAddr>) -> Vec<String> {
-    let said = headers
+/// The addresses in the proxy headers and then the peer's own, as upstream. Any client can forge those headers.
+fn source_ips(headers: &HeaderMap, peer: Option<SocketAddr>) -> Vec<String> {
+    let forwarded = headers
         .get_all("x-forwarded-for")
         .iter()
         .chain(headers.get("x-real-ip"))
         .filter_map(|value| value.to_str().ok())
         .flat_map(|value| value.split(','))
         .filter_map(|part| part.trim().parse::<std::net::IpAddr>().ok())
-        .take(HOPS);
-    let mut all: Vec<String> = said
+        .take(MAX_FORWARDED_ADDRESSES);
+    let mut all: Vec<String> = forwarded
         .chain(peer.map(|peer| peer.ip().to_canonical()))
         .map(|address| address.to_string())
         .collect();
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_says_who_what_and_how_it_went() {
+    fn a_record_has_the_user_the_object_and_the_outcome() {
         let mut seen = event(
             "PUT",
             "/apis/apps/v1/namespaces/a/deployments/b/scale?dryRun=All",
@@ -293,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_resource_and_has_no_end() {
+    fn an_abandoned_non_resource_request_has_no_object_or_status() {
         let value = read(event("GET", "/readyz?verbose", &[]));
         assert_eq!(value["verb"], "get");
         assert!(value.get("objectRef").is_none() && value.get("responseStatus").is_none());
@@ -301,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_client_makes_long_is_cut() {
+    fn long_values_from_the_client_are_truncated() {
         let long = "x".repeat(20_000);
         let uri = format!("/api/v1/namespaces/{long}/pods/{long}?{long}");
         let hops = vec!["198.51.100.1, 198.51.100.2"; 1000].join(",");

@@ -1,6 +1,7 @@
-//! The audit log's file: appended to, put aside when it is full, and the oldest of those put aside removed.
+//! Appends to the audit log's file, rotates it when it is full, and deletes the oldest rotated files.
 //!
-//! Follows upstream's log backend (lumberjack): `audit.log`, then `audit-2026-01-01T00-00-00.000.log`; readable by its owner only.
+//! Follows upstream's log backend (lumberjack): `audit.log` is renamed to `audit-2026-01-01T00-00-00.000.log`. Only the owner can
+//! read the files.
 
 use super::AuditLog;
 use std::fs::{File, OpenOptions};
@@ -8,14 +9,14 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// The file that is written, and what is needed to put it aside.
+/// The current log file, and the settings for rotating it.
 pub(crate) struct Rotating {
     path: PathBuf,
     max_bytes: u64,
     backups: usize,
     file: BufWriter<File>,
     size: u64,
-    /// When one was last put aside, milliseconds: the next has a later name.
+    /// The timestamp in the name of the last rotated file, in milliseconds. The next name must have a later one.
     last: i64,
 }
 
@@ -36,14 +37,14 @@ impl Rotating {
         &self.path
     }
 
-    /// Appends one line, in a new file where this one is full.
+    /// Appends one line, after rotating the file if the line does not fit.
     pub(crate) fn write(&mut self, line: &[u8]) -> io::Result<()> {
-        let more = line.len() as u64;
-        if self.size > 0 && self.size + more > self.max_bytes {
+        let length = line.len() as u64;
+        if self.size > 0 && self.size + length > self.max_bytes {
             self.rotate()?;
         }
         self.file.write_all(line)?;
-        self.size += more;
+        self.size += length;
         Ok(())
     }
 
@@ -54,21 +55,21 @@ impl Rotating {
     fn rotate(&mut self) -> io::Result<()> {
         self.file.flush()?;
         let now = caravel_host::clock::machine_now().as_millisecond();
-        let (at, aside) = free(&self.path, now.max(self.last + 1))?;
-        caravel_host::files::rename(&self.path, aside)?;
+        let (at, rotated) = unused_name(&self.path, now.max(self.last + 1))?;
+        caravel_host::files::rename(&self.path, rotated)?;
         self.last = at;
         let file = append(&self.path)?;
         self.file = BufWriter::with_capacity(64 * 1024, file);
         self.size = 0;
-        for old in self.aside()?.into_iter().rev().skip(self.backups) {
+        for old in self.rotated()?.into_iter().rev().skip(self.backups) {
             std::fs::remove_file(old)?;
         }
         Ok(())
     }
 
-    /// Files that were put aside, oldest first: their names are in the order of time.
-    fn aside(&self) -> io::Result<Vec<PathBuf>> {
-        let (stem, extension) = parts(&self.path);
+    /// The rotated files, oldest first. Their names sort by time.
+    fn rotated(&self) -> io::Result<Vec<PathBuf>> {
+        let (stem, extension) = stem_and_extension(&self.path);
         let mut found = Vec::new();
         for entry in std::fs::read_dir(directory(&self.path))? {
             let entry = entry?;
@@ -102,8 +103,8 @@ fn directory(path: &Path) -> &Path {
     }
 }
 
-/// `audit` and `.log`.
-fn parts(path: &Path) -> (String, String) {
+/// Splits a file name such as `audit.log` into `audit` and `.log`.
+fn stem_and_extension(path: &Path) -> (String, String) {
     let text = |part: Option<&std::ffi::OsStr>| {
         part.map(|part| part.to_string_lossy().into_owned())
             .unwrap_or_default()
@@ -115,16 +116,16 @@ fn parts(path: &Path) -> (String, String) {
     (text(path.file_stem()), extension)
 }
 
-/// A name that is not taken, of this millisecond or a later one.
-fn free(path: &Path, mut at: i64) -> io::Result<(i64, PathBuf)> {
-    let (stem, extension) = parts(path);
+/// An unused name for a rotated file, with its timestamp, which is the millisecond `at` or a later one.
+fn unused_name(path: &Path, mut at: i64) -> io::Result<(i64, PathBuf)> {
+    let (stem, extension) = stem_and_extension(path);
     loop {
         let time = jiff::Timestamp::from_millisecond(at)
             .map_err(io::Error::other)?
             .strftime("%Y-%m-%dT%H-%M-%S.%3f");
-        let aside = directory(path).join(format!("{stem}-{time}{extension}"));
-        if !aside.try_exists()? {
-            return Ok((at, aside));
+        let rotated = directory(path).join(format!("{stem}-{time}{extension}"));
+        if !rotated.try_exists()? {
+            return Ok((at, rotated));
         }
         at += 1;
     }
@@ -157,7 +158,7 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_put_aside_and_the_oldest_go() {
+    fn full_files_are_rotated_and_the_oldest_are_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("audit.log");
         std::fs::write(dir.path().join("audit-of-another.log"), "mine").unwrap();
@@ -172,15 +173,15 @@ mod tests {
             file.write(format!("line {line:04}\n").as_bytes()).unwrap();
         }
         file.flush().unwrap();
-        // Two lines a file: 0..1 and 2..3 are gone, 4..5 and 6..7 are aside, 8 is the newest.
+        // Each file has two lines. Lines 0 to 3 were deleted, 4 to 7 are in rotated files, and 8 is in the current one.
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "line 0008\n");
         let names = names(dir.path());
         assert_eq!(names.len(), 4, "{names:?}");
-        let aside = std::fs::read_to_string(dir.path().join(&names[0])).unwrap();
-        assert_eq!(aside, "line 0004\nline 0005\n");
+        let rotated = std::fs::read_to_string(dir.path().join(&names[0])).unwrap();
+        assert_eq!(rotated, "line 0004\nline 0005\n");
         let mode = std::fs::metadata(&path).unwrap().permissions().mode();
         assert_eq!(mode & 0o777, 0o600);
-        // A restart goes on where it was, and a line larger than a file is still written.
+        // After a restart the same file is continued, and a line larger than the limit is still written.
         let mut file = Rotating::open(&log).unwrap();
         file.write(&[b'x'; 100]).unwrap();
         file.write(b"y\n").unwrap();
@@ -189,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_is_not_there_is_said() {
+    fn a_missing_directory_is_an_error() {
         let log = AuditLog {
             path: "/nowhere/at/all/audit.log".into(),
             max_bytes: 1,

@@ -1,4 +1,4 @@
-//! The audit policy file, and the level at which it records a request. Pure.
+//! Parses the audit policy file, and decides the level at which it records a request. It does no I/O.
 //!
 //! Upstream: apiserver/pkg/audit/policy and apiserver/pkg/apis/audit/validation. Unlike upstream, an unknown field is an error:
 //! a misspelled condition would widen its rule to every request.
@@ -35,7 +35,7 @@ pub(crate) enum Stage {
     Panic,
 }
 
-/// What is recorded of one request.
+/// The policy's decision for one request: its level, and the stages and fields to omit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Verdict {
     pub level: Level,
@@ -44,7 +44,7 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
-    /// For every request, when there is no policy file.
+    /// The verdict for every request if there is no policy file.
     pub(crate) const DEFAULT: Self = Self {
         level: Level::Metadata,
         omitted: [true, false, false, false],
@@ -115,7 +115,7 @@ impl AuditPolicy {
         }
     }
 
-    /// By the first rule that matches. There is no `user` before authentication, or if it failed.
+    /// The verdict of the first rule that matches. `user` is `None` before authentication, or if that failed.
     pub(crate) fn verdict(&self, user: Option<&UserInfo>, info: &RequestInfo) -> Verdict {
         let rule = self.rules.iter().find(|rule| rule.matches(user, info));
         let own = rule.iter().flat_map(|rule| &rule.omit_stages);
@@ -127,7 +127,7 @@ impl AuditPolicy {
                 Some("RequestResponse") => Level::RequestResponse,
                 _ => Level::None,
             },
-            omitted: STAGES.map(|stage| omitted.clone().any(|it| it == stage)),
+            omitted: STAGES.map(|stage| omitted.clone().any(|name| name == stage)),
             omit_managed_fields: (rule.and_then(|rule| rule.omit_managed_fields))
                 .unwrap_or(self.omit_managed_fields),
         }
@@ -145,13 +145,17 @@ impl Rule {
             Some(prefix) => !info.is_resource && info.path.starts_with(prefix),
             None => !info.is_resource && info.path == *pattern,
         };
-        any(&self.users, |it| user.is_some_and(|user| user.name == *it))
-            && any(&self.user_groups, |it| user.is_some_and(|u| u.in_group(it)))
-            && any(&self.verbs, |it| info.verb == *it)
-            && any(&self.namespaces, |it| {
-                info.is_resource && info.namespace == *it
+        any(&self.users, |name| {
+            user.is_some_and(|user| user.name == *name)
+        }) && any(&self.user_groups, |group| {
+            user.is_some_and(|user| user.in_group(group))
+        }) && any(&self.verbs, |verb| info.verb == *verb)
+            && any(&self.namespaces, |namespace| {
+                info.is_resource && info.namespace == *namespace
             })
-            && any(&self.resources, |it| info.is_resource && it.matches(info))
+            && any(&self.resources, |resources| {
+                info.is_resource && resources.matches(info)
+            })
             && any(&self.non_resource_urls, path)
     }
 
@@ -211,7 +215,7 @@ impl GroupResources {
         };
         (self.group == "*" || self.group == info.group)
             && any(&self.resources, named)
-            && any(&self.resource_names, |it| info.name == *it)
+            && any(&self.resource_names, |name| info.name == *name)
     }
 }
 

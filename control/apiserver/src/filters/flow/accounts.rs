@@ -1,5 +1,5 @@
-//! Limits the flows of one namespace. A tenant can create any number of service accounts, and as so many flows it would fill every
-//! queue of its priority level.
+//! Limits the number of flows of one namespace. A tenant can create any number of service accounts, and with a flow for each it
+//! could fill every queue of its priority level.
 
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use crate::connection::keyed::Keyed;
 
-/// Accounts of a namespace with requests in progress that have a flow of their own. Further ones share one.
+/// How many of a namespace's service accounts with requests in progress get a flow of their own. The others share one.
 const OWN_FLOWS: usize = 4;
 
 type Active = Mutex<HashMap<String, Weak<()>>>;
@@ -15,7 +15,7 @@ type Active = Mutex<HashMap<String, Weak<()>>>;
 #[derive(Default)]
 pub(super) struct AccountFlows(Keyed<String, Active>);
 
-/// Keeps an account's flow its own, until dropped.
+/// A guard that reserves a separate flow for a service account.
 pub(super) struct OwnFlow {
     _namespace: Arc<Active>,
     _account: Arc<()>,

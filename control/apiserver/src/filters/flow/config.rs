@@ -1,4 +1,4 @@
-//! The schemas and levels in force: the stored objects, and each default that is not stored (yet, or again).
+//! The FlowSchemas and priority levels in effect: the stored objects, plus each default that is not created yet or was deleted.
 
 use super::fair::Level;
 use super::schema::Schema;
@@ -10,7 +10,7 @@ use caravel_store::Snapshot;
 use k8s_openapi::api::flowcontrol::v1::{FlowSchema, PriorityLevelConfiguration};
 use std::sync::Arc;
 
-/// Queues take memory whether they are used or not; a level that asks for more gets this many.
+/// The most queues of a priority level, whatever it requests. Queues take memory even when they are unused.
 const QUEUES_MAX: usize = 1024;
 
 /// The number of objects and their newest revision: every change alters one of the two.
@@ -30,7 +30,7 @@ pub(super) fn version(snapshot: &Snapshot) -> Version {
 }
 
 pub(super) struct Config {
-    /// In the order of matching; never empty.
+    /// Sorted by matching precedence, and never empty.
     pub schemas: Vec<Arc<Schema>>,
     pub levels: Vec<Level>,
 }
@@ -66,11 +66,11 @@ impl Config {
         });
         Self {
             schemas: schemas.collect(),
-            levels: levels.iter().map(|it| level(it)).collect(),
+            levels: levels.iter().map(|object| level(object)).collect(),
         }
     }
 
-    /// The first schema that matches. A user without any group matches none.
+    /// The first schema that matches. A user without any group matches none, and gets `catch-all`.
     pub(super) fn classify(&self, user: &UserInfo, info: &RequestInfo) -> &Arc<Schema> {
         let first = self
             .schemas

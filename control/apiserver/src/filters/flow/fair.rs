@@ -1,32 +1,41 @@
-//! Who runs and who waits: seats shared among levels by their shares, and within a level among flows.
+//! Decides which requests run and which wait. Seats are divided among priority levels by their shares, and within a level among
+//! flows.
 //!
-//! Pure: no clock, no task. Follows the spirit of KEP-1040 (fair queuing for API requests): a level always has the seats that it
-//! does not lend; what is left goes to the level that uses the least of its nominal share, and in it to the queue with the fewest
-//! requests running. A flow may wait in a few queues of many (shuffle sharding), so that one that floods cannot close a level to
-//! the others. Nothing here is unbounded: the configuration limits queues, their length and the seats.
+//! A *seat* is the right to run one request. A level's *nominal* seats are its share of all seats. Those that it does not lend
+//! are *reserved* for it. Any other free seat goes to the level that uses the smallest part of its nominal seats, and there to
+//! the queue with the fewest running requests. A flow may use only a few of its level's queues, its *hand* (shuffle sharding), so
+//! a flooding flow cannot shut out the others.
+//!
+//! ```text
+//! 20 seats; a has 10 and lends half, b has 8 and c has 2, and both lend none
+//! b alone runs up to 13 requests: its own 8, and the 5 that a lends
+//! ```
+//!
+//! This follows the ideas of KEP-1040, and uses no clock or task. The configuration bounds the seats, the queues and their
+//! length.
 
 use std::borrow::Cow;
 use std::collections::VecDeque;
 
-/// How requests of one priority are run: a share of the server's seats, and the queues for those that must wait.
+/// A priority level: its share of the server's seats, and the settings of its queues.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Level {
     pub name: Cow<'static, str>,
-    /// `nominalConcurrencyShares`: its part of all seats, in proportion to the others'.
+    /// `nominalConcurrencyShares`: its part of all seats, in proportion to the other levels' shares.
     pub shares: usize,
-    /// `lendablePercent`: how much of that others may use while this level does not.
+    /// `lendablePercent`: how much of that part other levels may use while this one does not.
     pub lendable_percent: usize,
     /// `borrowingLimitPercent`: how much more than its part it may use.
     pub borrowing_percent: Option<usize>,
-    /// 0: nobody waits.
+    /// The number of queues. With 0, a request that finds no seat is rejected.
     pub queues: usize,
-    /// How many of the queues one flow may fill.
+    /// `handSize`: how many of the queues one flow may use.
     pub hand: usize,
-    /// Requests that wait in one queue.
+    /// `queueLengthLimit`: the most requests in one queue.
     pub queue_length: usize,
 }
 
-/// Why a request is refused at once; the words of upstream's metrics.
+/// Why a request is rejected at once. These are the reasons in upstream's metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Refused {
     /// Every queue that its flow may use is full.
@@ -44,14 +53,14 @@ impl Refused {
     }
 }
 
-/// Where a request runs or waits: a level and a queue of it, by position.
+/// Where a request runs or waits: the indexes of its level and its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ticket {
     pub level: usize,
     pub queue: usize,
 }
 
-/// What becomes of a request that arrives.
+/// The decision for a new request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
     Runs(Ticket),
@@ -63,17 +72,17 @@ pub(crate) enum Arrival {
 struct Queue<T> {
     waiting: VecDeque<T>,
     running: usize,
-    /// When a request of it was last let in: ties go to who waited longest for a turn.
+    /// The sequence number of its last dispatch. In a tie, the queue that was served least recently is next.
     turn: u64,
 }
 
 #[derive(Debug)]
 struct Seats<T> {
-    of: Level,
-    /// Seats by its share.
+    config: Level,
+    /// The seats that its shares amount to.
     nominal: usize,
-    /// Seats that nobody else gets.
-    kept: usize,
+    /// The seats that it does not lend.
+    reserved: usize,
     running: usize,
     waiting: usize,
     queues: Vec<Queue<T>>,
@@ -105,41 +114,47 @@ impl<T> SeatPool<T> {
     /// Changes the levels while requests run and wait. Their tickets stay valid: a removed level keeps its position, and
     /// borrows seats, until it is idle.
     pub(crate) fn configure(&mut self, levels: &[Level]) {
-        let is_removed = |seats: &Seats<T>| levels.iter().all(|level| level.name != seats.of.name);
+        let is_removed =
+            |seats: &Seats<T>| levels.iter().all(|level| level.name != seats.config.name);
         for seats in self.levels.iter_mut().filter(|seats| is_removed(seats)) {
-            (seats.nominal, seats.kept, seats.of.borrowing_percent) = (0, 0, None);
+            (
+                seats.nominal,
+                seats.reserved,
+                seats.config.borrowing_percent,
+            ) = (0, 0, None);
         }
         let all = levels
             .iter()
             .map(|level| level.shares)
             .sum::<usize>()
             .max(1);
-        for of in levels {
+        for config in levels {
             let idle = || {
                 self.levels
                     .iter()
                     .position(|seats| seats.running + seats.waiting == 0 && is_removed(seats))
             };
             let at = self
-                .position(&of.name)
+                .position(&config.name)
                 .or_else(idle)
                 .unwrap_or(self.levels.len());
             if at == self.levels.len() {
                 self.levels.push(Seats {
-                    of: Level::default(),
+                    config: Level::default(),
                     nominal: 0,
-                    kept: 0,
+                    reserved: 0,
                     running: 0,
                     waiting: 0,
                     queues: Vec::new(),
                 });
             }
             let seats = &mut self.levels[at];
-            seats.of.clone_from(of);
-            seats.nominal = (self.seats * of.shares).div_ceil(all);
-            // Rounded down, so that what all keep is never more than there is.
-            seats.kept = (self.seats * of.shares / all) * (100 - of.lendable_percent) / 100;
-            let queues = seats.queues.len().max(of.queues).max(1);
+            seats.config.clone_from(config);
+            seats.nominal = (self.seats * config.shares).div_ceil(all);
+            // Rounded down, so that the reserved seats of all levels never exceed the total.
+            seats.reserved =
+                (self.seats * config.shares / all) * (100 - config.lendable_percent) / 100;
+            let queues = seats.queues.len().max(config.queues).max(1);
             seats.queues.resize_with(queues, || Queue {
                 waiting: VecDeque::new(),
                 running: 0,
@@ -149,62 +164,65 @@ impl<T> SeatPool<T> {
     }
 
     pub(crate) fn position(&self, level: &str) -> Option<usize> {
-        self.levels.iter().position(|seats| seats.of.name == level)
+        self.levels
+            .iter()
+            .position(|seats| seats.config.name == level)
     }
 
-    /// Seats of a level by its share.
+    /// The nominal seats of a level.
     pub(crate) fn nominal(&self, level: usize) -> usize {
         self.levels[level].nominal
     }
 
-    /// A number that nobody else has, to tell who waits apart.
+    /// Returns a unique number that identifies a queued request.
     pub(crate) fn number(&mut self) -> u64 {
         self.numbers += 1;
         self.numbers
     }
 
-    /// A request of a flow comes to a level. One that `continues` a list finds queues twice as long, so that under overload the
-    /// lists that have begun end before their tokens expire, instead of all lists advancing too slowly.
+    /// Decides whether a new request of `flow` runs, waits or is rejected. One that `continues` a list may make a queue twice as
+    /// long. So under overload the lists that have begun finish before their tokens expire, instead of all lists advancing too
+    /// slowly.
     pub(crate) fn arrive(&mut self, level: usize, flow: u64, continues: bool) -> Arrival {
         let queue = self.shortest(level, flow);
-        let place = Ticket { level, queue };
+        let ticket = Ticket { level, queue };
         let seats = &self.levels[level];
-        // Nobody overtakes: who waits in the level comes first.
+        // A new request never overtakes the queued requests of its level.
         if seats.waiting == 0 && self.has_seat(level) {
-            self.sit(place);
-            return Arrival::Runs(place);
+            self.take_seat(ticket);
+            return Arrival::Runs(ticket);
         }
-        if seats.of.queues == 0 {
+        if seats.config.queues == 0 {
             return Arrival::Refused(Refused::ConcurrencyLimit);
         }
-        let limit = seats.of.queue_length * if continues { 2 } else { 1 };
+        let limit = seats.config.queue_length * if continues { 2 } else { 1 };
         if seats.queues[queue].waiting.len() >= limit {
             return Arrival::Refused(Refused::QueueFull);
         }
-        Arrival::Waits(place)
+        Arrival::Waits(ticket)
     }
 
-    /// What [`arrive`](Self::arrive) sent to wait does.
-    pub(crate) fn wait(&mut self, place: Ticket, who: T) {
-        let level = &mut self.levels[place.level];
-        level.queues[place.queue].waiting.push_back(who);
+    /// Queues a request for which [`arrive`](Self::arrive) returned `Waits`.
+    pub(crate) fn wait(&mut self, ticket: Ticket, request: T) {
+        let level = &mut self.levels[ticket.level];
+        level.queues[ticket.queue].waiting.push_back(request);
         level.waiting += 1;
     }
 
-    /// A request that ran has ended. [`next`](Self::next) then says who may run.
-    pub(crate) fn leave(&mut self, place: Ticket) {
-        let level = &mut self.levels[place.level];
+    /// Frees the seat of a finished request. Call [`next`](Self::next) afterwards.
+    pub(crate) fn leave(&mut self, ticket: Ticket) {
+        let level = &mut self.levels[ticket.level];
         level.running = level.running.saturating_sub(1);
-        let queue = &mut level.queues[place.queue];
+        let queue = &mut level.queues[ticket.queue];
         queue.running = queue.running.saturating_sub(1);
         self.running = self.running.saturating_sub(1);
     }
 
-    /// A request that waits gives up. False where it does not wait (any more).
-    pub(crate) fn give_up(&mut self, place: Ticket, is: impl Fn(&T) -> bool) -> bool {
-        let level = &mut self.levels[place.level];
-        let waiting = &mut level.queues[place.queue].waiting;
-        let Some(at) = waiting.iter().position(is) else {
+    /// Removes a request from its queue. Returns false if it is no longer queued.
+    pub(crate) fn give_up(&mut self, ticket: Ticket, is_request: impl Fn(&T) -> bool) -> bool {
+        let level = &mut self.levels[ticket.level];
+        let waiting = &mut level.queues[ticket.queue].waiting;
+        let Some(at) = waiting.iter().position(is_request) else {
             return false;
         };
         waiting.remove(at);
@@ -212,7 +230,7 @@ impl<T> SeatPool<T> {
         true
     }
 
-    /// Lets in the next who waits, if there is a seat for it.
+    /// Dequeues the next request and gives it a seat, if one is available.
     pub(crate) fn next(&mut self) -> Option<(Ticket, T)> {
         let level = (0..self.levels.len())
             .filter(|level| self.levels[*level].waiting > 0 && self.has_seat(*level))
@@ -226,50 +244,50 @@ impl<T> SeatPool<T> {
             .enumerate()
             .filter(|(_, queue)| !queue.waiting.is_empty())
             .min_by_key(|(_, queue)| (queue.running, queue.turn))?;
-        let who = self.levels[level].queues[queue].waiting.pop_front()?;
+        let request = self.levels[level].queues[queue].waiting.pop_front()?;
         self.levels[level].waiting -= 1;
-        let place = Ticket { level, queue };
-        self.sit(place);
-        Some((place, who))
+        let ticket = Ticket { level, queue };
+        self.take_seat(ticket);
+        Some((ticket, request))
     }
 
-    fn sit(&mut self, place: Ticket) {
+    fn take_seat(&mut self, ticket: Ticket) {
         self.turns += 1;
         self.running += 1;
-        let level = &mut self.levels[place.level];
+        let level = &mut self.levels[ticket.level];
         level.running += 1;
-        let queue = &mut level.queues[place.queue];
+        let queue = &mut level.queues[ticket.queue];
         queue.running += 1;
         queue.turn = self.turns;
     }
 
-    /// A level may always use what it keeps; beyond that, what the others do not keep for themselves.
+    /// Whether a level may take another seat: one reserved for it, or else one that is not reserved for another level.
     fn has_seat(&self, level: usize) -> bool {
         let own = &self.levels[level];
-        if own.running < own.kept {
+        if own.running < own.reserved {
             return self.running < self.seats;
         }
         let limit = own
-            .of
+            .config
             .borrowing_percent
             .map(|percent| own.nominal + own.nominal * percent / 100);
         if limit.is_some_and(|limit| own.running >= limit) {
             return false;
         }
-        let reserved: usize = self
+        let reserved_for_others: usize = self
             .levels
             .iter()
             .enumerate()
             .filter(|(other, _)| *other != level)
-            .map(|(_, other)| other.kept.saturating_sub(other.running))
+            .map(|(_, other)| other.reserved.saturating_sub(other.running))
             .sum();
-        self.running + reserved < self.seats
+        self.running + reserved_for_others < self.seats
     }
 
     /// The queue of the flow's hand with the fewest waiting, then running.
     fn shortest(&self, level: usize, flow: u64) -> usize {
         let seats = &self.levels[level];
-        hand(flow, seats.of.queues.max(1), seats.of.hand.max(1))
+        hand(flow, seats.config.queues.max(1), seats.config.hand.max(1))
             .min_by_key(|at| {
                 let queue = &seats.queues[*at];
                 (queue.waiting.len(), queue.running)
@@ -278,14 +296,14 @@ impl<T> SeatPool<T> {
     }
 }
 
-/// The queues that a flow may use: drawn from its hash, without replacement.
+/// The queues that a flow may use, dealt from its hash like cards from a deck.
 fn hand(flow: u64, queues: usize, size: usize) -> impl Iterator<Item = usize> {
     let mut left = flow;
     let mut drawn: Vec<usize> = Vec::with_capacity(size);
     for deck in (1..=queues).rev().take(size) {
         let mut card = usize::try_from(left % deck as u64).unwrap_or(0);
         left /= deck as u64;
-        // The card counts only those that are still in the deck.
+        // `card` is an index among the cards that remain, so skip those already drawn.
         let mut sorted = drawn.clone();
         sorted.sort_unstable();
         for taken in sorted {

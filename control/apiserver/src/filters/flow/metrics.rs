@@ -1,4 +1,4 @@
-//! What priority and fairness counts, under upstream's names (apiserver/pkg/util/flowcontrol/metrics).
+//! The metrics of API Priority and Fairness, under upstream's names (apiserver/pkg/util/flowcontrol/metrics).
 
 use super::schema::Schema;
 use caravel_exporter::prometheus::{
@@ -13,7 +13,7 @@ pub(super) type Labels<'a> = [&'a str; 2];
 const BUCKETS: &[f64] = &[
     0.0, 0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 15.0, 30.0,
 ];
-const BOTH: &[&str] = &["flow_schema", "priority_level"];
+const LABEL_NAMES: &[&str] = &["flow_schema", "priority_level"];
 
 #[derive(Debug)]
 pub(super) struct Metrics {
@@ -52,11 +52,11 @@ impl Metrics {
         let counter = |name: &str, help: &str, labels: &[&str]| {
             IntCounterVec::new(Opts::new(name, help), labels).map_err(MetricsError::Register)
         };
-        let made = Self {
+        let metrics = Self {
             dispatched: counter(
                 "apiserver_flowcontrol_dispatched_requests_total",
                 "Number of requests executed by API Priority and Fairness subsystem",
-                BOTH,
+                LABEL_NAMES,
             )?,
             rejected: counter(
                 "apiserver_flowcontrol_rejected_requests_total",
@@ -66,12 +66,12 @@ impl Metrics {
             queued: gauge(
                 "apiserver_flowcontrol_current_inqueue_requests",
                 "Number of requests currently pending in queues of the API Priority and Fairness subsystem",
-                BOTH,
+                LABEL_NAMES,
             )?,
             running: gauge(
                 "apiserver_flowcontrol_current_executing_requests",
                 "Number of requests in initial (for a WATCH) or any (for a non-WATCH) execution stage in the API Priority and Fairness subsystem",
-                BOTH,
+                LABEL_NAMES,
             )?,
             nominal: gauge(
                 "apiserver_flowcontrol_nominal_limit_seats",
@@ -88,13 +88,13 @@ impl Metrics {
             )
             .map_err(MetricsError::Register)?,
         };
-        registry.register(made.dispatched.clone())?;
-        registry.register(made.rejected.clone())?;
-        registry.register(made.queued.clone())?;
-        registry.register(made.running.clone())?;
-        registry.register(made.nominal.clone())?;
-        registry.register(made.wait.clone())?;
-        Ok(made)
+        registry.register(metrics.dispatched.clone())?;
+        registry.register(metrics.rejected.clone())?;
+        registry.register(metrics.queued.clone())?;
+        registry.register(metrics.running.clone())?;
+        registry.register(metrics.nominal.clone())?;
+        registry.register(metrics.wait.clone())?;
+        Ok(metrics)
     }
 
     pub(super) fn nominal(&self, level: &str, seats: usize) {
@@ -105,7 +105,7 @@ impl Metrics {
 
     /// Removes the series of a schema that no longer exists.
     pub(super) fn remove_schema(&self, labels @ [schema, level]: Labels<'_>) {
-        // A series that was never written is an error here, and no problem.
+        // Removing a series that was never written fails, which is harmless.
         let _ = self.dispatched.remove_label_values(&labels);
         let _ = self.queued.remove_label_values(&labels);
         let _ = self.running.remove_label_values(&labels);
@@ -121,13 +121,13 @@ impl Metrics {
         self.nominal.reset();
     }
 
-    /// A request runs, until what is returned is dropped.
+    /// Counts a request as running until the guard is dropped.
     pub(super) fn running(&self, labels: Labels<'_>) -> GaugeGuard {
         self.dispatched.with_label_values(&labels).inc();
         hold(self.running.with_label_values(&labels))
     }
 
-    /// A request waits, until what is returned is dropped.
+    /// Counts a request as queued until the guard is dropped.
     pub(super) fn queued(&self, labels: Labels<'_>) -> GaugeGuard {
         hold(self.queued.with_label_values(&labels))
     }

@@ -1,7 +1,7 @@
-//! Holds the lists of nodes before their priority level's queues.
+//! Makes the list requests of nodes wait in a queue of their own before they enter their priority level.
 //!
-//! After a restart, every watch of every node lists again, which is many times what those queues hold. Rejecting a list costs about as
-//! much as serving it, and the nodes' writes would be rejected too. Waiting here costs no CPU time.
+//! After a restart, every watch of every node lists again, which is many times what the level's queues hold. Rejecting a list
+//! costs about as much as serving it, and the nodes' writes would be rejected too. Waiting here costs no CPU time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,16 +14,16 @@ use tokio::time::timeout;
 use crate::connection::keyed::Keyed;
 use crate::request::info::RequestInfo;
 
-/// How many lists of pods, and of other kinds, may wait for a seat.
+/// How many lists of pods, and how many of other kinds, may be in the priority level's queues at once.
 const ADMITTED: usize = 128;
-/// A user's further lists go straight to the queues, which limit them.
+/// The most lists of one user that wait here. Further ones go straight to the level's queues, which limit them.
 const PER_USER: usize = 16;
-/// With the wait for a seat, this is a request's deadline.
+/// This and the wait for a seat add up to a request's deadline.
 const MAX_WAIT: Duration = Duration::from_secs(45);
 
 pub(super) struct Relists {
     users: Keyed<String, Semaphore>,
-    /// A node needs its pods first.
+    /// Lists of pods have their own queue, because a node needs its pods first.
     pods: Semaphore,
     others: Semaphore,
 }
@@ -44,7 +44,7 @@ impl Default for Relists {
 }
 
 impl Relists {
-    /// Any other request returns `None` at once.
+    /// Waits for the turn of a node's list. For any other request it returns `None` at once.
     pub(super) async fn enter(
         &self,
         user: &UserInfo,

@@ -16,7 +16,7 @@ pub(crate) struct Schema {
     pub level: String,
     pub exempt: bool,
     object: Arc<FlowSchema>,
-    /// Of the schema and of the level; a default that is not stored yet has none.
+    /// The UIDs of the schema and of its level. A default that is not stored yet has none.
     uids: [Option<HeaderValue>; 2],
 }
 
@@ -51,7 +51,7 @@ impl Schema {
         })
     }
 
-    /// The flow that shares the level fairly with the others.
+    /// The request's flow distinguisher: its user, its namespace, or nothing.
     pub(super) fn flow<'a>(&self, user: &'a UserInfo, info: &'a RequestInfo) -> &'a str {
         match &self.object.spec.distinguisher_method {
             Some(method) if method.type_ == "ByUser" => &user.name,
@@ -60,7 +60,8 @@ impl Schema {
         }
     }
 
-    /// Tells the client how its request was classified: by UID, since it may not be allowed to see the names.
+    /// Adds the response headers that say how the request was classified. They hold UIDs, since the client may not be allowed to
+    /// see the names.
     pub(crate) fn identify(&self, headers: &mut HeaderMap) {
         let names = [
             "x-kubernetes-pf-flowschema-uid",
@@ -74,21 +75,23 @@ impl Schema {
     }
 }
 
-fn fits(pattern: &str, value: &str) -> bool {
+fn matches_pattern(pattern: &str, value: &str) -> bool {
     pattern == "*" || pattern == value
 }
 
-fn lists(patterns: &[String], value: &str) -> bool {
-    patterns.iter().any(|pattern| fits(pattern, value))
+fn matches_any(patterns: &[String], value: &str) -> bool {
+    patterns
+        .iter()
+        .any(|pattern| matches_pattern(pattern, value))
 }
 
 fn is_subject(subject: &Subject, user: &UserInfo) -> bool {
     match (&subject.user, &subject.group, &subject.service_account) {
-        (Some(it), ..) => fits(&it.name, &user.name),
-        (_, Some(it), _) => it.name == "*" || user.in_group(&it.name),
-        (.., Some(it)) => user
-            .as_service_account()
-            .is_some_and(|(namespace, name)| it.namespace == namespace && fits(&it.name, name)),
+        (Some(subject), ..) => matches_pattern(&subject.name, &user.name),
+        (_, Some(group), _) => group.name == "*" || user.in_group(&group.name),
+        (.., Some(account)) => user.as_service_account().is_some_and(|(namespace, name)| {
+            account.namespace == namespace && matches_pattern(&account.name, name)
+        }),
         _ => false,
     }
 }
@@ -101,11 +104,11 @@ fn is_resource(rule: &ResourcePolicyRule, info: &RequestInfo) -> bool {
     };
     let in_scope = match info.namespace.as_str() {
         "" => rule.cluster_scope == Some(true),
-        namespace => lists(rule.namespaces.as_deref().unwrap_or_default(), namespace),
+        namespace => matches_any(rule.namespaces.as_deref().unwrap_or_default(), namespace),
     };
     in_scope
-        && lists(&rule.verbs, &info.verb)
-        && lists(&rule.api_groups, &info.group)
+        && matches_any(&rule.verbs, &info.verb)
+        && matches_any(&rule.api_groups, &info.group)
         && rule.resources.iter().any(resource)
 }
 
@@ -113,7 +116,7 @@ fn is_resource(rule: &ResourcePolicyRule, info: &RequestInfo) -> bool {
 fn is_path(rule: &NonResourcePolicyRule, info: &RequestInfo) -> bool {
     let below = |url: &String| {
         let rest = info.path.strip_prefix(url.trim_end_matches(['*', '/']));
-        fits(url, &info.path) || rest.is_some_and(|rest| rest.starts_with('/'))
+        matches_pattern(url, &info.path) || rest.is_some_and(|rest| rest.starts_with('/'))
     };
-    lists(&rule.verbs, &info.verb) && rule.non_resource_urls.iter().any(below)
+    matches_any(&rule.verbs, &info.verb) && rule.non_resource_urls.iter().any(below)
 }

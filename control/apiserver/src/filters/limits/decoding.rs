@@ -17,12 +17,12 @@ use serde::de::IgnoredAny;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Writes of objects that take this much once decoded wait for a turn, whoever sends them. Ordinary objects never do.
+/// An object that takes this much memory once decoded is *huge*. A write of one waits for a turn, which all users share.
 const HUGE: usize = 4 << 20;
 /// A longer body in protobuf or YAML counts as huge without being converted.
 const MAX_CONVERTED: usize = 256 << 10;
 
-/// What a request holds from before its seat until its response.
+/// The decoding memory that a request holds from before it takes its seat until it responds.
 #[derive(Default)]
 pub(crate) struct Reserved {
     _own: Option<Reservation>,
@@ -30,7 +30,7 @@ pub(crate) struct Reserved {
 }
 
 impl Reserved {
-    /// Call it with the seat: a request that waits in its own queue must not keep the turn from everybody else.
+    /// Waits for a turn if the object is huge. Call it after taking the seat, so that a queued request does not hold a turn.
     pub(crate) async fn turn(
         &self,
         context: &RequestContext,
@@ -45,7 +45,7 @@ impl Reserved {
     }
 }
 
-/// Waits for a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
+/// Waits for the memory for at most a quarter of `deadline`, as upstream's queues do, so that the client has time to retry.
 pub(crate) async fn reserve(
     limits: &Limits,
     context: &RequestContext,
@@ -113,7 +113,8 @@ pub(crate) async fn reserve(
     super::pools::unless_revoked(Some(&waiting), reservation).await
 }
 
-/// `size` is the body's [`json_size`]. Only JSON shows what it decodes into.
+/// Whether a body may decode to a huge object. `size` is its [`json_size`]. The estimate needs JSON, so other formats are
+/// converted.
 fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
     let is_huge = |json: &[u8]| caravel_store::decoded_size(json) >= HUGE;
     let estimate = || {
@@ -134,7 +135,7 @@ fn may_be_huge(media_type: &str, body: &[u8], size: usize) -> bool {
     size >= HUGE / EXPANSION && offload::run_now(size, estimate)
 }
 
-/// How much JSON a body can stand for. YAML's aliases and a JSON Patch's `copy` can make a short one as large as any.
+/// The most JSON that a body can expand to. YAML's aliases and a JSON Patch's `copy` can make a short body as large as any.
 fn json_size(media_type: &str, body: &[u8]) -> usize {
     let media_type = media_type.to_ascii_lowercase();
     let has = |text: &str| memchr::memmem::find(body, text.as_bytes()).is_some();
@@ -143,7 +144,7 @@ fn json_size(media_type: &str, body: &[u8]) -> usize {
             serde_json::from_slice::<IgnoredAny>(body).is_ok()
         })
     };
-    // The escapes are those of letters.
+    // The letters of "copy" can also be written as Unicode escapes.
     let may_copy = || [r#""copy""#, r"\u006", r"\u007"].into_iter().any(has);
     let has_aliases = || has("&") && has("*") && !is_json();
     if body.len() >= MAX_PRICED

@@ -14,7 +14,8 @@ use futures::future::OptionFuture;
 use http::Request;
 use http_body::Body as _;
 
-/// A holder with too many unread responses gets no more. Nodes and administrators lose only lists and watches.
+/// Rejects a request whose holder has too many unread responses. For nodes and administrators, only lists and watches are
+/// rejected.
 pub(crate) fn admit_response(
     limits: &Limits,
     context: &RequestContext,
@@ -29,7 +30,7 @@ pub(crate) fn admit_response(
     limits.outbox.admit(holder)
 }
 
-/// The slot of a request that outlasts its seat.
+/// Takes a stream slot for a watch, another long-running request, or a connection upgrade.
 pub(crate) fn open_stream(
     limits: &Limits,
     context: &RequestContext,
@@ -81,7 +82,7 @@ pub(crate) async fn read_body<'a>(
     Ok(Some(charge))
 }
 
-/// Stops waiting if the request's body loses its memory meanwhile.
+/// Runs `wait`, but fails with 429 if the memory of the request's body is revoked meanwhile.
 pub(crate) async fn unless_revoked<T>(
     charge: Option<&Charge<'_>>,
     wait: impl Future<Output = Result<T, ApiError>>,

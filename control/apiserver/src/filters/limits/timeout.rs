@@ -4,7 +4,7 @@ use crate::request::context::RequestContext;
 use caravel_api::ApiError;
 use std::time::Duration;
 
-/// A request that is neither a watch nor another long-running one is answered within this.
+/// The default and the maximum timeout.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// A client may shorten the deadline with the parameter `timeout`.
@@ -12,7 +12,7 @@ pub(super) fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
     let Some(text) = context.query.text("timeout") else {
         return Ok(DEADLINE);
     };
-    let Ok(asked) = caravel_api::duration::parse(text) else {
+    let Ok(requested) = caravel_api::duration::parse(text) else {
         // Release 0.2.0 ignored the parameter, so its clients may send `30` or `1d`.
         if text.starts_with(|first: char| first.is_ascii_digit()) {
             context
@@ -25,10 +25,10 @@ pub(super) fn deadline(context: &RequestContext) -> Result<Duration, ApiError> {
             "invalid timeout specified in the request URL - time: invalid duration {text:?}"
         )));
     };
-    let asked = Duration::try_from(asked)
+    let requested = Duration::try_from(requested)
         .ok()
-        .filter(|asked| !asked.is_zero());
-    Ok(asked.map_or(DEADLINE, |asked| asked.min(DEADLINE)))
+        .filter(|requested| !requested.is_zero());
+    Ok(requested.map_or(DEADLINE, |requested| requested.min(DEADLINE)))
 }
 
 pub(super) fn timed_out(_: tokio::time::error::Elapsed) -> ApiError {

@@ -1,4 +1,4 @@
-//! Stories of a small pool: levels `a` (10 of 20 shares, lends half), `b` (8, lends nothing) and `c` (2, no queues).
+//! Tests on a small pool, with the levels `a` (10 of 20 shares, lends half), `b` (8, lends nothing) and `c` (2, no queues).
 
 use super::*;
 
@@ -35,8 +35,8 @@ const A: usize = 0;
 const B: usize = 1;
 const C: usize = 2;
 
-/// `count` requests of a flow: what became of them, as `runs/waits/refused`.
-fn come(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
+/// Sends `count` requests of a flow, and returns the results as `runs/waits/refused`.
+fn send(pool: &mut SeatPool<u64>, level: usize, flow: u64, count: usize) -> String {
     let (mut runs, mut waits, mut refused) = (0, 0, 0);
     for _ in 0..count {
         match pool.arrive(level, flow, false) {
@@ -61,24 +61,24 @@ fn a_level_borrows_what_others_lend_and_nothing_else() {
         (C, "7/0/13"),
     ] {
         let mut pool = SeatPool::new(SMALL, 20);
-        assert_eq!(come(&mut pool, level, 7, 20), want, "level {level}");
+        assert_eq!(send(&mut pool, level, 7, 20), want, "level {level}");
     }
 }
 
 #[test]
-fn what_a_level_keeps_is_there_for_it_under_any_load() {
+fn reserved_seats_are_available_under_any_load() {
     let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut pool, B, 1, 20), "13/2/5");
-    assert_eq!(come(&mut pool, A, 1, 6), "5/1/0", "a keeps half of its ten");
-    assert_eq!(come(&mut pool, C, 1, 3), "2/0/1");
+    assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
+    assert_eq!(send(&mut pool, A, 1, 6), "5/1/0", "a keeps half of its ten");
+    assert_eq!(send(&mut pool, C, 1, 3), "2/0/1");
     assert_eq!(pool.running, 20, "never more than there are");
 }
 
 #[test]
-fn who_has_the_least_of_its_share_is_next() {
+fn the_level_that_uses_the_least_of_its_share_is_next() {
     let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut pool, B, 1, 20), "13/2/5");
-    assert_eq!(come(&mut pool, A, 2, 8), "5/3/0");
+    assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
+    assert_eq!(send(&mut pool, A, 2, 8), "5/3/0");
     // b has 13 of 8, a has 5 of 10: the seat that b frees is a's.
     pool.leave(Ticket { level: B, queue: 0 });
     let (place, flow) = pool.next().unwrap();
@@ -89,11 +89,11 @@ fn who_has_the_least_of_its_share_is_next() {
 #[test]
 fn a_flood_does_not_close_the_level_to_others() {
     let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut pool, A, 7, 1000), "10/6/984");
+    assert_eq!(send(&mut pool, A, 7, 1000), "10/6/984");
     let quiet = (0..200)
         .find(|flow| hand(*flow, 8, 2).all(|queue| !hand(7, 8, 2).any(|other| other == queue)))
         .unwrap();
-    assert_eq!(come(&mut pool, A, quiet, 1), "0/1/0");
+    assert_eq!(send(&mut pool, A, quiet, 1), "0/1/0");
     // One seat comes free: the quiet flow runs before all that the flood has waiting.
     pool.leave(Ticket {
         level: A,
@@ -103,9 +103,9 @@ fn a_flood_does_not_close_the_level_to_others() {
 }
 
 #[test]
-fn who_gives_up_is_not_let_in() {
+fn a_cancelled_request_is_not_dispatched() {
     let mut pool = SeatPool::new(SMALL, 20);
-    come(&mut pool, B, 1, 13);
+    send(&mut pool, B, 1, 13);
     let Arrival::Waits(place) = pool.arrive(B, 1, false) else {
         panic!("no seat is free");
     };
@@ -114,13 +114,13 @@ fn who_gives_up_is_not_let_in() {
     assert!(pool.give_up(place, |who| *who == 42));
     pool.leave(place);
     assert_eq!(pool.next(), None);
-    assert_eq!(come(&mut pool, B, 1, 1), "1/0/0");
+    assert_eq!(send(&mut pool, B, 1, 1), "1/0/0");
 }
 
 #[test]
 fn further_pages_of_a_list_are_queued_when_new_requests_are_refused() {
     let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut pool, B, 1, 20), "13/2/5");
+    assert_eq!(send(&mut pool, B, 1, 20), "13/2/5");
     for _ in 0..2 {
         let Arrival::Waits(place) = pool.arrive(B, 1, true) else {
             panic!("a further page was not queued");
@@ -177,13 +177,13 @@ fn seats_are_never_exceeded_whatever_comes() {
 fn a_level_borrows_no_more_than_its_limit() {
     let mut levels = SMALL.to_vec();
     levels[B].borrowing_percent = Some(25);
-    assert_eq!(come(&mut SeatPool::new(&levels, 20), B, 7, 20), "10/2/8");
+    assert_eq!(send(&mut SeatPool::new(&levels, 20), B, 7, 20), "10/2/8");
 }
 
 #[test]
 fn a_removed_level_drains_and_then_gives_up_its_position() {
     let mut pool = SeatPool::new(SMALL, 20);
-    assert_eq!(come(&mut pool, B, 7, 15), "13/2/0");
+    assert_eq!(send(&mut pool, B, 7, 15), "13/2/0");
     let named = |name: &'static str| {
         [
             SMALL[A].clone(),
