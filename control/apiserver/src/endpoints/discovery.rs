@@ -1,6 +1,7 @@
-//! What is served, for clients that ask: `/api`, `/apis`, OpenAPI, and the keys that verify our tokens.
+//! Serves discovery (`/api`, `/apis`), OpenAPI, and the OIDC discovery of the keys that verify service account tokens.
 //!
-//! Everything is derived from the catalog of kinds by `caravel_api::discovery` and `caravel_schema::openapi`; nothing is decided here.
+//! `caravel_api::discovery` and `caravel_schema::openapi` derive the documents from the catalog of kinds. This module adds the
+//! computed and aggregated groups.
 
 use crate::aggregation;
 use crate::aggregation::Aggregator;
@@ -20,7 +21,7 @@ use http::{HeaderValue, Response, StatusCode, header};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Of discovery, as [`offload`] counts. The built-in kinds alone are small work.
+/// The cost of discovery for each kind, in the units of [`offload`]. The built-in kinds alone are too few to be offloaded.
 const COST_PER_KIND: usize = 128;
 const AGGREGATED: &str = "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList";
 const AGGREGATED_BETA: &str =
@@ -35,7 +36,7 @@ pub(crate) struct Discovery {
     pub advertise: String,
 }
 
-/// Answers one of the discovery paths; `path` has no slash at its end.
+/// Serves a discovery or OpenAPI path. `path` has no trailing slash.
 pub(crate) async fn page(
     endpoint: &Discovery,
     context: &RequestContext,
@@ -82,14 +83,14 @@ pub(crate) async fn page(
         ["openapi", "v3"] => {
             let more = documents(endpoint);
             let index = openapi::v3_index(catalog, &more);
-            return tagged(endpoint, context, &index, "application/json").await;
+            return respond_with_etag(endpoint, context, &index, "application/json").await;
         }
         ["openapi", "v3", rest @ ..] => {
             let path = rest.join("/");
             let found = openapi::v3_document(catalog, &path)
                 .or_else(|| documents(endpoint).get(&path).cloned())
                 .ok_or_else(ApiError::no_such_resource)?;
-            return tagged(endpoint, context, &found, "application/json").await;
+            return respond_with_etag(endpoint, context, &found, "application/json").await;
         }
         _ => return Err(ApiError::no_such_resource()),
     };
@@ -153,8 +154,8 @@ async fn aggregated_page(
     response
 }
 
-/// A document that clients keep by its hash.
-async fn tagged(
+/// Serves a document with its hash as the `ETag`, or 304 if the client already has it.
+async fn respond_with_etag(
     endpoint: &Discovery,
     context: &RequestContext,
     document: &openapi::Document,
@@ -182,7 +183,7 @@ async fn tagged(
     if let Ok(value) = HeaderValue::from_str(&etag) {
         response.headers_mut().insert(header::ETAG, value);
     }
-    // A client that names the hash in the address may keep the document for good.
+    // A client that has the hash in the URL may cache the document forever.
     if context
         .query
         .text("hash")
@@ -212,7 +213,7 @@ async fn openapi_v2(
     let protobuf = accepts.split(',').any(|media| {
         openapi::V2_PROTOBUF_ACCEPTED.contains(&media.split(';').next().unwrap_or_default().trim())
     });
-    tagged(
+    respond_with_etag(
         endpoint,
         context,
         &openapi::v2_document(
@@ -267,7 +268,7 @@ fn paths(endpoint: &Discovery, catalog: &Catalog) -> Value {
     json!({ "paths": paths })
 }
 
-/// What others need to check service-account tokens: public facts.
+/// Serves the OIDC discovery document and the public keys, with which others verify service account tokens.
 pub(crate) fn identity(authority: &Authority, path: &str) -> Result<Response<Body>, ApiError> {
     let tokens = &authority.tokens();
     let (document, media) = match path {

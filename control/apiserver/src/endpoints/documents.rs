@@ -1,5 +1,5 @@
-//! The bytes of OpenAPI documents that depend on definitions. With operators installed, writing one takes a large part of a second,
-//! and every `helm install` asks for it.
+//! Caches the serialized OpenAPI documents that depend on CRDs. With operators installed, serializing one takes a large part of a
+//! second, and every `helm install` requests it.
 
 mod spawn;
 
@@ -9,10 +9,10 @@ use caravel_schema::openapi::Document;
 use std::collections::VecDeque;
 use tokio::sync::Mutex;
 
-/// The oldest go first. One that is larger by itself is still kept, alone.
-const MOST_BYTES: usize = 32 << 20;
+/// The size of the cache. The oldest documents are evicted first. A single document that is larger is still cached.
+const MAX_BYTES: usize = 32 << 20;
 
-/// By their etags. The lock is held while one is written, so that one thread at most does it.
+/// The documents by etag, oldest first. The lock is held while one is serialized, so that at most one thread does that.
 #[derive(Default)]
 pub(crate) struct Documents(Mutex<VecDeque<(String, Bytes)>>);
 
@@ -21,18 +21,18 @@ impl Documents {
         if document.is_written() {
             return Ok(document.body());
         }
-        let mut kept = self.0.lock().await;
-        if let Some((_, body)) = kept.iter().find(|(etag, _)| *etag == document.etag) {
+        let mut cache = self.0.lock().await;
+        if let Some((_, body)) = cache.iter().find(|(etag, _)| *etag == document.etag) {
             return Ok(body.clone());
         }
         let body = spawn::write(document.clone()).await?;
-        let mut size = body.len() + kept.iter().map(|(_, body)| body.len()).sum::<usize>();
-        while size > MOST_BYTES
-            && let Some((_, oldest)) = kept.pop_front()
+        let mut size = body.len() + cache.iter().map(|(_, body)| body.len()).sum::<usize>();
+        while size > MAX_BYTES
+            && let Some((_, oldest)) = cache.pop_front()
         {
             size -= oldest.len();
         }
-        kept.push_back((document.etag.clone(), body.clone()));
+        cache.push_back((document.etag.clone(), body.clone()));
         Ok(body)
     }
 }

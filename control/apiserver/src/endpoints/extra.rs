@@ -1,6 +1,7 @@
 //! Extra routes: endpoints that another crate adds to the server, through [`Config::extra_routes`](crate::Config::extra_routes).
 //!
-//! Their requests pass through the same filters as any other. This module has all that their handlers may use of the server.
+//! Their requests pass through the same filters as any other. This module is the whole interface between their handlers and the
+//! server.
 
 use crate::authorization;
 use crate::connection::body::{Body, BoxError};

@@ -41,7 +41,7 @@ impl HealthChecks {
     }
 }
 
-/// `/version`
+/// Serves `/version`.
 pub(crate) fn version(context: &RequestContext) -> Response<Body> {
     let platform = match std::env::consts::ARCH {
         "aarch64" => "linux/arm64",
@@ -87,7 +87,7 @@ const CHECKS: &[Check] = &[
     }),
 ];
 
-/// What only readiness asks.
+/// The additional checks of `/readyz`.
 const READY: &[Check] = &[
     ("leader", |health| {
         if *health.store.contact().borrow() {
@@ -105,7 +105,7 @@ const READY: &[Check] = &[
     }),
 ];
 
-/// What `/readyz` would say.
+/// Whether `/readyz` would succeed.
 pub(crate) fn is_ready(health: &HealthChecks) -> bool {
     CHECKS
         .iter()
@@ -131,7 +131,7 @@ fn results(health: &HealthChecks, kind: &str) -> Vec<(String, Option<String>)> {
     results
 }
 
-/// `/debug/components`
+/// Serves `/debug/components`.
 pub(crate) fn components(health: &HealthChecks) -> Result<Response<Body>, ApiError> {
     let json = serde_json::to_vec(&health.components.list()).map_err(ApiError::internal)?;
     Ok(respond::plain(
@@ -141,7 +141,7 @@ pub(crate) fn components(health: &HealthChecks) -> Result<Response<Body>, ApiErr
     ))
 }
 
-/// `/livez`, `/readyz`, `/healthz` and the single checks below them.
+/// Serves `/livez`, `/readyz`, `/healthz` and the single checks below them.
 pub(crate) fn check(
     health: &HealthChecks,
     context: &RequestContext,
@@ -151,7 +151,7 @@ pub(crate) fn check(
     let mut parts = path.trim_start_matches('/').splitn(2, '/');
     let kind = parts.next().unwrap_or_default();
     let only = parts.next();
-    // Everybody may read the whole list, and a panic's message may quote any object.
+    // Reasons are withheld from the whole list: everybody may read that, and a panic's message may quote any object.
     let shows_reasons = only.is_some() && !context.user.is_anonymous();
     let checks = results(health, kind).into_iter();
     let excluded: Vec<&str> = context.query.all("exclude").collect();
@@ -199,7 +199,8 @@ pub(crate) fn check(
     } else {
         text(StatusCode::OK, "ok")
     };
-    // Nodes renew by the cluster's time, and `doctor` looks for a machine whose clock is wrong.
+    // `/readyz` gives the cluster's time, by which nodes renew. The others give this machine's, so that `doctor` can detect a
+    // wrong clock.
     let date = if kind == "readyz" {
         caravel_api::time::now()
     } else {
@@ -215,7 +216,9 @@ pub(crate) fn check(
             response.headers_mut().insert(caravel_rpc::CLUSTER, cluster);
         }
         let source = peer.and_then(|peer| peer.address);
-        if let Some(Ok(source)) = source.map(|it| it.ip().to_canonical().to_string().parse()) {
+        if let Some(Ok(source)) =
+            source.map(|address| address.ip().to_canonical().to_string().parse())
+        {
             response.headers_mut().insert(caravel_rpc::SOURCE, source);
         }
     }

@@ -18,7 +18,7 @@ pub(crate) struct Sources {
     pub outbox: Arc<Outbox>,
 }
 
-/// `/metrics`
+/// Serves `/metrics`.
 pub(crate) fn serve(sources: &Sources) -> Result<Response<Body>, ApiError> {
     let mut text = sources.registry.text().map_err(ApiError::internal)?;
     text.extend(crate::aggregation::metrics::unavailable(&sources.store.snapshot()).bytes());

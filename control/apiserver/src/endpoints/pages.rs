@@ -1,7 +1,8 @@
-//! Snapshots kept so that the pages of one list show one state: a continue token works for five minutes, then 410.
+//! Keeps the snapshots of paginated lists, so that all pages of a list show the same revision. A continue token works for five
+//! minutes, and then gets 410.
 //!
-//! A snapshot shares everything with the live state that has not changed since, so keeping a few is cheap; their number is bounded all the same.
-//! The holder with the most snapshots loses its oldest.
+//! A snapshot shares all unchanged objects with the live state, so keeping a few is cheap. Their number is still limited: at the
+//! limit, the holder with the most snapshots loses its oldest.
 
 use crate::connection::holder::Holder;
 use caravel_api::{ResourceType, ResourceTypeRef, Revision};
@@ -11,17 +12,18 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-const KEEP: Duration = Duration::from_secs(300);
-const MOST: usize = 128;
+const TOKEN_LIFETIME: Duration = Duration::from_secs(300);
+const MAX_SNAPSHOTS: usize = 128;
 
 /// Recently paged snapshots, oldest first.
 #[derive(Default)]
 pub(crate) struct Pages(Mutex<VecDeque<Page>>);
 
 struct Page {
-    asked: Instant,
+    last_used: Instant,
     holder: Holder,
-    /// What it may be asked for: other kinds may be of another time ([`caravel_store::Store::past`]).
+    /// The kind that was listed. The snapshot is valid only for it, since other kinds may be at another revision
+    /// ([`caravel_store::Store::past`]).
     of: ResourceTypeRef,
     snapshot: Snapshot,
 }
@@ -36,12 +38,12 @@ impl Pages {
     /// Keeps a snapshot that a continue token will refer to.
     pub(crate) fn keep(&self, holder: Holder, of: &ResourceTypeRef, snapshot: &Snapshot) {
         let mut kept = self.0.lock();
-        let asked = Instant::now();
+        let last_used = Instant::now();
         let is_same = |page: &Page| page.holder == holder && page.is(of, snapshot.revision());
         kept.retain(|page| !is_same(page));
-        let evicted = (kept.len() >= MOST).then(|| evict(&mut kept));
+        let evicted = (kept.len() >= MAX_SNAPSHOTS).then(|| evict(&mut kept));
         kept.push_back(Page {
-            asked,
+            last_used,
             holder,
             of: of.clone(),
             snapshot: snapshot.clone(),
@@ -53,13 +55,14 @@ impl Pages {
     /// Drops the snapshots whose tokens have expired, and with them the old objects that they pin.
     pub(crate) fn expire(&self) {
         let mut kept = self.0.lock();
-        let count = kept.partition_point(|page| page.asked.elapsed() >= KEEP);
+        let count = kept.partition_point(|page| page.last_used.elapsed() >= TOKEN_LIFETIME);
         let expired = Vec::from_iter(kept.drain(..count));
         drop(kept);
         drop(expired);
     }
 
-    /// Makes room. Whoever still asks for it gets it from the past, or 410. False if there is none.
+    /// Evicts one snapshot to free memory, and returns false if there is none. Its list continues from the store's history, or
+    /// gets 410.
     pub(crate) fn forget_oldest(&self) -> bool {
         let oldest = evict(&mut self.0.lock());
         oldest.is_some()
@@ -69,7 +72,7 @@ impl Pages {
     pub(crate) fn at(&self, resource_type: &ResourceType, revision: Revision) -> Option<Snapshot> {
         let kept = self.0.lock();
         let page = kept.iter().rfind(|page| page.is(resource_type, revision))?;
-        (page.asked.elapsed() < KEEP).then(|| page.snapshot.clone())
+        (page.last_used.elapsed() < TOKEN_LIFETIME).then(|| page.snapshot.clone())
     }
 }
 
@@ -98,7 +101,7 @@ mod tests {
         let maps: ResourceTypeRef = ConfigMap::resource_type().into();
         let first = store.snapshot();
         pages.keep(Holder::User("other".into()), &maps, &first);
-        for number in 0..2 * MOST {
+        for number in 0..2 * MAX_SNAPSHOTS {
             let json = format!(r#"{{"metadata":{{"name":"m{number}","namespace":"a"}}}}"#);
             let put = Change::Put {
                 key: maps.key("a", &format!("m{number}")),
@@ -108,7 +111,7 @@ mod tests {
             store.commit(Txn::new().with(put)).await.unwrap();
             pages.keep(Holder::User("greedy".into()), &maps, &store.snapshot());
         }
-        assert_eq!(pages.0.lock().len(), MOST);
+        assert_eq!(pages.0.lock().len(), MAX_SNAPSHOTS);
         assert!(pages.at(&maps, first.revision()).is_some());
     }
 
@@ -121,7 +124,7 @@ mod tests {
             &store.snapshot(),
         );
         for left in [1, 0] {
-            tokio::time::advance(KEEP / 2).await;
+            tokio::time::advance(TOKEN_LIFETIME / 2).await;
             pages.expire();
             assert_eq!(pages.0.lock().len(), left);
         }

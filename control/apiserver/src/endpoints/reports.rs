@@ -1,5 +1,5 @@
-//! Reports for the web UI and other tools (docs/reference/ui.md). A report on an object is `?report=NAME` on that object, so that whoever may
-//! get the object may read it. Likewise, a report on a collection needs the right to list it.
+//! Reports for the web UI and other tools (docs/reference/ui.md). A report on an object is requested with `?report=NAME` on that
+//! object, so it needs the permission to get the object. Likewise, a report on a collection needs the permission to list it.
 
 use crate::aggregation::computed::forward;
 use crate::aggregation::leader::Leader;
@@ -21,7 +21,7 @@ pub(crate) struct Reporter {
     pub reports: Option<Reports>,
 }
 
-/// The report that a `get` or `list` asks for. Other values of the parameter are ignored, like any unknown parameter.
+/// The report that a `get` or `list` requests. Other values of the parameter are ignored, like any unknown parameter.
 pub(crate) fn requested(
     reporter: &Reporter,
     context: &RequestContext,
@@ -58,7 +58,8 @@ pub(crate) fn requested(
     }
 }
 
-/// The request's selectors are left out: a right that depends on them, such as a node's, does not cover a report.
+/// Returns a check of whether the user may list a kind. It ignores the request's selectors: a permission that depends on them,
+/// such as a node's, does not cover a report.
 fn may_list(store: Store, context: &RequestContext) -> MayList {
     let user = context.user.clone();
     let namespace = context.info.namespace.clone();
@@ -80,7 +81,7 @@ pub(crate) async fn of_resource(
     report: Report,
 ) -> Result<Response<Body>, ApiError> {
     if matches!(report, Report::Scheduling(_) | Report::Failure(..)) {
-        // It describes all nodes, and what other namespaces' pods take of them.
+        // These reports describe all nodes, and the resources that pods of other namespaces use on them.
         for resource in ["nodes", "pods"] {
             let attributes = Attributes::resource(&context.user, "list", "", resource, "");
             authorization::allowed(

@@ -1,4 +1,4 @@
-//! Kinds that are asked and forgotten: who am I, who is this token, may somebody do this.
+//! The review kinds, which are evaluated and never stored: TokenReview, SelfSubjectReview, and the access and rules reviews.
 //! Upstream: pkg/registry/{authentication,authorization}.
 
 use crate::authentication::issuers::Authentication;
@@ -30,7 +30,7 @@ pub(crate) struct Reviews {
     pub authentication: Arc<Authentication>,
 }
 
-fn wire(user: &UserInfo) -> WireUser {
+fn to_wire_user(user: &UserInfo) -> WireUser {
     WireUser {
         username: Some(user.name.clone()),
         uid: (!user.uid.is_empty()).then(|| user.uid.clone()),
@@ -48,7 +48,11 @@ fn subject(spec: &SubjectAccessReviewSpec) -> UserInfo {
     }
 }
 
-fn one_of(resource_type: &ResourceType, resource: bool, path: bool) -> Result<(), ApiError> {
+fn require_one_attribute_set(
+    resource_type: &ResourceType,
+    resource: bool,
+    path: bool,
+) -> Result<(), ApiError> {
     let (at, why) = match (resource, path) {
         (true, true) => (
             "nonResourceAttributes",
@@ -68,7 +72,7 @@ fn one_of(resource_type: &ResourceType, resource: bool, path: bool) -> Result<()
     Err(ApiError::invalid(resource_type, "", &errors))
 }
 
-fn someone(resource_type: &ResourceType, user: &UserInfo) -> Result<(), ApiError> {
+fn require_subject(resource_type: &ResourceType, user: &UserInfo) -> Result<(), ApiError> {
     if !user.name.is_empty() || !user.groups.is_empty() {
         return Ok(());
     }
@@ -80,7 +84,7 @@ fn someone(resource_type: &ResourceType, user: &UserInfo) -> Result<(), ApiError
     Err(ApiError::invalid(resource_type, "", &errors))
 }
 
-/// Answers a POST of a review.
+/// Evaluates a review that was sent with POST.
 pub(crate) async fn answer(
     reviews: &Reviews,
     context: &RequestContext,
@@ -94,7 +98,7 @@ pub(crate) async fn answer(
             let mut review: SelfSubjectReview = decoded(context, body).await?;
             review.metadata.creation_timestamp = Some(time::time(time::now()));
             review.status = Some(SelfSubjectReviewStatus {
-                user_info: Some(wire(&context.user)),
+                user_info: Some(to_wire_user(&context.user)),
             });
             shown(context, StatusCode::CREATED, &review)
         }
@@ -127,7 +131,7 @@ pub(crate) async fn answer(
             review.status = Some(match found {
                 Ok((user, audiences)) => TokenReviewStatus {
                     authenticated: Some(true),
-                    user: Some(wire(&user)),
+                    user: Some(to_wire_user(&user)),
                     audiences: (!audiences.is_empty()).then_some(audiences),
                     error: None,
                 },
@@ -141,12 +145,12 @@ pub(crate) async fn answer(
         "SubjectAccessReview" => {
             let mut review: SubjectAccessReview = decoded(context, body).await?;
             let user = subject(&review.spec);
-            one_of(
+            require_one_attribute_set(
                 resource_type,
                 review.spec.resource_attributes.is_some(),
                 review.spec.non_resource_attributes.is_some(),
             )?;
-            someone(resource_type, &user)?;
+            require_subject(resource_type, &user)?;
             review.status = Some(review::access(
                 &user,
                 review.spec.resource_attributes.as_ref(),
@@ -158,7 +162,7 @@ pub(crate) async fn answer(
         "LocalSubjectAccessReview" => {
             let mut review: LocalSubjectAccessReview = decoded(context, body).await?;
             let user = subject(&review.spec);
-            someone(resource_type, &user)?;
+            require_subject(resource_type, &user)?;
             let namespace = review
                 .spec
                 .resource_attributes
@@ -182,7 +186,7 @@ pub(crate) async fn answer(
         }
         "SelfSubjectAccessReview" => {
             let mut review: SelfSubjectAccessReview = decoded(context, body).await?;
-            one_of(
+            require_one_attribute_set(
                 resource_type,
                 review.spec.resource_attributes.is_some(),
                 review.spec.non_resource_attributes.is_some(),

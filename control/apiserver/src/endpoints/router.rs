@@ -1,7 +1,7 @@
 //! Routes a request to a non-resource endpoint, an aggregated API, or a verb of a resource.
 //!
-//! Routing uses only the request attributes that were authorized. It never parses the path again or
-//! reads the body. Every handler but that of a get is boxed, since each request allocates and moves the future of the largest.
+//! Routing uses only the request attributes that were authorized. It never parses the path again or reads the body. The future of
+//! every handler except that of `get` is boxed, since each request would otherwise allocate and move space for the largest one.
 
 use crate::admission::dynamic::Dynamic;
 use crate::admission::dynamic::connect;
@@ -72,7 +72,7 @@ pub(crate) struct Router {
     pub metrics: Arc<Metrics>,
 }
 
-/// Answers an authorized request.
+/// Routes an authorized request to its handler.
 pub(crate) async fn route(
     router: &Router,
     context: &RequestContext,
@@ -123,7 +123,7 @@ pub(crate) async fn route(
                 ))
                 .await
             }
-            None => Box::pin(defined(router, context, request)).await,
+            None => Box::pin(unknown_resource(router, context, request)).await,
         },
         Route::Nowhere => Err(ApiError::no_such_resource()),
         Route::Page if matches!(context.method, Method::GET | Method::HEAD | Method::OPTIONS) => {
@@ -133,8 +133,9 @@ pub(crate) async fn route(
     }
 }
 
-/// A resource that this server does not know. That there is none is said only of a state that is current: a definition may be new.
-async fn defined(
+/// Routes a request for a resource that is not in the catalog. Its CRD may be new, so it gets 404 only after a check of a current
+/// snapshot.
+async fn unknown_resource(
     router: &Router,
     context: &RequestContext,
     request: Request<Body>,
@@ -149,7 +150,7 @@ async fn defined(
     }
 }
 
-/// Pages that are no resources.
+/// Serves the non-resource URLs.
 async fn page(
     router: &Router,
     context: &RequestContext,
@@ -210,7 +211,7 @@ async fn page(
     }
 }
 
-/// (group, plural, the warning), as upstream's life-cycle markers have it.
+/// The deprecated resources as (group, plural, warning), from upstream's lifecycle markers.
 const DEPRECATED: &[(&str, &str, &str)] = &[
     (
         "",
@@ -231,22 +232,24 @@ async fn resource(
     part: Option<&'static Subresource>,
     request: Request<Body>,
 ) -> Result<Response<Body>, ApiError> {
-    let mut answer = match part {
+    let mut result = match part {
         _ if !resource_type.is_stored() => {
-            Box::pin(asked(router, context, resource_type, request)).await
+            Box::pin(unstored_kind(router, context, resource_type, request)).await
         }
         None if resource_type.kind == "APIService" && resource_type.custom.is_none() => {
             Box::pin(api_service(router, context, resource_type, request)).await
         }
-        None => whole(router, context, resource_type, request).await,
-        Some(part) => part_of(router, context, resource_type, part, request).await,
+        None => object_or_collection(router, context, resource_type, request).await,
+        Some(part) => serve_subresource(router, context, resource_type, part, request).await,
     };
     let deprecated = DEPRECATED.iter().find(|(group, plural, _)| {
         resource_type.group == *group && resource_type.plural == *plural
     });
     let deprecated = deprecated.map(|(.., text)| (*text).to_owned());
     if let Some(text) = versions::warning(resource_type).or(deprecated) {
-        let ended = resource_type.conversion.and_then(|it| it.ended);
+        let ended = resource_type
+            .conversion
+            .and_then(|conversion| conversion.ended);
         let labels = [
             resource_type.group.as_str(),
             resource_type.version.as_str(),
@@ -259,14 +262,14 @@ async fn resource(
             .deprecated_apis
             .with_label_values(&labels)
             .set(1.0);
-        if let Ok(response) = &mut answer {
+        if let Ok(response) = &mut result {
             respond::warn(response, &[text]);
         }
     }
-    answer
+    result
 }
 
-/// As [`whole`], with the entry of a built-in metrics API giving way to an installed one.
+/// Like [`object_or_collection`], but the APIService of a built-in metrics API can be replaced by one that a user installs.
 async fn api_service(
     router: &Router,
     context: &RequestContext,
@@ -276,11 +279,11 @@ async fn api_service(
     if context.info.verb != "create" {
         handover::hide_from_helm(&router.aggregator, &router.pipeline, context, resource_type)
             .await?;
-        return whole(router, context, resource_type, request).await;
+        return object_or_collection(router, context, resource_type, request).await;
     }
     let sent = verbs::read(request.into_body()).await?;
     let create = || {
-        whole(
+        object_or_collection(
             router,
             context,
             resource_type,
@@ -298,8 +301,8 @@ async fn api_service(
     }
 }
 
-/// Kinds that are not kept.
-async fn asked(
+/// Serves the kinds that are not stored: bindings, ComponentStatuses and reviews.
+async fn unstored_kind(
     router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
@@ -326,7 +329,7 @@ async fn asked(
     }
 }
 
-async fn whole(
+async fn object_or_collection(
     router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
@@ -417,7 +420,7 @@ async fn whole(
     }
 }
 
-async fn part_of(
+async fn serve_subresource(
     router: &Router,
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
@@ -441,7 +444,7 @@ async fn part_of(
             websocket::offer(&router.outbox, log, request, websocket::Content::Log)
         }
         ("exec" | "attach" | "portforward", _) => {
-            // A WebSocket begins with a GET, and what it begins is no reading.
+            // A WebSocket begins with a GET, but these sessions can change things, so they also need `create`.
             authorization::also(&router.store, context, "create")?;
             let admitted = Box::pin(connect::admit(&router.dynamic, context, &target)).await?;
             Box::pin(node_proxy::stream(

@@ -1,4 +1,4 @@
-//! Parts of objects with a URL of their own that are not the status: binding, finalize, eviction, scale, token.
+//! The subresources that have their own handlers: binding, finalize, eviction, scale and token.
 //! Upstream: pkg/registry/core/{pod,namespace}/storage, pkg/registry/apps/deployment/storage.
 
 mod scale;
@@ -34,7 +34,7 @@ pub(crate) async fn decoded<T: Codec + k8s_openapi::Resource>(
     caravel_codec::from_value(&value).map_err(|error| unrecognized(T::KIND, &error))
 }
 
-/// The body as a value, for kinds whose versions share one handler.
+/// Decodes a body as a JSON value, for kinds whose versions share one handler.
 pub(crate) async fn untyped(
     context: &RequestContext,
     body: Body,
@@ -56,18 +56,18 @@ fn unrecognized(kind: &str, error: &serde_json::Error) -> ApiError {
     ))
 }
 
-/// Answers with an object that is not stored, and so has no columns: who takes nothing but a Table gets 406.
+/// Responds with an object that is not stored. It has no Table columns, so a client that accepts only a Table gets 406.
 pub(crate) fn shown(
     context: &RequestContext,
     status: StatusCode,
     object: &impl serde::Serialize,
 ) -> Result<Response<Body>, ApiError> {
     // A metadata client can read the whole object as JSON, but not as protobuf.
-    let has = |encoding, shape| match encoding {
+    let is_offered = |encoding, shape| match encoding {
         negotiate::Encoding::Protobuf => shape == Shape::Object,
         _ => shape != Shape::Table,
     };
-    let accepted = negotiate::accept_if(&context.headers, context.accepted.pretty, has)
+    let accepted = negotiate::accept_if(&context.headers, context.accepted.pretty, is_offered)
         .ok_or_else(|| ApiError::not_acceptable(respond::OFFERED))?;
     let json = serde_json::to_vec(object).map_err(ApiError::internal)?;
     let json = crate::encoding::shape::completed(json.into());
@@ -79,21 +79,22 @@ fn success(context: &RequestContext, status: StatusCode) -> Response<Body> {
     respond::document(status, Bytes::from(body.to_string()), context.accepted)
 }
 
-/// Refuses a body that speaks of another object than the path: the path is what was authorized.
+/// Rejects a body whose name or namespace differs from the path's, since the path is what was authorized.
 fn same(
     target: &Target,
     kind: &str,
     name: Option<&str>,
     namespace: Option<&str>,
 ) -> Result<(), ApiError> {
-    let other =
-        |said: Option<&str>, is: &str| said.is_some_and(|said| !matches!(said, "") && said != is);
-    if other(namespace, &target.namespace) {
+    let differs = |sent: Option<&str>, expected: &str| {
+        sent.is_some_and(|sent| !matches!(sent, "") && sent != expected)
+    };
+    if differs(namespace, &target.namespace) {
         return Err(ApiError::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));
     }
-    if other(name, &target.name) {
+    if differs(name, &target.name) {
         return Err(ApiError::bad_request(format!(
             "name in URL does not match name in {kind} object"
         )));
@@ -106,7 +107,7 @@ fn same_value(target: &Target, kind: &str, body: &Value) -> Result<(), ApiError>
     same(target, kind, meta("name"), meta("namespace"))
 }
 
-/// pods/binding and bindings (then the body names the pod): the scheduler's decision.
+/// Serves `pods/binding`, and the older resource `bindings`, whose body names the pod.
 pub(crate) async fn binding(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -158,7 +159,7 @@ pub(crate) async fn binding(
     }
     let mut binding = binding;
     if let Route::Kind(resource_type, None) = &context.info.place {
-        // Rules may name the old resource `bindings` as well as `pods/binding`.
+        // Admission rules may name the older resource `bindings` as well as `pods/binding`.
         let old = Target::new(
             resource_type,
             target.namespace.clone(),
@@ -171,7 +172,7 @@ pub(crate) async fn binding(
     Ok(success(context, StatusCode::CREATED))
 }
 
-/// Binds a pod to a node: only once, and never one that is going.
+/// Binds a pod to a node. It fails if the pod is already bound, is terminating, or has scheduling gates.
 pub(crate) async fn bind(
     writer: &Writer<'_>,
     target: &Target,
@@ -245,14 +246,14 @@ pub(crate) async fn bind(
                         .get_or_insert_default()
                         .extend(annotations.clone());
                 }
-                scheduled(pod);
+                set_scheduled_condition(pod);
                 Ok(object)
             },
         )
         .await
 }
 
-fn scheduled(pod: &mut Pod) {
+fn set_scheduled_condition(pod: &mut Pod) {
     let status = pod.status.get_or_insert_default();
     status.nominated_node_name = None;
     let conditions = status.conditions.get_or_insert_default();
@@ -265,7 +266,7 @@ fn scheduled(pod: &mut Pod) {
     });
 }
 
-/// namespaces/finalize: replaces `spec.finalizers`; the last one gone lets the namespace go.
+/// Serves `namespaces/finalize`, which replaces `spec.finalizers`. A terminating namespace is deleted when none remain.
 pub(crate) async fn finalize(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -309,7 +310,7 @@ pub(crate) async fn finalize_to(
         .await
 }
 
-/// pods/eviction: a deletion that a disruption budget may refuse.
+/// Serves `pods/eviction`, a deletion that a PodDisruptionBudget may refuse.
 pub(crate) async fn evict(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -320,7 +321,9 @@ pub(crate) async fn evict(
     let eviction = untyped(context, body, "Eviction", "").await?;
     same_value(target, "Eviction", &eviction)?;
     let parse = |eviction: &Value| {
-        let options = eviction.get("deleteOptions").filter(|it| !it.is_null());
+        let options = eviction
+            .get("deleteOptions")
+            .filter(|options| !options.is_null());
         let options = options.map_or_else(|| "{}".to_owned(), Value::to_string);
         DeleteOptions::parse(options.as_bytes(), &context.query)
     };
@@ -332,12 +335,12 @@ pub(crate) async fn evict(
     Ok(success(context, StatusCode::CREATED))
 }
 
-/// The row of pods.
+/// The resource type of pods.
 pub(crate) fn pods() -> &'static ResourceType {
     <Pod as Kind>::resource_type()
 }
 
-/// As the binding that the scheduler's verb makes.
+/// Builds the Binding of a pod to `node`. `uid`, if given, is a precondition.
 pub(crate) fn binding_to(node: &str, uid: Option<&str>) -> Binding {
     let mut binding = Binding::default();
     binding.metadata.uid = uid.map(str::to_owned);

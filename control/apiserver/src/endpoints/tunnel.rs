@@ -1,6 +1,6 @@
 //! `/caravel/v1/tunnel`: a node offers a tunnel, and gets it if this server cannot reach the node directly (ADR 64).
 //!
-//! The node is named by the connection's certificate alone. Its tunnel closes when the Node is deleted.
+//! Only the connection's client certificate identifies the node. Its tunnel closes when the Node is deleted.
 
 use crate::connection::body::{Body, empty};
 use crate::connection::peer::Peer;
@@ -21,9 +21,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-const UPGRADE: Duration = Duration::from_secs(10);
-/// Between checks that the Node still exists.
-const CHECK: Duration = Duration::from_secs(1);
+const UPGRADE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval between checks that the Node still exists.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A node cannot give itself this label.
 const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
 
@@ -48,7 +48,7 @@ pub(crate) async fn serve(
     let offer = Offer::parse(request.headers()).ok_or_else(|| {
         ApiError::bad_request(format!("an upgrade to {} is required", protocol::PROTOCOL))
     })?;
-    // Not 404, which tells the node that this server has no tunnels.
+    // Not 404, which would tell the node that this server does not support tunnels.
     let uid = uid(&tunnels.store, name)
         .ok_or_else(|| ApiError::unavailable(format!("node {name:?} is not registered")))?;
     let node = tunnels.nodes.address(name)?;
@@ -77,7 +77,7 @@ pub(crate) async fn serve(
                 () = ending.cancelled() => {}
             }
         };
-        if let Ok(Ok(io)) = tokio::time::timeout(UPGRADE, upgrade).await {
+        if let Ok(Ok(io)) = tokio::time::timeout(UPGRADE_TIMEOUT, upgrade).await {
             Box::pin(reservation.run(TokioIo::new(io), revoked)).await;
         }
     });
@@ -86,7 +86,8 @@ pub(crate) async fn serve(
     Ok(response)
 }
 
-/// `None` also for a token and for impersonation.
+/// The name, source address and peer of the calling node. It is `None` unless the connection's certificate is that node's, so
+/// also for a token or impersonation.
 fn caller<'a>(
     context: &'a RequestContext,
     request: &Request<Body>,
@@ -104,7 +105,7 @@ fn uid(store: &Store, node: &str) -> Option<String> {
 
 async fn deleted(store: &Store, node: &str, original: &str) {
     while uid(store, node).is_some_and(|uid| uid == original) {
-        tokio::time::sleep(CHECK).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
@@ -120,7 +121,8 @@ fn advice(snapshot: &Snapshot, host: &str, source: IpAddr) -> Advice {
     }
 }
 
-/// Whether a node with the address `host` calls from outside the servers' private network. Others keep to private addresses.
+/// Whether a node with the address `host` connects from outside the servers' private network. Only such nodes are sent public
+/// addresses.
 fn is_outside(host: &str, source: IpAddr) -> bool {
     let is_private = match source {
         IpAddr::V4(source) => source.is_private(),
@@ -129,24 +131,29 @@ fn is_outside(host: &str, source: IpAddr) -> bool {
     !source.is_loopback() && (!is_private || host.parse() != Ok(source))
 }
 
-/// The external IPs of the Nodes on servers' machines.
+/// The API's URLs at the external IPs of the servers' Nodes.
 fn public_urls(snapshot: &Snapshot) -> Vec<String> {
     static SERVERS: Index<Node> = Index::of_meta(|meta| {
         Vec::from_iter(meta.labels.get(CONTROL_PLANE).map(|_| String::new()))
     });
     let api = ObjectName::new("default", "kubernetes");
     let endpoints = pod_network::endpoints(snapshot, &api, "https").into_iter();
-    let endpoints: Vec<SocketAddr> = endpoints.flat_map(|it| it.host_port.parse()).collect();
+    let endpoints: Vec<SocketAddr> = endpoints
+        .flat_map(|endpoint| endpoint.host_port.parse())
+        .collect();
     let nodes = (snapshot.lookup(&SERVERS, None, "")).flat_map(|entry| entry.decode::<Node>());
     nodes.flat_map(|node| urls_of(&node, &endpoints)).collect()
 }
 
-/// An external IP that a cloud controller has set need not be in the API's certificate, nor lead to its port.
+/// The API's URLs at a Node's external IPs, if those were configured. One that a cloud controller has set may be missing from the
+/// API's certificate, or may not route to its port.
 fn urls_of(node: &Node, endpoints: &[SocketAddr]) -> Vec<String> {
     let annotations = node.metadata.annotations.as_ref();
     let is_configured = annotations.is_some_and(|all| all.contains_key(protocol::SETS_EXTERNAL_IP));
     let internal = addresses(node, "InternalIP");
-    let endpoint = endpoints.iter().find(|it| internal.contains(&it.ip()));
+    let endpoint = endpoints
+        .iter()
+        .find(|candidate| internal.contains(&candidate.ip()));
     let Some(endpoint) = endpoint.filter(|_| is_configured) else {
         return Vec::new();
     };

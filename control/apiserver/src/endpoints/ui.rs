@@ -1,4 +1,4 @@
-//! The web UI's static files, which anyone may get, and the isolation of its origin from other people's pages (ADR 28).
+//! Serves the web UI's static files without authentication, and isolates its origin from proxied pages (ADR 28).
 
 use crate::connection::body::{Body, empty, full};
 use crate::request::context::RequestContext;
@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
     base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'";
-/// Without `allow-same-origin`, a page has an origin of its own: no storage, window or service worker in common with the UI.
+/// Without `allow-same-origin`, a page gets a unique origin, and shares no storage, window or service worker with the UI.
 const SANDBOX: &str = "sandbox allow-scripts allow-forms allow-popups allow-modals allow-downloads";
 
 /// A file below `/ui/`.
@@ -25,21 +25,21 @@ pub struct File {
     pub plain: OnceLock<Bytes>,
 }
 
-/// Something that other parts of the server compute for the UI.
+/// A report that other parts of the server compute for the UI.
 #[derive(Clone)]
 pub enum Report {
     Servers,
     Doctor,
-    /// Of a pod.
+    /// The scheduling of a pod.
     Scheduling(ObjectName),
     Autoscaler(ObjectName),
-    /// Of the TLS Secrets of a namespace, or of all.
+    /// The certificates in the TLS Secrets of one namespace, or of all.
     Certificates(Option<String>),
-    /// Of the Services of a namespace.
+    /// The traffic of a namespace's Services.
     Traffic(String),
-    /// Of the objects of a namespace, or of all.
+    /// The problems of the objects in one namespace, or in all.
     Problems(Option<String>, MayList),
-    /// Of a machine, or of each.
+    /// The effect that the failure of one machine, or of each, would have.
     Failure(Option<String>, MayList),
 }
 
@@ -56,7 +56,7 @@ pub struct Ui {
 }
 
 impl Ui {
-    /// None unless the request is for one of the files.
+    /// The response for one of the UI's files, or `None` if the request is for anything else.
     pub(crate) fn file(&self, request: &Request<Body>) -> Option<Response<Body>> {
         let name = request.uri().path().strip_prefix("/ui")?;
         if self.files.is_empty() || !matches!(*request.method(), Method::GET | Method::HEAD) {
@@ -71,7 +71,7 @@ impl Ui {
             name => name.strip_prefix('/')?,
         };
         let file = self.files.iter().find(|file| file.name == name)?;
-        // gzip ends with the checksum and the length of the content.
+        // The last eight bytes of a gzip file are the checksum and the length of its content.
         let tag = format!("W/\"{:x}\"", u64::from_le_bytes(*file.gzip.last_chunk()?));
         let response = Response::builder()
             .header(header::CONTENT_TYPE, file.content_type)
@@ -83,7 +83,7 @@ impl Ui {
             .header(header::VARY, "Accept-Encoding")
             .header(header::ETAG, &tag);
         let headers = request.headers();
-        let response = if (headers.get(header::IF_NONE_MATCH)).is_some_and(|it| *it == *tag) {
+        let response = if (headers.get(header::IF_NONE_MATCH)).is_some_and(|sent| *sent == *tag) {
             response.status(StatusCode::NOT_MODIFIED).body(empty())
         } else if request.method() == Method::HEAD {
             response.body(empty())
@@ -110,8 +110,9 @@ pub(crate) fn isolate(context: &RequestContext, response: &mut Response<Body>) {
     let is_browser = context.headers.contains_key("sec-fetch-dest")
         || context
             .user_agent()
-            .is_some_and(|it| it.starts_with("Mozilla/"));
-    // Through `kubectl proxy`, pages need their storage, and the UI has no credentials there. A navigation cannot set this header.
+            .is_some_and(|agent| agent.starts_with("Mozilla/"));
+    // Through `kubectl proxy`, which sets this header, pages need their storage, and the UI has no credentials in that origin. A
+    // browser's navigation cannot set the header.
     let has_own_origin =
         context.headers.contains_key("x-forwarded-for") && !context.user.is_anonymous();
     if !is_browser && context.info.subresource != "proxy" {
@@ -119,7 +120,7 @@ pub(crate) fn isolate(context: &RequestContext, response: &mut Response<Body>) {
     }
     let headers = response.headers_mut();
     if has_own_origin {
-        // No cache may answer a navigation with this.
+        // A cache must not serve this unsandboxed response to a direct navigation.
         headers.append(header::VARY, HeaderValue::from_static("X-Forwarded-For"));
     } else {
         // A browser enforces every policy, so the page's own cannot loosen this one.

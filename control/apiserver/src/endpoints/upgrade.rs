@@ -1,6 +1,6 @@
 //! `/caravel/upgrade/`: passes the calls of `caravel upgrade apply` to this server, another one or a node (ADR 57).
 //!
-//! They run a program as root, so the caller must be allowed everything, not only this path.
+//! These calls run a program as root, so the caller needs every permission, not only access to this path.
 
 use crate::aggregation::computed::forward;
 use crate::aggregation::leader::Leader;
@@ -71,7 +71,7 @@ pub(crate) async fn serve(
             headers.insert(ON_BEHALF_OF, user.map_err(ApiError::internal)?);
             let relay = Relay {
                 machine: Machine::Node(upgrades.nodes.address(machine)?),
-                // A node that has taken over an absent one's address refuses that one's calls.
+                // The name is in the path, so that a node that has taken over another's address rejects calls meant for that one.
                 prefix: format!("/upgrade/{machine}/"),
                 headers,
             };
@@ -117,16 +117,16 @@ impl Relay {
             }
             Machine::Node(node) => kubelet::send(&upgrades.nodes.dialer, node, request).await,
         };
-        let (head, body) = response.map_err(|it| unreachable(&it))?.into_parts();
+        let (head, body) = response.map_err(|error| unreachable(&error))?.into_parts();
         let body = Limited::new(body, MAX_RESPONSE).collect().await;
-        let body = body.map_err(|it| unreachable(&it))?.to_bytes();
+        let body = body.map_err(|error| unreachable(&error))?.to_bytes();
         match head.status.as_u16() {
             200 => Ok(body),
             404 | 405 => Err(ApiError::not_implemented(
                 "its release is too old for this command: upgrade it by hand",
             )),
             code => {
-                // The client must not take a machine's other codes for this server's.
+                // Any other code becomes 503, so that the client does not mistake it for this server's.
                 let code = if code == 409 { code } else { 503 };
                 let message = respond::status_message(&body);
                 Err(ApiError::new(code, "UpgradeRefused", message))

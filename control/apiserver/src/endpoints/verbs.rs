@@ -1,4 +1,4 @@
-//! The verbs over HTTP: they read a request, call the writer, and shape the answer. One file a verb or a family of them.
+//! The HTTP handlers of the verbs, and their shared helpers for decoding request bodies and building responses.
 
 pub(crate) mod change;
 pub(crate) mod list;
@@ -24,10 +24,10 @@ use caravel_registry::Object;
 use caravel_schema::TypeRef;
 use http::{Response, StatusCode};
 
-/// Deepest nesting of a body that is looked at.
-const DEPTH: usize = 120;
+/// The deepest JSON nesting that a body may have.
+const MAX_DEPTH: usize = 120;
 
-/// The writer that a request speaks for.
+/// The writer for a request, with its user and options. `options` is their kind, such as `CreateOptions`.
 pub(crate) fn writer<'a>(
     pipeline: &'a Pipeline,
     context: &'a RequestContext,
@@ -43,7 +43,7 @@ pub(crate) fn writer<'a>(
     })
 }
 
-/// Reads a body as JSON bytes, whatever form it came in.
+/// Reads a body in any supported encoding, and converts it to JSON.
 pub(crate) async fn json_body(
     context: &RequestContext,
     body: Body,
@@ -96,10 +96,10 @@ pub(crate) fn yaml_to_json(bytes: &[u8], ty: TypeRef<'_>) -> Result<Bytes, ApiEr
     })
 }
 
-/// Refuses nesting that no object has, and more objects than any has, before anything recursive sees them.
+/// Rejects JSON that is nested too deeply or has too many objects and lists, before a recursive decoder sees it.
 pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
-    let (mut depth, mut text, mut escaped) = (0usize, false, false);
-    // In quarters of an object, which is what a list takes. Only containers with content allocate.
+    let (mut depth, mut in_string, mut escaped) = (0usize, false, false);
+    // `containers` counts memory: 4 for an object and 1 for a list. Empty ones allocate nothing, and are not counted.
     let (mut containers, mut opened) = (0, 0);
     for byte in json {
         if opened > 0 && !byte.is_ascii_whitespace() {
@@ -117,25 +117,25 @@ pub(crate) fn check_depth(json: &[u8]) -> Result<(), ApiError> {
         }
         match byte {
             _ if escaped => escaped = false,
-            b'\\' if text => escaped = true,
-            b'"' => text = !text,
-            b'{' | b'[' if !text => {
+            b'\\' if in_string => escaped = true,
+            b'"' => in_string = !in_string,
+            b'{' | b'[' if !in_string => {
                 depth += 1;
                 opened = if *byte == b'{' { 4 } else { 1 };
-                if depth > DEPTH {
+                if depth > MAX_DEPTH {
                     return Err(ApiError::bad_request(
                         "the object provided is unrecognized: exceeded max depth",
                     ));
                 }
             }
-            b'}' | b']' if !text => depth = depth.saturating_sub(1),
+            b'}' | b']' if !in_string => depth = depth.saturating_sub(1),
             _ => {}
         }
     }
     Ok(())
 }
 
-/// Decodes an object of a version, and finds fields nobody knows: the second value is what to warn about.
+/// Decodes an object in the version of `resource_type`. Returns it with the warnings about its unknown fields.
 pub(crate) fn decode(
     resource_type: &ResourceType,
     json: &[u8],
@@ -157,7 +157,7 @@ fn decode_single_pass(
     caravel_registry::resource(version).decode_single_pass(source)
 }
 
-/// For every other body. It takes several passes, and gives all errors and warnings.
+/// Decodes a body that the single-pass decoder declines. It takes several passes, and reports all errors and warnings.
 fn decode_general(
     resource_type: &ResourceType,
     json: &[u8],
@@ -182,7 +182,7 @@ fn decode_general(
     )))
 }
 
-/// The answer to a write: the object, its warnings, 201 where it is new.
+/// Builds the response to a write: the object and its warnings, with 201 if it was created.
 pub(crate) fn written(
     context: &RequestContext,
     target: &Target,

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_schema::openapi::Document;
 
-/// On a thread of its own, since it would hold up other requests.
+/// Serializes on a blocking thread, so that other requests are not delayed.
 pub(super) async fn write(document: Document) -> Result<Bytes, ApiError> {
     let written = caravel_host::try_spawn_blocking(move || document.body()).await;
     written.map_err(ApiError::internal)

@@ -1,4 +1,4 @@
-//! The scale of a workload or a custom resource. Upstream: pkg/registry/apps/deployment/storage.
+//! Serves the `scale` subresource of workloads and custom resources. Upstream: pkg/registry/apps/deployment/storage.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
 use caravel_schema::managed::{self, BEFORE_FIRST_APPLY};
@@ -35,7 +35,7 @@ pub(crate) async fn scale(
 ) -> Result<Response<Body>, ApiError> {
     let resource_type = &target.resource_type;
     let (writer, change) = match verb {
-        "get" => return answer(context, &get(pipeline, context, target).await?),
+        "get" => return respond_with_scale(context, &get(pipeline, context, target).await?),
         "patch" => {
             let writer = writer(pipeline, context, "PatchOptions")?;
             let patch = Patch::read(context, resource_type, body).await?;
@@ -62,7 +62,7 @@ pub(crate) async fn scale(
     let done = writer.update(request, Origin::Tracked, edit).await?;
     let object: Value = serde_json::from_slice(&done.json).map_err(ApiError::internal)?;
     let scale = scale_of(resource_type, &object).map_err(ApiError::bad_request)?;
-    answer(context, &scale)
+    respond_with_scale(context, &scale)
 }
 
 async fn get(
@@ -185,7 +185,7 @@ fn replicas_path(resource_type: &ResourceType) -> &str {
     custom.map_or(managed::scale::REPLICAS, |replicas| replicas.path())
 }
 
-/// kubectl sends the object's own kind.
+/// Checks the name and the kind of an applied Scale. The parent's kind is accepted too, because kubectl sends that.
 fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     same_value(target, "Scale", scale)?;
     if scale["kind"] == "Scale" || scale["kind"] == target.resource_type.kind.as_str() {
@@ -196,7 +196,7 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     ))
 }
 
-fn answer(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {
+fn respond_with_scale(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {
     if context.accepted.shape != Shape::Table {
         return shown(context, StatusCode::OK, scale);
     }

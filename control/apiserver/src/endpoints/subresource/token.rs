@@ -1,4 +1,4 @@
-//! serviceaccounts/token: a token of an account, bound to what it is for. Upstream: pkg/registry/core/serviceaccount/storage/token.go.
+//! Serves `serviceaccounts/token`, the TokenRequest API. Upstream: pkg/registry/core/serviceaccount/storage/token.go.
 
 use super::{decoded, same, shown};
 use crate::authentication::revocation;
@@ -16,7 +16,7 @@ use k8s_openapi::api::authentication::v1::{TokenRequest, TokenRequestStatus};
 use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
 
-/// Signs a token bound to the account and, where asked, to a pod, secret or node.
+/// Issues a token for the service account, bound to a pod, a Secret or a node if the request names one.
 pub(crate) async fn token(
     pipeline: &Pipeline,
     authority: &Authority,
@@ -57,8 +57,8 @@ pub(crate) async fn token(
         .unwrap_or(request);
     let admission = writer.admission(&snapshot, target, crate::admission::Operation::Create);
     restrict(&admission, &request)?;
-    let asked = request.spec.get_or_insert_default().clone();
-    let seconds = asked.expiration_seconds.unwrap_or(3600);
+    let requested = request.spec.get_or_insert_default().clone();
+    let seconds = requested.expiration_seconds.unwrap_or(3600);
     let path = Path::new("spec").child("expirationSeconds");
     let mut errors = Vec::new();
     match u64::try_from(seconds) {
@@ -91,7 +91,7 @@ pub(crate) async fn token(
         namespace: namespace.to_owned(),
         service_account: name.to_owned(),
         uid,
-        audiences: asked.audiences.clone().unwrap_or_default(),
+        audiences: requested.audiences.clone().unwrap_or_default(),
         ttl: seconds.unsigned_abs(),
         bound: bound(&snapshot, target, &request)?,
     };
@@ -116,11 +116,11 @@ pub(crate) async fn token(
             now.as_second().unsigned_abs(),
         )
         .map_err(ApiError::internal)?;
-    let answered = request.spec.get_or_insert_default();
-    if answered.audiences.as_ref().is_none_or(Vec::is_empty) {
-        answered.audiences = Some(authority.tokens().default_audiences().to_vec());
+    let response_spec = request.spec.get_or_insert_default();
+    if response_spec.audiences.as_ref().is_none_or(Vec::is_empty) {
+        response_spec.audiences = Some(authority.tokens().default_audiences().to_vec());
     }
-    answered.expiration_seconds = Some(seconds);
+    response_spec.expiration_seconds = Some(seconds);
     let expires = jiff::Timestamp::from_second(i64::try_from(issued.expires).unwrap_or(i64::MAX))
         .unwrap_or(now);
     request.status = Some(TokenRequestStatus {
@@ -133,7 +133,7 @@ pub(crate) async fn token(
     shown(context, StatusCode::CREATED, &request)
 }
 
-/// A node gets tokens only for its own pods.
+/// Applies the node restriction: a node gets tokens only for its own pods.
 fn restrict(
     admission: &crate::admission::Admission<'_>,
     request: &TokenRequest,

@@ -1,4 +1,4 @@
-//! create, replace, delete and deletecollection: each reads its body, calls the writer, and shapes the response.
+//! The handlers of create, replace, delete and deletecollection. Each reads its body, calls the writer, and builds the response.
 
 use super::object::RequestObject;
 use super::{protobuf_to_json, read, writer, written, yaml_to_json};
@@ -22,10 +22,10 @@ use futures::{StreamExt, TryStreamExt};
 use http::{Response, StatusCode};
 use serde_json::json;
 
-/// Deletions of one collection under way at once.
+/// The most objects of one collection that are deleted concurrently.
 const PARALLEL: usize = 64;
 
-/// Answers a POST to a collection.
+/// Serves a POST to a collection.
 pub(crate) async fn create(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -42,7 +42,7 @@ pub(crate) async fn create(
     written(context, &target, done, sent.warnings)
 }
 
-/// Answers a PUT of an object or of its status.
+/// Serves a PUT of an object or of its status.
 pub(crate) async fn replace(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -93,7 +93,7 @@ fn unconditional(target: &Target) -> ApiError {
         name,
         ..
     } = target;
-    // Upstream names the resource here, where a kind should stand.
+    // Upstream's message has the plural resource name here, instead of the kind.
     ApiError::invalid_kind(
         &resource_type.group,
         &resource_type.plural,
@@ -117,7 +117,7 @@ async fn delete_options(context: &RequestContext, body: Body) -> Result<DeleteOp
     DeleteOptions::parse(&json, &context.query)
 }
 
-/// Answers a DELETE of one object.
+/// Serves a DELETE of one object.
 pub(crate) async fn delete(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -134,7 +134,8 @@ pub(crate) async fn delete(
     answer_deleted(context, target, done)
 }
 
-/// A deleted object in the requested version. The deletion stands if its conversion webhook fails: only metadata is shown then.
+/// Converts a deleted object to the requested version. If its conversion webhook fails, the deletion still succeeds, and only the
+/// metadata is returned.
 async fn after_deletion(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -178,7 +179,7 @@ fn uid_of(json: &[u8]) -> String {
         .unwrap_or_default()
 }
 
-/// Answers a DELETE of a collection: everything that is selected now, each as if deleted by itself.
+/// Serves a DELETE of a collection. Each object that is selected now is deleted separately.
 pub(crate) async fn delete_collection(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -204,7 +205,7 @@ pub(crate) async fn delete_collection(
                 .is_some_and(|json| selection.matches_converted(&json))
         });
     }
-    // Within what the request has reserved for decoding.
+    // Limit the concurrency to the memory that the request has reserved for decoding.
     let largest = entries
         .iter()
         .map(|entry| entry.json.len())

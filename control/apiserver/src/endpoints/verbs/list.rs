@@ -30,12 +30,12 @@ use serde_json::{Map, Value, json};
 
 const EXPIRED: &str = "The provided continue parameter is too old to display a consistent list result. You can start a new list without the continue parameter, or use the continue token in this response to retrieve the remainder of the results. Continuing with the provided token results in an inconsistent list - objects that were created, modified, or deleted between the time the first chunk was returned and now may show up in the list.";
 
-/// Each page has a token of its own, so a long list goes on as long as its client does.
+/// The lifetime of a continue token. Each page issues a new one, so a list may take longer as long as its client keeps paging.
 const TOKEN_SECONDS: i64 = 300;
 /// The most bytes of a key in a token, which must fit in a URL. Only names without a maximum length, such as a Role's, are longer.
 const MAX_START: usize = 1024;
 
-/// What a continue token says: where to go on, and in which state (-1: whichever is current).
+/// A continue token: the position of the next page, and the revision to read it at (-1 for the current one).
 #[derive(Debug, Serialize, Deserialize, PartialEq, Eq)]
 struct Token {
     v: String,
@@ -68,7 +68,8 @@ impl Position {
         }
     }
 
-    /// Narrows `range`, which begins at `start`, to the object. If that has changed since, a list may repeat objects, but omits none.
+    /// Advances `range`, which begins at `start`, to the object. If that has changed since, the list may repeat objects, but
+    /// omits none.
     fn seek(&self, snapshot: &Snapshot, range: KeyRange) -> KeyRange {
         let found = self.revision.and_then(|revision| {
             snapshot
@@ -116,7 +117,7 @@ impl Token {
     }
 }
 
-/// Answers a list.
+/// Serves a list.
 pub(crate) async fn list(
     reader: &Reader,
     context: &RequestContext,
@@ -174,13 +175,13 @@ pub(crate) async fn list(
         let mut objects = conversion::read_all(&reader.converter, resource_type, stored).await?;
         objects.retain(|object| selection.matches_converted(object));
         let items = objects.into_iter().map(Item::from).collect();
-        return answer(context, resource_type, items, Value::Object(meta));
+        return respond_with_list(context, resource_type, items, Value::Object(meta));
     }
     let items = found.iter().map(|entry| Item::stored(resource_type, entry));
-    answer(context, resource_type, items.collect(), Value::Object(meta))
+    respond_with_list(context, resource_type, items.collect(), Value::Object(meta))
 }
 
-fn answer(
+fn respond_with_list(
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     items: Vec<Item>,
@@ -228,7 +229,7 @@ struct Start {
     remaining: Option<usize>,
 }
 
-/// By `resourceVersion`, `resourceVersionMatch` and `continue`.
+/// Chooses the snapshot and the range of a page from `resourceVersion`, `resourceVersionMatch` and `continue`.
 async fn start(
     reader: &Reader,
     context: &RequestContext,
@@ -237,9 +238,9 @@ async fn start(
 ) -> Result<Start, ApiError> {
     let query = &context.query;
     let version = query.text("resourceVersion");
-    let wanted = query.text("resourceVersionMatch");
+    let version_match = query.text("resourceVersionMatch");
     let token = query.text("continue");
-    validate(version, wanted, token)?;
+    validate(version, version_match, token)?;
     if let Some(token) = token {
         let token = Token::read(token)?;
         if version.is_some_and(|version| version != "0") {
@@ -271,7 +272,7 @@ async fn start(
         if token.has_expired(caravel_api::time::now().as_second()) {
             return Err(gone());
         }
-        let snapshot = exactly(reader, resource_type, revision, gone).await?;
+        let snapshot = snapshot_at(reader, resource_type, revision, gone).await?;
         return Ok(Start {
             range: token.position.seek(&snapshot, range),
             snapshot,
@@ -283,15 +284,16 @@ async fn start(
         Some("0") => reader.store.snapshot(),
         Some(text) => {
             let revision: Revision = parse(text)?;
-            let exact = wanted == Some("Exact")
-                || (wanted.is_none() && query.number("limit").ok().flatten().unwrap_or(0) > 0);
+            let exact = version_match == Some("Exact")
+                || (version_match.is_none()
+                    && query.number("limit").ok().flatten().unwrap_or(0) > 0);
             if exact {
                 let gone = || {
                     ApiError::gone(format!(
                         "The resourceVersion for the provided list is too old. ({revision})"
                     ))
                 };
-                exactly(reader, resource_type, revision, gone).await?
+                snapshot_at(reader, resource_type, revision, gone).await?
             } else {
                 freshness::at_least(&reader.store, revision).await?
             }
@@ -304,7 +306,7 @@ async fn start(
     })
 }
 
-/// `resourceVersion` as a number.
+/// Parses a `resourceVersion`.
 pub(crate) fn parse(text: &str) -> Result<Revision, ApiError> {
     text.parse().map_err(|_| {
         ApiError::bad_request(format!(
@@ -315,11 +317,13 @@ pub(crate) fn parse(text: &str) -> Result<Revision, ApiError> {
 
 fn validate(
     version: Option<&str>,
-    wanted: Option<&str>,
+    version_match: Option<&str>,
     token: Option<&str>,
 ) -> Result<(), ApiError> {
     let path = Path::new("resourceVersionMatch");
-    let Some(wanted) = wanted else { return Ok(()) };
+    let Some(version_match) = version_match else {
+        return Ok(());
+    };
     let mut errors = Vec::new();
     if token.is_some() {
         errors.push(FieldError::forbidden(
@@ -333,14 +337,14 @@ fn validate(
             "resourceVersionMatch is forbidden unless resourceVersion is provided",
         ));
     }
-    if !matches!(wanted, "Exact" | "NotOlderThan") {
+    if !matches!(version_match, "Exact" | "NotOlderThan") {
         errors.push(FieldError::not_supported(
             &path,
-            wanted,
+            version_match,
             &["Exact", "NotOlderThan"],
         ));
     }
-    if wanted == "Exact" && version == Some("0") {
+    if version_match == "Exact" && version == Some("0") {
         errors.push(FieldError::forbidden(
             &path,
             "resourceVersionMatch \"Exact\" is forbidden for resourceVersion \"0\"",
@@ -349,7 +353,7 @@ fn validate(
     refuse("ListOptions", errors)
 }
 
-/// 410 with a token by which the rest can still be had, inconsistently.
+/// The 410 for an expired token. It has a new token, with which the client can get the rest at the current revision.
 fn expired(position: Position) -> ApiError {
     ApiError {
         continue_at: Some(Token::write(-1, position, None)),
@@ -364,7 +368,7 @@ pub(crate) fn deleted(
     revision: Revision,
     objects: Vec<Bytes>,
 ) -> Result<Response<Body>, ApiError> {
-    answer(
+    respond_with_list(
         context,
         resource_type,
         objects.into_iter().map(Item::from).collect(),
@@ -372,11 +376,11 @@ pub(crate) fn deleted(
     )
 }
 
-/// The objects of one kind as they were at exactly `revision`, whichever server was asked then.
+/// The objects of one kind at exactly `revision`, even if another server served the previous page.
 ///
 /// # Errors
-/// 504 if this server does not reach it in time; `gone` if nothing tells any more what was there.
-async fn exactly(
+/// 504 if this server does not reach `revision` in time; `gone` if its history no longer goes back that far.
+async fn snapshot_at(
     reader: &Reader,
     resource_type: &ResourceType,
     revision: Revision,

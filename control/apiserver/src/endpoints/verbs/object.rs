@@ -1,4 +1,5 @@
-//! The object in the body of a create or a replace. The first attempt takes it, and a retry decodes the body again.
+//! Decodes the object in the body of a create or a replace. The write's first attempt consumes it, and a retry decodes the body
+//! again.
 
 use super::patch::check_keys;
 use super::{
@@ -16,7 +17,7 @@ use caravel_registry::Object;
 #[cfg(test)]
 mod tests;
 
-/// The JSON of a shorter body cannot exceed the limit that transcoding enforces.
+/// The largest protobuf body that is decoded in a single pass. Its JSON cannot exceed the limit that transcoding would enforce.
 const MAX_SINGLE_PASS: usize = 256 << 10;
 
 type Decoder =

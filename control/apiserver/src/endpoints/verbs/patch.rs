@@ -1,4 +1,5 @@
-//! patch in its four forms, one of which (apply) also creates. Upstream: apiserver/pkg/endpoints/handlers/patch.go.
+//! The patch verb: JSON Patch, merge patch, strategic merge patch, and server-side apply, which can also create an object.
+//! Upstream: apiserver/pkg/endpoints/handlers/patch.go.
 
 mod apply;
 mod status;
@@ -20,7 +21,7 @@ use caravel_schema::patch::{PatchError, merge, strategic};
 use http::{Response, header};
 use serde_json::Value;
 
-/// The forms of a patch, by content type.
+/// The patch type, which the content type selects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Form {
     Json,
@@ -108,7 +109,7 @@ impl Patch {
         self.form == Form::Json || metadata.any(|(key, _)| key.ends_with("managedFields"))
     }
 
-    /// Applies one of the three plain forms to a value of this type.
+    /// Applies a JSON, merge or strategic merge patch to a value of the type `ty`.
     pub(crate) fn apply(
         &self,
         old: Value,
@@ -123,7 +124,8 @@ impl Patch {
     }
 }
 
-/// Keys that a YAML body sets twice or that change in JSON: an error, or what to warn about.
+/// Finds the keys of a YAML body that are duplicated, or that change when converted to JSON. Returns warnings, or an error for
+/// duplicates under strict validation.
 pub(super) fn check_keys(yaml: &[u8], validation: Validation) -> Result<Vec<String>, ApiError> {
     if validation == Validation::Ignore {
         return Ok(Vec::new());
@@ -151,7 +153,7 @@ fn refused(error: PatchError) -> ApiError {
     }
 }
 
-/// Answers a PATCH of an object or of its status.
+/// Serves a PATCH of an object or of its status.
 pub(crate) async fn patch(
     pipeline: &Pipeline,
     context: &RequestContext,
@@ -166,7 +168,8 @@ pub(crate) async fn patch(
     }
     let mut warnings = Vec::new();
     let validation = std::mem::take(&mut writer.options.validation);
-    // A node may patch the status of any pod, as far as authorization knows, but may read only its own pods.
+    // An error quotes the patched object only to a user who may get it. Authorization lets a node patch the status of any pod,
+    // but read only its own pods.
     let quote = |result: &Value| match authorization::also(&pipeline.store, context, "get") {
         Ok(()) => result.to_string(),
         Err(_) => patch.value.to_string(),
@@ -188,7 +191,7 @@ pub(crate) async fn patch(
     written(context, target, done?, warnings)
 }
 
-/// The patched object, and the warnings about its fields. A refusal shows what `quote` makes of the result.
+/// Returns the patched object, and the warnings about its fields. `quote` renders the result for an error message.
 fn patched(
     target: &Target,
     patch: &Patch,
@@ -215,10 +218,11 @@ fn patched(
     }
     match version::from_value(version, value) {
         Ok(object) => Ok((object, unknown)),
-        // Upstream shows what it decoded last, which is the patch itself here.
-        Err(error) if patch.form == Form::Strategic => {
-            Err(invalid_patch(go(&patch.value), error.to_string()))
-        }
+        // Upstream's message quotes the last thing that it decoded, which is the patch itself here.
+        Err(error) if patch.form == Form::Strategic => Err(invalid_patch(
+            format_like_go(&patch.value),
+            error.to_string(),
+        )),
         Err(error) => Err(invalid_patch(quote(&apply()?), error.to_string())),
     }
 }
@@ -228,18 +232,25 @@ fn invalid_patch(text: String, why: impl Into<String>) -> ApiError {
     ApiError::invalid_kind("", "", "", &errors)
 }
 
-/// A value as Go's `%+v` shows it: `map[data:map[a:5]]`.
-fn go(value: &Value) -> String {
+/// Formats a value as Go's `%+v` does: `map[data:map[a:5]]`.
+fn format_like_go(value: &Value) -> String {
     match value {
         Value::Null => "<nil>".to_owned(),
         Value::String(text) => text.clone(),
-        Value::Array(items) => format!("[{}]", items.iter().map(go).collect::<Vec<_>>().join(" ")),
+        Value::Array(items) => format!(
+            "[{}]",
+            items
+                .iter()
+                .map(format_like_go)
+                .collect::<Vec<_>>()
+                .join(" ")
+        ),
         Value::Object(members) => {
             let mut members: Vec<_> = members.iter().collect();
             members.sort_by_key(|(name, _)| *name);
             let members: Vec<_> = members
                 .into_iter()
-                .map(|(name, value)| format!("{name}:{}", go(value)))
+                .map(|(name, value)| format!("{name}:{}", format_like_go(value)))
                 .collect();
             format!("map[{}]", members.join(" "))
         }

@@ -29,7 +29,7 @@ pub(crate) struct Reader {
     pub pages: Arc<Pages>,
 }
 
-/// Answers a get.
+/// Serves a get.
 pub(crate) async fn get(
     reader: &Reader,
     context: &RequestContext,
@@ -61,7 +61,7 @@ pub(crate) async fn get(
     Ok(respond::document(StatusCode::OK, json, context.accepted))
 }
 
-/// A state that is as new as the request asks for.
+/// A snapshot that is as recent as the request's `resourceVersion` requires.
 pub(crate) async fn snapshot(
     store: &Store,
     context: &RequestContext,

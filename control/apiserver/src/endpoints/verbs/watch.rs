@@ -1,7 +1,7 @@
 //! The watch verb: streams every change after a revision, in order, until the client, a timeout or the server ends it.
 //!
 //! It never drops a change: a watch that falls behind ends with an ERROR event (410), and the client lists again. A slow client
-//! costs one batch of memory, since unread events stay in the store's ring.
+//! costs one batch of memory, since unread events stay in the store's ring buffer.
 //! Upstream: apiserver/pkg/endpoints/handlers/{watch,get}.go, apiserver/pkg/storage/cacher.
 
 use crate::connection::body::{Body, BoxError, Footprint};
@@ -38,20 +38,20 @@ mod converted;
 mod definition;
 mod form;
 
-use definition::Definition;
+use definition::CrdWatch;
 use form::Form;
 
 /// Upstream's `--min-request-timeout`: watches without a timeout end after one to two times this.
 const MIN_TIMEOUT: u64 = 1800;
-/// Frames are made ready, and sent together, up to this many bytes.
+/// The most bytes of frames that are encoded ahead and sent together.
 const BATCH: usize = 64 * 1024;
 
 /// Where a watch begins.
 struct Start {
-    /// Objects shown first.
+    /// The snapshot whose objects are sent first, as ADDED events.
     initial: Option<Snapshot>,
     after: Revision,
-    /// Whether their end is marked by a bookmark.
+    /// Whether a bookmark marks the end of those initial events.
     mark_end: bool,
 }
 
@@ -65,7 +65,7 @@ pub(crate) struct Watches {
     pub ending: CancellationToken,
 }
 
-/// Answers a watch.
+/// Serves a watch.
 pub(crate) async fn watch(
     watches: &Watches,
     context: &RequestContext,
@@ -86,19 +86,19 @@ pub(crate) async fn watch(
         initial: VecDeque::new(),
         end_mark: None,
         ready: VecDeque::new(),
-        waiting: 0,
+        ready_bytes: 0,
         spent: 0,
         coalescer: watches.coalescer.clone(),
         held_until: None,
         source: None,
         converter: crate::conversion::applies(resource_type).then(|| watches.converter.clone()),
-        definition: Definition::behind(resource_type, &watches.store).await,
+        definition: CrdWatch::start(resource_type, &watches.store).await,
         sent: watches.metrics.watch_events(
             &resource_type.group,
             &resource_type.version,
             &resource_type.kind,
         ),
-        _counted: counted(watches, resource_type, context),
+        _counted: count_as_long_running(watches, resource_type, context),
     };
     match watches
         .store
@@ -108,7 +108,7 @@ pub(crate) async fn watch(
         Ok(source) => stream.source = Some(source),
         Err(WatchError::Gone) => {
             let oldest = watches.store.snapshot().revision();
-            stream.push_made(Err(ApiError::too_old(start.after, oldest)));
+            stream.push_or_fail(Err(ApiError::too_old(start.after, oldest)));
             return Ok(stream.response());
         }
         Err(WatchError::NotYet) => {
@@ -129,7 +129,8 @@ pub(crate) async fn watch(
     Ok(stream.response())
 }
 
-/// Until the clock or the server ends a watch. Made once, so that no timer is set for each event.
+/// Completes at the timeout, at shutdown, or when the server loses its quorum. It is created once, so that no timer is set for
+/// each event.
 pub(crate) fn ended(
     store: &Store,
     ending: &CancellationToken,
@@ -141,14 +142,18 @@ pub(crate) fn ended(
         tokio::select! {
             () = deadline => {}
             () = ending.cancelled() => {}
-            // Clients go on from the same revision at a server that is in touch.
+            // The client resumes from the same revision on a server that has a quorum.
             _ = contact.wait_for(|in_touch| !in_touch) => {}
         }
     })
     .boxed()
 }
 
-fn counted(watches: &Watches, resource_type: &ResourceType, context: &RequestContext) -> Guard {
+fn count_as_long_running(
+    watches: &Watches,
+    resource_type: &ResourceType,
+    context: &RequestContext,
+) -> Guard {
     watches.metrics.long_running(&Observation {
         verb: "WATCH",
         group: &resource_type.group,
@@ -182,13 +187,13 @@ fn timeout(query: &Query) -> Result<Duration, ApiError> {
 
 async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Start, ApiError> {
     let version = query.text("resourceVersion");
-    let wanted = query.text("resourceVersionMatch");
+    let version_match = query.text("resourceVersionMatch");
     let send = query
         .get("sendInitialEvents")
         .map(|_| query.flag("sendInitialEvents"));
     let mut errors = Vec::new();
     let path = Path::new("resourceVersionMatch");
-    match (send, wanted) {
+    match (send, version_match) {
         (None, Some(_)) => {
             errors.push(FieldError::forbidden(
                 &path,
@@ -239,8 +244,9 @@ async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Star
     })
 }
 
-/// What an event is for this selection: an object may enter or leave it.
-fn seen(selection: &Selection, event: &Event) -> Option<EventKind> {
+/// The type of an event for a watch with this selection, if any. An object that enters the selection is added, and one that
+/// leaves it is deleted.
+fn event_kind_for(selection: &Selection, event: &Event) -> Option<EventKind> {
     if selection.is_everything() {
         return Some(event.kind);
     }
@@ -267,21 +273,21 @@ struct Stream {
     selection: Selection,
     bookmarks: bool,
     ended: BoxFuture<'static, ()>,
-    /// Objects that are shown first; made into frames as they are taken.
+    /// The initial objects that are not encoded yet.
     initial: VecDeque<Arc<Entry>>,
-    /// Their revision, where their end is marked.
+    /// The revision of the bookmark that follows the initial objects, until it is queued.
     end_mark: Option<Revision>,
     ready: VecDeque<Bytes>,
-    /// Bytes of what is ready. What more there is stays where everybody has it.
-    waiting: usize,
-    /// The cost of the work since other tasks last had their turn.
+    /// The bytes in `ready`. Further events stay in the store's ring buffer, which all watches share.
+    ready_bytes: usize,
+    /// The cost of the work done since this task last yielded.
     spent: usize,
     coalescer: Coalescer,
-    /// Events gather in the store's ring until then.
+    /// The end of the coalescer's tick. Until then, events accumulate in the store's ring buffer.
     held_until: Option<Instant>,
-    /// None once the watch has ended: what is ready is still sent.
+    /// `None` once the watch has ended. The frames in `ready` are still sent.
     source: Option<Watch>,
-    definition: Option<Definition>,
+    definition: Option<CrdWatch>,
     /// Set if a conversion webhook converts the objects.
     converter: Option<Arc<Converter>>,
     sent: IntCounter,
@@ -310,11 +316,12 @@ impl Stream {
     }
 
     fn push(&mut self, frame: Bytes) {
-        self.waiting += frame.len();
+        self.ready_bytes += frame.len();
         self.ready.push_back(frame);
     }
 
-    fn push_made(&mut self, frame: Result<Bytes, ApiError>) {
+    /// Queues a frame. For an error, it queues an ERROR event and ends the watch.
+    fn push_or_fail(&mut self, frame: Result<Bytes, ApiError>) {
         let frame = frame.unwrap_or_else(|error| {
             self.source = None;
             self.initial.clear();
@@ -324,25 +331,25 @@ impl Stream {
         self.push(frame);
     }
 
-    /// The next of what is shown first; false when all is shown.
-    async fn begin(&mut self) -> bool {
-        while self.waiting < BATCH
+    /// Queues the next batch of initial events. Returns false if nothing is left to send.
+    async fn queue_initial(&mut self) -> bool {
+        while self.ready_bytes < BATCH
             && let Some(entry) = self.initial.pop_front()
         {
             let cost = self.form.cost(&entry);
             let encode = || self.form.initial(&entry);
             let frame = offload::run_for(self.holder.clone(), cost, encode).await;
-            self.push_made(frame);
+            self.push_or_fail(frame);
             self.spend(cost).await;
         }
         if self.initial.is_empty() {
             self.initial.shrink_to_fit();
         }
-        if self.waiting < BATCH
+        if self.ready_bytes < BATCH
             && let Some(revision) = self.end_mark.take()
         {
             let mark = self.form.bookmark(revision, true);
-            self.push_made(mark);
+            self.push_or_fail(mark);
         }
         !self.ready.is_empty()
     }
@@ -351,11 +358,11 @@ impl Stream {
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             let frames = self.ready.len();
-            if let Some(piece) = self.gathered() {
+            if let Some(piece) = self.next_batch() {
                 self.sent.inc_by((frames - self.ready.len()) as u64);
                 return Some(piece);
             }
-            if self.convert_initial().await || self.begin().await {
+            if self.convert_initial().await || self.queue_initial().await {
                 continue;
             }
             if let Some(tick) = self.held_until.take() {
@@ -382,11 +389,8 @@ impl Stream {
                 continue;
             }
             self.take(item).await;
-            while self.waiting < BATCH
-                && !self
-                    .definition
-                    .as_mut()
-                    .is_some_and(Definition::has_changed)
+            while self.ready_bytes < BATCH
+                && !self.definition.as_mut().is_some_and(CrdWatch::has_changed)
                 && let Some(event) = self
                     .source
                     .as_mut()
@@ -395,14 +399,14 @@ impl Stream {
                 self.take(event.map(WatchItem::Event)).await;
             }
             // A full batch means that the watch is behind.
-            if (1..BATCH).contains(&self.waiting) {
+            if (1..BATCH).contains(&self.ready_bytes) {
                 self.held_until = self.coalescer.wrote(Instant::now());
             }
         }
     }
 
-    /// Frames that are ready, joined; a single one is passed on without a copy.
-    fn gathered(&mut self) -> Option<Bytes> {
+    /// Joins the ready frames into one piece of up to [`BATCH`] bytes. A single frame is not copied.
+    fn next_batch(&mut self) -> Option<Bytes> {
         let first = self.pop()?;
         let fits = |next: &Bytes, size: usize| size + next.len() <= BATCH;
         if self
@@ -412,7 +416,7 @@ impl Stream {
         {
             return Some(first);
         }
-        let mut piece = BytesMut::with_capacity(BATCH.min(first.len() + self.waiting));
+        let mut piece = BytesMut::with_capacity(BATCH.min(first.len() + self.ready_bytes));
         piece.put(first);
         while let Some(next) = self.ready.front() {
             if !fits(next, piece.len()) {
@@ -427,7 +431,7 @@ impl Stream {
 
     fn pop(&mut self) -> Option<Bytes> {
         let frame = self.ready.pop_front()?;
-        self.waiting -= frame.len();
+        self.ready_bytes -= frame.len();
         Some(frame)
     }
 
@@ -464,10 +468,10 @@ impl Stream {
 
     fn encode(&mut self, item: Result<WatchItem, caravel_store::Gone>) {
         let frame = match item {
-            Ok(WatchItem::Event(event)) => match seen(&self.selection, &event) {
+            Ok(WatchItem::Event(event)) => match event_kind_for(&self.selection, &event) {
                 None => return,
                 Some(kind) if kind == event.kind => self.form.shared(&event),
-                // The object left the selection: it is shown as it was, at the revision of its leaving.
+                // The object left the selection, so send its previous state with the revision of this change.
                 Some(EventKind::Deleted) => {
                     let last = event
                         .previous
@@ -488,6 +492,6 @@ impl Stream {
             Ok(WatchItem::Progress(_)) => return,
             Err(gone) => Err(ApiError::gone(format!("too old resource version: {gone}"))),
         };
-        self.push_made(frame);
+        self.push_or_fail(frame);
     }
 }

@@ -1,4 +1,5 @@
-//! Decoding gives the general decoder's object, warnings and errors, for random bodies of every built-in kind.
+//! Checks that the fast decoders give the general decoder's object, warnings and errors, for random bodies of every built-in
+//! kind.
 
 use super::*;
 use crate::endpoints::verbs::decode_general;
@@ -135,7 +136,7 @@ fn difference(kind: &ResourceType, bytes: &[u8], decoders: [Decoder; 2]) -> Opti
         .then(|| format!("{}\n  new: {new}\n  old: {old}", bytes.escape_ascii()))
 }
 
-/// For JSON and for protobuf.
+/// Whether the single-pass decoder accepts the object as JSON, and as protobuf.
 fn takes_one_pass(kind: &ResourceType, json: &str) -> [bool; 2] {
     let of_protobuf =
         |bytes: Vec<u8>| decode_single_pass(kind, &mut caravel_protobuf::tokens(&bytes).unwrap());

@@ -29,7 +29,7 @@ pub(super) async fn apply(
     if writer.options.validation == Validation::Strict && !unknown.is_empty() {
         return Err(undeclared(target, &unknown));
     }
-    // Whoever applies in an older version owns the same fields under today's names.
+    // Convert to the typed version, so that a manager who applies in an older one owns the same fields under their current names.
     let applied = &version::typed(&target.version, patch.value.clone())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
 
@@ -71,7 +71,7 @@ fn tolerated(resource_type: &ResourceType, applied: &Value) -> Option<String> {
     Some(format!("{problem}; Kubernetes refuses this in an apply"))
 }
 
-/// Unknown fields in an applied configuration, in the words of Kubernetes' field manager.
+/// The error for unknown fields in an applied configuration, with the message of Kubernetes' field manager.
 fn undeclared(target: &Target, unknown: &[Violation]) -> ApiError {
     let fields = unknown.iter().map(|violation| match violation {
         Violation::Unknown(path) => format!(".{path}: field not declared in schema"),

@@ -1,6 +1,8 @@
-//! Applies a patch of the status, as nodes send it, to only those members of the status that it names.
+//! A fast path for patches of the status, as nodes send them. It decodes only the status, and patches only the members that are
+//! named.
 //!
-//! It never refuses or warns. Whatever is unusual is left to the patch of the whole object, which has the messages.
+//! It never returns an error or a warning. In any unusual case it returns `None`, and the caller patches the whole object, which
+//! produces the messages.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +20,7 @@ use crate::endpoints::verbs::decode;
 use crate::request::options::Validation;
 use crate::write::{Current, Target};
 
-/// Of the object and the patch together. A larger result could exceed a limit that holds for the whole object.
+/// The largest size of the object and the patch together. A larger result could exceed a limit that applies to the whole object.
 const MAX_BYTES: usize = 48 << 10;
 const ORDER: &str = "$setElementOrder/";
 
@@ -95,7 +97,7 @@ impl Patch {
     }
 }
 
-/// Preconditions are allowed too.
+/// Whether the patch changes only the status. It may also have the preconditions `uid` and `resourceVersion`.
 fn names_only_status(patch: &Map<String, Value>) -> bool {
     patch
         .iter()
@@ -107,7 +109,7 @@ fn names_only_status(patch: &Map<String, Value>) -> bool {
         })
 }
 
-/// Decoding the whole object would drop these.
+/// Whether the metadata has an empty map or list. Decoding the whole object would drop that, so the fast path would differ.
 fn has_empty_collection(meta: &ObjectMeta) -> bool {
     meta.labels
         .iter()

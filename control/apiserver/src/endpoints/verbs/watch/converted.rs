@@ -8,7 +8,7 @@ use bytes::Bytes;
 use caravel_api::ApiError;
 use caravel_store::{Event, EventKind, Gone, WatchItem};
 
-/// Initial objects that are converted together, by their stored size.
+/// The stored bytes of the initial objects that are converted in one call.
 const BATCH_BYTES: usize = 256 * 1024;
 
 impl Stream {
@@ -32,12 +32,12 @@ impl Stream {
         }
         let convert = conversion::read_all(&converter, &self.form.resource_type, stored);
         match offload::run_future(bytes, convert).await {
-            Err(error) => self.push_made(Err(error)),
+            Err(error) => self.push_or_fail(Err(error)),
             Ok(objects) => {
                 for (json, revision) in objects.iter().zip(revisions) {
                     if self.selection.matches_converted(json) {
                         let frame = self.form.frame(EventKind::Added, json, revision);
-                        self.push_made(frame);
+                        self.push_or_fail(frame);
                     }
                 }
             }
@@ -54,11 +54,11 @@ impl Stream {
             self.converted_frame(&converter, event),
         );
         if let Some(frame) = convert.await.transpose() {
-            self.push_made(frame);
+            self.push_or_fail(frame);
         }
     }
 
-    /// An object that enters or leaves the selection is added or deleted.
+    /// Converts an event and encodes its frame. An object that enters or leaves the selection gets an ADDED or a DELETED event.
     async fn converted_frame(
         &mut self,
         converter: &Converter,

@@ -1,6 +1,6 @@
-//! Ends watches of kinds that a definition made when the definition says something else: what follows may look another way.
+//! Ends the watches of a custom resource when its CRD changes, since later objects might be served differently.
 //!
-//! Clients go on from the same revision. Upstream: `updateCustomResourceDefinition` of `customresource_handler.go`.
+//! Clients resume from the same revision. Upstream: `updateCustomResourceDefinition` in `customresource_handler.go`.
 
 use caravel_api::definition::{CustomResourceInfo, DEFINITIONS};
 use caravel_api::kinds::by_resource;
@@ -8,32 +8,29 @@ use caravel_api::{KeyRange, ResourceTypeRef};
 use caravel_store::{Store, Watch, WatchItem};
 use futures::FutureExt;
 
-/// The definition behind a row.
-pub(super) struct Definition {
+/// A watch on the CRD of a custom resource.
+pub(super) struct CrdWatch {
     store: Store,
     resource_type: ResourceTypeRef,
     changes: Watch,
 }
 
-impl Definition {
-    /// Of a built-in kind there is none.
-    pub(super) async fn behind(
-        resource_type: &ResourceTypeRef,
-        store: &Store,
-    ) -> Option<Definition> {
+impl CrdWatch {
+    /// Starts to watch the CRD of `resource_type`. Returns `None` for a built-in kind.
+    pub(super) async fn start(resource_type: &ResourceTypeRef, store: &Store) -> Option<CrdWatch> {
         let custom = resource_type.custom.as_ref()?;
         let definitions = by_resource(DEFINITIONS.0, "v1", DEFINITIONS.1)?;
         let range = KeyRange::one(&definitions.key("", &custom.definition.metadata.name));
         let changes = store.watch(range, store.snapshot().revision()).await.ok()?;
-        Some(Definition {
+        Some(CrdWatch {
             store: store.clone(),
             resource_type: resource_type.clone(),
             changes,
         })
     }
 
-    /// Is the kind served as it was when the watch began?
-    fn stands(&self) -> bool {
+    /// Whether the kind is still served as it was when the watch began.
+    fn is_unchanged(&self) -> bool {
         let catalog = self.store.snapshot().catalog();
         let resource_type = &self.resource_type;
         let now = catalog.by_resource(
@@ -53,20 +50,20 @@ impl Definition {
         then.map(|custom| basis(custom)) == now.map(|custom| basis(custom))
     }
 
-    /// Waits until the kind is served otherwise, or no more. Cancel-safe.
+    /// Waits until the kind is served differently, or no longer. Cancel-safe.
     pub(super) async fn changed(&mut self) {
-        while self.stands() {
+        while self.is_unchanged() {
             if self.changes.next().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Has it changed by now?
+    /// Like [`changed`](Self::changed), but checks without waiting.
     pub(super) fn has_changed(&mut self) -> bool {
         match self.changes.next().now_or_never() {
             None | Some(Ok(WatchItem::Progress(_))) => false,
-            Some(_) => !self.stands(),
+            Some(_) => !self.is_unchanged(),
         }
     }
 }

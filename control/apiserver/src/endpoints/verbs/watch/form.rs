@@ -12,7 +12,7 @@ use caravel_store::{Entry, Event, EventKind};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// How events of this watch look.
+/// The format of one watch's events.
 pub(super) struct Form {
     pub resource_type: ResourceTypeRef,
     pub encoding: Encoding,
@@ -35,7 +35,7 @@ impl Form {
         })
     }
 
-    /// The cost of an object's frame, as [`crate::request::offload`] counts.
+    /// The cost of encoding an object's frame, in the units of [`crate::request::offload`].
     pub(super) fn cost(&self, entry: &Entry) -> usize {
         let accepted = Accepted {
             encoding: self.encoding,
@@ -87,7 +87,7 @@ impl Form {
         frame::of(self.encoding, kind.as_str(), &shown)
     }
 
-    /// The frame of an object that is there when the watch begins. Lists share its serialization.
+    /// The frame of an object that exists when the watch begins. It uses the same cached serialization as lists.
     pub(super) fn initial(&mut self, entry: &Arc<Entry>) -> Result<Bytes, ApiError> {
         let kind = EventKind::Added;
         if self.shape == Shape::Object
@@ -104,7 +104,7 @@ impl Form {
         self.frame(kind, &entry.json, entry.revision)
     }
 
-    /// The frame of an event that is shown as it happened; shared by all watchers where the form allows.
+    /// The frame of an event whose type the selection does not change. All watchers share it if their format allows that.
     pub(super) fn shared(&mut self, event: &Event) -> Result<Bytes, ApiError> {
         if self.is_shared(event) {
             let Entry { json, revision, .. } = &*event.entry;
