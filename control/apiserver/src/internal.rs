@@ -1,5 +1,8 @@
-//! The verbs for callers in this process: controllers, scheduler, start-up. They run the same stages as over HTTP (defaults, admission,
-//! validation, managed fields), without a socket, a body or authorization: who may call is decided by who holds the value.
+//! The API verbs for callers in this process: controllers, the scheduler and start-up.
+//!
+//! Writes run the same stages as over HTTP (defaults, admission, validation, managed fields), but skip the socket, the body and
+//! authorization: holding an [`Internal`] is the permission. Requests for a URL path, such as `read`, pass through the
+//! filter chain, and are authorized.
 
 mod garbage;
 mod namespace_deletion;
@@ -32,8 +35,8 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::Status;
 use serde_json::{Value, json};
 use std::sync::Arc;
 
-/// Of an answer, which may come from an extension server.
-const MOST_BYTES: usize = 256 << 20;
+/// The largest response that is read, since it may come from an extension server.
+const MAX_RESPONSE_BYTES: usize = 256 << 20;
 
 /// The inputs that every [`Internal`] of a server shares.
 pub(crate) struct Loopback {
@@ -43,7 +46,7 @@ pub(crate) struct Loopback {
     pub aggregator: Arc<Aggregator>,
 }
 
-/// In-process verbs under one identity.
+/// An in-process API client that acts as one user.
 #[derive(Clone)]
 pub struct Internal {
     loopback: Arc<Loopback>,
@@ -62,7 +65,7 @@ impl Internal {
         }
     }
 
-    /// Under another name in managedFields.
+    /// Sets the field manager that is recorded in managedFields.
     #[must_use]
     pub fn manager(mut self, manager: &str) -> Self {
         manager.clone_into(&mut self.manager);
@@ -83,36 +86,36 @@ impl Internal {
             .is_some_and(|epoch| !self.loopback.pipeline.store.is_leader_with_quorum(epoch))
     }
 
-    /// What a GET of `target` (path and query) answers, as JSON, authorized as this identity: for what is answered and not stored,
-    /// such as `/apis/metrics.k8s.io/v1beta1/nodes`.
+    /// Sends a GET for `target` (path and query), authorized as this user, and returns the JSON. It is for resources that are not
+    /// in the store, such as `/apis/metrics.k8s.io/v1beta1/nodes`.
     ///
     /// # Errors
-    /// The Status that the same request over HTTP is answered with.
+    /// The Status that the same request would get over HTTP.
     pub async fn read(&self, target: &str) -> Result<Bytes, ApiError> {
         self.send(Method::GET, target, empty()).await
     }
 
-    /// What a PUT at `target` answers, as [`read`](Self::read): for what any kind may have, such as a scale.
+    /// Sends a PUT to `target`, like [`read`](Self::read). It is for subresources that any kind may have, such as `scale`.
     ///
     /// # Errors
-    /// As [`read`](Self::read); 503 once the leader's reign is over.
+    /// As [`read`](Self::read); 503 once this server is no longer the leader.
     pub async fn put(&self, target: &str, object: &Value) -> Result<Bytes, ApiError> {
         self.send(Method::PUT, target, full(object.to_string()))
             .await
     }
 
-    /// A DELETE at `target`. What is gone already is no error.
+    /// Sends a DELETE to `target`, and ignores 404.
     pub(crate) async fn remove(&self, target: &str, preconditions: Value) -> Result<(), ApiError> {
         let options = json!({"apiVersion": "v1", "kind": "DeleteOptions", "propagationPolicy": "Background", "preconditions": preconditions});
-        unless_gone(
+        ignore_not_found(
             self.send(Method::DELETE, target, full(options.to_string()))
                 .await,
         )
     }
 
-    /// A JSON merge patch at `target`. What is gone is no error.
+    /// Sends a JSON merge patch to `target`, and ignores 404.
     pub(crate) async fn merge_at(&self, target: &str, patch: &Value) -> Result<(), ApiError> {
-        unless_gone(
+        ignore_not_found(
             self.send(Method::PATCH, target, full(patch.to_string()))
                 .await,
         )
@@ -128,7 +131,7 @@ impl Internal {
     }
 
     async fn request(&self, method: Method, target: &str, body: Body) -> Result<Bytes, ApiError> {
-        let sent = match method {
+        let content_type = match method {
             Method::PATCH => "application/merge-patch+json",
             _ => "application/json",
         };
@@ -136,7 +139,7 @@ impl Internal {
             .method(method)
             .uri(target)
             .header(header::ACCEPT, "application/json")
-            .header(header::CONTENT_TYPE, sent)
+            .header(header::CONTENT_TYPE, content_type)
             .header(header::USER_AGENT, self.manager.as_str())
             .extension(self.user.clone())
             .body(body)
@@ -146,13 +149,13 @@ impl Internal {
         }
         let response = self.loopback.stack.handle(request).await;
         let code = response.status();
-        let body: Body = Limited::new(response.into_body(), MOST_BYTES).boxed_unsync();
+        let body: Body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).boxed_unsync();
         let body = body.collect().await;
         let body = body.map_err(ApiError::internal)?.to_bytes();
         if code.is_success() {
             return Ok(body);
         }
-        Err(refusal(code.as_u16(), &body))
+        Err(error_from_response(code.as_u16(), &body))
     }
 
     /// Creates an object; `generateName` works.
@@ -171,7 +174,7 @@ impl Internal {
         )
     }
 
-    /// Replaces an object; its resourceVersion, where it has one, is the condition.
+    /// Replaces an object. Its resourceVersion, if it has one, is a precondition.
     ///
     /// # Errors
     /// As [`create`](Self::create); 409 on a stale revision.
@@ -265,7 +268,7 @@ impl Internal {
         }))
     }
 
-    /// Deletes an object, or begins to.
+    /// Deletes an object, or marks it for deletion if it has finalizers or a grace period.
     ///
     /// # Errors
     /// 404, or 409 where a precondition does not hold.
@@ -281,10 +284,10 @@ impl Internal {
             .await
     }
 
-    /// Binds a pod to a node. `uid`, where given, is a condition.
+    /// Binds a pod to a node. `uid`, if given, is a precondition.
     ///
     /// # Errors
-    /// 409 when it is bound already or going.
+    /// 409 if the pod is already bound or is terminating.
     pub fn bind(&self, namespace: &str, pod: &str, uid: Option<&str>, node: &str) -> Writing<'_> {
         let target = target(subresource::pods().into(), namespace, pod, "binding");
         let mut binding = subresource::binding_to(node, uid);
@@ -314,15 +317,15 @@ impl Internal {
     }
 }
 
-fn unless_gone(answer: Result<Bytes, ApiError>) -> Result<(), ApiError> {
-    match answer {
+fn ignore_not_found(result: Result<Bytes, ApiError>) -> Result<(), ApiError> {
+    match result {
         Err(error) if !error.is_not_found() => Err(error),
         _ => Ok(()),
     }
 }
 
-/// The error that an answer came from.
-fn refusal(code: u16, body: &[u8]) -> ApiError {
+/// Rebuilds the error from the status code and the body of a failed response.
+fn error_from_response(code: u16, body: &[u8]) -> ApiError {
     let Ok(status) = serde_json::from_slice::<Status>(body) else {
         return ApiError::no_such_resource();
     };

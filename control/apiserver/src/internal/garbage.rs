@@ -1,4 +1,7 @@
-//! Garbage collection across extension servers: lists what they hold, finds out which owners are gone, and does what `owners` decides.
+//! Collects garbage where the owner or the dependent is stored in an extension (aggregated) API server.
+//!
+//! A *sweep* has several *rounds*. Each lists the extension servers' objects, finds the owners that no longer exist, and performs
+//! the writes that `owners` plans.
 
 use super::owners::{self, GcAction, GcObject};
 use super::resources::{self, Item, StoredKind};
@@ -11,60 +14,66 @@ use caravel_store::Snapshot;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What one round does makes the next one's work, as far down as owners go. The next sweep does the rest.
+/// The rounds of one sweep. Each round handles one more level of dependents, and the next sweep handles deeper levels.
 const ROUNDS: usize = 4;
 
 impl Internal {
-    /// One sweep. A server that is unavailable is passed over: its APIService says so already.
+    /// Runs one sweep. An unavailable server is skipped without an error, since its APIService already reports that.
     ///
     /// # Errors
-    /// The first write that was refused; the others were tried all the same.
+    /// The first write that failed. The round's other writes were still attempted.
     pub async fn collect_extensions(&self) -> Result<(), ApiError> {
         for _ in 0..ROUNDS {
             let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
             if kinds.is_empty() {
                 break;
             }
-            let mut held = self.held(&kinds, &mut failures).await;
-            // Newer than the lists, so that it has every owner that they name, unless that is gone.
+            let mut objects = self.list_remote_objects(&kinds, &mut failures).await;
+            // The snapshot is newer than the lists, so it contains every existing local owner that they refer to.
             let snapshot = freshness::current(&self.loopback.pipeline.store).await?;
-            held.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
-            let gone = self.gone(&snapshot, &kinds, &held).await;
-            let chores = owners::chores(&held, &gone, failures.is_empty());
-            if chores.is_empty() {
+            objects.extend(offload::run(offload::LARGE, || dependents(&snapshot, &kinds)).await);
+            let gone = self.deleted_owners(&snapshot, &kinds, &objects).await;
+            let actions = owners::plan(&objects, &gone, failures.is_empty());
+            if actions.is_empty() {
                 break;
             }
-            self.do_all(chores).await?;
+            self.apply_all(actions).await?;
         }
         Ok(())
     }
 
-    /// Takes one of our objects off its dependents in extension servers.
+    /// Removes the owner references to the local object with the UID `owner` from its dependents in extension servers.
     ///
     /// # Errors
-    /// Not every one is known to be without it; the next sweep would delete such a one once the owner is gone.
+    /// Some dependent may still have the reference. A later sweep would delete it once the owner is deleted.
     pub async fn orphan_extensions(&self, owner: &str) -> Result<(), ApiError> {
         let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
-        let held = self.held(&kinds, &mut failures).await;
-        let chores = held.iter().filter_map(|one| one.disown(|uid| uid == owner));
-        self.do_all(chores.collect()).await?;
+        let objects = self.list_remote_objects(&kinds, &mut failures).await;
+        let actions = objects
+            .iter()
+            .filter_map(|object| object.disown(|uid| uid == owner));
+        self.apply_all(actions.collect()).await?;
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    async fn held(&self, kinds: &[StoredKind], failures: &mut Vec<ApiError>) -> Vec<GcObject> {
-        let (mut held, mut seen) = (Vec::new(), BTreeSet::new());
+    async fn list_remote_objects(
+        &self,
+        kinds: &[StoredKind],
+        failures: &mut Vec<ApiError>,
+    ) -> Vec<GcObject> {
+        let (mut objects, mut seen) = (Vec::new(), BTreeSet::new());
         for kind in kinds {
-            let listed = self.held_in(&kind.collection(None)).await;
+            let listed = self.list_if_served(&kind.collection(None)).await;
             for meta in listed
                 .map_err(|error| failures.push(error))
                 .unwrap_or_default()
             {
-                // Each version of a kind shows the same objects.
+                // Each version of a kind lists the same objects.
                 if let (Some(name), Some(uid)) = (&meta.name, &meta.uid)
                     && seen.insert(uid.clone())
                 {
                     let path = kind.path(meta.namespace.as_deref(), name);
-                    held.push(GcObject {
+                    objects.push(GcObject {
                         path,
                         meta,
                         is_remote: true,
@@ -72,53 +81,55 @@ impl Internal {
                 }
             }
         }
-        held
+        objects
     }
 
-    /// The uids of the owners that were looked for and not found.
-    async fn gone(
+    /// The UIDs of the owners that are confirmed not to exist.
+    async fn deleted_owners(
         &self,
         snapshot: &Snapshot,
         kinds: &[StoredKind],
-        held: &[GcObject],
+        objects: &[GcObject],
     ) -> BTreeSet<String> {
-        let listed: BTreeSet<&str> = held.iter().map(GcObject::uid).collect();
+        let listed: BTreeSet<&str> = objects.iter().map(GcObject::uid).collect();
         let is_missing = |owner: &&OwnerReference| {
             !listed.contains(&*owner.uid) && snapshot.by_uid(&owner.uid).is_none()
         };
         let (catalog, mut gone) = (snapshot.catalog(), BTreeSet::new());
-        let mut doubtful: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
-        for one in held {
-            // An object outside of namespaces cannot name an owner in one.
-            let can_name = |namespaced: bool| {
+        let mut unconfirmed: BTreeMap<String, BTreeSet<&str>> = BTreeMap::new();
+        for object in objects {
+            // A cluster-scoped object cannot have a namespaced owner.
+            let can_reference = |namespaced: bool| {
                 !namespaced
-                    || one
+                    || object
                         .meta
                         .namespace
                         .as_ref()
                         .is_some_and(|name| !name.is_empty())
             };
-            for owner in one.owners().iter().filter(is_missing) {
-                let is_its = |kind: &&StoredKind| {
+            for owner in object.owners().iter().filter(is_missing) {
+                let is_owner_kind = |kind: &&StoredKind| {
                     kind.api_version == owner.api_version && kind.kind == owner.kind
                 };
                 if let Some(resource_type) = catalog.by_api_version(&owner.api_version, &owner.kind)
                 {
-                    gone.extend(can_name(resource_type.is_namespaced()).then(|| owner.uid.clone()));
+                    gone.extend(
+                        can_reference(resource_type.is_namespaced()).then(|| owner.uid.clone()),
+                    );
                 } else if let Some(kind) = kinds
                     .iter()
-                    .find(is_its)
-                    .filter(|kind| can_name(kind.namespaced))
+                    .find(is_owner_kind)
+                    .filter(|kind| can_reference(kind.namespaced))
                 {
-                    doubtful
+                    unconfirmed
                         .entry(kind.collection(None))
                         .or_default()
                         .insert(&owner.uid);
                 }
             }
         }
-        // Listed again, since an owner may be newer than the first list, or that may have failed.
-        for (collection, mut uids) in doubtful {
+        // List again, since an owner may be newer than the first list, or that list may have failed.
+        for (collection, mut uids) in unconfirmed {
             if let Ok(all) = self.listed(&collection).await {
                 for uid in all.iter().filter_map(|meta| meta.uid.as_deref()) {
                     uids.remove(uid);
@@ -129,10 +140,10 @@ impl Internal {
         gone
     }
 
-    async fn do_all(&self, chores: Vec<GcAction>) -> Result<(), ApiError> {
+    async fn apply_all(&self, actions: Vec<GcAction>) -> Result<(), ApiError> {
         let mut outcome = Ok(());
-        for chore in chores {
-            let done = match chore {
+        for action in actions {
+            let done = match action {
                 GcAction::Delete {
                     path,
                     preconditions,
@@ -145,7 +156,7 @@ impl Internal {
     }
 }
 
-/// Our objects that have an owner of one of these kinds.
+/// The objects in our own store that have an owner in the API group of one of `kinds`.
 fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
     let groups: BTreeSet<&str> = kinds.iter().map(|kind| group(&kind.api_version)).collect();
     let (catalog, everything) = (snapshot.catalog(), KeyRange::all());
@@ -153,7 +164,7 @@ fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
         let mut owners = entry.meta.owners.iter();
         owners.any(|owner| groups.contains(group(&owner.api_version)))
     });
-    let held = owned.filter_map(|entry| {
+    let objects = owned.filter_map(|entry| {
         let resource_type = catalog.by_key(&entry.key)?;
         let meta = serde_json::from_slice::<Item>(&entry.json).ok()?.metadata;
         let namespace = meta
@@ -172,7 +183,7 @@ fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
             is_remote: false,
         })
     });
-    held.collect()
+    objects.collect()
 }
 
 fn group(api_version: &str) -> &str {

@@ -8,8 +8,10 @@ use caravel_api::ApiError;
 use serde_json::json;
 
 impl Internal {
+    /// Deletes all objects that extension servers store in `namespace`.
+    ///
     /// # Errors
-    /// An extension server is unavailable or refuses, or objects remain in it. The message names it.
+    /// An extension server is unavailable, rejects a request, or still has objects. The message names the server.
     pub async fn empty_extensions(&self, namespace: &str) -> Result<(), ApiError> {
         let (kinds, mut failures) = resources::kinds(&self.loopback.aggregator);
         for kind in kinds.iter().filter(|kind| kind.namespaced) {
@@ -23,7 +25,7 @@ impl Internal {
 
     async fn empty(&self, kind: &StoredKind, namespace: &str) -> Result<(), ApiError> {
         let collection = kind.collection(Some(namespace));
-        let objects = self.held_in(&collection).await?;
+        let objects = self.list_if_served(&collection).await?;
         let paths = match (objects.is_empty(), kind.deletes_collections) {
             (true, _) => return Ok(()),
             (_, true) => vec![collection.clone()],
@@ -35,7 +37,7 @@ impl Internal {
         for path in paths {
             self.remove(&path, json!({})).await?;
         }
-        match self.held_in(&collection).await?.is_empty() {
+        match self.list_if_served(&collection).await?.is_empty() {
             true => Ok(()),
             false => Err(ApiError::unavailable("some objects remain")),
         }

@@ -25,7 +25,7 @@ impl Internal {
         Ok(response.map(|body| body.map_err(Into::into).boxed_unsync()))
     }
 
-    /// No commit fences an effect on a node, so a former leader must not send the request.
+    /// A deposed leader's commits are refused, but nothing stops its effects on a node. So leadership is checked before sending.
     pub(super) async fn send_to_node(
         &self,
         name: &str,

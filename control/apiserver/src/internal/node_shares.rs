@@ -1,4 +1,4 @@
-//! Has a node create or delete a volume's directory on a shared file system. Servers mount nothing themselves.
+//! Requests that a node create or delete a volume's directory on a shared file system. Servers mount nothing themselves.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE: usize = 4096;
 
 impl Internal {
-    /// Makes the volume's directory exist, or not.
+    /// Creates the volume's directory if `exists` is true, and otherwise deletes it.
     ///
     /// # Errors
     /// A conflict while the node is still working. Never NotFound, which a controller takes for success.

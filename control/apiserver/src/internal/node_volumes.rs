@@ -1,7 +1,8 @@
-//! Asks a node to make, resize or remove a directory that holds a volume, at the node's own port.
+//! Requests that a node create, resize or delete the directory of a local volume, through the node's own port.
 //!
-//! The node reports its data directory; the rest of a volume's path is the server's. Each request names the node and, for a removal,
-//! the whole path, so that a node refuses what is meant for another node or another directory before it touches anything.
+//! The node reports its data directory, and the server chooses the rest of a volume's path. Each request names the node and, for
+//! a deletion, the whole path. So a node refuses a request that was meant for another node or directory before it changes
+//! anything.
 
 use crate::connection::body::empty;
 use crate::internal::Internal;
@@ -20,11 +21,11 @@ struct Directory {
 }
 
 impl Internal {
-    /// Makes the directory of a new volume on a node and creates the volume, whose `spec.local.path` is only the directory's name so
-    /// far. For a volume that is already stored, resizes the directory and updates the volume.
+    /// Creates the directory of a new volume on a node, and then the PersistentVolume, whose `spec.local.path` is only the
+    /// directory's name so far. For a volume that is already stored, resizes the directory and updates the volume.
     ///
     /// # Errors
-    /// The node cannot be reached, or what it said.
+    /// The node cannot be reached, or returns an error.
     pub async fn provision(&self, node: &str, mut object: Value) -> Result<Written, ApiError> {
         let volume: PersistentVolume =
             caravel_codec::from_value(&object).map_err(ApiError::internal)?;
@@ -41,21 +42,21 @@ impl Internal {
             Some(node_path) => (Method::PUT, format!("{node_path}/volumes/{name}")),
             None => (Method::PUT, String::new()),
         };
-        let made = self.directory(node, method, name, &path, size).await?;
-        if !is_volume_path(&made.path, name) || !(path.is_empty() || path == made.path) {
+        let created = self.directory(node, method, name, &path, size).await?;
+        if !is_volume_path(&created.path, name) || !(path.is_empty() || path == created.path) {
             return Err(ApiError::internal(format!(
                 "node {node:?} reported a path that is not <data directory or nodePath>/volumes/{name}"
             )));
         }
-        object["spec"]["local"]["path"] = made.path.into();
-        object["metadata"]["annotations"][SIZE_ENFORCED] = made.is_limited.to_string().into();
+        object["spec"]["local"]["path"] = created.path.into();
+        object["metadata"]["annotations"][SIZE_ENFORCED] = created.is_limited.to_string().into();
         match is_new {
             true => self.create(resource_type, "", object).await,
             false => self.update(resource_type, "", object).await,
         }
     }
 
-    /// Removes a directory among the volumes of a node with all that is in it; one that is not there is no error.
+    /// Deletes a volume's directory on a node, with its contents. A missing directory is not an error.
     ///
     /// # Errors
     /// As [`provision`](Self::provision); a path elsewhere on the node is refused.
@@ -91,20 +92,20 @@ impl Internal {
         let status = response.status();
         let enforced = response.headers().get("size-enforced");
         let is_limited = enforced.is_some_and(|value| value == "true");
-        let said =
+        let text =
             crate::connection::body::read(response.into_body().map_err(Into::into).boxed_unsync())
                 .await
                 .unwrap_or_default();
-        let said = String::from_utf8_lossy(&said).trim().to_owned();
+        let text = String::from_utf8_lossy(&text).trim().to_owned();
         match status {
             StatusCode::OK => Ok(Directory {
-                path: said,
+                path: text,
                 is_limited,
             }),
             StatusCode::NOT_FOUND => Err(ApiError::internal(format!(
                 "node {name:?} runs a release without local-path volumes"
             ))),
-            _ => Err(ApiError::internal(format!("node {name:?}: {said}"))),
+            _ => Err(ApiError::internal(format!("node {name:?}: {text}"))),
         }
     }
 }

@@ -1,6 +1,6 @@
-//! What is to be done about owners, where the owner or the dependent lies in an extension server. Pure.
+//! Plans garbage collection where the owner or the dependent is stored in an extension server. It does no I/O.
 //!
-//! Follows `pkg/controller/garbagecollector`. An owner counts as gone only if it was looked for and not found.
+//! Follows `pkg/controller/garbagecollector`. An owner counts as deleted only if a lookup has confirmed that.
 
 use caravel_api::ObjectMetaExt;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 const FOREGROUND: &str = "foregroundDeletion";
 const ORPHAN: &str = "orphan";
 
-/// An object of an extension server, or a stored one whose owner is there.
+/// An object of an extension server (`is_remote`), or one in our own store whose owner is in an extension server.
 pub(super) struct GcObject {
     pub path: String,
     pub meta: ObjectMeta,
@@ -37,10 +37,11 @@ impl GcObject {
         self.meta.finalizers.as_deref().unwrap_or_default()
     }
 
-    /// Our own objects' finalizers are the garbage controller's.
-    fn waits_with(&self, finalizer: &str) -> bool {
-        let is_dying = self.is_remote && self.meta.deletion_timestamp.is_some();
-        is_dying && self.finalizers().iter().any(|own| own == finalizer)
+    /// Whether this is a terminating remote object with `finalizer`. The garbage collector controller handles those of local
+    /// objects.
+    fn is_terminating_with(&self, finalizer: &str) -> bool {
+        let is_terminating = self.is_remote && self.meta.deletion_timestamp.is_some();
+        is_terminating && self.finalizers().iter().any(|own| own == finalizer)
     }
 
     fn patch(&self, field: &str, value: Value) -> GcAction {
@@ -50,56 +51,59 @@ impl GcObject {
         }
     }
 
-    /// Takes owners off; nothing if it has none of them.
-    pub fn disown(&self, leaves: impl Fn(&str) -> bool) -> Option<GcAction> {
+    /// A patch that removes the owner references whose UID `should_remove` selects, or `None` if there are none.
+    pub fn disown(&self, should_remove: impl Fn(&str) -> bool) -> Option<GcAction> {
         let kept: Vec<_> = self
             .owners()
             .iter()
-            .filter(|owner| !leaves(&owner.uid))
+            .filter(|owner| !should_remove(&owner.uid))
             .collect();
         (kept.len() < self.owners().len()).then(|| self.patch("ownerReferences", json!(kept)))
     }
 }
 
-/// `gone`: uids of owners that are not there. `complete`: every extension server was listed, so no dependent is unseen.
-pub(super) fn chores(held: &[GcObject], gone: &BTreeSet<String>, complete: bool) -> Vec<GcAction> {
+/// Plans the writes for `objects`. `gone` has the UIDs of deleted owners. `complete` means that every extension server was
+/// listed, so that all dependents are known.
+pub(super) fn plan(objects: &[GcObject], gone: &BTreeSet<String>, complete: bool) -> Vec<GcAction> {
     let waiting = |finalizer| -> BTreeSet<&str> {
-        let all = held.iter().filter(|one| one.waits_with(finalizer));
+        let all = objects
+            .iter()
+            .filter(|object| object.is_terminating_with(finalizer));
         all.map(GcObject::uid).collect()
     };
     let (orphaning, foreground) = (waiting(ORPHAN), waiting(FOREGROUND));
     let is_dead =
         |uid: &str| gone.contains(uid) || foreground.contains(uid) && !orphaning.contains(uid);
-    let holding: BTreeSet<&str> = held
+    let blocked_owners: BTreeSet<&str> = objects
         .iter()
         .flat_map(GcObject::owners)
         .filter(|owner| orphaning.contains(&*owner.uid) || owner.block_owner_deletion == Some(true))
         .map(|owner| &*owner.uid)
         .collect();
-    let chore = |one: &GcObject| {
-        let owners = one.owners();
-        if one.meta.deletion_timestamp.is_none()
+    let action_for = |object: &GcObject| {
+        let owners = object.owners();
+        if object.meta.deletion_timestamp.is_none()
             && !owners.is_empty()
             && owners.iter().all(|owner| is_dead(&owner.uid))
         {
             return Some(GcAction::Delete {
-                path: one.path.clone(),
-                preconditions: json!({"uid": one.meta.uid, "resourceVersion": one.meta.resource_version}),
+                path: object.path.clone(),
+                preconditions: json!({"uid": object.meta.uid, "resourceVersion": object.meta.resource_version}),
             });
         }
-        let lives = one.meta.deletion_timestamp.is_none();
-        let disowned = one.disown(|uid| orphaning.contains(uid) || lives && is_dead(uid));
-        let waits = one.waits_with(ORPHAN) || one.waits_with(FOREGROUND);
+        let is_live = object.meta.deletion_timestamp.is_none();
+        let disowned = object.disown(|uid| orphaning.contains(uid) || is_live && is_dead(uid));
+        let waits = object.is_terminating_with(ORPHAN) || object.is_terminating_with(FOREGROUND);
         disowned.or_else(|| {
-            let rest = one
+            let rest = object
                 .finalizers()
                 .iter()
                 .filter(|own| ![ORPHAN, FOREGROUND].contains(&own.as_str()));
-            (waits && complete && !holding.contains(one.uid()))
-                .then(|| one.patch("finalizers", json!(rest.collect::<Vec<_>>())))
+            (waits && complete && !blocked_owners.contains(object.uid()))
+                .then(|| object.patch("finalizers", json!(rest.collect::<Vec<_>>())))
         })
     };
-    held.iter().filter_map(chore).collect()
+    objects.iter().filter_map(action_for).collect()
 }
 
 #[cfg(test)]
@@ -107,7 +111,7 @@ mod tests {
     use super::*;
 
     /// `uid[:finalizer while it is deleted][<owner,...]`
-    fn held(text: &str) -> GcObject {
+    fn parse_object(text: &str) -> GcObject {
         let (own, owners) = text.split_once('<').unwrap_or((text, ""));
         let (uid, finalizer) = own.split_once(':').unwrap_or((own, ""));
         let owners = owners.split(',').filter(|uid| !uid.is_empty());
@@ -141,10 +145,10 @@ mod tests {
             ("a:foregroundDeletion", true, "a finalizers"),
             ("a:other b<a", true, ""),
         ] {
-            let all: Vec<GcObject> = objects.split(' ').map(held).collect();
-            let lines = chores(&all, &["gone".to_owned()].into(), complete)
+            let all: Vec<GcObject> = objects.split(' ').map(parse_object).collect();
+            let lines = plan(&all, &["gone".to_owned()].into(), complete)
                 .into_iter()
-                .map(|chore| match chore {
+                .map(|action| match action {
                     GcAction::Delete { path, .. } => format!("delete {path}"),
                     GcAction::Patch { path, patch } => match patch["metadata"]["ownerReferences"]
                         .as_array()

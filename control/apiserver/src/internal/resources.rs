@@ -12,10 +12,10 @@ use serde::Deserialize;
 use serde_json::Value;
 
 const PAGE: usize = 500;
-/// Of one kind. A server that has more, or never ends its list, is an error.
+/// The most pages of one list. A server that returns more, or never ends its list, causes an error.
 const MOST_PAGES: usize = 200;
 
-/// A kind that can be listed and deleted.
+/// A kind that an extension server stores, and that can be listed and deleted.
 pub(super) struct StoredKind {
     pub api_version: String,
     pub kind: String,
@@ -42,7 +42,7 @@ impl StoredKind {
         })
     }
 
-    /// The path of its objects in a namespace, or of all.
+    /// The path of its collection in a namespace, or across all namespaces.
     pub fn collection(&self, namespace: Option<&str>) -> String {
         collection(
             &self.api_version,
@@ -71,12 +71,12 @@ pub(super) fn collection(api_version: &str, plural: &str, namespace: Option<&str
     }
 }
 
-/// Those of the servers that answer, and an error for each that does not.
+/// The kinds of all available extension servers, and an error for each unavailable one.
 pub(super) fn kinds(aggregator: &Aggregator) -> (Vec<StoredKind>, Vec<ApiError>) {
     let (mut kinds, mut failures) = (Vec::new(), Vec::new());
     for api in remotes(&aggregator.store.snapshot()) {
         let (group, version) = group_version(&api);
-        // Metrics are no objects, and a broken adapter is too common to let it hold anything up.
+        // Metrics are not stored objects, and a broken metrics adapter is too common to let it block deletions.
         if aggregator.computed.find(group).is_some() {
             continue;
         }
@@ -84,7 +84,9 @@ pub(super) fn kinds(aggregator: &Aggregator) -> (Vec<StoredKind>, Vec<ApiError>)
         match aggregator.backends.lock().get(name(&api)) {
             Some(served) => {
                 let resources = served.resources.iter();
-                kinds.extend(resources.filter_map(|one| StoredKind::read(&api_version, one)));
+                kinds.extend(
+                    resources.filter_map(|resource| StoredKind::read(&api_version, resource)),
+                );
             }
             None => failures.push(ApiError::unavailable(format!(
                 "the APIService {} is unavailable: repair or delete it",
@@ -95,7 +97,7 @@ pub(super) fn kinds(aggregator: &Aggregator) -> (Vec<StoredKind>, Vec<ApiError>)
     (kinds, failures)
 }
 
-/// An object, as far as its owners and its deletion go.
+/// An object of which only the metadata is decoded.
 #[derive(Deserialize)]
 pub(super) struct Item {
     #[serde(default)]
@@ -106,14 +108,17 @@ pub(super) struct Item {
 struct Page {
     #[serde(default)]
     metadata: ListMeta,
-    /// May be null, but not missing: what is no list must not pass for an empty one.
+    /// May be null, but not missing: a response that is not a list must not be taken for an empty one.
     #[serde(deserialize_with = "Option::deserialize")]
     items: Option<Vec<Item>>,
 }
 
 impl Internal {
-    /// As [`listed`](Self::listed); a kind that is announced and cannot be listed holds nothing, as for upstream.
-    pub(super) async fn held_in(&self, collection: &str) -> Result<Vec<ObjectMeta>, ApiError> {
+    /// Like [`listed`](Self::listed), but a kind that is in discovery and gives 404 or 405 counts as empty, as upstream.
+    pub(super) async fn list_if_served(
+        &self,
+        collection: &str,
+    ) -> Result<Vec<ObjectMeta>, ApiError> {
         match self.listed(collection).await {
             Err(error) if matches!(error.code, 404 | 405) => Ok(Vec::new()),
             listed => listed,
