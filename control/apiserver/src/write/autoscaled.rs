@@ -1,6 +1,6 @@
-//! Keeps the annotation by which a workload says that its autoscaler, and not a person, scaled it to zero (ADR 62).
+//! Maintains the annotation that marks a workload as scaled to zero by its autoscaler, and not by a person (ADR 62).
 //!
-//! An autoscaler may access only the `scale` subresource, so that passes the annotation on in both directions.
+//! An autoscaler may access only the `scale` subresource, so the annotation is copied between the Scale and the workload.
 
 use caravel_api::storage::annotation;
 use caravel_registry::{AUTOSCALED_TO_ZERO, Object};
@@ -22,7 +22,8 @@ pub(crate) fn copy(from: &Value, to: &mut Value) {
     }
 }
 
-/// Removes the annotation from a workload that has replicas again, so that it cannot cover a person's later scale to zero.
+/// Removes the annotation from a workload that has replicas again, so that a person's later scale to zero is not taken for the
+/// autoscaler's.
 pub(super) fn expire(target: &Target, new: &mut dyn Object, old: &dyn Object) {
     let resource_type = &target.resource_type;
     let is_stale = |object: &dyn Object| {
@@ -32,7 +33,8 @@ pub(super) fn expire(target: &Target, new: &mut dyn Object, old: &dyn Object) {
             && scale::of(resource_type, &object.to_value())
                 .is_ok_and(|scale| scale["spec"]["replicas"] != 0)
     };
-    // The old one may have been created with replicas from a sleeping workload's export.
+    // The old object is checked too: it may have been created with replicas from the export of a workload that was scaled to
+    // zero.
     if is_stale(&*new) || is_stale(old) {
         new.meta_mut().annotations.take_if(|annotations| {
             annotations.remove(AUTOSCALED_TO_ZERO);

@@ -1,4 +1,4 @@
-//! Deleting an object: at once, after its grace, or when its finalizers are gone.
+//! Deletes an object: at once, after its grace period, or when its finalizers have been removed.
 //! Upstream: registry/rest/delete.go, registry/generic/registry/store.go (`Delete`, `deletionFinalizersForGarbageCollection`).
 
 use super::retry::{Outcome, Retry};
@@ -20,29 +20,29 @@ use serde::Deserialize;
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
 
-/// What becomes of an object's dependents.
+/// The `propagationPolicy`, which says how an object's dependents are deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Propagation {
-    /// They lose their owner and stay.
+    /// The dependents remain, and lose their owner reference.
     Orphan,
-    /// They go after it.
+    /// The dependents are deleted after the object.
     Background,
-    /// They go before it.
+    /// The dependents are deleted before the object.
     Foreground,
 }
 
-/// The body of a deletion.
+/// The options of a deletion.
 #[derive(Clone, Debug, Default)]
 pub struct DeleteOptions {
-    /// Seconds; `None` is the kind's default.
+    /// The grace period in seconds. `None` is the kind's default.
     pub grace: Option<i64>,
-    /// Only the object with this uid.
+    /// A precondition on the object's UID.
     pub uid: Option<String>,
-    /// Only at this revision.
+    /// A precondition on the object's resourceVersion.
     pub revision: Option<String>,
-    /// What becomes of dependents; `None` is what its finalizers say, else what the kind has it (background, mostly).
+    /// With `None`, the object's finalizers decide, or else the kind's default, which is usually `Background`.
     pub propagation: Option<Propagation>,
-    /// Decide, but change nothing.
+    /// Run all checks, but change nothing.
     pub dry_run: bool,
 }
 
@@ -64,7 +64,7 @@ struct Preconditions {
 }
 
 impl DeleteOptions {
-    /// From the body (JSON) and, where that is empty, the query.
+    /// Parses the options from the JSON body, or from the query if the body is empty.
     pub(crate) fn parse(body: &[u8], query: &Query) -> Result<Self, ApiError> {
         let wire: Wire = if body.is_empty() {
             let grace = query.number("gracePeriodSeconds");
@@ -89,7 +89,7 @@ impl DeleteOptions {
         Self::from_wire(wire, query)
     }
 
-    /// As a webhook sees them.
+    /// The options as they are sent to admission webhooks.
     fn to_json(&self) -> serde_json::Value {
         let preconditions = self.uid.is_some() || self.revision.is_some();
         serde_json::json!({
@@ -141,7 +141,7 @@ impl DeleteOptions {
 }
 
 impl Writer<'_> {
-    /// Deletes one object, or begins to.
+    /// Deletes one object, or marks it for deletion if it has finalizers or a grace period.
     pub(crate) async fn delete(
         &self,
         target: &Target,
@@ -171,7 +171,7 @@ impl Writer<'_> {
         let entry = snapshot
             .entry(&key)
             .ok_or_else(|| ApiError::not_found(resource_type, &target.name))?;
-        preconditions(target, options, &entry.meta.uid, entry.revision)?;
+        check_preconditions(target, options, &entry.meta.uid, entry.revision)?;
         offload::reserve(entry.json.len()).await;
         // Only metadata changes here, so a deletion does not depend on a conversion webhook.
         let mut found = if review.is_none() && stored::is_cacheable(target) {
@@ -225,10 +225,10 @@ impl Writer<'_> {
                 .finalizers
                 .iter()
                 .flatten()
-                .any(|held| held == ORPHAN || held == FOREGROUND)
+                .any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND)
         };
         let by_default = (resource.orphans() && undecided()).then_some(Propagation::Orphan);
-        finalizers(new.meta_mut(), options.propagation.or(by_default));
+        set_propagation_finalizer(new.meta_mut(), options.propagation.or(by_default));
         let held = resource.held(&*new);
         let step = mark(&mut *new, grace, held);
         if step != Disposition::Remove
@@ -284,25 +284,26 @@ impl Writer<'_> {
 /// Whether a delete removes the object now or leaves it in the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Disposition {
-    /// Take it away now.
+    /// Remove the object from the store now.
     Remove,
-    /// Store it, marked.
+    /// Keep the object, with a `deletionTimestamp`.
     Keep,
 }
 
-/// Marks an object as being deleted, or says that it goes now. A grace that runs already is only ever shortened.
+/// Sets the deletion timestamp and the grace period, or decides to remove the object now. `held` means that finalizers remain. A
+/// grace period that has begun can only be shortened.
 fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
     let now = time::now();
     let meta = object.meta_mut();
-    let asked = match grace {
+    let requested_seconds = match grace {
         Grace::After(seconds) if seconds > 0 => seconds,
         _ => 0,
     };
-    match (&meta.deletion_timestamp, asked) {
+    match (&meta.deletion_timestamp, requested_seconds) {
         (None, seconds) if seconds > 0 => {
             meta.deletion_timestamp = Some(time::time(time::after(now, seconds)));
             meta.deletion_grace_period_seconds = Some(seconds);
-            generation(meta);
+            bump_generation(meta);
             Disposition::Keep
         }
         (Some(at), seconds) if seconds > 0 => {
@@ -313,7 +314,7 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
             if seconds < running {
                 meta.deletion_timestamp = Some(time::time(time::after(at.0, seconds - running)));
                 meta.deletion_grace_period_seconds = Some(seconds);
-                generation(meta);
+                bump_generation(meta);
             }
             Disposition::Keep
         }
@@ -321,7 +322,7 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
         (None, _) => {
             meta.deletion_timestamp = Some(time::time(now));
             meta.deletion_grace_period_seconds = Some(0);
-            generation(meta);
+            bump_generation(meta);
             Disposition::Keep
         }
         (Some(_), _) => {
@@ -334,8 +335,8 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
     }
 }
 
-/// Upstream counts the mark of deletion as a change of what is wanted.
-fn generation(meta: &mut ObjectMeta) {
+/// Increments the generation, as upstream does when it marks an object for deletion.
+fn bump_generation(meta: &mut ObjectMeta) {
     if let Some(generation) = meta
         .generation
         .as_mut()
@@ -345,8 +346,8 @@ fn generation(meta: &mut ObjectMeta) {
     }
 }
 
-/// The finalizers by which the garbage collector learns what to do with dependents.
-fn finalizers(meta: &mut ObjectMeta, propagation: Option<Propagation>) {
+/// Sets the finalizer that tells the garbage collector how to treat the dependents.
+fn set_propagation_finalizer(meta: &mut ObjectMeta, propagation: Option<Propagation>) {
     let Some(propagation) = propagation else {
         return;
     };
@@ -360,7 +361,7 @@ fn finalizers(meta: &mut ObjectMeta, propagation: Option<Propagation>) {
     meta.finalizers = (!finalizers.is_empty()).then_some(finalizers);
 }
 
-fn preconditions(
+fn check_preconditions(
     target: &Target,
     options: &DeleteOptions,
     uid: &str,

@@ -1,6 +1,7 @@
 //! Turns an object and its managedFields into the bytes to store. See `docs/adr/084-*`.
 //!
-//! [`plain`] defines those bytes. For built-in kinds, [`text`] gives the same without decoding managedFields or parsing the result.
+//! [`plain`] is the reference implementation. For built-in kinds, [`text`] is a fast path that gives the same bytes without
+//! decoding managedFields or parsing the result.
 
 mod document;
 #[cfg(test)]
@@ -16,7 +17,7 @@ use super::Target;
 use super::stored::{NO_OWNERS, Stored};
 use crate::conversion;
 
-/// A custom resource that a webhook converts stays in its own version until the commit.
+/// Encodes `new` with `managed_fields`. A custom resource that a webhook converts stays in its own version until the commit.
 pub(super) fn for_storage(
     target: &Target,
     new: &dyn Object,

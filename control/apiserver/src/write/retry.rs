@@ -7,13 +7,14 @@ use caravel_store::Snapshot;
 
 /// After this many attempts, the client gets the conflict.
 const ATTEMPTS: usize = 8;
-/// An attempt that waits for webhooks conflicts more often. The request's deadline still applies.
+/// The limit for a write that passes through webhooks or policies, which conflicts more often. The request's deadline still
+/// applies.
 const REVIEWED_ATTEMPTS: usize = 64;
 
 /// The result of one attempt.
 pub(super) enum Outcome {
     Written(Written),
-    /// Another write has left the object at this revision, which is 0 if it is absent.
+    /// A concurrent write changed the object to this revision, which is 0 if it no longer exists.
     Overtaken(Revision),
 }
 
@@ -37,13 +38,13 @@ impl<'a> Retry<'a> {
         }
     }
 
-    /// Returns the result of the write, or `None` for another attempt.
+    /// Takes the outcome of an attempt. Returns the result of the write, or `None` if it should be retried on `self.snapshot`.
     pub(super) async fn after(
         &mut self,
         outcome: Result<Outcome, ApiError>,
         is_reviewed: bool,
     ) -> Result<Option<Written>, ApiError> {
-        self.snapshot = match self.refresh_if_doubtful(&outcome).await? {
+        self.snapshot = match self.refresh_if_unconfirmed(&outcome).await? {
             Some(fresh) => fresh,
             None => match outcome? {
                 Outcome::Written(written) => return Ok(Some(written)),
@@ -67,19 +68,20 @@ impl<'a> Retry<'a> {
         Ok(None)
     }
 
-    /// The store has not checked a refusal, or that nothing needs to be written, and this replica may lag. Such a verdict is therefore
-    /// reached once more on a current snapshot. The second one stands, however much is written meanwhile.
-    async fn refresh_if_doubtful(
+    /// Returns a newer snapshot if the outcome may be due to a stale one. An error or a no-op is decided without a commit, and
+    /// this replica may lag, so such an attempt is repeated once on a current snapshot. The second outcome is final, even if
+    /// there are newer writes.
+    async fn refresh_if_unconfirmed(
         &mut self,
         outcome: &Result<Outcome, ApiError>,
     ) -> Result<Option<Snapshot>, ApiError> {
         let revision = self.snapshot.revision();
-        let is_doubtful = match outcome {
+        let is_unconfirmed = match outcome {
             Ok(Outcome::Written(written)) => !written.created && written.revision <= revision,
             Ok(Outcome::Overtaken(_)) => false,
-            Err(refusal) => matches!(refusal.code, 403 | 404 | 409 | 422),
+            Err(error) => matches!(error.code, 403 | 404 | 409 | 422),
         };
-        if !is_doubtful || std::mem::replace(&mut self.has_refreshed, true) {
+        if !is_unconfirmed || std::mem::replace(&mut self.has_refreshed, true) {
             return Ok(None);
         }
         let fresh = freshness::current(&self.writer.pipeline.store).await?;

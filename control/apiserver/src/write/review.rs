@@ -1,4 +1,4 @@
-//! Finds the webhooks and policies for a write, and admits bodies that are not stored.
+//! Finds the admission webhooks and policies that apply to a write, and runs them on bodies that are not stored.
 
 use super::{Target, Writer};
 use crate::admission::Operation;
@@ -8,7 +8,7 @@ use caravel_api::ApiError;
 use serde_json::{Value, json};
 
 impl<'a> Writer<'a> {
-    /// The review of a write, if a webhook or a policy has a rule for it. `options` holds the fields of DeleteOptions.
+    /// The webhooks and policies for a write, or `None` if none has a rule for it. `options` gives the fields of DeleteOptions.
     pub(super) fn review(
         &self,
         target: &Target,
@@ -43,7 +43,8 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Admits a body that is not stored, such as an Eviction. Returns it as the mutations left it.
+    /// Admits a body that is not stored, such as an Eviction. Returns it after any mutations, or `None` if no webhook or policy
+    /// applies.
     pub(crate) async fn admit_body(
         &self,
         target: &Target,

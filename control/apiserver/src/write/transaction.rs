@@ -9,22 +9,24 @@ use caravel_registry::Object;
 use caravel_store::{Change, Snapshot, Txn};
 use tokio::sync::OwnedMutexGuard;
 
-/// Each lost attempt means that another writer got through, so there may be many.
+/// The most commits that are tried. Each conflict means that another writer succeeded, so the limit can be high.
 const ATTEMPTS: usize = 64;
 
 pub(super) struct Transaction<'a> {
     writer: &'a Writer<'a>,
     pub admission: Admission<'a>,
-    /// After a conflict, the writers of a namespace take turns.
+    /// The namespace's lock. It is taken after a conflict, so that competing writers take turns.
     turn: Option<OwnedMutexGuard<()>>,
     attempts: usize,
 }
 
+/// The result of one attempt to commit.
 pub(super) enum Commit {
     At(Revision),
-    /// Another write has left the object at this revision, which is 0 if it is absent.
+    /// A concurrent write changed the object to this revision, which is 0 if it no longer exists.
     Overtaken(Revision),
-    /// Another key has changed, such as a namespace, an address or a quota. The transaction is empty, and has a newer snapshot.
+    /// Another key has changed, such as a namespace, an address or a quota. The caller must collect its changes again, on the
+    /// newer snapshot.
     Again,
 }
 
@@ -38,12 +40,13 @@ impl<'a> Transaction<'a> {
         }
     }
 
-    /// Other writers must not wait for a webhook.
+    /// Releases the namespace's lock, so that other writers do not wait for a webhook.
     pub(super) fn end_turn(&mut self) {
         self.turn = None;
     }
 
-    /// `object` is what `change` stores, for the store's cache.
+    /// Commits `change` with admission's changes and quota charges. `object` is the decoded form of `change`, for the store's
+    /// cache.
     pub(super) async fn commit(
         &mut self,
         change: Change,

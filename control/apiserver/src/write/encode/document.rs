@@ -1,4 +1,8 @@
-//! Assembles stored JSON from an object's top-level members and its managedFields, and notes where the revision goes.
+//! Assembles stored JSON from an object's top-level members and its managedFields.
+//!
+//! The *slot* is the byte range of the resourceVersion's value, where the store inserts the revision. A document is *complete* if
+//! it has every key that Go always writes, such as `"creationTimestamp":null`, so that it can be served unchanged
+//! (`docs/adr/037-*`).
 
 use caravel_api::{Encoded, Meta};
 use caravel_codec::tape::{Node, begin_member};
@@ -15,7 +19,7 @@ pub(super) struct Document<'a> {
     api_version: Node<'a>,
     kind: Node<'a>,
     metadata: Node<'a>,
-    /// Replaces those in `metadata`.
+    /// The managedFields to write, instead of any in `metadata`.
     managed_fields: Option<&'a str>,
     nulls: NullWriter,
 }
@@ -74,7 +78,7 @@ impl<'a> Document<'a> {
         Meta::from_metadata(self.metadata.text(), node).ok()
     }
 
-    /// The form that begins with `kind` and has Go's nulls, if nothing else is missing (`docs/adr/037-*`).
+    /// The complete form, which begins with `kind` and has Go's nulls. It is `None` if a key other than such a null is missing.
     pub(super) fn complete(&self) -> Option<Json> {
         let mut json = self.begin(&[self.kind, self.api_version]);
         for &member in &self.members {
@@ -90,7 +94,7 @@ impl<'a> Document<'a> {
         Some(json)
     }
 
-    /// The form without added keys, which begins with `apiVersion`.
+    /// The incomplete form, which has no added keys and begins with `apiVersion`.
     pub(super) fn incomplete(&self) -> Json {
         let mut json = self.begin(&[self.api_version, self.kind]);
         for &member in &self.members {

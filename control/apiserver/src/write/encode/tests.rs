@@ -1,4 +1,5 @@
-//! The shortcuts give the same results as the plain way, for every built-in kind. `CARAVEL_SEEDS` sets the number of histories.
+//! Checks that the fast paths give the same results as the plain encoder, for every built-in kind. `CARAVEL_SEEDS` sets the
+//! number of histories.
 
 mod generator;
 
@@ -50,7 +51,7 @@ fn assert_same(name: &str, actual: &[u8], expected: &[u8]) {
     assert_eq!(actual, expected, "{name}");
 }
 
-/// The stored object as it is loaded with every shortcut, and as it is without any.
+/// Stores an object, and loads it once with all fast paths and once without any.
 async fn store_and_load(store: &Store, target: &Target, object: Encoded) -> [Stored; 2] {
     let (key, expect) = (target.key(), Expect::Any);
     store

@@ -1,4 +1,6 @@
-//! Encodes a built-in kind from the codec's JSON, without parsing it. `None` declines an unusual or invalid object.
+//! The fast path that encodes a built-in kind by splicing JSON text, without building a tree of values.
+//!
+//! Each function returns `None` for an unusual or invalid object, and the caller then uses the general encoder.
 
 use std::sync::Arc;
 
@@ -26,14 +28,14 @@ pub(super) fn object(
     Some(json.with(Arc::new(document.meta()?)))
 }
 
-/// Copies the members that have not changed from the stored bytes.
+/// Encodes an update by copying the unchanged top-level members from the stored bytes.
 pub(super) fn members(
     stored: &Entry,
     changed: &Changed,
     managed_fields: Option<&str>,
 ) -> Option<Encoded> {
     let (old, new) = (Tape::new(&stored.json)?, Tape::new(&changed.json)?);
-    // The text does not show whether the type wrote such a null, or whether it was added for Go.
+    // The stored text does not show whether a top-level null came from the Rust type, or was added because Go writes it.
     if old.root().children().any(|member| member.is_null()) {
         return None;
     }
@@ -44,7 +46,8 @@ pub(super) fn members(
     let document = Document::new(kept.chain(new.root().children()), managed_fields)?;
     let json = match document.complete() {
         Some(json) => json,
-        // The object must now be stored without Go's nulls, but the copied members would keep theirs.
+        // The new document is incomplete, so it must not have Go's nulls. Members copied from a complete one would still have
+        // them.
         None if caravel_protobuf::is_complete(&stored.json) => return None,
         None => document.incomplete(),
     };

@@ -6,14 +6,14 @@ use rand::Rng;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 
-/// Few, so that the keys of list items collide. Escaping changes their order.
+/// There are few words, so that the keys of list items collide. Escaping changes their sort order.
 pub(super) const WORDS: [&str; 8] = ["a", "a\"", "a#", "a\n", "a\\", "é\u{1}", ".", ""];
 
 pub(super) struct Generator {
     pub rng: StdRng,
     /// The chance that a field is set. At 1, every list and map has one item.
     pub density: f64,
-    /// The structs being filled. One that contains itself is empty there.
+    /// The structs that are being generated. A recursive occurrence of one is left empty.
     pub open: Vec<*const Shape>,
 }
 
