@@ -57,7 +57,7 @@ struct Shared {
 }
 
 impl ApiServer {
-    /// Puts a server together; nothing is served yet.
+    /// Builds a server. It serves nothing until `serve` is called.
     ///
     /// # Errors
     /// See [`ConfigError`].
@@ -137,7 +137,7 @@ fn pipeline(config: &Config, outbound: &Arc<Outbound>) -> Result<Pipeline, Confi
     let services = (config.service_cidr.parse::<caravel_net::Cidrs>())
         .and_then(|all| {
             all.iter()
-                .try_fold(all, |all, it| ServiceRange::new(it).map(|_| all))
+                .try_fold(all, |all, cidr| ServiceRange::new(cidr).map(|_| all))
         })
         .map_err(|why| ConfigError::ServiceCidr(config.service_cidr.clone(), why))?;
     let converter = Arc::new(Converter::new(

@@ -12,15 +12,15 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// What the server is built from.
+/// The inputs from which an API server is built.
 pub struct Config {
-    /// The shared state.
+    /// The cluster's datastore.
     pub store: Store,
     /// The cluster's CA and signing key.
     pub authority: Arc<Authority>,
-    /// Cluster IPs are taken from this network (`10.43.0.0/16`).
+    /// The range of cluster IPs, such as `10.43.0.0/16`.
     pub service_cidr: String,
-    /// Node ports are taken from this range.
+    /// The range of node ports.
     pub node_ports: RangeInclusive<u16>,
     /// The endpoints that other crates add.
     pub extra_routes: Vec<Arc<dyn crate::endpoints::extra::Handler>>,
@@ -28,27 +28,27 @@ pub struct Config {
     pub dialer: caravel_tunnel::Dialer,
     /// The components that `/healthz` checks.
     pub components: caravel_supervisor::Statuses,
-    /// Requests of content type `application/grpc` go here.
+    /// The services for requests of content type `application/grpc`.
     pub grpc: Option<tonic::service::Routes>,
-    /// Where metrics are kept.
+    /// The registry of the server's metrics.
     pub metrics: Registry,
-    /// `host:port` under which clients reach this server, for `/api`.
+    /// The `host:port` at which clients reach this server, for `/api`.
     pub advertise: String,
-    /// Where each request is recorded; nowhere by default.
+    /// The audit log's settings. Without them no audit log is written.
     pub audit: Option<AuditLog>,
-    /// Groups whose objects are worked out on request.
+    /// The API groups whose objects are computed for each request instead of being stored, such as metrics.
     pub computed: Vec<Arc<dyn ComputedApi>>,
-    /// Who answers for those.
+    /// Locates the leader, which serves the computed groups.
     pub leader: Leader,
     pub admission: AdmissionSettings,
     pub authentication: AuthenticationSettings,
     pub ui: crate::endpoints::ui::Ui,
 }
 
-/// Why a configuration cannot work.
+/// An error in the configuration of an API server.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// A bad service network.
+    /// The service CIDR is invalid.
     #[error("service CIDR {0:?}: {1}")]
     ServiceCidr(String, String),
     /// Client-certificate verification could not be set up.
@@ -71,7 +71,7 @@ pub enum ConfigError {
         #[source]
         cause: std::io::Error,
     },
-    /// The thread that writes it could not be started.
+    /// The audit log's writer thread could not be started.
     #[error("start the audit log's writer: {0}")]
     Thread(#[source] std::io::Error),
 }

@@ -1,6 +1,6 @@
 //! Records the metrics of a request. Upstream: apiserver/pkg/endpoints/metrics.
 //!
-//! Label values are constants or name something that is served, so a request cannot add series at will.
+//! Label values are constants or the names of served resources, so a client cannot create arbitrary series.
 
 use crate::connection::body::{Body, BoxError};
 use crate::request::context::RequestContext;
@@ -161,7 +161,7 @@ fn observation<'a>(
         (true, true, false) => "namespace",
         (true, true, true) => "cluster",
     };
-    // Names that nobody serves must not make metrics grow without bound.
+    // Unknown names get an empty label, so that the number of series stays bounded.
     let label = |text: &'a str| if known { text } else { "" };
     let subresource = resource_type
         .and_then(|resource_type| resource_type.subresource(&info.subresource))

@@ -13,7 +13,7 @@ use caravel_store::{Change, Expect, Store, Txn};
 use serde_json::Value;
 use std::sync::Arc;
 
-/// Admits objects against the ones that it was given.
+/// Runs admission and validation on objects, against the objects that were loaded into it.
 pub struct OfflineServer(Arc<ApiServer>);
 
 impl OfflineServer {
@@ -73,7 +73,7 @@ impl OfflineServer {
     /// A dry run of a create.
     ///
     /// # Errors
-    /// The refusal.
+    /// The error with which admission or validation rejects the object.
     pub async fn try_create(
         &self,
         resource_type: &'static ResourceType,

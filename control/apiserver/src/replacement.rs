@@ -1,11 +1,11 @@
-//! The change that writes another object in the transaction of an admitted one.
+//! Builds a change to another object, which is committed in the same transaction as the admitted one.
 
 use caravel_api::{ApiError, Encoded, Key};
 use caravel_codec::splice;
 use caravel_registry::Object;
 use caravel_store::{Change, Expect, Snapshot};
 
-/// Puts `object` at `key`, provided that the key is still as the snapshot has it.
+/// A change that puts `object` at `key`, on the condition that the key has not changed since `snapshot`.
 pub(crate) fn replacement(
     snapshot: &Snapshot,
     key: Key,

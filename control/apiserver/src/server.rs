@@ -35,7 +35,7 @@ pub struct ApiServer {
 }
 
 impl ApiServer {
-    /// Serves until `shutdown`; watches end at once, other requests get a moment to finish.
+    /// Serves until `shutdown`. Watches then end at once, and other requests get a short grace period.
     ///
     /// # Errors
     /// The thread for Leases cannot be started, or the pacer or the audit log writer has ended.
@@ -56,7 +56,7 @@ impl ApiServer {
         listener::serve(Arc::new(server), listener, tls, shutdown).await
     }
 
-    /// Ends responses that are not read, and expires cached state. Never returns.
+    /// Aborts the responses that clients stopped reading, and expires cached state. Never returns.
     pub async fn run_housekeeping(self: Arc<Self>) {
         self.housekeeping.run().await;
     }
@@ -74,9 +74,9 @@ impl ApiServer {
         })
     }
 
-    /// Runs one request through the whole stack. Never fails: what goes wrong is a Status.
+    /// Runs one request through the whole handler chain. An error becomes a response with a Status.
     ///
-    /// Boxed, so that whoever calls it need not know what is inside: the compiler gives up on futures nested this deep.
+    /// The future is boxed, because the compiler gives up on futures that are nested this deep.
     pub fn handle<'a>(
         self: &'a Arc<Self>,
         mut request: Request<Body>,
@@ -89,13 +89,13 @@ impl ApiServer {
         Box::pin(offload::scope(grpc::call(&self.grpc, request)))
     }
 
-    /// The verbs for callers in this process.
+    /// An in-process client that acts as `user`. With an `epoch`, its writes are refused once another leader has begun.
     #[must_use]
     pub fn internal(self: &Arc<Self>, user: UserInfo, epoch: Option<Epoch>) -> Internal {
         Internal::new(self.loopback.clone(), user, epoch)
     }
 
-    /// The answer that a SubjectAccessReview would get.
+    /// Whether a request with these attributes is authorized, as a SubjectAccessReview would decide.
     #[must_use]
     pub fn allows(&self, attributes: &Attributes<'_>) -> bool {
         authorization::decide(self.store(), attributes).is_allowed()
@@ -107,7 +107,7 @@ impl ApiServer {
         self.authority.ca_hash()
     }
 
-    /// Every connection from this server to a node is made by it.
+    /// The dialer that opens every connection from this server to a node.
     #[must_use]
     pub fn dialer(&self) -> &Dialer {
         &self.loopback.nodes.dialer
