@@ -28,7 +28,7 @@ use std::time::Duration;
 
 const RETRY: Duration = Duration::from_millis(500);
 
-/// A server that runs nothing yet.
+/// A server whose parts are built, but not started yet.
 pub(crate) struct Assembly {
     pub config: ServerConfig,
     pub api: Arc<ApiServer>,
@@ -142,7 +142,7 @@ impl Assembly {
     }
 }
 
-/// Repeats a step that creates built-in objects, since a change of the leader must not fail the start.
+/// Retries a step that creates built-in objects while its error is temporary, since a leader change must not fail the start.
 pub(crate) async fn retry_temporary<F: Future<Output = Result<()>>>(
     step: impl Fn() -> F,
 ) -> Result<()> {
@@ -186,7 +186,7 @@ fn join(
             service_cidr: config.service_cidr.to_string(),
             dns_ip: config.dns_ip().to_string(),
             domain: config.domain.clone(),
-            // Each response lists the current ones.
+            // Each join response fills in the current servers.
             servers: Vec::new(),
             authoritative: false,
         },
@@ -198,7 +198,7 @@ fn join(
     }
 }
 
-/// Finds the leader's API address in the roster.
+/// Returns a function that locates the current leader's API address among the cluster's members.
 fn leader(store: Store) -> Arc<dyn Fn() -> LeaderLocation + Send + Sync> {
     Arc::new(move || {
         if store.leadership().borrow().is_some() {
@@ -244,7 +244,7 @@ fn controller_settings(
         load_balancer: config.load_balancer.clone().map(|pools| LoadBalancer {
             pools,
             api_address: config.api_address,
-            // Also while they are closed: a program that restarts must find its port free.
+            // These are reserved even while nothing listens on them, because a program that restarts must find its port free.
             reserved_ports: vec![
                 (Port::tcp(22), "SSH"),
                 (Port::tcp(config.listen.port()), "the API server"),

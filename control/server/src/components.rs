@@ -1,6 +1,7 @@
-//! The list of a server's components, in two parts: the simulation runs only the first.
+//! Lists the components of a server in two parts. The simulation runs only the first, [`in_memory`].
 //!
-//! A loop that reads API objects is never essential, since one object could then stop every server.
+//! The server exits if an *essential* component fails. So a loop that reads API objects is never essential: one bad object could
+//! stop every server.
 
 use crate::assembly::Assembly;
 use crate::authority::renewal::PeerCertificate;

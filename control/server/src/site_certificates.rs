@@ -1,6 +1,6 @@
-//! The certificates of Ingresses and Gateways, and the ACME orders that fail, for metrics and `caravel doctor`.
+//! Reports the certificates of Ingresses and Gateways (*sites*), and the failing ACME orders, for metrics and `caravel doctor`.
 //!
-//! Both follow from stored objects, so every server reports the same.
+//! Both are derived from stored objects, so every server reports the same.
 
 use crate::tls_secrets;
 use caravel_acme::FailingOrder;
@@ -11,13 +11,13 @@ use serde::Serialize;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Of certificates, and of orders.
+/// The most certificates, and the most orders, that are reported.
 const MAX_REPORTED: usize = 500;
-/// Any automatic renewal is overdue within this many seconds of the expiry, and in the last fifth of the lifetime.
+/// A renewal is overdue in the last fifth of a certificate's lifetime, but no earlier than this many seconds before it expires.
 const SOON: i64 = 30 * 86_400;
 const LAST_PART: i64 = 5;
 
-/// Times are seconds since 1970.
+/// The certificate of one TLS Secret. Times are Unix seconds.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Site {
@@ -43,7 +43,8 @@ pub(crate) fn served(snapshot: &Snapshot, now: i64) -> Vec<Site> {
     most_urgent(sites.collect(), now)
 }
 
-/// Overdue ones first. Namespaces take turns, so that one cannot hide the others.
+/// Selects up to [`MAX_REPORTED`] certificates, the overdue ones first. Namespaces take turns, so that one cannot hide the
+/// others.
 fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
     sites.sort_by_cached_key(|site| (site.overdue_at, site.namespace.clone(), site.secret.clone()));
     let mut turns = HashMap::<String, usize>::new();
@@ -61,7 +62,7 @@ fn most_urgent(mut sites: Vec<Site>, now: i64) -> Vec<Site> {
         .collect()
 }
 
-/// By the key of a namespace's ledger.
+/// The failing orders, by the key of the ConfigMap in which the ACME controller records a namespace's orders.
 #[derive(Clone, Default)]
 struct FailingOrders(imbl::OrdMap<Key, Arc<[FailingOrder]>>);
 
@@ -80,7 +81,7 @@ impl View for FailingOrders {
     }
 }
 
-/// Namespaces take turns here too.
+/// Up to [`MAX_REPORTED`] failing orders. Namespaces take turns, so that one cannot hide the others.
 pub(crate) fn failing_orders(snapshot: &Snapshot) -> Vec<FailingOrder> {
     let view = snapshot.view::<FailingOrders>();
     let turn = |turn: usize| view.0.values().filter_map(move |orders| orders.get(turn));
