@@ -38,7 +38,7 @@ struct Zeros {
     omitted: Vec<&'static str>,
 }
 
-/// They are ordered by the index of the built-in type.
+/// The zero values of all built-in types, indexed by `TypeRef::built_in_index`.
 static ZEROS: LazyLock<Vec<Zeros>> = LazyLock::new(|| {
     let written = |definition: &str| {
         let json = caravel_protobuf::zero_value(definition)?;
@@ -114,7 +114,8 @@ pub(crate) fn differing_members<'a>(
     outer_join(old, new).filter(|(_, (old, new))| old.map(Node::text) != new.map(Node::text))
 }
 
-/// The members of an object in the order of their keys, without those that only spell out a null of `zero`.
+/// Returns an object's members in key order, except the `ignored` ones and those that are `null` or
+/// `[]` where the type's `zero` value has `null`.
 fn written_members<'a>(
     object: Option<Node<'a>>,
     zero: Option<Node<'a>>,

@@ -1,19 +1,21 @@
-//! The facts about fields that a Rust type does not carry: patch strategies, list and map types.
+//! Field metadata that the Rust types lack: patch strategies, list types and map types.
 //!
-//! Source: `data/field-facts.tsv`, derived from the published Kubernetes v1.37 API schema. The few schema defaults that
-//! list keys rely on are in `DEFAULTS` (upstream: the `+default` markers in `k8s.io/api/core/v1/types.go`).
+//! It comes from `data/field-facts.tsv`, which is derived from the published Kubernetes v1.37 API
+//! schema. The few schema defaults that list keys rely on are in `DEFAULTS` (upstream: the
+//! `+default` markers in `k8s.io/api/core/v1/types.go`).
 
 use std::collections::HashMap;
 
 const TABLE: &str = include_str!("data/field-facts.tsv");
 
-/// Defaults of fields that are keys of lists; without them a list item that leaves the field out has no identity.
+/// The defaults of fields that are list map keys. Without them, an item that omits the field could
+/// not be identified.
 const DEFAULTS: &[(&str, &str, &str)] = &[
     ("io.k8s.api.core.v1.ContainerPort", "protocol", "TCP"),
     ("io.k8s.api.core.v1.ServicePort", "protocol", "TCP"),
 ];
 
-/// What is known of one field (or, under the name `.`, of a whole type).
+/// The metadata of one field. The field name `.` stands for the whole type.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Fact {
     pub patch_strategy: &'static str,

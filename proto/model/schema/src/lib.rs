@@ -1,8 +1,9 @@
-//! What the API's types look like, and everything that only follows from that: equality, patches, who owns which field,
-//! fields nobody knows, and the OpenAPI documents.
+//! The schemas of the API's types, and the algorithms that need only a schema: equality, patches,
+//! field ownership, detection of unknown fields, and the OpenAPI documents.
 //!
-//! It never decides what a field means (defaults and validation are the registry's) and never touches the store.
-//! Upstream: `k8s.io/kube-openapi`, `sigs.k8s.io/structured-merge-diff/v6`, `k8s.io/apimachinery/pkg/util/strategicpatch`.
+//! The defaults and validation of built-in kinds belong to the registry. This crate never accesses
+//! the store. Upstream: `k8s.io/kube-openapi`, `sigs.k8s.io/structured-merge-diff/v6`,
+//! `k8s.io/apimachinery/pkg/util/strategicpatch`.
 
 pub mod equality;
 pub mod managed;

@@ -1,6 +1,9 @@
-//! Types of versions that are served without a Rust type (`data/older.tsv`), made of the types that they resemble.
+//! Schemas for older API versions that are served without a Rust type.
 //!
-//! They get that type's patch strategies and list types, too. A line that cannot be read is left out; a test reads them all.
+//! Each line of `data/older.tsv` names a type, an existing type to copy, and the changes to the
+//! copy: `-field` removes a field, `field=type` adds or replaces one, and `field!=type` also makes
+//! it required. The copy inherits the patch strategies and list types. A malformed line is skipped;
+//! a test checks every line.
 
 use serde_json::{Map, Value, json};
 
@@ -64,14 +67,14 @@ fn apply(change: &str, name: &str, definition: &mut Value) {
             properties.remove(field);
             required.retain(|required| required != field);
         }
-        Some((ty, must)) => {
-            let mut property = of(ty, name);
-            let said = properties.get(field).and_then(|old| old.get("description"));
-            if let Some(said) = said.cloned() {
-                property["description"] = said;
+        Some((ty, is_required)) => {
+            let mut property = schema_of(ty, name);
+            let description = properties.get(field).and_then(|old| old.get("description"));
+            if let Some(description) = description.cloned() {
+                property["description"] = description;
             }
             properties.insert(field.to_owned(), property);
-            if must && !required.iter().any(|required| required == field) {
+            if is_required && !required.iter().any(|required| required == field) {
                 required.push(field.into());
             }
         }
@@ -81,11 +84,12 @@ fn apply(change: &str, name: &str, definition: &mut Value) {
     }
 }
 
-/// A type as JSON schema; `name` is the definition that it stands in.
-fn of(ty: &str, name: &str) -> Value {
+/// Converts a type in the table's notation to a JSON schema. A type that starts with `.` is in the
+/// same API version as the definition `name`.
+fn schema_of(ty: &str, name: &str) -> Value {
     let inside = |ty: &str, open, close| {
         let inner = ty.strip_prefix(open)?.strip_suffix(close)?;
-        Some(of(inner, name))
+        Some(schema_of(inner, name))
     };
     if let Some(items) = inside(ty, '[', ']') {
         return json!({"type": "array", "items": items});

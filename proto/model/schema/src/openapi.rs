@@ -1,8 +1,9 @@
-//! The OpenAPI documents, made on demand from the same types as everything else. Those of built-in kinds are kept.
+//! Generates the OpenAPI v2 and v3 documents, which `kubectl explain`, `diff`, `apply` and `create
+//! --validate` read. They contain no documentation of our own.
 //!
-//! Good for `kubectl explain`, `diff`, `apply` and `create --validate`; they are not the place for documentation of ours.
-//! All of v3 is made at the first request for any of it, since the index carries every document's hash.
-//! Upstream: `k8s.io/kube-openapi/pkg/handler{,3}`.
+//! Documents of built-in kinds are generated on first use and cached. All v3 documents are
+//! generated together, because the index contains the hash of each. Documents that include custom
+//! resources are generated for each request. Upstream: `k8s.io/kube-openapi/pkg/handler{,3}`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::OnceLock;
@@ -26,7 +27,7 @@ mod v2;
 #[cfg(test)]
 mod tests;
 
-/// The API version that the types are from.
+/// The Kubernetes version that the types come from.
 const VERSION: &str = "v1.37.0";
 
 /// One document and the hash of its content (upper-case SHA-512 hex, unquoted).
@@ -38,38 +39,39 @@ pub struct Document {
 
 #[derive(Clone, Debug)]
 enum Body {
-    Kept(Bytes),
-    /// To be written for who does not have it yet: the documents of a state's own kinds are large.
+    Encoded(Bytes),
+    /// This variant and the next are generated only when a client needs the body, because documents
+    /// with custom resources are large.
     V3(Catalog, String),
     V2(Catalog, Vec<Extension>, bool),
 }
 
 impl Document {
-    /// A document as it is sent.
+    /// Wraps an encoded document and computes its hash.
     pub fn new(body: Vec<u8>) -> Document {
         Document {
             etag: hex::encode_upper(Sha512::digest(&body)),
-            body: Body::Kept(body.into()),
+            body: Body::Encoded(body.into()),
         }
     }
 
-    /// Whether [`body`](Self::body) costs nothing.
+    /// Whether the body is already encoded, so that [`body`](Self::body) is cheap.
     pub fn is_written(&self) -> bool {
-        matches!(self.body, Body::Kept(_))
+        matches!(self.body, Body::Encoded(_))
     }
 
     pub fn body(&self) -> Bytes {
         let value = match &self.body {
-            Body::Kept(body) => return body.clone(),
-            Body::V3(catalog, path) => made_v3(catalog, path),
-            Body::V2(catalog, more, protobuf) => return made_v2(catalog, more, *protobuf),
+            Body::Encoded(body) => return body.clone(),
+            Body::V3(catalog, path) => generate_v3(catalog, path),
+            Body::V2(catalog, more, protobuf) => return generate_v2(catalog, more, *protobuf),
         };
         value.to_string().into()
     }
 }
 
 struct V3 {
-    /// By `api/v1`, `apis/apps/v1`.
+    /// The documents by path, such as `api/v1` or `apis/apps/v1`.
     documents: BTreeMap<String, Document>,
 }
 
@@ -84,7 +86,7 @@ fn v3() -> &'static V3 {
             });
             let others = subresource_definitions(&resource_types);
             let schemas = source.definitions(&resource_types, &others, Dialect::V3);
-            let document = whole_v3(paths, schemas).to_string();
+            let document = assemble_v3(paths, schemas).to_string();
             documents.insert(path(group, version), Document::new(document.into_bytes()));
         }
         V3 { documents }
@@ -97,7 +99,7 @@ fn path(group: &str, version: &str) -> String {
         .to_owned()
 }
 
-fn whole_v3(paths: Map<String, Value>, schemas: Map<String, Value>) -> Value {
+fn assemble_v3(paths: Map<String, Value>, schemas: Map<String, Value>) -> Value {
     json!({
         "openapi": "3.0.0",
         "info": {"title": "Kubernetes", "version": VERSION},
@@ -106,8 +108,8 @@ fn whole_v3(paths: Map<String, Value>, schemas: Map<String, Value>) -> Value {
     })
 }
 
-/// `/openapi/v3`: every group version with the address of its document, hash included. `more` are documents by their paths that
-/// others made.
+/// Builds `/openapi/v3`, which lists the URL and hash of every group version's document. `more` has
+/// additional documents by path, such as those of aggregated API servers.
 pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Document {
     let built_in = v3().documents.iter().chain(more);
     let mut tags: BTreeMap<String, String> = built_in
@@ -128,8 +130,8 @@ pub fn v3_index(catalog: &Catalog, more: &BTreeMap<String, Document>) -> Documen
     Document::new(json!({"paths": index}).to_string().into_bytes())
 }
 
-/// `/openapi/v3/<path>` (`api/v1`, `apis/apps/v1`), if there is such a group version. A `?hash=` that is not the
-/// document's etag is answered with a redirect to the one that is.
+/// Returns `/openapi/v3/<wanted>`, such as `apis/apps/v1`, if that group version exists. The caller
+/// redirects a request whose `?hash=` differs from the document's etag.
 pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
     let built_in = v3().documents.get(wanted);
     let mut groups = custom_groups(catalog).into_iter();
@@ -142,7 +144,7 @@ pub fn v3_document(catalog: &Catalog, wanted: &str) -> Option<Document> {
     }
 }
 
-fn made_v3(catalog: &Catalog, wanted: &str) -> Value {
+fn generate_v3(catalog: &Catalog, wanted: &str) -> Value {
     let mut groups = custom_groups(catalog).into_iter();
     let Some((group, version, resource_types)) =
         groups.find(|(group, version, _)| path(group, version) == wanted)
@@ -155,8 +157,8 @@ fn made_v3(catalog: &Catalog, wanted: &str) -> Value {
     }
     let knows = |definition: &str| schemas.contains_key(definition);
     let paths = paths::paths(group, version, &resource_types, &knows);
-    let mut whole = whole_v3(paths, schemas);
-    // A definition may add a kind to a built-in group.
+    let mut whole = assemble_v3(paths, schemas);
+    // A CRD may add a kind to a built-in group.
     if let Some(document) = v3().documents.get(wanted)
         && let Ok(built_in) = serde_json::from_slice(&document.body())
     {
@@ -182,15 +184,17 @@ fn join(whole: &mut Value, more: Value) {
     }
 }
 
-/// What old and new clients accept to get v2 as protobuf.
+/// The media types with which old and new clients request v2 as protobuf.
 pub const V2_PROTOBUF_ACCEPTED: &[&str] = &[
     "application/com.github.proto-openapi.spec.v2@v1.0+protobuf",
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
-/// What the answer calls it: `@` is no legal part of a media type, and clients refuse it.
+/// The `Content-Type` of the response. It is the form without `@`, which is illegal in a media type
+/// and which clients reject.
 pub const V2_PROTOBUF: &str = "application/com.github.proto-openapi.spec.v2.v1.0+protobuf";
 
-/// `/openapi/v2` as JSON, or as protobuf for who accepts one of [`V2_PROTOBUF_ACCEPTED`].
+/// Returns `/openapi/v2` as JSON, or as protobuf if the client accepts one of
+/// [`V2_PROTOBUF_ACCEPTED`].
 pub fn v2_document(catalog: &Catalog, more: Vec<Extension>, protobuf: bool) -> Document {
     let built_in = v2(protobuf);
     let custom = custom_groups(catalog);
@@ -221,11 +225,12 @@ fn v2(protobuf: bool) -> &'static Document {
     }
 }
 
-fn made_v2(catalog: &Catalog, more: &[Extension], protobuf: bool) -> Bytes {
+fn generate_v2(catalog: &Catalog, more: &[Extension], protobuf: bool) -> Bytes {
     let built_in = v2(protobuf).body();
     let mut addition = v2::addition(&custom_groups(catalog));
     for (section, name, part) in more.iter().flat_map(Extension::parts) {
-        // An extension server repeats the built-in types that it uses, maybe of another release: ours stay.
+        // An extension server repeats the built-in types that it uses, possibly from another
+        // release. Ours take precedence.
         if !built_in_definitions().contains(name) && addition[section].get(name).is_none() {
             addition[section][name] = part.clone();
         }
@@ -247,7 +252,7 @@ fn built_in_definitions() -> &'static BTreeSet<String> {
     })
 }
 
-/// The rows that definitions made, by group and version.
+/// Returns the resource types that CRDs define, grouped by API group and version.
 fn custom_groups(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
     let mut groups: Vec<(&str, &str, Vec<&ResourceType>)> = Vec::new();
     for resource_type in catalog
@@ -265,7 +270,8 @@ fn custom_groups(catalog: &Catalog) -> Vec<(&str, &str, Vec<&ResourceType>)> {
     groups
 }
 
-/// Differs whenever the document of these rows does, and is the same on every server.
+/// Computes an etag without generating the document. It changes whenever the document of these
+/// resource types does, and is the same on every server.
 fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> String {
     let mut hash = Sha512::new();
     let mut add = |text: &str| {
@@ -285,7 +291,7 @@ fn fingerprint(built_in: Option<&String>, resource_types: &[&ResourceType]) -> S
     hex::encode_upper(hash.finalize())
 }
 
-/// The rows of each group version.
+/// Returns the built-in resource types, grouped by API group and version.
 fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static ResourceType>)> {
     kinds::group_versions()
         .into_iter()
@@ -305,7 +311,7 @@ fn group_versions() -> Vec<(&'static str, &'static str, Vec<&'static ResourceTyp
         .collect()
 }
 
-/// What the rows' subresources send and receive.
+/// Returns the schema names of the kinds that these resources' subresources accept and return.
 fn subresource_definitions(resource_types: &[&ResourceType]) -> Vec<String> {
     let kinds = resource_types.iter().flat_map(|resource_type| {
         resource_type

@@ -1,7 +1,7 @@
-//! The three kinds of patch that are computed from the live object and the patch alone.
+//! JSON patch, JSON merge patch and strategic merge patch. Server-side apply is in `managed`.
 //!
-//! They work on JSON values and never decode an object: what a patch makes of it is judged afterwards by the decoder
-//! and the validation that a written object meets. Upstream: `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
+//! They work on JSON values and never decode an object. The caller then decodes and validates the
+//! result like any written object. Upstream: `k8s.io/apiserver/pkg/endpoints/handlers/patch.go`.
 
 mod budget;
 pub mod json;
@@ -13,10 +13,10 @@ use thiserror::Error;
 
 pub use budget::weight;
 
-/// Why a patch was refused. `code()` is the HTTP status that upstream answers.
+/// Why a patch was refused. `code()` is the HTTP status that upstream returns.
 #[derive(Debug, Error, PartialEq)]
 pub enum PatchError {
-    /// The patch is not what its content type says: 400 BadRequest.
+    /// The patch is not valid for its content type: 400 BadRequest.
     #[error("{0}")]
     Malformed(String),
     /// The patch does not fit the object: 422 Invalid ("the server rejected our request due to an error in our request").

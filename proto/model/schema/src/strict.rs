@@ -1,7 +1,9 @@
-//! Fields nobody knows and keys given twice, found in one pass over the bytes of a request.
+//! Finds unknown and duplicate fields in one pass over a request's bytes, without building any
+//! value.
 //!
-//! Upstream: `sigs.k8s.io/json` strict decoding: `unknown field "spec.foo"`, `duplicate field "spec.replicas"`. A field
-//! nobody knows is named once, whatever is in it. Nothing is decoded here and no value is kept.
+//! An unknown field is reported once, and its content is skipped. The messages are those of strict
+//! decoding in `sigs.k8s.io/json`: `unknown field "spec.foo"` and `duplicate field
+//! "spec.replicas"`.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -13,8 +15,8 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess,
 
 use crate::tree::{Shape, TypeRef};
 
-/// What is reported at most; a body full of errors is not answered with as long a list.
-const MAX_FOUND: usize = 100;
+/// The maximum number of violations that are reported, which bounds the size of the response.
+const MAX_VIOLATIONS: usize = 100;
 
 /// A field that a strict decoder refuses, by its path.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -25,12 +27,12 @@ pub enum Violation {
     Duplicate(String),
 }
 
-/// What a strict decoder would refuse, in the order in which it is met. Bytes that are no JSON yield what was found
-/// up to there: the decoder proper refuses them.
+/// Returns the unknown and duplicate fields in document order. For invalid JSON it returns those
+/// before the syntax error, which the decoder reports.
 pub fn unknown_fields(bytes: &[u8], ty: TypeRef<'_>) -> Vec<Violation> {
     let mut found = Violations::default();
     let mut json = serde_json::Deserializer::from_slice(bytes);
-    // An error here is the decoder's to tell.
+    // The decoder reports syntax errors.
     let _ = Walk {
         ty,
         found: &mut found,
@@ -47,7 +49,7 @@ struct Violations {
 
 impl Violations {
     fn report(&mut self, violation: fn(String) -> Violation, key: &str) {
-        if self.errors.len() < MAX_FOUND {
+        if self.errors.len() < MAX_VIOLATIONS {
             let dot = if self.path.is_empty() { "" } else { "." };
             let (path, key) = (abbreviated(&self.path), abbreviated(key));
             self.errors.push(violation(format!("{path}{dot}{key}")));
@@ -87,7 +89,8 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
     }
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<(), A::Error> {
-        // No built-in type has more than 128 fields (checked by a test); of others the rest is remembered by name.
+        // A bit set tracks the first 128 fields, which covers every built-in type (a test checks
+        // this). Other keys are tracked by name.
         let mut seen_fields = 0u128;
         let mut seen_keys: HashSet<String> = HashSet::new();
         while let Some(Key(key)) = map.next_key::<Key<'de>>()? {
@@ -95,7 +98,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                 Shape::Struct { fields, open, .. } => {
                     match fields.binary_search_by(|field| (*field.name).cmp(&key)) {
                         Err(_) if *open => {
-                            self.twice(&mut seen_keys, &key);
+                            self.check_duplicate(&mut seen_keys, &key);
                             crate::Schema::untyped()
                         }
                         Err(_) => {
@@ -104,7 +107,7 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                             continue;
                         }
                         Ok(index) if index >= 128 => {
-                            self.twice(&mut seen_keys, &key);
+                            self.check_duplicate(&mut seen_keys, &key);
                             self.ty.field_type(&fields[index])
                         }
                         Ok(index) => {
@@ -118,11 +121,11 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
                     }
                 }
                 Shape::Map { value, .. } => {
-                    self.twice(&mut seen_keys, &key);
+                    self.check_duplicate(&mut seen_keys, &key);
                     self.ty.at(*value)
                 }
                 _ => {
-                    self.twice(&mut seen_keys, &key);
+                    self.check_duplicate(&mut seen_keys, &key);
                     self.ty
                 }
             };
@@ -178,12 +181,12 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
     }
 }
 
-/// A key as it stands in the bytes, where it has no escapes.
+/// An object key, which is borrowed from the input unless it has escapes.
 #[derive(Deserialize)]
 struct Key<'a>(#[serde(borrow)] Cow<'a, str>);
 
 impl Walk<'_, '_> {
-    fn twice(&mut self, seen: &mut HashSet<String>, key: &str) {
+    fn check_duplicate(&mut self, seen: &mut HashSet<String>, key: &str) {
         if !seen.insert(key.to_owned()) {
             self.found.report(Violation::Duplicate, key);
         }

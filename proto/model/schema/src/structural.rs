@@ -1,7 +1,8 @@
-//! The schema of a custom resource as it is used: a tree that values are pruned, defaulted and judged by.
+//! The structural schema of a custom resource: a tree by which values are pruned, defaulted and
+//! validated.
 //!
-//! Made of a definition's JSON schema when it is first needed; descriptions and examples are left behind. That a schema is
-//! structural is checked before a definition is stored (the registry's business). Upstream:
+//! It is built from the CRD's JSON schema on first use, without descriptions and examples. The
+//! registry checks that a schema is structural before the CRD is stored. Upstream:
 //! `k8s.io/apiextensions-apiserver/pkg/apiserver/schema`.
 
 use std::collections::BTreeMap;
@@ -30,7 +31,7 @@ pub use defaults::{MAX_DEFAULTED, TooManyDefaults};
 pub use read::Unsupported;
 pub use rule::Rule;
 
-/// One node: what a value may be, and what its fields are.
+/// One node of a structural schema, with the schemas of its properties or items.
 #[derive(Debug, Default)]
 pub struct Structural {
     pub kind: Type,
@@ -48,7 +49,7 @@ pub struct Structural {
     pub items: Option<Box<Structural>>,
     pub properties: BTreeMap<Box<str>, Structural>,
     pub additional: Option<Additional>,
-    /// What a value of the right type must hold to; nothing for most nodes.
+    /// The constraints other than the type. Most nodes have none.
     pub limits: Option<Box<Limits>>,
     /// `x-kubernetes-validations`
     pub rules: Vec<Rule>,
@@ -85,7 +86,8 @@ pub enum Additional {
     Of(Box<Structural>),
 }
 
-/// What JSON schema asks of a value beside its type.
+/// The constraints of a JSON schema other than the type (upstream's `ValueValidation`).
+/// `one_of_these` is `enum`.
 #[derive(Debug, Default)]
 pub struct Limits {
     pub format: String,
@@ -109,14 +111,14 @@ pub struct Limits {
     pub not: Option<Structural>,
 }
 
-/// Members of every object, embedded ones too, whatever the schema says of them.
+/// The fields that every object has, including embedded ones, whatever its schema says.
 pub const META_FIELDS: [&str; 3] = ["apiVersion", "kind", "metadata"];
 
-/// No more faults of one value are reported.
+/// The maximum number of errors that are reported for one value.
 const MAX_FAULTS: usize = 100;
 
 impl Structural {
-    /// The node of what lies under a key of an object.
+    /// Returns the schema of an object's member, from `properties` or else `additionalProperties`.
     pub fn child(&self, key: &str) -> Option<&Structural> {
         self.properties.get(key).or(match &self.additional {
             Some(Additional::Of(values)) => Some(values),

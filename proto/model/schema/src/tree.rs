@@ -1,8 +1,9 @@
-//! The tree of types: what a value may contain, how its lists and maps merge, and under which keys.
+//! The type tree: the fields that a value may have, and how its lists and maps merge.
 //!
-//! Built once from the types of `k8s-openapi` and the table of field facts; it carries no descriptions (those are read
-//! again, when somebody asks for an OpenAPI document) so that it stays small. It never fails: what it does not know is
-//! `Shape::Untyped`, which merges as upstream's "deduced" type does (maps by key, lists as a whole).
+//! The built-in tree is built once, from the schemas of `k8s-openapi` and the field metadata in
+//! `facts`. To stay small it has no descriptions; the OpenAPI generator reads those itself. Looking
+//! up an unknown definition gives `Shape::Untyped`, which merges like upstream's "deduced" type:
+//! maps by key, and lists as a whole.
 
 use std::collections::HashMap;
 use std::sync::OnceLock;
@@ -27,7 +28,8 @@ pub struct TypeRef<'a> {
 /// What a type looks like.
 #[derive(Debug)]
 pub enum Shape {
-    /// An object with known fields, sorted by name. `atomic`: merged and owned as a whole. `open`: it may have others too.
+    /// An object with declared fields, sorted by name. If `atomic`, it is merged and owned as a
+    /// whole. If `open`, it may have undeclared fields too.
     Struct {
         fields: Vec<Field>,
         atomic: bool,
@@ -39,13 +41,13 @@ pub enum Shape {
     List { item: u32, kind: ListKind },
     /// A string, number or boolean.
     Scalar(Scalar),
-    /// Anything. `atomic`: merged and owned as a whole, else maps by key.
+    /// Any value. If `atomic`, it is merged and owned as a whole; otherwise its maps merge by key.
     Untyped { atomic: bool },
-    /// A type of the built-in ones, by its place there.
+    /// A reference to a type of the built-in schema, by its index there.
     BuiltIn(u32),
 }
 
-/// Which scalar it is.
+/// The type of a scalar.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scalar {
     String,
@@ -96,7 +98,7 @@ pub struct Field {
 }
 
 impl Field {
-    /// A field that strategic merge patch knows nothing of.
+    /// Creates a field without a patch strategy.
     pub(crate) fn plain(name: &str, required: bool, ty: u32) -> Field {
         Field {
             name: name.into(),
@@ -113,19 +115,19 @@ const UNTYPED: u32 = 0;
 const ATOMIC: u32 = 1;
 const STRING: u32 = 2;
 
-/// Definitions whose content is not described anywhere: owned as a whole.
+/// Definitions with arbitrary content, which is owned as a whole.
 const OPAQUE: &[&str] = &[
     "io.k8s.apimachinery.pkg.runtime.RawExtension",
     "io.k8s.apimachinery.pkg.apis.meta.v1.FieldsV1",
     "io.k8s.apiextensions-apiserver.pkg.apis.apiextensions.v1.JSON",
 ];
 
-/// Puts a schema together that is not made of `k8s-openapi`'s types.
+/// Builds the schema of a custom resource.
 pub(crate) struct Builder(Schema);
 
 impl Default for Builder {
     fn default() -> Self {
-        // The last place is kept for the root.
+        // The last node is a placeholder for the root.
         let nodes = vec![
             Shape::Untyped { atomic: false },
             Shape::Untyped { atomic: true },
@@ -173,7 +175,7 @@ impl Builder {
 }
 
 impl Schema {
-    /// The type of whole objects, of a schema that has only one kind of them.
+    /// Returns the root type of a custom resource's schema.
     pub fn root(&self) -> TypeRef<'_> {
         TypeRef {
             schema: self,
@@ -187,7 +189,7 @@ impl Schema {
         SCHEMA.get_or_init(|| Schema::build(&crate::definitions::read(), &Facts::read()))
     }
 
-    /// The type of a definition; one nobody knows is untyped.
+    /// Returns the type of a definition, or the untyped type if the name is unknown.
     pub fn of(&self, definition: &str) -> TypeRef<'_> {
         TypeRef {
             schema: self,
@@ -312,7 +314,7 @@ impl Schema {
         let fact = facts.of(definition, field);
         if let Some(name) = reference(property) {
             let id = self.by_definition.get(name).copied().unwrap_or(UNTYPED);
-            // A field may be atomic though its type is not, as a Service's selector's is.
+            // A field may be atomic although its type is not.
             return if fact.map_type == "atomic" {
                 ATOMIC
             } else {
@@ -411,7 +413,7 @@ impl<'a> TypeRef<'a> {
         }
     }
 
-    /// The type of what is found under a key of an object, and of any key where that is known.
+    /// Returns the type of an object's member, or `None` if this type does not allow `key`.
     pub fn child(self, key: &str) -> Option<TypeRef<'a>> {
         match self.shape() {
             Shape::Struct { .. } => self.field(key).map(|field| self.at(field.ty)),
@@ -434,7 +436,7 @@ impl<'a> TypeRef<'a> {
         }
     }
 
-    /// How a list merges; what is no list is atomic.
+    /// Returns how a list merges. Any other type is atomic.
     pub fn list_kind(self) -> &'a ListKind {
         match self.shape() {
             Shape::List { kind, .. } => kind,

@@ -1,6 +1,9 @@
-//! Finds the values that two objects spell differently, so that typed code can compare the objects with `==` once they agree.
+//! Finds respellings: values that are equal in an old and a new object, but are written
+//! differently, such as `1Gi` and `1024Mi`. Once they are resolved, typed code can compare the
+//! objects with `==`.
 //!
-//! A new zero that Go would omit, such as `subPath: ""`, is found too, also where there is no old object. It is not stored.
+//! A new zero value that Go would omit, such as `subPath: ""`, is also found, even if there is no
+//! old object. Resolving it keeps it from being stored.
 
 use caravel_codec::tape::{Node, outer_join};
 use serde_json::Value;
@@ -18,7 +21,7 @@ pub struct Respelling {
 }
 
 impl Respelling {
-    /// Its path, without the indexes of lists.
+    /// Returns the value's path, without list indexes.
     pub fn keys(&self) -> impl Iterator<Item = &str> {
         self.path.iter().filter_map(Value::as_str)
     }

@@ -1,6 +1,7 @@
-//! The schemas of kinds that definitions made, in the words of either OpenAPI.
+//! Converts the schemas of CRDs to OpenAPI v2 or v3.
 //!
-//! Upstream: `apiextensions-apiserver/pkg/controller/openapi` (`builder`, `v2`), `pkg/apiserver/schema/unfold.go`.
+//! Upstream: `apiextensions-apiserver/pkg/controller/openapi` (`builder`, `v2`),
+//! `pkg/apiserver/schema/unfold.go`.
 
 use std::sync::OnceLock;
 
@@ -11,7 +12,7 @@ use serde_json::{Map, Value, json};
 
 use super::definitions::{Dialect, META, Source, definition_of, gvk, list, list_definition};
 
-/// What documents of such kinds refer to.
+/// Returns the built-in schemas that the documents of custom resources refer to.
 pub(super) fn base(dialect: Dialect) -> &'static Map<String, Value> {
     static BASE: [OnceLock<Map<String, Value>>; 2] = [OnceLock::new(), OnceLock::new()];
     BASE[usize::from(dialect == Dialect::V3)].get_or_init(|| {
@@ -53,24 +54,25 @@ fn kind(resource_type: &ResourceType, dialect: Dialect) -> Value {
         .custom
         .as_ref()
         .and_then(|custom| stored(custom));
-    let whole = || json!({"type": "object"});
+    let any_object = || json!({"type": "object"});
     let Some(Value::Object(mut schema)) = schema else {
-        return whole();
+        return any_object();
     };
-    let anything = resource_type
+    let preserves_unknown = resource_type
         .custom
         .as_ref()
         .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
-    // Old clients take the fields that they are told for all there are.
-    if dialect == Dialect::V2 && (anything || is(&schema, PRESERVE)) {
-        return whole();
+    // A v2 client rejects fields that the schema does not list, so a kind that preserves unknown
+    // fields lists none.
+    if dialect == Dialect::V2 && (preserves_unknown || is_true(&schema, PRESERVE)) {
+        return any_object();
     }
     node(&mut schema, dialect);
-    identify(&mut schema, dialect);
+    add_meta_properties(&mut schema, dialect);
     Value::Object(schema)
 }
 
-/// The schema as it was written, descriptions included.
+/// Reads the version's schema from the stored CRD, with its descriptions.
 fn stored(custom: &CustomResourceInfo) -> Option<Value> {
     #[derive(Deserialize)]
     struct Stored {
@@ -96,11 +98,11 @@ fn stored(custom: &CustomResourceInfo) -> Option<Value> {
 
 const PRESERVE: &str = "x-kubernetes-preserve-unknown-fields";
 
-fn is(node: &Map<String, Value>, name: &str) -> bool {
+fn is_true(node: &Map<String, Value>, name: &str) -> bool {
     node.get(name) == Some(&Value::Bool(true))
 }
 
-/// Rewrites a node and those below it.
+/// Converts a schema and its descendants to the dialect.
 fn node(schema: &mut Map<String, Value>, dialect: Dialect) {
     match dialect {
         Dialect::V2 => simplify(schema),
@@ -116,9 +118,9 @@ fn node(schema: &mut Map<String, Value>, dialect: Dialect) {
             node(below, dialect);
         }
     }
-    let open = dialect == Dialect::V2 && is(schema, PRESERVE);
-    if is(schema, "x-kubernetes-embedded-resource") && !open {
-        identify(schema, dialect);
+    let open = dialect == Dialect::V2 && is_true(schema, PRESERVE);
+    if is_true(schema, "x-kubernetes-embedded-resource") && !open {
+        add_meta_properties(schema, dialect);
         let required = schema.entry("required").or_insert_with(|| json!([]));
         if let Value::Array(required) = required {
             for name in ["kind", "apiVersion"] {
@@ -130,15 +132,16 @@ fn node(schema: &mut Map<String, Value>, dialect: Dialect) {
     }
 }
 
-/// An int-or-string says so in words of OpenAPI too.
+/// Adds the `anyOf` that expresses `x-kubernetes-int-or-string` in plain OpenAPI, unless it is
+/// present.
 fn unfold(schema: &mut Map<String, Value>) {
-    if !is(schema, "x-kubernetes-int-or-string") {
+    if !is_true(schema, "x-kubernetes-int-or-string") {
         return;
     }
     let either = json!([{"type": "integer"}, {"type": "string"}]);
-    let said = |node: &Map<String, Value>| node.get("anyOf") == Some(&either);
+    let has_any_of = |node: &Map<String, Value>| node.get("anyOf") == Some(&either);
     let first = schema.get("allOf").and_then(|all| all.get(0)?.as_object());
-    if said(schema) || first.is_some_and(said) {
+    if has_any_of(schema) || first.is_some_and(has_any_of) {
         return;
     }
     if !schema.contains_key("anyOf") {
@@ -151,7 +154,8 @@ fn unfold(schema: &mut Map<String, Value>) {
     }
 }
 
-/// v2 has no junctors and no null, and its clients stumble over what is half known.
+/// Removes what v2 cannot express: `allOf`, `anyOf`, `oneOf`, `not` and `nullable`. A nullable or
+/// open schema also loses its structure, because clients would reject valid values.
 fn simplify(schema: &mut Map<String, Value>) {
     for junctor in ["allOf", "anyOf", "oneOf", "not"] {
         schema.remove(junctor);
@@ -171,11 +175,11 @@ fn simplify(schema: &mut Map<String, Value>) {
     if schema.get("additionalProperties").is_some_and(nullable) {
         schema.remove("required");
     }
-    let open = is(schema, PRESERVE);
-    if is(schema, "nullable") {
+    let open = is_true(schema, PRESERVE);
+    if is_true(schema, "nullable") {
         schema.remove("type");
     }
-    if is(schema, "nullable") || open {
+    if is_true(schema, "nullable") || open {
         schema.remove("items");
         schema.remove("properties");
     }
@@ -187,8 +191,8 @@ fn simplify(schema: &mut Map<String, Value>) {
     }
 }
 
-/// The members that every object has.
-fn identify(schema: &mut Map<String, Value>, dialect: Dialect) {
+/// Adds the properties `apiVersion`, `kind` and `metadata`.
+fn add_meta_properties(schema: &mut Map<String, Value>, dialect: Dialect) {
     let status = &base(dialect)[&format!("{META}Status")]["properties"];
     let mut meta = json!({"description": "Standard object's metadata. More info: https://git.k8s.io/community/contributors/devel/sig-architecture/api-conventions.md#metadata"});
     let reference = dialect.reference(&format!("{META}ObjectMeta"));

@@ -1,7 +1,9 @@
-//! The types' definitions in the words of either OpenAPI: v3 (`components.schemas`) and v2 (`definitions`).
+//! Converts the schemas of built-in types to OpenAPI v3 (`components.schemas`) or v2
+//! (`definitions`).
 //!
-//! Upstream: `kube-openapi/pkg/builder3`, `pkg/schemaconv`; what clients rely on is kept: references by full name,
-//! `x-kubernetes-group-version-kind`, patch strategies, list and map types.
+//! The output has what clients rely on: references by full name, `x-kubernetes-group-version-kind`,
+//! patch strategies, and list and map types. Upstream: `kube-openapi/pkg/builder3`,
+//! `pkg/schemaconv`.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +14,7 @@ use serde_json::{Map, Value, json};
 use crate::facts::{Fact, Facts};
 use crate::tree::reference;
 
-/// Which OpenAPI a definition is written for.
+/// The OpenAPI version to generate.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Dialect {
     V2,
@@ -32,7 +34,7 @@ pub(super) const META: &str = "io.k8s.apimachinery.pkg.apis.meta.v1.";
 const QUANTITY: &str = "io.k8s.apimachinery.pkg.api.resource.Quantity";
 const INT_OR_STRING: &str = "io.k8s.apimachinery.pkg.util.intstr.IntOrString";
 
-/// Everything there is to make documents from.
+/// The JSON schemas and the field metadata from which documents are generated.
 pub(super) struct Source {
     raw: Map<String, Value>,
     facts: Facts,
@@ -50,7 +52,7 @@ impl Source {
         self.raw.contains_key(definition)
     }
 
-    /// The definitions of some kinds and all that they refer to.
+    /// Returns the schemas of `resource_types` and `others`, and all that they refer to.
     pub(super) fn definitions(
         &self,
         resource_types: &[&ResourceType],
@@ -108,7 +110,7 @@ impl Source {
         let Some(object) = definition.as_object_mut() else {
             return definition;
         };
-        // What may be of several types is of none for clients.
+        // Unions of types are not published, except for the two that are added below.
         object.remove("anyOf");
         object.remove("oneOf");
         match (name, dialect) {
@@ -146,7 +148,7 @@ impl Source {
         }
         if let Some(properties) = object.get_mut("properties").and_then(Value::as_object_mut) {
             for (field, property) in properties.iter_mut() {
-                *property = written(property, dialect);
+                *property = in_dialect(property, dialect);
                 annotate(property, &self.facts.of(name, field));
             }
         }
@@ -175,8 +177,8 @@ fn is_optional(definition: &str, field: &Value) -> bool {
     }
 }
 
-/// A property with its references in the dialect's form.
-fn written(property: &Value, dialect: Dialect) -> Value {
+/// Returns a property with its references in the dialect's form.
+fn in_dialect(property: &Value, dialect: Dialect) -> Value {
     let mut property = property.clone();
     let target = reference(&property).map(str::to_owned);
     let Some(object) = property.as_object_mut() else {
@@ -190,7 +192,8 @@ fn written(property: &Value, dialect: Dialect) -> Value {
                 "$ref".to_owned(),
                 dialect.reference(&target)["$ref"].clone(),
             )]),
-            // A reference hides what stands beside it; upstream wraps it so that the description counts.
+            // Clients ignore the siblings of `$ref`, so upstream wraps it in `allOf` to keep the
+            // description.
             Dialect::V3 => {
                 object.extend([("allOf".to_owned(), json!([dialect.reference(&target)]))])
             }
@@ -198,7 +201,7 @@ fn written(property: &Value, dialect: Dialect) -> Value {
     }
     for part in ["items", "additionalProperties"] {
         if let Some(inner) = object.get(part).filter(|inner| inner.is_object()) {
-            let inner = written(inner, dialect);
+            let inner = in_dialect(inner, dialect);
             object.insert(part.into(), inner);
         }
     }
@@ -225,7 +228,7 @@ fn annotate(property: &mut Value, fact: &Fact) {
     }
 }
 
-/// What a definition refers to.
+/// Collects the names of the definitions that a schema refers to.
 fn references(value: &Value, found: &mut Vec<String>) {
     match value {
         Value::Object(object) => {
@@ -259,7 +262,7 @@ pub(super) fn list(resource_type: &ResourceType, dialect: Dialect) -> Value {
             json!({"allOf": [dialect.reference(&resource_type.definition)], "default": {}})
         }
     };
-    let metadata = written(
+    let metadata = in_dialect(
         &json!({"$ref": format!("{META}ListMeta"), "description": "Standard list metadata."}),
         dialect,
     );
@@ -281,7 +284,7 @@ pub(super) fn gvk(group: &str, version: &str, kind: &str) -> Value {
     json!({"group": group, "kind": kind, "version": version})
 }
 
-/// The definition of a kind by its group's module, as upstream names them.
+/// Returns upstream's schema name for a built-in kind, such as `io.k8s.api.apps.v1.Deployment`.
 pub(super) fn definition_of(group: &str, version: &str, kind: &str) -> String {
     let module = if group.is_empty() {
         "core"

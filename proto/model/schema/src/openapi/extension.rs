@@ -1,6 +1,7 @@
-//! What an extension server's OpenAPI v2 adds to ours.
+//! Extracts the parts of an aggregated API server's OpenAPI v2 document that are merged into ours.
 //!
-//! kubectl refuses a whole document for one reference that leads nowhere, so a part with such a one is left out.
+//! kubectl rejects a whole document for one dangling reference, so a group version that has one is
+//! omitted.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ pub struct Extension {
 }
 
 impl Extension {
-    /// None if `swagger` is no document, or is not complete in itself.
+    /// Returns `None` if `swagger` is not a valid document, or has a dangling reference.
     pub fn read(swagger: &[u8], group: &str, version: &str) -> Option<Extension> {
         let swagger: Value = serde_json::from_slice(swagger).ok()?;
         let root = format!("/apis/{group}/{version}/");
@@ -43,7 +44,7 @@ impl Extension {
         })
     }
 
-    /// Each path and definition: its section, its name and itself.
+    /// Returns each path and definition as `(section, name, value)`.
     pub(super) fn parts(&self) -> impl Iterator<Item = (&'static str, &String, &Value)> {
         ["paths", "definitions"].into_iter().flat_map(|section| {
             let members = self.addition[section].as_object().into_iter().flatten();
@@ -52,7 +53,8 @@ impl Extension {
     }
 }
 
-/// Servers built on k8s.io/apiserver share parameters by reference; ours has no such section.
+/// Inlines references to `#/parameters`. Servers built on k8s.io/apiserver use that section, and
+/// our document lacks it.
 fn inline_parameters(value: &mut Value, swagger: &Value) {
     let shared = value.get("$ref").and_then(Value::as_str);
     if let Some(name) = shared.and_then(|to| to.strip_prefix("#/parameters/"))
@@ -72,7 +74,7 @@ fn inline_parameters(value: &mut Value, swagger: &Value) {
     }
 }
 
-/// The target of every `$ref`.
+/// Collects the target of every `$ref`.
 pub fn references<'a>(value: &'a Value, found: &mut Vec<&'a str>) {
     match value {
         Value::Object(members) => {
@@ -91,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_groups_own_part_is_taken_and_only_whole() {
+    fn only_the_group_version_is_extracted_and_dangling_references_are_rejected() {
         let mut swagger = json!({
             "paths": {
                 "/version/": {},

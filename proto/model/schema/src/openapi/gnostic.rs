@@ -1,7 +1,9 @@
-//! The v2 document as the protobuf message that kubectl asks for (`openapi.v2.Document` of gnostic).
+//! Encodes the v2 document as the protobuf message that kubectl requests (gnostic's
+//! `openapi.v2.Document`).
 //!
-//! It is written straight from the JSON document: a message is its fields in a row, so that no generated types are
-//! needed. Field numbers: `google/gnostic/openapiv2/OpenAPIv2.proto`. Extensions travel as YAML, which JSON is.
+//! Fields are written directly from the JSON document, so no generated types are needed. Their
+//! numbers come from `google/gnostic/openapiv2/OpenAPIv2.proto`. Extensions are embedded as YAML
+//! text, for which JSON is valid.
 
 use prost::encoding::{WireType, encode_key, encode_varint};
 use serde_json::{Map, Value};
@@ -44,7 +46,7 @@ impl Message {
         self
     }
 
-    /// `repeated Named...{name, value}`
+    /// Writes a JSON object as a repeated field of gnostic's `Named...{name, value}` messages.
     fn named(&mut self, field: u32, map: &Value, write: impl Fn(&Value) -> Message) -> &mut Self {
         for (name, value) in map.as_object().into_iter().flatten() {
             let mut entry = Message::default();
@@ -70,7 +72,8 @@ fn any(value: &Value) -> Message {
     any
 }
 
-/// Encodes a v2 document, or a part of one: two messages in a row are one with the members of both.
+/// Encodes a v2 document, or a part of one. Parts can be concatenated, because protobuf merges
+/// consecutive messages.
 pub(super) fn encode(document: &Value) -> Vec<u8> {
     let mut info = Message::default();
     info.text(1, &document["info"]["title"])

@@ -1,7 +1,8 @@
-//! The paths of one group version, as v3 writes them; v2 is made from these.
+//! Generates the OpenAPI v3 paths of one group version. The v2 paths are converted from these.
 //!
-//! Clients look for little here: kubectl finds a kind by the operations' `x-kubernetes-group-version-kind`, and asks
-//! whether its patch takes `fieldValidation` and `dryRun`, and strategic merge. Upstream: `apiserver/pkg/endpoints/installer.go`.
+//! Clients read little of this. kubectl finds a kind by an operation's
+//! `x-kubernetes-group-version-kind`, and checks whether PATCH supports `fieldValidation`, `dryRun`
+//! and strategic merge. Upstream: `apiserver/pkg/endpoints/installer.go`.
 
 use caravel_api::kinds::{ResourceType, Subresource};
 use serde_json::{Map, Value, json};
@@ -104,7 +105,8 @@ const DELETING: &[(&str, &str, &str)] = &[
         "Whether and how garbage collection will be performed.",
     ),
 ];
-/// Patches of built-in kinds; others know no strategic merge, which is the last.
+/// The patch types of built-in kinds. Strategic merge must be last, because custom resources get
+/// all but the last.
 const PATCHES: &[&str] = &[
     "application/apply-patch+yaml",
     "application/json-patch+json",
@@ -113,7 +115,7 @@ const PATCHES: &[&str] = &[
 ];
 const OUTPUTS: &[&str] = &["application/json", "application/yaml"];
 
-/// `/api/v1`, `/apis/apps/v1`
+/// Returns a group version's URL prefix, such as `/api/v1` or `/apis/apps/v1`.
 pub(super) fn root(group: &str, version: &str) -> String {
     if group.is_empty() {
         format!("/api/{version}")
@@ -122,7 +124,7 @@ pub(super) fn root(group: &str, version: &str) -> String {
     }
 }
 
-/// Every path of the rows of one group version.
+/// Returns all paths of one group version. `knows` says whether the document defines a schema name.
 pub(super) fn paths(
     group: &str,
     version: &str,
@@ -131,7 +133,7 @@ pub(super) fn paths(
 ) -> Map<String, Value> {
     let root = root(group, version);
     let mut paths = Map::new();
-    let resources = Shape {
+    let resources = Target {
         gvk: None,
         definition: format!("{META}APIResourceList"),
         patches: PATCHES,
@@ -142,7 +144,7 @@ pub(super) fn paths(
         json!({"get": resources.operation("get", "get", "getAPIResources", &[], None)}),
     );
     for resource_type in resource_types {
-        let shape = Shape {
+        let target = Target {
             gvk: Some(gvk(
                 &resource_type.group,
                 &resource_type.version,
@@ -163,13 +165,13 @@ pub(super) fn paths(
         } else {
             ""
         };
-        let mut on_all = Map::new();
+        let mut on_collection = Map::new();
         if resource_type.has_verb("list") {
-            let listed = Shape {
+            let listed = Target {
                 definition: list_definition(resource_type),
-                ..shape.clone()
+                ..target.clone()
             };
-            on_all.insert(
+            on_collection.insert(
                 "get".into(),
                 listed.operation(
                     "get",
@@ -195,21 +197,21 @@ pub(super) fn paths(
         }
         if resource_type.has_verb("create") {
             let id = format!("create{}{scope}{}", name.0, name.1);
-            on_all.insert(
+            on_collection.insert(
                 "post".into(),
-                shape.operation("post", "post", &id, WRITING, Some(&shape.definition)),
+                target.operation("post", "post", &id, WRITING, Some(&target.definition)),
             );
         }
         if resource_type.has_verb("deletecollection") {
             let id = format!("delete{}Collection{scope}{}", name.0, name.1);
-            let gone = Shape {
+            let returning_status = Target {
                 definition: format!("{META}Status"),
-                ..shape.clone()
+                ..target.clone()
             };
             let options = format!("{META}DeleteOptions");
-            on_all.insert(
+            on_collection.insert(
                 "delete".into(),
-                gone.operation(
+                returning_status.operation(
                     "delete",
                     "deletecollection",
                     &id,
@@ -220,13 +222,21 @@ pub(super) fn paths(
         }
         paths.insert(
             collection.clone(),
-            item(Value::Object(on_all), resource_type.is_namespaced(), false),
+            item(
+                Value::Object(on_collection),
+                resource_type.is_namespaced(),
+                false,
+            ),
         );
-        let on_one = one(resource_type.verbs, &shape, &name, scope, "");
-        if !on_one.is_empty() {
+        let on_object = object_operations(resource_type.verbs, &target, &name, scope, "");
+        if !on_object.is_empty() {
             paths.insert(
                 format!("{collection}/{{name}}"),
-                item(Value::Object(on_one), resource_type.is_namespaced(), true),
+                item(
+                    Value::Object(on_object),
+                    resource_type.is_namespaced(),
+                    true,
+                ),
             );
         }
         for sub in resource_type.subresources {
@@ -254,27 +264,27 @@ fn subresource(
     } else {
         definition_of(group, version, kind)
     };
-    let shape = Shape {
+    let target = Target {
         gvk: Some(gvk(group, version, kind)),
         definition,
         patches: patches(resource_type),
         knows,
     };
     let suffix = camel(sub.name);
-    let mut operations = one(sub.verbs, &shape, name, scope, &suffix);
+    let mut operations = object_operations(sub.verbs, &target, name, scope, &suffix);
     if sub.verbs.contains(&"create") {
         let id = format!("create{}{scope}{}{suffix}", name.0, name.1);
         operations.insert(
             "post".into(),
-            shape.operation("post", "post", &id, WRITING, Some(&shape.definition)),
+            target.operation("post", "post", &id, WRITING, Some(&target.definition)),
         );
     }
     Value::Object(operations)
 }
 
-fn one(
+fn object_operations(
     verbs: &[&str],
-    shape: &Shape<'_>,
+    target: &Target<'_>,
     name: &(String, String),
     scope: &str,
     suffix: &str,
@@ -284,18 +294,18 @@ fn one(
     if verbs.contains(&"get") {
         operations.insert(
             "get".into(),
-            shape.operation("get", "get", &id("read"), &[], None),
+            target.operation("get", "get", &id("read"), &[], None),
         );
     }
     if verbs.contains(&"update") {
         operations.insert(
             "put".into(),
-            shape.operation(
+            target.operation(
                 "put",
                 "put",
                 &id("replace"),
                 WRITING,
-                Some(&shape.definition),
+                Some(&target.definition),
             ),
         );
     }
@@ -303,7 +313,7 @@ fn one(
         let parameters = [WRITING, &[FORCE]].concat();
         operations.insert(
             "patch".into(),
-            shape.operation(
+            target.operation(
                 "patch",
                 "patch",
                 &id("patch"),
@@ -313,14 +323,14 @@ fn one(
         );
     }
     if verbs.contains(&"delete") {
-        let gone = Shape {
+        let returning_status = Target {
             definition: format!("{META}Status"),
-            ..shape.clone()
+            ..target.clone()
         };
         let options = format!("{META}DeleteOptions");
         operations.insert(
             "delete".into(),
-            gone.operation("delete", "delete", &id("delete"), DELETING, Some(&options)),
+            returning_status.operation("delete", "delete", &id("delete"), DELETING, Some(&options)),
         );
     }
     operations
@@ -331,17 +341,17 @@ fn patches(resource_type: &ResourceType) -> &'static [&'static str] {
     &PATCHES[..known]
 }
 
-/// What an operation is about.
+/// The kind that an operation acts on.
 #[derive(Clone)]
-struct Shape<'a> {
+struct Target<'a> {
     gvk: Option<Value>,
-    /// What it answers.
+    /// The schema name of the response.
     definition: String,
     patches: &'static [&'static str],
     knows: &'a dyn Fn(&str) -> bool,
 }
 
-impl Shape<'_> {
+impl Target<'_> {
     fn schema(&self, definition: &str) -> Value {
         let listed = definition
             .strip_suffix("List")
@@ -370,16 +380,16 @@ impl Shape<'_> {
                 )
             })
             .collect();
-        let answer = |description: &str| json!({"description": description, "content": content});
+        let response = |description: &str| json!({"description": description, "content": content});
         let mut responses = Map::from_iter([
-            ("200".to_owned(), answer("OK")),
+            ("200".to_owned(), response("OK")),
             ("401".to_owned(), json!({"description": "Unauthorized"})),
         ]);
         if matches!(method, "post" | "put" | "patch") {
-            responses.insert("201".into(), answer("Created"));
+            responses.insert("201".into(), response("Created"));
         }
         if matches!(method, "post" | "delete") {
-            responses.insert("202".into(), answer("Accepted"));
+            responses.insert("202".into(), response("Accepted"));
         }
         let mut operation = json!({
             "operationId": id,
@@ -437,7 +447,8 @@ fn item(mut operations: Value, namespaced: bool, named: bool) -> Value {
     operations
 }
 
-/// (`AppsV1`, `Deployment`): the parts of an operation's id around the scope.
+/// Returns the parts of an operation ID before and after the scope, such as (`AppsV1`,
+/// `Deployment`).
 fn operation_name(resource_type: &ResourceType) -> (String, String) {
     let group = if resource_type.group.is_empty() {
         "core"

@@ -1,4 +1,4 @@
-//! The one document of OpenAPI v2: all group versions, v3's paths said in v2's words.
+//! Generates the single OpenAPI v2 document, by converting the v3 paths of all group versions.
 
 use caravel_api::kinds::{KINDS, ResourceType};
 use serde_json::{Map, Value, json};
@@ -19,7 +19,7 @@ pub(super) fn document(source: &Source) -> Value {
     })
 }
 
-/// What kinds that definitions made add to the document.
+/// Returns the paths and definitions that custom resources add to the document.
 pub(super) fn addition(groups: &[(&str, &str, Vec<&ResourceType>)]) -> Value {
     let resource_types = groups
         .iter()
@@ -80,7 +80,7 @@ fn operation(mut operation: Value) -> Value {
         let schema = content
             .values()
             .next()
-            .map_or_else(|| json!({}), |content| referring(&content["schema"]));
+            .map_or_else(|| json!({}), |content| to_v2_schema(&content["schema"]));
         list.push(
             json!({"name": "body", "in": "body", "required": body["required"], "schema": schema}),
         );
@@ -95,7 +95,7 @@ fn operation(mut operation: Value) -> Value {
                 .as_object()
                 .and_then(|content| content.values().next())
             {
-                plain["schema"] = referring(&content["schema"]);
+                plain["schema"] = to_v2_schema(&content["schema"]);
             }
             *response = plain;
         }
@@ -103,8 +103,8 @@ fn operation(mut operation: Value) -> Value {
     operation
 }
 
-/// A v3 schema that is a reference or a plain type, with v2's address.
-fn referring(schema: &Value) -> Value {
+/// Converts a v3 reference to v2. Any other schema is returned unchanged.
+fn to_v2_schema(schema: &Value) -> Value {
     match schema["$ref"]
         .as_str()
         .and_then(|target| target.rsplit('/').next())

@@ -22,12 +22,12 @@ pub fn weight(value: &Value) -> usize {
 }
 
 impl Budget {
-    /// For an object and a patch of `input` bytes together.
+    /// Creates the budget for an object and a patch that have `input` bytes together.
     pub(super) fn new(input: usize) -> Self {
         Self(16 * input + (256 << 10))
     }
 
-    /// False once the budget is used up.
+    /// Charges `bytes`, and returns `false` if the budget is exhausted.
     pub(super) fn spend(&mut self, bytes: usize) -> bool {
         self.0 = self.0.saturating_sub(bytes);
         self.0 > 0

@@ -12,18 +12,21 @@ use super::budget::{Budget, weight};
 
 /// Upstream's `maxJSONPatchOperations`.
 const MAX_OPERATIONS: usize = 10_000;
-/// What all copies of one patch may add together, in bytes of JSON (upstream: 1.5 MiB request limit x 2).
+/// The bytes of JSON that a patch's `copy` operations may add in total (upstream: twice the 1.5 MiB
+/// request limit).
 const MAX_COPIED: usize = 3 * 1024 * 1024;
 
 /// List items that all insertions and removals of one patch may shift.
 const MAX_SHIFTED: usize = 50_000_000;
 
-/// What a decoder reads; moving an object into another again and again must not build what nothing can read.
+/// The deepest nesting that the JSON decoder accepts. Repeated `move` operations could otherwise
+/// build an object that cannot be read back.
 const MAX_DEPTH: usize = 127;
-/// How often the whole object is measured; a patch that needs it oftener plays with depth.
+/// How often one patch may cause the whole object's depth to be measured. A patch that needs more
+/// is refused as too deep.
 const MAX_MEASURED: usize = 64;
 
-/// Applies a JSON patch. All operations or none: `original` is not changed.
+/// Applies a JSON patch to a copy of `original`. It fails as a whole if any operation fails.
 pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     let operations = lenient::decode(patch)
         .map_err(|error| PatchError::Malformed(format!("error decoding patch: {error}")))?;
@@ -36,8 +39,9 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     let mut patched = original.clone();
     let (mut copied, mut shifted) = (0, 0);
     let mut budget = Budget::new(weight(original) + patch.len());
-    // No less than the true depth; worked out anew only when it may be too much.
-    let mut at_most = depth(&patched);
+    // This is an upper bound of the depth. The true depth is measured only when the bound exceeds
+    // the limit.
+    let mut depth_bound = depth(&patched);
     let mut measured = 0;
     for operation in operations {
         let Some(operation) = &lenient::standard(&patched, operation) else {
@@ -65,12 +69,12 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
         }
         json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
             .map_err(|error| explain(operation, &error.to_string()))?;
-        at_most = at_most.max(deepest(operation, at_most));
-        if at_most > MAX_DEPTH {
-            at_most = depth(&patched);
+        depth_bound = depth_bound.max(deepest(operation, depth_bound));
+        if depth_bound > MAX_DEPTH {
+            depth_bound = depth(&patched);
             measured += 1;
         }
-        if at_most > MAX_DEPTH || measured > MAX_MEASURED {
+        if depth_bound > MAX_DEPTH || measured > MAX_MEASURED {
             return Err(PatchError::DoesNotFit(format!(
                 "the patched object is nested deeper than {MAX_DEPTH} levels"
             )));
@@ -79,7 +83,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
     Ok(patched)
 }
 
-/// How many list items an operation moves aside.
+/// Returns the number of list items that an operation shifts.
 fn shifts(document: &Value, operation: &PatchOperation) -> usize {
     let behind = |path: &str| {
         let (list, index) = path.rsplit_once('/')?;
@@ -94,7 +98,8 @@ fn shifts(document: &Value, operation: &PatchOperation) -> usize {
     paths.into_iter().flatten().filter_map(behind).sum()
 }
 
-/// How deep the document can be where the operation put something.
+/// Returns an upper bound of the depth at the operation's target, given the document's depth
+/// `before` it.
 fn deepest(operation: &PatchOperation, before: usize) -> usize {
     let levels = |path: &str| path.matches('/').count();
     match operation {
@@ -118,7 +123,7 @@ fn depth(value: &Value) -> usize {
     }
 }
 
-/// The words of the Go library, which people search for.
+/// Builds the error with the message of the Go library, which users search for.
 fn explain(operation: &PatchOperation, error: &str) -> PatchError {
     PatchError::DoesNotFit(match operation {
         PatchOperation::Test(test) => {

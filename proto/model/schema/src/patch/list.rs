@@ -23,7 +23,8 @@ pub(super) fn positions(list: &[Value], key: &str) -> Positions {
         .collect()
 }
 
-/// The items that the patch names in its order, the others where they stood among them.
+/// Sorts the items that the patch names by `order`. The others keep their position relative to
+/// them, as it was `before` the patch.
 pub(super) fn in_order(
     merged: Vec<Value>,
     order: &Positions,

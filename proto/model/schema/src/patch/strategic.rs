@@ -1,7 +1,9 @@
-//! Strategic merge patch: lists merge by the key that their type names, and directives say what cannot be said by
-//! merging (`$patch`, `$retainKeys`, `$setElementOrder/<list>`, `$deleteFromPrimitiveList/<list>`).
+//! Strategic merge patch. Lists are merged by the merge key in their schema, and directives express
+//! the rest: `$patch`, `$retainKeys`, `$setElementOrder/<list>` and
+//! `$deleteFromPrimitiveList/<list>`.
 //!
-//! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go` (`StrategicMergeMapPatchUsingLookupPatchMeta`).
+//! Upstream: `k8s.io/apimachinery/pkg/util/strategicpatch/patch.go`
+//! (`StrategicMergeMapPatchUsingLookupPatchMeta`).
 
 use std::collections::HashSet;
 
@@ -53,7 +55,7 @@ fn merge_map(
     match patch.remove(PATCH) {
         None => {}
         Some(directive) => match directive.as_str() {
-            Some("replace") => return Ok(plain_object(patch)),
+            Some("replace") => return Ok(strip_object(patch)),
             Some("delete") => return Ok(Object::new()),
             Some("merge") => {}
             _ => return Err(bad_directive(&directive, &Value::Object(patch))),
@@ -64,10 +66,10 @@ fn merge_map(
     for (key, value) in patch {
         if let Some(list) = key.strip_prefix(DELETE) {
             if let Some(Value::Array(items)) = original.get_mut(list) {
-                let gone = value.as_array().ok_or_else(|| bad_list(&key))?;
-                let gone: HashSet<&Value> = gone.iter().collect();
+                let removed = value.as_array().ok_or_else(|| bad_list(&key))?;
+                let removed: HashSet<&Value> = removed.iter().collect();
                 charge(budget, items)?;
-                items.retain(|item| !gone.contains(item));
+                items.retain(|item| !removed.contains(item));
             }
             continue;
         }
@@ -88,14 +90,14 @@ fn merge_map(
             {
                 Value::Array(merge_list(old, new, field, list_item(ty, &key), budget)?)
             }
-            (_, new) => plain(new),
+            (_, new) => strip_directives(new),
         };
         original.insert(key, merged);
     }
     Ok(original)
 }
 
-/// Pays for one pass over a list of the object.
+/// Charges the budget for one pass over a list of the object.
 fn charge(budget: &mut Budget, list: &[Value]) -> Result<(), PatchError> {
     if budget.spend(list.iter().map(weight).sum()) {
         return Ok(());
@@ -110,7 +112,7 @@ fn list_item<'a>(ty: TypeRef<'a>, key: &str) -> TypeRef<'a> {
         .map_or_else(|| crate::Schema::untyped(), TypeRef::item)
 }
 
-/// `$retainKeys` names the only keys that may stay.
+/// Applies `$retainKeys`, which removes every key that it does not list.
 fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchError> {
     let Some(keys) = patch.remove(RETAIN_KEYS) else {
         return Ok(());
@@ -133,7 +135,7 @@ fn retain_keys(original: &mut Object, patch: &mut Object) -> Result<(), PatchErr
     Ok(())
 }
 
-/// Merges the lists whose order the patch gives, and orders them.
+/// Merges and orders the lists that have a `$setElementOrder` directive.
 fn order_lists(
     original: &mut Object,
     patch: &mut Object,
@@ -169,7 +171,7 @@ fn order_lists(
             }
             (None, Some(Value::Array(new))) => {
                 check_order(&new, &order, key, name)?;
-                plain_list(new)
+                strip_list(new)
             }
             (_, Some(Value::Null)) => {
                 original.remove(name);
@@ -179,14 +181,14 @@ fn order_lists(
             (Some(old), None) => old,
             (None, None) => continue,
         };
-        let gone: HashSet<&Value> = deletions
+        let removed: HashSet<&Value> = deletions
             .iter()
             .filter_map(Value::as_array)
             .flatten()
             .collect();
         let merged = merged
             .into_iter()
-            .filter(|item| !gone.contains(item))
+            .filter(|item| !removed.contains(item))
             .collect();
         original.insert(
             name.to_owned(),
@@ -196,7 +198,7 @@ fn order_lists(
     Ok(())
 }
 
-/// What the patch adds or changes must be in the order that it asks for.
+/// Checks that the patch's items appear in the same order as in its `$setElementOrder` list.
 fn check_order(patch: &[Value], order: &[Value], key: &str, name: &str) -> Result<(), PatchError> {
     let mut rest = order.iter();
     for item in patch.iter().filter(|item| item.get(PATCH).is_none()) {
@@ -257,7 +259,8 @@ fn merge_list(
             None => plain_patch.push(value),
             Some((_, directive)) if directive == "replace" => {
                 replace = true;
-                // Upstream's own form is an element that is only the directive; with more, the rest is an item.
+                // Upstream expects an element with only the directive. If it has other members,
+                // they are kept as an item.
                 let mut value = value;
                 if let Some(object) = value.as_object_mut() {
                     object.remove(PATCH);
@@ -275,7 +278,7 @@ fn merge_list(
         }
     }
     if replace {
-        return Ok(plain_list(plain_patch));
+        return Ok(strip_list(plain_patch));
     }
     let old_places = positions(&original, key);
     let order = positions(&plain_patch, key);
@@ -289,33 +292,33 @@ fn merge_list(
             (Some(Value::Object(old)), Value::Object(new)) => {
                 *old = merge_map(std::mem::take(old), new, item, budget)?;
             }
-            (_, value) => merged.push(plain(value)),
+            (_, value) => merged.push(strip_directives(value)),
         }
     }
     Ok(in_order(merged, &order, &old_places, key))
 }
 
-/// A value from a patch as it stands in an object: without directives and nulls.
-fn plain(value: Value) -> Value {
+/// Removes directives and null members from a patch's value, so that it can be put into the object.
+fn strip_directives(value: Value) -> Value {
     match value {
-        Value::Object(object) => Value::Object(plain_object(object)),
-        Value::Array(items) => Value::Array(plain_list(items)),
+        Value::Object(object) => Value::Object(strip_object(object)),
+        Value::Array(items) => Value::Array(strip_list(items)),
         other => other,
     }
 }
 
-fn plain_object(mut object: Object) -> Object {
+fn strip_object(mut object: Object) -> Object {
     let directive = |key: &str| {
         key == PATCH || key == RETAIN_KEYS || key.starts_with(ORDER) || key.starts_with(DELETE)
     };
     object.retain(|key, value| {
-        *value = plain(value.take());
+        *value = strip_directives(value.take());
         !directive(key) && !value.is_null()
     });
     object
 }
 
-fn plain_list(items: Vec<Value>) -> Vec<Value> {
+fn strip_list(items: Vec<Value>) -> Vec<Value> {
     let dropped = |item: &Value| {
         let directive = item.get(PATCH).and_then(Value::as_str);
         directive == Some("delete")
@@ -325,7 +328,7 @@ fn plain_list(items: Vec<Value>) -> Vec<Value> {
     items
         .into_iter()
         .filter(|item| !dropped(item))
-        .map(plain)
+        .map(strip_directives)
         .collect()
 }
 

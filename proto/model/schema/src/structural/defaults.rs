@@ -1,12 +1,14 @@
-//! Fills in what a schema says of fields that are not there, and drops nulls where none may be.
+//! Applies a schema's defaults, and removes nulls from fields that are not nullable.
 //!
-//! Follows `apiextensions-apiserver/pkg/apiserver/schema/defaulting` (`algorithm.go`, `prunenulls.go`).
+//! Follows `apiextensions-apiserver/pkg/apiserver/schema/defaulting` (`algorithm.go`,
+//! `prunenulls.go`).
 
 use serde_json::Value;
 
 use super::Structural;
 
-/// The bytes that defaults may add to one object. Defaults inside of lists multiply, so the definition's size does not bound them.
+/// The bytes that defaults may add to one object. Defaults in lists apply to every item, so the
+/// size of the CRD does not bound them.
 pub const MAX_DEFAULTED: usize = 3 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -28,39 +30,48 @@ fn weight(value: &Value) -> usize {
     }
 }
 
-fn copy(name: &str, default: &Value, room: &mut usize) -> Result<Value, TooManyDefaults> {
-    *room = room
+fn copy(
+    name: &str,
+    default: &Value,
+    remaining_bytes: &mut usize,
+) -> Result<Value, TooManyDefaults> {
+    *remaining_bytes = remaining_bytes
         .checked_sub(name.len() + weight(default))
         .ok_or(TooManyDefaults)?;
     Ok(default.clone())
 }
 
 impl Structural {
-    /// Sets defaults, outside in: the default of an object is itself filled. Stops when they have used up `room`.
-    pub fn fill(&self, value: &mut Value, room: &mut usize) -> Result<(), TooManyDefaults> {
+    /// Applies defaults from the root down, so a defaulted object gets its own fields' defaults
+    /// too. Their size is subtracted from `remaining_bytes`, and it fails if that runs out.
+    pub fn fill(
+        &self,
+        value: &mut Value,
+        remaining_bytes: &mut usize,
+    ) -> Result<(), TooManyDefaults> {
         match value {
             Value::Object(members) => {
                 for (name, property) in &self.properties {
                     let Some(default) = &property.default else {
                         continue;
                     };
-                    let there = members.get(&**name);
-                    if there.is_none_or(|value| value.is_null() && !property.nullable) {
-                        members.insert(name.to_string(), copy(name, default, room)?);
+                    let current = members.get(&**name);
+                    if current.is_none_or(|value| value.is_null() && !property.nullable) {
+                        members.insert(name.to_string(), copy(name, default, remaining_bytes)?);
                     }
                 }
                 for (key, value) in members {
                     if let Some(below) = self.child(key) {
-                        below.replace_null(value, room)?;
-                        below.fill(value, room)?;
+                        below.replace_null(value, remaining_bytes)?;
+                        below.fill(value, remaining_bytes)?;
                     }
                 }
             }
             Value::Array(items) => {
                 if let Some(below) = &self.items {
                     for item in items {
-                        below.replace_null(item, room)?;
-                        below.fill(item, room)?;
+                        below.replace_null(item, remaining_bytes)?;
+                        below.fill(item, remaining_bytes)?;
                     }
                 }
             }
@@ -69,17 +80,21 @@ impl Structural {
         Ok(())
     }
 
-    fn replace_null(&self, value: &mut Value, room: &mut usize) -> Result<(), TooManyDefaults> {
+    fn replace_null(
+        &self,
+        value: &mut Value,
+        remaining_bytes: &mut usize,
+    ) -> Result<(), TooManyDefaults> {
         if value.is_null()
             && !self.nullable
             && let Some(default) = &self.default
         {
-            *value = copy("", default, room)?;
+            *value = copy("", default, remaining_bytes)?;
         }
         Ok(())
     }
 
-    /// Drops members that are null, may not be, and have no default to take their place.
+    /// Removes the null members that are not nullable and have no default.
     pub fn drop_nulls(&self, value: &mut Value) {
         match value {
             Value::Object(members) => members.retain(|key, value| {

@@ -1,11 +1,12 @@
-//! Paths to fields as definitions write them: `.spec.a` or `.spec['a.b']`.
+//! Parses the field paths of CRDs, such as `.spec.a` or `.spec['a.b']`.
 
 use caravel_api::Path;
 
 use super::Structural;
 
 impl Structural {
-    /// The node that a path leads to, and how errors name it when this node is at `from`.
+    /// Returns the schema at `path`, and its path for errors, given that this node is at `from`.
+    /// `brackets` allows the `['a.b']` notation.
     pub fn field(
         &self,
         path: &str,
@@ -29,7 +30,7 @@ impl Structural {
     }
 }
 
-/// The names along a path.
+/// Splits a path into field names.
 fn steps(path: &str, brackets: bool) -> Result<Vec<String>, String> {
     let (mut names, mut rest) = (Vec::new(), path);
     while !rest.is_empty() {

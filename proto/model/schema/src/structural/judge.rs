@@ -1,48 +1,52 @@
-//! Is a value what its schema says? In upstream's words, which are those of go-openapi.
+//! Validates a value against its structural schema, with upstream's messages, which come from
+//! go-openapi.
 //!
-//! Follows `k8s.io/kube-openapi/pkg/validation/validate` and `apiextensions-apiserver/pkg/apiserver/validation`. What was wrong before
-//! an update and did not change may stay (ratcheting): the old value goes along wherever it can be told which it is.
+//! Updates are ratcheted: an invalid value is accepted if it is unchanged. For this, the old value
+//! is passed down wherever it can be correlated with the new one.
+//!
+//! Follows `k8s.io/kube-openapi/pkg/validation/validate` and
+//! `apiextensions-apiserver/pkg/apiserver/validation`.
 
 use caravel_api::field::abbreviated;
 use caravel_api::{FieldError, Path};
 use caravel_cel::formats;
 use serde_json::{Map, Number, Value};
 
-use super::lists::Before;
+use super::lists::OldItems;
 use super::scalars::{fits_int32, go, is_whole, length, plain_text, same};
 use super::{Additional, Limits, MAX_FAULTS, Structural, Type};
 
-/// Where a value stands: a chain of borrowed steps, written out only for a fault.
+/// The path of a value, as a chain of borrowed steps. It is formatted only for an error.
 #[derive(Clone, Copy)]
-enum At<'a> {
+enum Location<'a> {
     Root,
-    Property(&'a At<'a>, &'a str),
+    Property(&'a Location<'a>, &'a str),
     /// A key that the schema does not name.
-    Key(&'a At<'a>, &'a str),
-    Item(&'a At<'a>, usize),
+    Key(&'a Location<'a>, &'a str),
+    Item(&'a Location<'a>, usize),
 }
 
-impl At<'_> {
+impl Location<'_> {
     fn name(&self) -> String {
         match self {
-            At::Root => String::new(),
-            At::Property(parent, name) => match parent.name() {
+            Location::Root => String::new(),
+            Location::Property(parent, name) => match parent.name() {
                 parent if parent.is_empty() => (*name).to_owned(),
                 parent => format!("{parent}.{name}"),
             },
-            At::Key(parent, name) => format!("{}.{}", parent.name(), abbreviated(name)),
-            At::Item(parent, at) => format!("{}[{at}]", parent.name()),
+            Location::Key(parent, name) => format!("{}.{}", parent.name(), abbreviated(name)),
+            Location::Item(parent, at) => format!("{}[{at}]", parent.name()),
         }
     }
 }
 
-/// One thing that is wrong.
+/// One violation of the schema.
 #[derive(Clone, Debug, PartialEq)]
 struct Fault {
     message: String,
-    /// The field that it is about; some are about the whole object.
+    /// The path of the field, or `None` if the error is reported for the whole object.
     name: Option<String>,
-    what: ViolationKind,
+    violation: ViolationKind,
 }
 
 /// The rule of a schema that a value violates.
@@ -56,14 +60,15 @@ enum ViolationKind {
     Other(Value),
 }
 
-/// What came of a node: its faults, and how much of it was right, by which the best of several alternatives is chosen.
+/// The result of validating one node. `match_count` scores the checks that passed, and selects the
+/// `anyOf` or `oneOf` alternative whose errors are reported.
 #[derive(Default)]
-struct Judged {
+struct Outcome {
     faults: Vec<Fault>,
-    right: usize,
+    match_count: usize,
 }
 
-impl Judged {
+impl Outcome {
     fn add(&mut self, fault: Fault) {
         if self.faults.len() < MAX_FAULTS
             && !self
@@ -75,9 +80,9 @@ impl Judged {
         }
     }
 
-    fn merge(&mut self, other: Judged) {
+    fn merge(&mut self, other: Outcome) {
         other.faults.into_iter().for_each(|fault| self.add(fault));
-        self.right += other.right;
+        self.match_count += other.match_count;
     }
 
     fn is_valid(&self) -> bool {
@@ -86,79 +91,80 @@ impl Judged {
 }
 
 impl Structural {
-    /// What is wrong with a value, as field errors below `path`. `old`, where there is one, is what it replaces.
+    /// Validates a value, and returns field errors below `path`. On an update, `old` is the value
+    /// that it replaces.
     pub fn judge(&self, value: &Value, old: Option<&Value>, path: &Path) -> Vec<FieldError> {
-        let judged = self.node(value, old, &At::Root);
-        judged
+        let outcome = self.node(value, old, &Location::Root);
+        outcome
             .faults
             .into_iter()
             .map(|fault| fault.into_error(path))
             .collect()
     }
 
-    /// A node, forgiven what was wrong before.
-    fn node(&self, value: &Value, old: Option<&Value>, at: &At<'_>) -> Judged {
-        let judged = self.plain(value, old, at);
-        if !judged.is_valid() && old == Some(value) {
-            return Judged::default();
+    /// Validates one node, and ignores its errors if the value is unchanged.
+    fn node(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
+        let outcome = self.validate_node(value, old, at);
+        if !outcome.is_valid() && old == Some(value) {
+            return Outcome::default();
         }
-        judged
+        outcome
     }
 
-    fn plain(&self, value: &Value, old: Option<&Value>, at: &At<'_>) -> Judged {
-        let mut judged = Judged::default();
+    fn validate_node(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
+        let mut outcome = Outcome::default();
         if value.is_null() {
             if !self.types().is_empty() && !self.nullable {
-                judged.add(of_type(at, &self.types(), "null"));
+                outcome.add(of_type(at, &self.types(), "null"));
             }
-            self.listed(value, at, &mut judged);
-            return judged;
+            self.check_enum(value, at, &mut outcome);
+            return outcome;
         }
         if !self.types().is_empty() || !self.format().is_empty() {
-            match self.mistyped(value, at) {
-                Some(fault) => judged.add(fault),
-                None => judged.right += 1,
+            match self.check_type(value, at) {
+                Some(fault) => outcome.add(fault),
+                None => outcome.match_count += 1,
             }
-            judged.right += 1;
+            outcome.match_count += 1;
         }
-        judged.merge(self.alternatives(value, old, at));
-        judged.right += 1;
+        outcome.merge(self.alternatives(value, old, at));
+        outcome.match_count += 1;
         let limits = self.limits.as_deref();
         match value {
             Value::String(text) => {
                 if let Some(limits) = limits {
-                    text_faults(limits, text, at, &mut judged);
+                    check_string(limits, text, at, &mut outcome);
                 }
-                judged.right += 1;
+                outcome.match_count += 1;
                 if formats::is_known(self.format()) {
                     if !formats::holds(self.format(), text) {
-                        let what = ViolationKind::Type(value.clone());
-                        judged.add(fault(
+                        let violation = ViolationKind::Type(value.clone());
+                        outcome.add(fault(
                             at,
                             format!("must be of type {}: {text:?}", self.format()),
-                            what,
+                            violation,
                         ));
                     }
-                    judged.right += 1;
+                    outcome.match_count += 1;
                 }
             }
             Value::Number(number) => {
-                self.number(number, value, at, &mut judged);
-                judged.right += 2;
+                self.number(number, value, at, &mut outcome);
+                outcome.match_count += 2;
             }
             Value::Array(items) => {
-                self.items(items, old, at, &mut judged);
-                judged.right += 2;
+                self.items(items, old, at, &mut outcome);
+                outcome.match_count += 2;
             }
             Value::Object(members) => {
-                self.members(members, old, at, &mut judged);
-                judged.right += 1;
+                self.members(members, old, at, &mut outcome);
+                outcome.match_count += 1;
             }
             _ => {}
         }
-        self.listed(value, at, &mut judged);
-        judged.right += 2;
-        judged
+        self.check_enum(value, at, &mut outcome);
+        outcome.match_count += 2;
+        outcome
     }
 
     /// The types that a value may have, as messages show them.
@@ -170,7 +176,7 @@ impl Structural {
         }
     }
 
-    fn mistyped(&self, value: &Value, at: &At<'_>) -> Option<Fault> {
+    fn check_type(&self, value: &Value, at: &Location<'_>) -> Option<Fault> {
         let whole = |number: &Number| number.as_f64().is_some_and(is_whole);
         let may = |wanted: Type| {
             self.kind == wanted
@@ -191,7 +197,8 @@ impl Structural {
             ),
         };
         let numeric = may(Type::Number) || may(Type::Integer);
-        // A format without a type, or with that of a text, says enough about texts and lists.
+        // As upstream does, accept any string or array if the schema has a known format and is not
+        // numeric.
         let format = formats::is_known(self.format()) && !numeric;
         if fits || (format && matches!(is, "string" | "array")) || self.types().is_empty() {
             None
@@ -200,7 +207,7 @@ impl Structural {
         }
     }
 
-    fn listed(&self, value: &Value, at: &At<'_>, judged: &mut Judged) {
+    fn check_enum(&self, value: &Value, at: &Location<'_>, outcome: &mut Outcome) {
         let Some(limits) = self
             .limits
             .as_ref()
@@ -212,7 +219,7 @@ impl Structural {
             let values = limits.one_of_these.iter().map(plain_text);
             let shown = limits.one_of_these.iter().map(plain_text);
             let message = format!("should be one of [{}]", shown.collect::<Vec<_>>().join(" "));
-            judged.add(fault(
+            outcome.add(fault(
                 at,
                 message,
                 ViolationKind::Enum(value.clone(), values.collect()),
@@ -220,16 +227,16 @@ impl Structural {
         }
     }
 
-    fn number(&self, number: &Number, value: &Value, at: &At<'_>, judged: &mut Judged) {
+    fn number(&self, number: &Number, value: &Value, at: &Location<'_>, outcome: &mut Outcome) {
         let format = self.format();
         if self.kind == Type::Integer && format == "int32" && !fits_int32(number) {
-            judged.add(Fault {
+            outcome.add(Fault {
                 message: format!(
                     "Checked value must be of type integer with format int32 in {}",
                     at.name()
                 ),
                 name: None,
-                what: ViolationKind::Other(Value::from("")),
+                violation: ViolationKind::Other(Value::from("")),
             });
         }
         let Some(limits) = self.limits.as_deref() else {
@@ -249,17 +256,17 @@ impl Structural {
                     at.name(),
                     go(factor)
                 );
-                judged.add(Fault {
+                outcome.add(Fault {
                     message,
                     name: Some(at.name()),
-                    what: ViolationKind::Other(factor.into()),
+                    violation: ViolationKind::Other(factor.into()),
                 });
             } else if !is_whole(multiple) {
                 let message = format!("should be a multiple of {}", go(factor));
-                judged.add(fault(at, message, other()));
+                outcome.add(fault(at, message, other()));
             }
         }
-        // Upstream compares whole numbers with what is whole of the bound.
+        // Upstream truncates the bound when the value is an integer.
         let bound = |bound: f64| {
             if number.is_i64() {
                 bound.trunc()
@@ -281,7 +288,7 @@ impl Structural {
             } else {
                 "greater than or equal to"
             };
-            judged.add(fault(
+            outcome.add(fault(
                 at,
                 format!("should be {than} {}", shown(least)),
                 other(),
@@ -294,7 +301,7 @@ impl Structural {
             } else {
                 "less than or equal to"
             };
-            judged.add(fault(
+            outcome.add(fault(
                 at,
                 format!("should be {than} {}", shown(most)),
                 other(),
@@ -302,12 +309,18 @@ impl Structural {
         }
     }
 
-    fn items(&self, items: &[Value], old: Option<&Value>, at: &At<'_>, judged: &mut Judged) {
+    fn items(
+        &self,
+        items: &[Value],
+        old: Option<&Value>,
+        at: &Location<'_>,
+        outcome: &mut Outcome,
+    ) {
         if let Some(schema) = &self.items {
-            let before = Before::new(&self.list, old);
+            let before = OldItems::new(&self.list, old);
             for (index, item) in items.iter().enumerate() {
-                let at = At::Item(at, index);
-                judged.merge(schema.node(
+                let at = Location::Item(at, index);
+                outcome.merge(schema.node(
                     item,
                     before.index(item).and_then(|at| old?.get(at)),
                     &at,
@@ -320,11 +333,11 @@ impl Structural {
         let size = length(items.len());
         if let Some(least) = limits.min_items.filter(|least| size < *least) {
             let message = format!("should have at least {least} items");
-            judged.add(fault(at, message, ViolationKind::Other(size.into())));
+            outcome.add(fault(at, message, ViolationKind::Other(size.into())));
         }
         if let Some(most) = limits.max_items.filter(|most| size > *most) {
             let message = format!("should have at most {most} items");
-            judged.add(fault(
+            outcome.add(fault(
                 at,
                 message,
                 ViolationKind::TooMany(items.len(), most),
@@ -336,8 +349,8 @@ impl Structural {
         &self,
         members: &Map<String, Value>,
         old: Option<&Value>,
-        at: &At<'_>,
-        judged: &mut Judged,
+        at: &Location<'_>,
+        outcome: &mut Outcome,
     ) {
         let limits = self.limits.as_deref();
         let size = length(members.len());
@@ -346,41 +359,41 @@ impl Structural {
             .filter(|least| size < *least)
         {
             let message = format!("should have at least {least} properties");
-            judged.add(fault(at, message, ViolationKind::Other(size.into())));
+            outcome.add(fault(at, message, ViolationKind::Other(size.into())));
         }
         if let Some(most) = limits
             .and_then(|limits| limits.max_properties)
             .filter(|most| size > *most)
         {
             let message = format!("should have at most {most} properties");
-            judged.add(fault(
+            outcome.add(fault(
                 at,
                 message,
                 ViolationKind::TooMany(members.len(), most),
             ));
         }
-        let root = matches!(at, At::Root);
+        let root = matches!(at, Location::Root);
         let before = |key: &str| {
-            // Who an object is must be right, however it was before.
+            // The root's `apiVersion` and `kind` are never ratcheted.
             let identity = root && matches!(key, "apiVersion" | "kind");
             old.filter(|_| !identity)?.get(key)
         };
         for (key, value) in members {
             if let Some(property) = self.properties.get(key.as_str()) {
-                let at = At::Property(at, key);
-                judged.merge(property.node(value, before(key), &at));
+                let at = Location::Property(at, key);
+                outcome.merge(property.node(value, before(key), &at));
                 continue;
             }
             match &self.additional {
                 Some(Additional::Of(values)) => {
-                    judged.merge(values.node(value, before(key), &At::Key(at, key)));
+                    outcome.merge(values.node(value, before(key), &Location::Key(at, key)));
                 }
                 Some(Additional::Any(false)) => {
                     let message = format!("{}.{key} in body is a forbidden property", at.name());
-                    judged.add(Fault {
+                    outcome.add(Fault {
                         message,
                         name: Some(at.name()),
-                        what: ViolationKind::Other(key.as_str().into()),
+                        violation: ViolationKind::Other(key.as_str().into()),
                     });
                 }
                 _ => {}
@@ -388,8 +401,8 @@ impl Structural {
         }
         for name in limits.iter().flat_map(|limits| &limits.required) {
             if !members.contains_key(&**name) {
-                judged.add(fault(
-                    &At::Key(at, name),
+                outcome.add(fault(
+                    &Location::Key(at, name),
                     "is required".to_owned(),
                     ViolationKind::Required,
                 ));
@@ -397,17 +410,17 @@ impl Structural {
         }
     }
 
-    fn alternatives(&self, value: &Value, old: Option<&Value>, at: &At<'_>) -> Judged {
-        let mut all = Judged::default();
+    fn alternatives(&self, value: &Value, old: Option<&Value>, at: &Location<'_>) -> Outcome {
+        let mut all = Outcome::default();
         let Some(limits) = self.limits.as_deref() else {
-            all.right += 1;
+            all.match_count += 1;
             return all;
         };
-        let judge = |schema: &Structural| schema.plain(value, old, at);
+        let judge = |schema: &Structural| schema.validate_node(value, old, at);
         let whole = |message: String| Fault {
             message,
             name: None,
-            what: ViolationKind::Other(Value::from("")),
+            violation: ViolationKind::Other(Value::from("")),
         };
         if !limits.any_of.is_empty() {
             let (valid, best) = best(limits.any_of.iter().map(judge), true);
@@ -438,9 +451,9 @@ impl Structural {
         if !limits.all_of.is_empty() {
             let mut valid = 0;
             for schema in &limits.all_of {
-                let judged = judge(schema);
-                valid += usize::from(judged.is_valid());
-                all.merge(judged);
+                let outcome = judge(schema);
+                valid += usize::from(outcome.is_valid());
+                all.merge(outcome);
             }
             if valid != limits.all_of.len() {
                 let none = if valid == 0 { ". None validated" } else { "" };
@@ -455,61 +468,62 @@ impl Structural {
             let message = format!("{:?} must not validate the schema (not)", at.name());
             all.add(whole(message));
         }
-        all.right += 1;
+        all.match_count += 1;
         all
     }
 }
 
-/// How many alternatives hold, and the first that does or the best that does not.
-fn best(judged: impl Iterator<Item = Judged>, one_is_enough: bool) -> (usize, Judged) {
-    let (mut valid, mut success, mut failure) = (0, None::<Judged>, None::<Judged>);
-    for judged in judged {
-        if judged.is_valid() {
+/// Returns the number of valid alternatives, and the first valid result or else the closest invalid
+/// one.
+fn best(outcome: impl Iterator<Item = Outcome>, one_is_enough: bool) -> (usize, Outcome) {
+    let (mut valid, mut success, mut failure) = (0, None::<Outcome>, None::<Outcome>);
+    for outcome in outcome {
+        if outcome.is_valid() {
             valid += 1;
-            success.get_or_insert(judged);
+            success.get_or_insert(outcome);
             if one_is_enough {
                 break;
             }
         } else if failure
             .as_ref()
-            .is_none_or(|best| judged.right > best.right)
+            .is_none_or(|best| outcome.match_count > best.match_count)
         {
-            failure = Some(judged);
+            failure = Some(outcome);
         }
     }
     (valid, success.or(failure).unwrap_or_default())
 }
 
-fn text_faults(limits: &Limits, text: &str, at: &At<'_>, judged: &mut Judged) {
+fn check_string(limits: &Limits, text: &str, at: &Location<'_>, outcome: &mut Outcome) {
     let length = length(text.chars().count());
     let other = || ViolationKind::Other(text.into());
-    // Upstream tells the first only.
+    // Upstream reports only the first of these errors.
     if let Some(most) = limits.max_length.filter(|most| length > *most) {
         let message = format!("should be at most {most} chars long");
-        judged.add(fault(at, message, ViolationKind::TooLong(most)));
+        outcome.add(fault(at, message, ViolationKind::TooLong(most)));
     } else if let Some(least) = limits.min_length.filter(|least| length < *least) {
         let message = format!("should be at least {least} chars long");
-        judged.add(fault(at, message, other()));
+        outcome.add(fault(at, message, other()));
     } else if let Some(pattern) = limits
         .pattern
         .as_ref()
         .filter(|pattern| !pattern.matches(text))
     {
         let message = format!("should match '{}'", pattern.as_str());
-        judged.add(fault(at, message, other()));
+        outcome.add(fault(at, message, other()));
     }
 }
 
-fn fault(at: &At<'_>, message: String, what: ViolationKind) -> Fault {
+fn fault(at: &Location<'_>, message: String, violation: ViolationKind) -> Fault {
     let name = at.name();
     Fault {
         message: format!("{name} in body {message}"),
         name: Some(name),
-        what,
+        violation,
     }
 }
 
-fn of_type(at: &At<'_>, wanted: &str, is: &str) -> Fault {
+fn of_type(at: &Location<'_>, wanted: &str, is: &str) -> Fault {
     fault(
         at,
         format!("must be of type {wanted}: {is:?}"),
@@ -524,7 +538,7 @@ impl Fault {
             "" => path.clone(),
             name => path.child(name),
         };
-        match self.what {
+        match self.violation {
             ViolationKind::Required => FieldError::required(&path, ""),
             ViolationKind::Enum(value, values) => {
                 let values: Vec<&str> = values.iter().map(String::as_str).collect();

@@ -1,4 +1,5 @@
-//! Lists that are sets or maps hold nothing twice.
+//! Finds duplicates in lists of the types `set` and `map`, and correlates list items across an
+//! update.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/listtype/validation.go`.
 
@@ -10,50 +11,54 @@ use serde_json::{Map, Value};
 use super::{List, MAX_FAULTS, Structural};
 
 impl Structural {
-    /// What stands twice in lists that hold everything once.
+    /// Returns an error for each duplicate in the `set` and `map` lists within `value`.
     pub fn duplicates(&self, value: &Value, path: &Path) -> Vec<FieldError> {
-        let mut found = Vec::new();
-        self.look(value, path, &mut found);
-        found
+        let mut errors = Vec::new();
+        self.find_duplicates(value, path, &mut errors);
+        errors
     }
 
-    fn look(&self, value: &Value, path: &Path, found: &mut Vec<FieldError>) {
-        if found.len() >= MAX_FAULTS {
+    fn find_duplicates(&self, value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
+        if errors.len() >= MAX_FAULTS {
             return;
         }
         match value {
             Value::Object(members) => {
                 for (key, value) in members {
                     if let Some(property) = self.properties.get(key.as_str()) {
-                        property.look(value, &path.child(key), found);
+                        property.find_duplicates(value, &path.child(key), errors);
                     } else if let Some(below) = self.child(key) {
-                        below.look(value, &path.key(key), found);
+                        below.find_duplicates(value, &path.key(key), errors);
                     }
                 }
             }
             Value::Array(items) => {
                 match &self.list {
                     List::Atomic => {}
-                    List::Set => twice(items.iter().map(Value::clone), path, found),
+                    List::Set => report_repeats(items.iter().map(Value::clone), path, errors),
                     List::Map(keys) => {
                         let wrong = items
                             .iter()
                             .position(|item| !item.is_object() && !item.is_null());
                         if let Some(at) = wrong {
-                            found.push(FieldError::invalid(
+                            errors.push(FieldError::invalid(
                                 &path.index(at),
                                 items[at].clone(),
                                 "must be an object for an array of list-type map",
                             ));
                         } else {
-                            twice(items.iter().map(|item| identity(item, keys)), path, found);
+                            report_repeats(
+                                items.iter().map(|item| identity(item, keys)),
+                                path,
+                                errors,
+                            );
                         }
                     }
                 }
                 if let Some(below) = &self.items {
                     for (at, item) in items.iter().enumerate() {
                         if item.is_object() || item.is_array() {
-                            below.look(item, &path.index(at), found);
+                            below.find_duplicates(item, &path.index(at), errors);
                         }
                     }
                 }
@@ -63,7 +68,7 @@ impl Structural {
     }
 }
 
-/// What makes an item of a list of maps what it is.
+/// Returns the key fields of an item in a `map` list.
 fn identity(item: &Value, keys: &[Box<str>]) -> Value {
     let keys = keys
         .iter()
@@ -71,26 +76,27 @@ fn identity(item: &Value, keys: &[Box<str>]) -> Value {
     Value::Object(keys.collect::<Map<_, _>>())
 }
 
-/// Each value that is there before is named once.
-fn twice(values: impl Iterator<Item = Value>, path: &Path, found: &mut Vec<FieldError>) {
+/// Reports each repeated value once, at its second occurrence.
+fn report_repeats(values: impl Iterator<Item = Value>, path: &Path, errors: &mut Vec<FieldError>) {
     let mut seen: HashMap<String, usize> = HashMap::new();
     for (at, value) in values.enumerate() {
         let times = seen.entry(value.to_string()).or_default();
         *times += 1;
-        if *times == 2 && found.len() < MAX_FAULTS {
-            found.push(FieldError::duplicate(&path.index(at), value));
+        if *times == 2 && errors.len() < MAX_FAULTS {
+            errors.push(FieldError::duplicate(&path.index(at), value));
         }
     }
 }
 
-/// Which old item an item was; only the items of a map list can be told.
-pub(super) struct Before<'a> {
+/// An index of the old list, to find the item that a new item replaces. Only the items of a `map`
+/// list can be correlated.
+pub(super) struct OldItems<'a> {
     keys: &'a [Box<str>],
     indices: HashMap<Value, usize>,
 }
 
-impl<'a> Before<'a> {
-    pub fn new(list: &'a List, old: Option<&Value>) -> Before<'a> {
+impl<'a> OldItems<'a> {
+    pub fn new(list: &'a List, old: Option<&Value>) -> OldItems<'a> {
         let (keys, items) = match (list, old) {
             (List::Map(keys), Some(Value::Array(items))) => (keys.as_slice(), items.as_slice()),
             _ => (&[][..], &[][..]),
@@ -100,7 +106,7 @@ impl<'a> Before<'a> {
             .enumerate()
             .rev()
             .map(|(at, item)| (identity(item, keys), at));
-        Before {
+        OldItems {
             keys,
             indices: indices.collect(),
         }

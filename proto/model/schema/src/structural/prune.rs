@@ -1,4 +1,4 @@
-//! Takes out of an object what its schema does not know.
+//! Prunes the fields that an object's schema does not declare.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/pruning/algorithm.go`.
 
@@ -6,12 +6,13 @@ use serde_json::Value;
 
 use super::{Additional, META_FIELDS, Structural};
 
-/// Unknown fields that are named at most.
+/// The maximum number of pruned fields that are reported.
 const MAX_NAMED: usize = 100;
 const OBJECT_META: &str = "annotations creationTimestamp deletionGracePeriodSeconds deletionTimestamp finalizers generateName generation labels managedFields name namespace ownerReferences resourceVersion selfLink uid";
 
 impl Structural {
-    /// Prunes a whole object and says what went, sorted: `spec.foo`, `spec.list[0].bar`.
+    /// Prunes a whole object, and returns the sorted paths of the removed fields, such as
+    /// `spec.list[0].bar`.
     pub fn prune(&self, object: &mut Value) -> Vec<String> {
         let mut pruning = Pruning::default();
         pruning.value(object, Some(self), true);
@@ -19,7 +20,7 @@ impl Structural {
         pruning.unknown
     }
 
-    /// As [`prune`](Self::prune), for a value that is no object of its own: a default.
+    /// Like [`prune`](Self::prune), for a value that is not a whole object, such as a default.
     pub fn prune_part(&self, value: &mut Value) -> Vec<String> {
         let mut pruning = Pruning::default();
         pruning.value(value, Some(self), self.embedded);
@@ -37,7 +38,7 @@ struct Pruning {
 impl Pruning {
     fn value(&mut self, value: &mut Value, schema: Option<&Structural>, embedded: bool) {
         if let Some(schema) = schema.filter(|schema| schema.preserve) {
-            return self.kept(value, schema, embedded);
+            return self.preserving(value, schema, embedded);
         }
         match value {
             Value::Object(members) => members.retain(|key, value| {
@@ -74,8 +75,9 @@ impl Pruning {
         }
     }
 
-    /// Unknown fields stay here; those with a schema are pruned again.
-    fn kept(&mut self, value: &mut Value, schema: &Structural, embedded: bool) {
+    /// Handles a node with `x-kubernetes-preserve-unknown-fields`. Its unknown fields stay, and
+    /// pruning resumes in the declared ones.
+    fn preserving(&mut self, value: &mut Value, schema: &Structural, embedded: bool) {
         match value {
             Value::Object(members) => {
                 for (key, value) in members {
@@ -93,7 +95,9 @@ impl Pruning {
             Value::Array(items) => {
                 if let Some(below) = schema.items.as_deref() {
                     for (index, item) in items.iter_mut().enumerate() {
-                        self.item(index, |pruning| pruning.kept(item, below, below.embedded));
+                        self.item(index, |pruning| {
+                            pruning.preserving(item, below, below.embedded)
+                        });
                     }
                 }
             }
@@ -101,7 +105,8 @@ impl Pruning {
         }
     }
 
-    /// Of an embedded object. That of the whole object is decoded, not pruned.
+    /// Prunes the metadata of an embedded object. The root's metadata is decoded separately, so it
+    /// is skipped.
     fn metadata(&mut self, key: &str, value: &mut Value) {
         if let ("metadata", Value::Object(members), false) = (key, value, self.path.is_empty()) {
             members.retain(|name, _| {
@@ -114,20 +119,20 @@ impl Pruning {
         }
     }
 
-    fn below(&mut self, key: &str, go: impl FnOnce(&mut Self)) {
+    fn below(&mut self, key: &str, visit: impl FnOnce(&mut Self)) {
         let before = self.path.len();
         if before > 0 {
             self.path.push('.');
         }
         self.path.push_str(key);
-        go(self);
+        visit(self);
         self.path.truncate(before);
     }
 
-    fn item(&mut self, index: usize, go: impl FnOnce(&mut Self)) {
+    fn item(&mut self, index: usize, visit: impl FnOnce(&mut Self)) {
         let before = self.path.len();
         self.path.push_str(&format!("[{index}]"));
-        go(self);
+        visit(self);
         self.path.truncate(before);
     }
 

@@ -1,4 +1,4 @@
-//! From a definition's JSON schema to the tree.
+//! Converts a CRD's JSON schema to a [`Structural`] tree.
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
     JSON, JSONSchemaProps, JSONSchemaPropsOrArray, JSONSchemaPropsOrBool,
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Additional, Limits, List, Pattern, Rule, Structural, Type};
 
-/// A part of JSON schema that no definition may use.
+/// A JSON schema feature that CRDs may not use.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Unsupported {
     #[error("OpenAPIV3Schema '{0}' is not supported")]
@@ -19,7 +19,7 @@ pub enum Unsupported {
 }
 
 impl Structural {
-    /// Reads a schema, and what is below it.
+    /// Converts a schema and its descendants.
     pub fn read(schema: &JSONSchemaProps) -> Result<Structural, Unsupported> {
         refuse(schema)?;
         let properties = schema.properties.iter().flatten();
@@ -93,7 +93,7 @@ impl Type {
         }
     }
 
-    /// As it stands in a schema; empty where there is none.
+    /// Returns the value of the schema's `type`, which is empty for `Any`.
     pub fn name(self) -> &'static str {
         match self {
             Type::Any => "",
@@ -107,7 +107,7 @@ impl Type {
     }
 }
 
-/// A value that is there and not null, as upstream keeps it.
+/// Treats a null value as absent, as upstream does.
 fn json(value: Option<&JSON>) -> Option<Value> {
     value
         .map(|value| value.0.clone())

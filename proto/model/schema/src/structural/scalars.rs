@@ -1,4 +1,4 @@
-//! Numbers and texts as upstream's validation compares and prints them.
+//! Compares and formats numbers and strings as upstream's validation does.
 
 use serde_json::{Number, Value};
 
@@ -6,7 +6,7 @@ pub(super) fn length(length: usize) -> i64 {
     i64::try_from(length).unwrap_or(i64::MAX)
 }
 
-/// Equal, where a number is its value.
+/// Whether two values are equal. Numbers are compared by value, so `1` equals `1.0`.
 pub(super) fn same(a: &Value, b: &Value) -> bool {
     match (a, b) {
         (Value::Number(a), Value::Number(b)) => a == b || a.as_f64() == b.as_f64(),
@@ -30,7 +30,7 @@ pub(super) fn fits_int32(number: &Number) -> bool {
     }
 }
 
-/// A whole number as far as JSON's numbers go, with upstream's tolerance.
+/// Whether a number is an integer that a float represents exactly, within upstream's tolerance.
 pub(super) fn is_whole(number: f64) -> bool {
     const LARGEST: f64 = 9_007_199_254_740_991.0;
     if !number.is_finite() || number.abs() > LARGEST {
@@ -40,7 +40,7 @@ pub(super) fn is_whole(number: f64) -> bool {
     difference == 0.0 || difference / (number.abs() + number.round().abs()) < 1e-9
 }
 
-/// A number as Go prints it.
+/// Formats a number as Go does.
 pub(super) fn go(number: f64) -> String {
     let size = number.abs();
     if size != 0.0 && !(1e-4..1e6).contains(&size) {

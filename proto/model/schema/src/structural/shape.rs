@@ -1,20 +1,22 @@
-//! The tree as ownership and server-side apply see it: which fields have names, how lists and maps merge.
+//! Converts a structural schema to the type tree that field ownership and server-side apply use:
+//! the declared fields, and how lists and maps merge.
 
 use super::{Additional, List, META_FIELDS, Structural, Type};
 use crate::tree::{Builder, Field, ListKey, ListKind, Scalar, Schema, Shape};
 
 impl Structural {
-    /// The types of whole objects of this schema. `anything`: fields nobody knows are taken too (`preserveUnknownFields`).
-    pub fn shapes(&self, anything: bool) -> Schema {
+    /// Builds the type tree for objects of this schema. `preserve_unknown` is the CRD's
+    /// `preserveUnknownFields`.
+    pub fn shapes(&self, preserve_unknown: bool) -> Schema {
         let mut types = Builder::default();
         let mut root = self.shape(&mut types, true);
         if let Shape::Struct { open, .. } = &mut root {
-            *open |= anything;
+            *open |= preserve_unknown;
         }
         types.finish(root)
     }
 
-    fn shape(&self, types: &mut Builder, object: bool) -> Shape {
+    fn shape(&self, types: &mut Builder, is_resource: bool) -> Shape {
         if self.int_or_string {
             return Shape::Scalar(Scalar::IntOrString);
         }
@@ -52,8 +54,8 @@ impl Structural {
                     };
                 }
                 let open = self.preserve || matches!(self.additional, Some(Additional::Any(true)));
-                let object = object || self.embedded;
-                if self.properties.is_empty() && open && !object {
+                let is_resource = is_resource || self.embedded;
+                if self.properties.is_empty() && open && !is_resource {
                     return Shape::Untyped {
                         atomic: self.atomic,
                     };
@@ -61,13 +63,13 @@ impl Structural {
                 let mut fields: Vec<Field> = self
                     .properties
                     .iter()
-                    .filter(|(name, _)| !(object && META_FIELDS.contains(&&***name)))
+                    .filter(|(name, _)| !(is_resource && META_FIELDS.contains(&&***name)))
                     .map(|(name, property)| {
                         let ty = property.put(types);
                         Field::plain(name, self.requires(name), ty)
                     })
                     .collect();
-                if object {
+                if is_resource {
                     fields.extend([
                         Field::plain("apiVersion", false, types.string()),
                         Field::plain("kind", false, types.string()),

@@ -1,4 +1,4 @@
-//! What a schema does to values, as tables.
+//! Table tests of validation, ratcheting, pruning and defaulting.
 
 use caravel_api::Path;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::JSONSchemaProps;
@@ -19,7 +19,7 @@ fn faults(schema: &Structural, spec: Value, old: Option<Value>) -> Vec<String> {
 }
 
 #[test]
-fn faults_are_told_in_upstreams_words() {
+fn errors_have_upstreams_messages() {
     for (property, value, expected) in [
         (
             json!({"type": "integer", "minimum": 1, "maximum": 10}),
@@ -80,7 +80,7 @@ fn faults_are_told_in_upstreams_words() {
 }
 
 #[test]
-fn what_was_wrong_before_may_stay() {
+fn unchanged_invalid_values_are_ratcheted() {
     let schema = schema(json!({
         "a": {"type": "string", "maxLength": 2},
         "list": {
@@ -96,7 +96,7 @@ fn what_was_wrong_before_may_stay() {
 }
 
 #[test]
-fn unknown_fields_go_and_defaults_come() {
+fn unknown_fields_are_pruned_and_defaults_applied() {
     let schema = schema(json!({
         "known": {"type": "integer", "default": 1},
         "open": {"type": "object", "x-kubernetes-preserve-unknown-fields": true, "properties": {"shut": {"type": "object"}}},
@@ -127,7 +127,7 @@ fn unknown_fields_go_and_defaults_come() {
 }
 
 #[test]
-fn sets_and_maps_hold_nothing_twice() {
+fn sets_and_maps_reject_duplicates() {
     let schema = schema(json!({
         "set": {"type": "array", "x-kubernetes-list-type": "set", "items": {"type": "string"}},
         "map": {"type": "array", "x-kubernetes-list-type": "map", "x-kubernetes-list-map-keys": ["k"], "items": {"type": "object"}},

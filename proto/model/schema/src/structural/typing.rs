@@ -1,4 +1,4 @@
-//! A schema as a type of CEL, and JSON as values of that type.
+//! Converts a structural schema to a CEL type, and JSON to CEL values of that type.
 //!
 //! Follows `k8s.io/apiserver/pkg/cel/common` (`schemas.go`, `values.go`).
 
@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::{Additional, List, Structural, Type};
 
-/// The size of the largest request, which bounds whatever a schema does not.
+/// The maximum size of a request. Cost estimates use it where the schema sets no limit.
 const MAX_REQUEST: u64 = 3 << 20;
-/// What rules see of every object's metadata.
+/// The metadata fields that rules can always read.
 const NAMES: [&str; 2] = ["name", "generateName"];
 
 impl Structural {
@@ -56,9 +56,11 @@ impl Structural {
                     .flat_map(|limits| &limits.required)
                     .filter_map(|name| self.properties.get_key_value(name))
                     .collect();
-                let sent = required.into_iter().filter(|(_, it)| it.default.is_none());
+                let sent = required
+                    .into_iter()
+                    .filter(|(_, property)| property.default.is_none());
                 2 + sent
-                    .map(|(name, it)| name.len() as u64 + 4 + it.min_bytes())
+                    .map(|(name, property)| name.len() as u64 + 4 + property.min_bytes())
                     .sum::<u64>()
             }
             _ => 1,
@@ -77,7 +79,8 @@ impl Structural {
             .unwrap_or(MAX_REQUEST - 2)
     }
 
-    /// The type of `self` in this node's rules. `root`: the node is a whole object.
+    /// Returns the type of `self` in this node's rules. `root` is true if the node is a whole
+    /// object.
     pub fn cel_type(&self, root: bool) -> CelType {
         let size = |element: &Structural, overhead| {
             self.max_size()
@@ -102,7 +105,7 @@ impl Structural {
                 let mut fields: BTreeMap<_, _> = self
                     .properties
                     .iter()
-                    .map(|(name, it)| (name.to_string(), it.cel_type(false)))
+                    .map(|(name, property)| (name.to_string(), property.cel_type(false)))
                     .collect();
                 if root || self.embedded {
                     let text = |name: &str| (name.to_owned(), CelType::Simple("string", 253));
@@ -119,7 +122,7 @@ impl Structural {
         }
     }
 
-    /// A value as rules see it. What does not fit the schema keeps its type in JSON.
+    /// Converts a value for CEL. A value that does not match the schema keeps its JSON type.
     pub(super) fn cel_value(&self, value: &Value) -> CelValue {
         let below = |schema: Option<&Structural>, value| match schema {
             Some(schema) => schema.cel_value(value),
@@ -127,15 +130,16 @@ impl Structural {
         };
         match value {
             Value::Null => CelValue::Null,
-            Value::Bool(it) => CelValue::Bool(*it),
+            Value::Bool(scalar) => CelValue::Bool(*scalar),
             Value::Number(number) => match (number.as_i64(), number.as_f64().unwrap_or_default()) {
                 (Some(whole), _) if self.kind != Type::Number => CelValue::Int(whole),
-                (_, it)
-                    if (self.kind == Type::Integer || self.int_or_string) && it.fract() == 0.0 =>
+                (_, scalar)
+                    if (self.kind == Type::Integer || self.int_or_string)
+                        && scalar.fract() == 0.0 =>
                 {
-                    CelValue::Int(it as i64)
+                    CelValue::Int(scalar as i64)
                 }
-                (_, it) => CelValue::Double(it),
+                (_, scalar) => CelValue::Double(scalar),
             },
             Value::String(text) => self.formatted(text).unwrap_or_else(|| CelValue::text(text)),
             Value::Array(items) => {
@@ -177,7 +181,7 @@ impl Structural {
                     .ok()?
                     .into(),
             )),
-            "duration" => CelValue::duration(text, worded_unit),
+            "duration" => CelValue::duration(text, unit_nanoseconds),
             "date" => CelValue::timestamp(&format!("{text}T00:00:00Z")),
             "date-time" => CelValue::timestamp(text),
             _ => None,
@@ -186,7 +190,7 @@ impl Structural {
 }
 
 /// The nanoseconds of a unit that the format `duration` allows, as in `3 days`.
-fn worded_unit(name: &str) -> Option<i64> {
+fn unit_nanoseconds(name: &str) -> Option<i64> {
     const SECOND: i64 = 1_000_000_000;
     let starts = [
         ("n", 1),

@@ -1,7 +1,7 @@
-//! Runs the rules of a schema on a value.
+//! Evaluates a schema's CEL rules (`x-kubernetes-validations`) on a value.
 //!
-//! Follows `apiextensions-apiserver/pkg/apiserver/schema/cel/validation.go`. A rule without `oldSelf` may fail on a value that an
-//! update leaves unchanged (ratcheting).
+//! A rule without `oldSelf` is skipped for a value that an update leaves unchanged (ratcheting).
+//! Follows `apiextensions-apiserver/pkg/apiserver/schema/cel/validation.go`.
 
 use std::ops::ControlFlow;
 
@@ -9,17 +9,18 @@ use caravel_api::{FieldError, Path};
 use caravel_cel::{Budget, Failure, Value as CelValue, with_stack};
 use serde_json::Value;
 
-use super::lists::Before;
+use super::lists::OldItems;
 use super::{MAX_FAULTS, Rule, Structural};
 
 /// A longer result of `messageExpression` is not used.
 const MAX_MESSAGE: usize = 5 << 10;
 
-/// One value in both forms.
+/// One value, as JSON and as CEL.
 type Pair<'a> = (&'a Value, &'a CelValue);
 
 impl Structural {
-    /// The rules that a value breaks. `old` is what it replaces.
+    /// Returns an error for each rule that `value` violates. On an update, `old` is the value that
+    /// it replaces.
     pub fn broken_rules(
         &self,
         value: &Value,
@@ -102,7 +103,7 @@ impl Validation<'_> {
             }
         }
         if let Some(below) = schema.items.as_deref().filter(|below| below.has_rules) {
-            let before = Before::new(&schema.list, old.map(|old| old.0));
+            let before = OldItems::new(&schema.list, old.map(|old| old.0));
             for (at, new) in (0..).map_while(|at| item(new, at)).enumerate() {
                 let old = old.and_then(|old| item(old, before.index(new.0)?));
                 self.node(below, new, old, unchanged, &path.index(at))?;
@@ -147,7 +148,7 @@ impl Validation<'_> {
         }
         let usable = |text: &str| (1..=MAX_MESSAGE).contains(&text.len()) && !text.contains('\n');
         let expression = parsed.message.iter().flatten().next();
-        let detail = match expression.map(|it| it.evaluate(&variables, self.budget)) {
+        let detail = match expression.map(|compiled| compiled.evaluate(&variables, self.budget)) {
             Some(Ok(CelValue::Text(text))) if usable(text.trim()) => text.trim().to_owned(),
             Some(Err(failure)) if failure.is_fatal() => return Err(failure),
             _ => message(rule).map_or_else(

@@ -1,6 +1,8 @@
-//! Where the Go library that Kubernetes uses accepts more than RFC 6902. Webhooks and scripts rely on it.
+//! Accepts the deviations from RFC 6902 that Kubernetes' Go library accepts. Webhooks and scripts
+//! rely on them.
 //!
-//! A missing `value` is null, `replace` sets an absent member, an absent member tests as null, and negative indices count from the end.
+//! A missing `value` is null, `replace` sets an absent member, an absent member tests as null, and
+//! negative indices count from the end.
 
 use json_patch::jsonptr::PointerBuf;
 use json_patch::{AddOperation, PatchOperation};
@@ -18,35 +20,39 @@ pub(super) fn decode(patch: &[u8]) -> serde_json::Result<Vec<PatchOperation>> {
     })
 }
 
-/// The operation of RFC 6902 with the same effect on `document`; none if it has no effect.
+/// Returns the RFC 6902 operation with the same effect on `document`, or `None` if it has no
+/// effect.
 pub(super) fn standard(document: &Value, mut operation: PatchOperation) -> Option<PatchOperation> {
     let (path, from, inserts) = match &mut operation {
-        PatchOperation::Add(it) => (&mut it.path, None, true),
-        PatchOperation::Remove(it) => (&mut it.path, None, false),
-        PatchOperation::Replace(it) => (&mut it.path, None, false),
-        PatchOperation::Test(it) => (&mut it.path, None, false),
-        PatchOperation::Move(it) => (&mut it.path, Some(&mut it.from), true),
-        PatchOperation::Copy(it) => (&mut it.path, Some(&mut it.from), true),
+        PatchOperation::Add(op) => (&mut op.path, None, true),
+        PatchOperation::Remove(op) => (&mut op.path, None, false),
+        PatchOperation::Replace(op) => (&mut op.path, None, false),
+        PatchOperation::Test(op) => (&mut op.path, None, false),
+        PatchOperation::Move(op) => (&mut op.path, Some(&mut op.from), true),
+        PatchOperation::Copy(op) => (&mut op.path, Some(&mut op.from), true),
     };
     count_from_start(document, path, inserts);
     if let Some(from) = from {
         count_from_start(document, from, false);
     }
     let is_absent_member = |path: &PointerBuf| {
-        let parent = path.parent().and_then(|it| document.pointer(it.as_str()));
+        let parent = path
+            .parent()
+            .and_then(|parent| document.pointer(parent.as_str()));
         parent.is_some_and(Value::is_object) && document.pointer(path.as_str()).is_none()
     };
     match operation {
-        PatchOperation::Replace(it) if is_absent_member(&it.path) => {
-            let (path, value) = (it.path, it.value);
+        PatchOperation::Replace(op) if is_absent_member(&op.path) => {
+            let (path, value) = (op.path, op.value);
             Some(PatchOperation::Add(AddOperation { path, value }))
         }
-        PatchOperation::Test(it) if it.value.is_null() && is_absent_member(&it.path) => None,
+        PatchOperation::Test(op) if op.value.is_null() && is_absent_member(&op.path) => None,
         other => Some(other),
     }
 }
 
-/// Where an item is inserted, -1 is the place after the last one.
+/// Rewrites negative list indices as ordinary ones. For an insertion, -1 is the position after the
+/// last item.
 fn count_from_start(document: &Value, path: &mut PointerBuf, inserts: bool) {
     if !path.as_str().contains("/-") {
         return;
@@ -58,16 +64,18 @@ fn count_from_start(document: &Value, path: &mut PointerBuf, inserts: bool) {
         at = match at {
             Some(Value::Array(items)) => {
                 let places = items.len() + usize::from(inserts && tokens.peek().is_none());
-                let back = name.strip_prefix('-').and_then(|it| it.parse().ok());
+                let back = name
+                    .strip_prefix('-')
+                    .and_then(|digits| digits.parse().ok());
                 if let Some(index) = back
-                    .filter(|it| *it > 0)
-                    .and_then(|it| places.checked_sub(it))
+                    .filter(|back| *back > 0)
+                    .and_then(|back| places.checked_sub(back))
                 {
                     name = index.to_string();
                 }
                 name.parse().ok().and_then(|index: usize| items.get(index))
             }
-            other => other.and_then(|it| it.get(&name)),
+            other => other.and_then(|value| value.get(&name)),
         };
         resolved.push_back(name);
     }
