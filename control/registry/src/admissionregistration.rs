@@ -20,7 +20,7 @@ pub mod webhook;
 #[cfg(test)]
 mod tests;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<MutatingWebhookConfiguration>::NEW,
     &Typed::<ValidatingWebhookConfiguration>::NEW,

@@ -11,10 +11,10 @@ use crate::strategy::{NameRule, Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 use crate::validation::names;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<APIService>::NEW];
 
-/// The label of the Local APIServices that the servers keep themselves.
+/// The label of the Local APIServices that the API server creates and maintains.
 pub const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 
 pub fn is_managed(api: &APIService) -> bool {
@@ -33,7 +33,8 @@ pub fn remove_managed_label(api: &mut APIService) {
         .take_if(|labels| labels.remove(MANAGED).is_some() && labels.is_empty());
 }
 
-/// The server gives up its fields of a Local entry when an add-on applies its own APIService, so that they cause no conflict.
+/// Clears the API server's field ownership when an add-on applies its own APIService over a Local
+/// one, so that the apply causes no conflict.
 pub fn yield_fields(live: &mut Value, applied: &Value) {
     if !applied["spec"]["service"].is_object() {
         return;
@@ -76,7 +77,8 @@ impl Strategy for APIService {
         }
     }
 
-    /// What was known of one backend says nothing of another.
+    /// Resets the status if the backing Service changes, because the old availability no longer
+    /// applies.
     fn prepare_update(&mut self, old: &Self) {
         if is_managed(old) && service(self).is_some() {
             remove_managed_label(self);
@@ -166,7 +168,7 @@ pub fn group_version(api: &APIService) -> (&str, &str) {
     })
 }
 
-/// Who serves it; `None` for a Local one.
+/// Returns the backing Service, or `None` for a Local APIService.
 pub fn service(api: &APIService) -> Option<&ServiceReference> {
     api.spec.as_ref()?.service.as_ref()
 }

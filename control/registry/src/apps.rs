@@ -14,7 +14,7 @@ pub mod replica_set;
 pub mod stateful_set;
 pub mod template;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<ControllerRevision>::NEW,
     &Typed::<DaemonSet>::NEW,

@@ -7,5 +7,5 @@ use crate::resource::{Resource, Typed};
 pub mod horizontal_pod_autoscaler;
 pub mod metric;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<HorizontalPodAutoscaler>::NEW];

@@ -1,4 +1,4 @@
-//! Jobs and CronJobs, one file each, and the parts of a Job's specification that have rules of their own.
+//! Jobs and CronJobs, and the validation of a Job's spec, status and policies.
 
 use k8s_openapi::api::batch::v1::{CronJob, Job};
 
@@ -11,5 +11,5 @@ pub mod job_spec;
 pub mod job_status;
 pub mod policies;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<CronJob>::NEW, &Typed::<Job>::NEW];

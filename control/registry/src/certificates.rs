@@ -12,7 +12,7 @@ pub mod signing_request;
 mod trust_bundle;
 pub mod x509;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<CertificateSigningRequest>::NEW,
     &Typed::<ClusterTrustBundle>::NEW,

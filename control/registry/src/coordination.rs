@@ -6,5 +6,5 @@ use crate::resource::{Resource, Typed};
 
 pub mod lease;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<Lease>::NEW];

@@ -19,7 +19,7 @@ pub mod secret;
 pub mod service;
 pub mod service_account;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<ConfigMap>::NEW,
     &Typed::<Endpoints>::NEW,

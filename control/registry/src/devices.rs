@@ -14,7 +14,7 @@ mod fields;
 mod slice;
 mod taint;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<DeviceClass>::NEW,
     &Typed::<DeviceTaintRule>::NEW,

@@ -1,4 +1,4 @@
-//! The group `events.k8s.io`: another view of what the core group stores.
+//! The group `events.k8s.io`, whose Events are stored as those of the core group.
 
 use k8s_openapi::api::events::v1::Event;
 
@@ -6,5 +6,5 @@ use crate::resource::{Resource, Typed};
 
 pub mod event;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<Event>::NEW];

@@ -1,4 +1,4 @@
-//! Kinds that are made at run time: their definitions, and the objects of each.
+//! CRDs (`definition`) and the custom resources that they define (`custom`).
 
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
@@ -8,5 +8,5 @@ pub mod blocking;
 pub mod custom;
 pub mod definition;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[&Typed::<CustomResourceDefinition>::NEW];

@@ -8,7 +8,7 @@ pub mod defaults;
 mod level;
 mod schema;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<FlowSchema>::NEW,
     &Typed::<PriorityLevelConfiguration>::NEW,

@@ -1,7 +1,8 @@
-//! What holds for the metadata of every object.
+//! Validates and prepares the metadata that every object has.
 //!
-//! Follows `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and `k8s.io/apiserver/pkg/registry/rest/update.go`.
-//! A missing resourceVersion is the verbs' business, not checked here.
+//! The API server's verbs check for a missing resourceVersion. Follows
+//! `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and
+//! `k8s.io/apiserver/pkg/registry/rest/update.go`.
 
 use std::collections::BTreeMap;
 
@@ -15,10 +16,10 @@ use crate::validation::names;
 
 /// The annotation, with the value `true`, of a workload that its autoscaler has scaled to zero (ADR 62).
 pub const AUTOSCALED_TO_ZERO: &str = "caravel.io/autoscaled-to-zero";
-/// All annotations of an object together, keys and values.
+/// The maximum total size of an object's annotation keys and values, in bytes.
 pub const ANNOTATIONS_MAX: usize = 256 * 1024;
 
-/// What the names of a kind must be.
+/// The syntax that a kind requires of its names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NameRule {
     DnsSubdomain,
@@ -47,7 +48,7 @@ impl NameRule {
         }
     }
 
-    /// A prefix may end with a dash: what follows is generated.
+    /// Validates `generateName`. It may end with a dash, because a suffix will be appended.
     fn prefix_faults(self, prefix: &str) -> names::Problems {
         match prefix.strip_suffix('-') {
             Some(stem) if self != NameRule::PathSegment => self.faults(&format!("{stem}a")),
@@ -56,7 +57,7 @@ impl NameRule {
     }
 }
 
-/// What is wrong with the metadata of a new object.
+/// Validates the metadata of a new object.
 pub fn validate(meta: &ObjectMeta, rule: NameRule, namespaced: bool) -> FieldErrors {
     let mut errors = ErrorList::new();
     let at = At::Root.child("metadata");
@@ -84,7 +85,7 @@ pub fn validate(meta: &ObjectMeta, rule: NameRule, namespaced: bool) -> FieldErr
     errors.into_errors()
 }
 
-/// What is wrong with changing the metadata `old` into `new`.
+/// Validates an update of the metadata from `old` to `new`.
 pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
     let mut errors = ErrorList::new();
     let at = At::Root.child("metadata");
@@ -103,11 +104,11 @@ pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
                 .iter()
                 .map(|finalizer| format!("{finalizer:?}"))
                 .collect();
-            let said = format!(
+            let detail = format!(
                 "no new finalizers can be added if the object is being deleted, found new finalizers []string{{{}}}",
                 added.join(", ")
             );
-            errors.forbidden(&at.child("finalizers"), said);
+            errors.forbidden(&at.child("finalizers"), detail);
         }
     }
     if let (Some(new), Some(old)) = (new.generation, old.generation)
@@ -137,7 +138,7 @@ pub fn validate_update(new: &ObjectMeta, old: &ObjectMeta) -> FieldErrors {
     errors.into_errors()
 }
 
-/// Puts into `new` what a writer may leave out or never changes.
+/// Copies the server-managed fields from `old`, and the UID if the client omitted it.
 pub fn carry(new: &mut ObjectMeta, old: &ObjectMeta) {
     if text(&new.uid).is_none() {
         new.uid.clone_from(&old.uid);
@@ -168,7 +169,7 @@ pub fn keep_for_status(new: &mut ObjectMeta, old: &ObjectMeta) {
 pub fn same(a: &ObjectMeta, b: &ObjectMeta) -> bool {
     macro_rules! equal {
         ($($field:ident)*) => {{
-            // A new field fails to compile here.
+            // The pattern is exhaustive, so a new metadata field causes a compile error here.
             let ObjectMeta { $($field,)* managed_fields: _, resource_version: _ } = a;
             $(*$field == b.$field)&&*
         }};
@@ -197,7 +198,7 @@ fn shared(errors: &mut ErrorList, meta: &ObjectMeta, at: &At) {
     }
 }
 
-/// What is wrong with a set of annotations.
+/// Validates the keys and the total size of annotations.
 pub fn annotations(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
     let mut size = 0;
     for (key, value) in set {
@@ -247,11 +248,11 @@ fn owner_references(errors: &mut ErrorList, owners: &[OwnerReference], at: &At) 
         }
         if owner.controller == Some(true) {
             if let Some(first) = controller {
-                let said = format!(
+                let detail = format!(
                     "Only one reference can have Controller set to true. Found \"true\" in references for {}/{} and {}/{}",
                     first.kind, first.name, owner.kind, owner.name
                 );
-                errors.invalid(at, json!(owners), said);
+                errors.invalid(at, json!(owners), detail);
             } else {
                 controller = Some(owner);
             }
@@ -259,7 +260,7 @@ fn owner_references(errors: &mut ErrorList, owners: &[OwnerReference], at: &At) 
     }
 }
 
-/// Names without a domain that are finalizers nevertheless.
+/// The finalizers that need no domain prefix.
 const STANDARD_FINALIZERS: &[&str] = &["kubernetes", "orphan", "foregroundDeletion"];
 
 fn finalizers(errors: &mut ErrorList, list: &[String], at: &At) {
@@ -276,7 +277,7 @@ fn finalizers(errors: &mut ErrorList, list: &[String], at: &At) {
     }
 }
 
-/// Finalizers of built-in kinds have a domain, or are standard.
+/// Requires each finalizer of a built-in kind to have a domain prefix, unless it is a standard one.
 pub fn validate_finalizers(meta: &ObjectMeta) -> FieldErrors {
     let mut errors = ErrorList::new();
     let at = At::Root.child("metadata");
@@ -297,7 +298,7 @@ fn standard_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
     }
 }
 
-/// One of a Namespace's own finalizers.
+/// Validates an entry of a Namespace's `spec.finalizers`.
 pub fn namespace_finalizer(errors: &mut ErrorList, name: &str, at: &At) {
     errors.faults(at, name, names::qualified_name(name));
     standard_finalizer(errors, name, at);

@@ -12,7 +12,7 @@ pub mod ip_address;
 mod network_policy;
 pub mod service_cidr;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<Ingress>::NEW,
     &Typed::<IngressClass>::NEW,

@@ -1,6 +1,6 @@
-//! An object of some kind, behind one interface: what the verbs need to know of it.
+//! The type-erased form of a decoded object, on which the API server's verbs operate.
 //!
-//! It never decides anything: rules live in strategies. Fields are as in `k8s.io/api`.
+//! It only provides access and encoding. The rules of each kind are in its strategy.
 
 use std::any::Any;
 
@@ -23,12 +23,12 @@ pub trait Object: Any + Send + Sync {
 }
 
 impl dyn Object {
-    /// This object as its Rust type, where it is of that kind.
+    /// Downcasts to the Rust type `K`, if the object has that type.
     pub fn typed<K: 'static>(&self) -> Option<&K> {
         self.as_any().downcast_ref()
     }
 
-    /// As [`typed`](Self::typed), to change it.
+    /// The mutable form of [`typed`](Self::typed).
     pub fn typed_mut<K: 'static>(&mut self) -> Option<&mut K> {
         self.as_any_mut().downcast_mut()
     }

@@ -28,7 +28,8 @@ pub fn scope(resource_type: &ResourceType, subresource: &str) -> Scope {
     })
 }
 
-/// It is empty for a custom resource, which may have the name of a built-in kind.
+/// Returns the kind's name, or `""` for a custom resource, which may have the name of a built-in
+/// kind.
 fn built_in_kind(resource_type: &ResourceType) -> &str {
     match resource_type.custom {
         Some(_) => "",
@@ -44,7 +45,7 @@ const RESIZED: &[&str] = &[
     "spec.resources",
 ];
 
-/// A write of these kinds' status changes no metadata.
+/// The kinds whose status updates cannot change metadata. `""` stands for custom resources.
 const KEEP_METADATA: &[&str] = &[
     "",
     "APIService",
@@ -57,12 +58,15 @@ const KEEP_METADATA: &[&str] = &[
     "VolumeAttachment",
 ];
 
-/// Releases up to 0.5.0 recorded the creator of an object as the owner of what the server added.
+/// The fields of one kind that the server sets. Releases up to 0.5.0 recorded the object's creator
+/// as their owner, and `before_apply` corrects that.
 struct ServerSet {
     kind: &'static str,
-    /// A manager that owns all of these was recorded in that way. A path has the keys of FieldsV1, separated by spaces.
+    /// A manager that owns all of these paths was recorded by such a release. A path consists of
+    /// FieldsV1 keys, separated by spaces.
     evidence: &'static [&'static str],
-    /// It gives up the evidence and these. `*` stands for every item of a list.
+    /// Further paths that such a manager loses, along with `evidence`. `*` stands for every item of
+    /// a list.
     others: &'static [&'static str],
 }
 
@@ -130,7 +134,8 @@ const SERVER_SET: &[ServerSet] = &[
     },
 ];
 
-/// Takes from the managers of `live` the fields that an apply must neither remove nor conflict with.
+/// Removes from the managedFields of `live` the fields that an apply must neither delete nor
+/// conflict with.
 pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Value) {
     let kind = built_in_kind(resource_type);
     if kind == "APIService" {
@@ -153,7 +158,8 @@ pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Va
     }
 }
 
-/// It also removes the parents that become empty, since FieldsV1 would take them for owned leaves.
+/// Removes a path from a FieldsV1 set, with the parents that become empty, since those would count
+/// as owned leaves.
 fn disown(fields: &mut Value, path: &str) {
     let Some(members) = fields.as_object_mut() else {
         return;

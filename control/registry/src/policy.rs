@@ -1,4 +1,5 @@
-//! Limits of a namespace, disruptions, priorities, one file each, whatever their group.
+//! Policy kinds from several API groups: quotas, limit ranges, disruption budgets, presets, and
+//! priority and runtime classes.
 
 use caravel_api::pod_preset::PodPreset;
 use k8s_openapi::api::core::v1::{LimitRange, ResourceQuota};
@@ -17,7 +18,7 @@ pub(crate) mod resource_quota;
 mod runtime_class;
 pub mod usage;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<LimitRange>::NEW,
     &Typed::<PodDisruptionBudget>::NEW,

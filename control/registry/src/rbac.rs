@@ -7,7 +7,7 @@ use crate::resource::{Resource, Typed};
 pub mod binding;
 pub mod role;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<ClusterRole>::NEW,
     &Typed::<ClusterRoleBinding>::NEW,

@@ -1,6 +1,7 @@
-//! A kind behind one interface: what the verbs, written once, call.
+//! The type-erased interface of a kind, which the API server's generic verbs call.
 //!
-//! Adds to a kind's [`Strategy`] what holds for all kinds: metadata rules, generation, decoding. Follows
+//! It wraps the kind's [`Strategy`] with the behaviour that all kinds share: decoding, metadata
+//! validation and the generation. Follows
 //! `k8s.io/apiserver/pkg/registry/rest/{create,update,delete}.go`.
 
 use std::any::Any;
@@ -22,17 +23,19 @@ use crate::meta;
 use crate::object::Object;
 use crate::strategy::{Grace, Strategy, Subresource};
 
-/// The rules of one kind over objects whose type the caller does not know. Every `&dyn Object` given must be of
-/// this resource's kind (as its own `decode` makes them); anything else panics.
+/// The strategy of one kind, for callers that do not know its Rust type. Every `&dyn Object`
+/// argument must be of this kind, as `decode` returns it. Any other causes a panic.
 #[allow(clippy::wrong_self_convention)]
 pub trait Resource: Send + Sync {
-    /// A copy of `object`, if it has this row's Rust type. The caller need not compile [`Object`] for that type again.
+    /// Clones `object` if it has this kind's Rust type. It spares the caller from instantiating
+    /// [`Object`] for that type again.
     fn copy_of(&self, _object: &dyn std::any::Any) -> Option<Box<dyn Object>> {
         None
     }
-    /// Are these the rules of that row?
+    /// Whether this is the strategy of `resource_type`.
     fn serves(&self, resource_type: &ResourceType) -> bool;
-    /// From a request's JSON body in this row's version. Normalised, not defaulted.
+    /// Decodes a request's JSON body in this API version. The result is normalised, but not
+    /// defaulted.
     fn decode(&self, body: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
     /// As [`decode`](Self::decode), in one pass. `None` for a body that is unusual, large or invalid, or that would cause a warning.
     fn decode_single_pass(&self, _source: &mut dyn Source<'_>) -> Option<Box<dyn Object>> {
@@ -40,13 +43,15 @@ pub trait Resource: Send + Sync {
     }
     /// As [`decode`](Self::decode), from a value (a patch's result).
     fn from_value(&self, value: Value) -> Result<Box<dyn Object>, DecodeError>;
-    /// From stored JSON, which is in the storage version. Normalised.
+    /// Decodes and normalises stored JSON, which is in the storage version.
     fn decode_stored(&self, json: &[u8]) -> Result<Box<dyn Object>, DecodeError>;
-    /// What [`decode`](Self::decode) makes of `json`, which is the encoding of `object`. That may be of any type.
+    /// Returns the same result as decoding `json`, which must be the encoding of `object`. It
+    /// reuses `object` if that has this kind's type and the round trip would not change it.
     fn adopt(&self, _object: Box<dyn Object>, json: &[u8]) -> Result<Box<dyn Object>, DecodeError> {
         self.decode(json)
     }
-    /// A stored object as the store caches it: without managedFields, and not normalised.
+    /// Returns the store's cached object, or else decodes `json` in the same form: without
+    /// managedFields, and not normalised.
     fn cached_or_decoded(
         &self,
         _cached: Option<Arc<dyn Any + Send + Sync>>,
@@ -64,7 +69,7 @@ pub trait Resource: Send + Sync {
     fn validate(&self, object: &dyn Object) -> FieldErrors;
     fn validate_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
     fn validate_status(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
-    /// The rules of a subresource that has its own.
+    /// Returns the strategy of a subresource that has its own.
     fn subresource(&self, _name: &str) -> Option<&dyn UpdateStrategy> {
         None
     }
@@ -88,30 +93,30 @@ pub trait Resource: Send + Sync {
             None => self.validate_update(new, old),
         }
     }
-    /// What is wrong with the metadata alone: for subresources whose own rules are elsewhere.
+    /// Validates only the metadata, for subresources that are validated elsewhere.
     fn validate_meta_update(&self, new: &dyn Object, old: &dyn Object) -> FieldErrors;
     fn warnings(&self, new: &dyn Object, old: Option<&dyn Object>) -> Vec<String>;
     fn grace(&self, object: &dyn Object, requested: Option<i64>) -> Grace;
-    /// Do dependents outlive an object whose deletion does not say what becomes of them?
+    /// See [`Strategy::ORPHANS`].
     fn orphans(&self) -> bool;
-    /// What whoever deletes without saying so should know; mostly nothing.
+    /// See [`Strategy::DELETION_WARNING`].
     fn deletion_warning(&self) -> &'static str;
     /// See [`Strategy::RETURN_DELETED_OBJECT`].
     fn returns_deleted_object(&self) -> bool {
         false
     }
-    /// Called when the deletion time is set on an object that stays for now.
+    /// Called when an object gets its deletion timestamp, but is not removed yet.
     fn begin_deletion(&self, object: &mut dyn Object);
-    /// Does anything (a finalizer) keep this object in place once it is deleted?
+    /// Whether a finalizer, or a rule of the kind, delays the object's removal.
     fn held(&self, object: &dyn Object) -> bool;
-    /// The value of a selectable field; `None`: the field cannot be selected by.
+    /// Returns a field's value for a field selector, or `None` if the field is not selectable.
     fn field(&self, object: &dyn Object, path: &str) -> Option<String>;
-    /// Can objects be selected by this field?
+    /// Whether a field selector may name this field.
     fn selectable(&self, path: &str) -> bool;
     fn has_status(&self) -> bool;
-    /// Does a PUT of an object that is not there create it?
+    /// Whether a PUT creates the object if it does not exist.
     fn allow_create_on_update(&self) -> bool;
-    /// May a PUT leave out the resourceVersion?
+    /// Whether a PUT may omit the resourceVersion.
     fn allow_unconditional_update(&self) -> bool;
     /// Whether two objects are equal apart from `resourceVersion` and `managedFields`.
     fn same(&self, a: &dyn Object, b: &dyn Object) -> bool;

@@ -1,4 +1,5 @@
-//! Volumes, claims and their classes, one file each, whatever their group.
+//! Storage kinds from several API groups: volumes, claims, their classes, CSI objects and storage
+//! version migrations.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{
@@ -18,7 +19,7 @@ mod csi_node;
 mod migration;
 pub mod volume;
 
-/// The kinds that have rules here.
+/// The strategies of this module's kinds.
 pub(crate) const RESOURCES: &[&dyn Resource] = &[
     &Typed::<PersistentVolumeClaim>::NEW,
     &Typed::<PersistentVolume>::NEW,

@@ -1,46 +1,50 @@
-//! The rules of one kind: a handful of small functions, all with a sensible provided body.
+//! The [`Strategy`] trait, with which a kind defines its defaults, validation and deletion. Every
+//! method has a default implementation.
 //!
-//! Follows `k8s.io/apiserver/pkg/registry/rest` (create, update and delete strategies). A strategy never reads
-//! anything but its arguments.
+//! A strategy reads nothing but its arguments. Follows `k8s.io/apiserver/pkg/registry/rest`
+//! (create, update and delete strategies).
 
 use caravel_api::{FieldErrors, Kind};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
 pub use crate::meta::NameRule;
 
-/// How an object is taken away.
+/// The grace period of a deletion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Grace {
-    /// At once (where no finalizer holds it).
+    /// The object is removed at once, unless it has a finalizer.
     Immediate,
-    /// It is marked, and goes when its owner is done or after this many seconds.
+    /// The object gets a deletion timestamp with a grace period of this many seconds.
     After(i64),
 }
 
 /// The rules of a subresource other than `status` and `scale`.
 pub struct Subresource<K> {
     pub name: &'static str,
-    /// It gets the new object and the old one, and resets what the subresource may not change.
+    /// Given the new and the old object, it resets the fields that the subresource may not change.
     pub prepare: fn(&mut K, &K),
     pub validate: fn(&K, &K) -> FieldErrors,
 }
 
-/// The rules of one kind.
+/// The behaviour that is specific to one kind. The API server calls the methods in this order:
 ///
-/// Order of use on create: `apply_defaults`, `prepare_create`, `validate`; on update: `apply_defaults`,
-/// `prepare_update`, `validate_update`; on an update of the status: `apply_defaults`, `prepare_status`,
-/// `validate_status`. Metadata is validated by [`Resource`](crate::Resource), not here.
+/// - Create: `apply_defaults`, `prepare_create`, `validate`.
+/// - Update: `apply_defaults`, `prepare_update`, `validate_update`.
+/// - Status update: `apply_defaults`, `prepare_status`, `validate_status`.
+///
+/// [`Resource`](crate::Resource) validates the metadata.
 pub trait Strategy: Kind {
-    /// What `metadata.name` must be.
+    /// The syntax of `metadata.name`.
     const NAME: NameRule = NameRule::DnsSubdomain;
 
     /// Whether a new object starts with the `metadata.generation` 1.
     const GENERATION: bool = false;
 
-    /// Do dependents outlive an object whose deletion does not say what becomes of them? Upstream's oldest kinds have it so.
+    /// Whether a deletion without a `propagationPolicy` orphans the dependents, as it does for
+    /// upstream's oldest kinds.
     const ORPHANS: bool = false;
 
-    /// What whoever deletes without saying so should know.
+    /// The warning for a deletion without a `propagationPolicy`, or empty for none.
     const DELETION_WARNING: &'static str = "";
 
     /// Whether the response to a deletion is the object even if it is gone at once. Otherwise it is a Status.
@@ -51,13 +55,15 @@ pub trait Strategy: Kind {
 
     /// Whether a PUT may omit the resourceVersion, and so replace any version.
     const ALLOW_UNCONDITIONAL_UPDATE: bool = true;
-    /// May finalizers have names without a domain? Upstream's extensions of the API take them.
+    /// Whether finalizers may lack a domain prefix, as upstream allows for CRDs.
     const ANY_FINALIZER: bool = false;
 
-    /// Does it hold JSON of others, in which an empty list or map means something?
+    /// Whether decoding keeps empty lists and maps, because the kind embeds JSON in which they are
+    /// significant.
     const KEEPS_EMPTIES: bool = false;
 
-    /// Are quantities found by the schema when the object is decoded? Slower than [`amounts`](Self::amounts), and misses none.
+    /// Whether the decoder finds quantities by walking the schema. That is slower than
+    /// [`amounts`](Self::amounts), but misses none.
     const QUANTITIES_BY_SCHEMA: bool = false;
 
     /// Fields that a field selector may name beside `metadata.name` and `metadata.namespace`.
@@ -65,27 +71,29 @@ pub trait Strategy: Kind {
 
     const SUBRESOURCES: &'static [Subresource<Self>] = &[];
 
-    /// Brings what decoding left in several forms into one (canonical quantities, zero = absent where upstream
-    /// omits it). `caravel_schema::equality` handles the spellings that clients can still see.
+    /// Converts a decoded object to its canonical form: quantities are canonical, and zero values
+    /// that upstream omits are removed. `caravel_schema::equality` handles the differences in
+    /// spelling that clients can still see.
     fn normalise(&mut self) {}
 
-    /// The quantities of the object that its creator wrote: one that is none is refused where the object is decoded, as upstream's
-    /// decoder does.
+    /// Returns the object's quantities. The decoder rejects the object if one cannot be parsed, as
+    /// upstream's does.
     fn amounts(&self) -> Vec<&Amount> {
         Vec::new()
     }
 
     fn apply_defaults(&mut self) {}
 
-    /// Drops what a creator may not say (status), fills what the server says.
+    /// Clears the fields that a client may not set on create, such as the status, and sets those
+    /// that the server owns.
     fn prepare_create(&mut self) {}
 
-    /// Puts back what a writer of the object itself may not change (status).
+    /// Restores the fields that an update of the main resource may not change, such as the status.
     fn prepare_update(&mut self, old: &Self) {
         let _ = old;
     }
 
-    /// Puts back what a writer of the status may not change (everything else).
+    /// Restores the fields that a status update may not change, such as the spec.
     fn prepare_status(&mut self, old: &Self) {
         let _ = old;
     }
@@ -96,39 +104,40 @@ pub trait Strategy: Kind {
         false
     }
 
-    /// What is wrong with a new object.
+    /// Validates a new object.
     fn validate(&self) -> FieldErrors {
         FieldErrors::new()
     }
 
-    /// What is wrong with this object in the place of `old`.
+    /// Validates this object as an update of `old`.
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let _ = old;
         self.validate()
     }
 
-    /// What is wrong with this object's status in the place of `old`'s.
+    /// Validates this object as a status update of `old`.
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let _ = old;
         FieldErrors::new()
     }
 
-    /// What the writer should know although it is allowed; goes into `Warning` headers.
+    /// Returns warnings about a valid write, for the response's `Warning` headers.
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
         let _ = old;
         Vec::new()
     }
 
-    /// How this object goes when `requested` seconds of grace are asked for (`None`: the kind's default).
+    /// Returns the grace period of a deletion. If `requested` is `None`, the kind's default
+    /// applies.
     fn grace(&self, requested: Option<i64>) -> Grace {
         let _ = requested;
         Grace::Immediate
     }
 
-    /// Called when the deletion time is set on an object that stays for now.
+    /// Called when an object gets its deletion timestamp, but is not removed yet.
     fn begin_deletion(&mut self) {}
 
-    /// Is there something beside `metadata.finalizers` that keeps a deleted object in place?
+    /// Whether something other than `metadata.finalizers` delays the object's removal.
     fn held(&self) -> bool {
         false
     }
@@ -139,12 +148,12 @@ pub trait Strategy: Kind {
         None
     }
 
-    /// Is there a `status` subresource?
+    /// Whether the kind has a `status` subresource.
     fn has_status() -> bool {
         Self::resource_type().subresource("status").is_some()
     }
 
-    /// This object from the JSON that is stored (which is in the storage version).
+    /// Decodes stored JSON, which is in the storage version.
     fn from_stored(json: &[u8]) -> Result<Self, serde_json::Error> {
         caravel_codec::from_slice(json)
     }

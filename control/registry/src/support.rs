@@ -12,7 +12,7 @@ use serde_json::Value;
 use crate::core::pod::volume;
 use crate::validation::error_list::At;
 
-/// Fields that are reported for one object.
+/// The maximum number of fields that are reported for one object.
 const MAX_FOUND: usize = 20;
 
 /// A field that is set and not honoured.
@@ -41,7 +41,7 @@ impl fmt::Display for Unsupported {
 struct Rule {
     of: TypeRef<'static>,
     field: &'static str,
-    /// Only values that begin so.
+    /// The rule matches only values with this prefix.
     value: &'static str,
     feature: &'static str,
     blocks: bool,
@@ -78,7 +78,7 @@ static RULES: LazyLock<Vec<Rule>> =
 pub struct NewlyEnforced(Vec<Rule>);
 
 impl NewlyEnforced {
-    /// Of these releases, such as `0.3.0`.
+    /// Loads the fields that these releases, such as `0.3.0`, began to enforce.
     pub fn by(releases: &[&str]) -> Self {
         Self(rules(include_str!("enforced_since.tsv"), releases))
     }
@@ -97,7 +97,7 @@ impl NewlyEnforced {
             &At::Root,
             &mut found,
         );
-        Vec::from_iter(found.0.into_iter().map(|it| (it.path, it.feature)))
+        Vec::from_iter(found.0.into_iter().map(|field| (field.path, field.feature)))
     }
 }
 
@@ -271,7 +271,7 @@ mod tests {
                 .unwrap();
             let found = unsupported(Pod::resource_type(), &pod.to_value());
             assert_eq!(
-                Vec::from_iter(found.iter().map(|it| it.blocks)),
+                Vec::from_iter(found.iter().map(|field| field.blocks)),
                 [rule.blocks],
                 "{spec}"
             );

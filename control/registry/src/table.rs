@@ -1,4 +1,4 @@
-//! The list of kinds that have rules: which strategy serves which row. Never any rule itself.
+//! Maps each resource type to its strategy.
 
 use caravel_api::ResourceType;
 
@@ -8,7 +8,7 @@ use crate::{
     networking, policy, rbac, storage,
 };
 
-/// The neighbourhoods' own lists, as `caravel_api::kinds` has them.
+/// The strategies of each API group.
 static PARTS: &[&[&dyn Resource]] = &[
     core::RESOURCES,
     events::RESOURCES,
@@ -29,10 +29,11 @@ static PARTS: &[&[&dyn Resource]] = &[
     crate::flowcontrol::RESOURCES,
 ];
 
-/// The rules of a stored kind, in any of its versions. Every stored row of the table of kinds has some (a test keeps it so).
+/// Returns the strategy of a stored kind, in any of its versions. A test checks that every stored
+/// kind has one.
 ///
 /// # Panics
-/// For a row that is not stored (reviews): use [`resource_for`] where that may be.
+/// For a kind that is not stored, such as a review. Use [`resource_for`] if that is possible.
 pub fn resource(resource_type: &ResourceType) -> &dyn Resource {
     resource_for(resource_type)
         .expect("every stored kind has a strategy; a test compares the two tables")

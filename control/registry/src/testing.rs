@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::{Object, Resource};
 
-/// Which write a case makes of the patched object.
+/// The request that a test case sends with the patched object.
 #[derive(Clone, Copy)]
 pub enum Write {
     Create,

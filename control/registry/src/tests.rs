@@ -1,4 +1,5 @@
-//! What the strategies store, in cases where `make twin` shows that Kubernetes stores the same.
+//! Tests of the objects that strategies store, in cases where `make twin` shows that Kubernetes
+//! stores the same.
 
 use serde_json::{Value, json};
 

@@ -28,7 +28,7 @@ const STATUS: At = At::Member(&At::Root, "status");
 /// A response's headers must stay small.
 const MAX_WARNINGS: usize = 10;
 
-/// The warning about one such write. `fault` names the field and says what is wrong with it.
+/// Formats the warning for a tolerated write. `fault` names the field and the problem.
 pub fn warning(fault: impl Display) -> String {
     format!("{fault}; Kubernetes refuses this")
 }
@@ -36,7 +36,7 @@ pub fn warning(fault: impl Display) -> String {
 /// The warnings about a write of `new`, which has no defaults yet. `subresource` is empty for the object itself.
 pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -> Vec<String> {
     let mut errors = ErrorList::new();
-    // Each function's type selects its kind.
+    // A check runs only if the object has the type of its parameter.
     macro_rules! check {
         ($($check:path),* $(,)?) => {{
             $(if let Some(new) = new.typed() {
@@ -102,7 +102,8 @@ fn describe(error: &FieldError) -> String {
     }
 }
 
-/// For a field that Go holds by pointer: Kubernetes does not take an empty string there for an absent one.
+/// Reports an empty string in a field that is a pointer in Go, where Kubernetes does not treat it
+/// as absent.
 fn not_empty(errors: &mut ErrorList, at: &At, value: &Option<String>) {
     if value.as_deref() == Some("") {
         errors.invalid(at, "", "must be omitted instead of empty");

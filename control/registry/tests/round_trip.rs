@@ -1,5 +1,5 @@
-//! For every kind: what is stored reads back as what was written, a second round changes nothing, and writing an object
-//! back as it was read is no change.
+//! Checks for every kind that a stored object reads back unchanged, that a second round trip
+//! changes nothing, and that writing back what was read is a no-op.
 
 #[path = "support/samples.rs"]
 mod samples;

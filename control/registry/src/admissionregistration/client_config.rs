@@ -1,4 +1,5 @@
-//! Where a webhook is reached, for admission and for CRD conversion. Follows `apiserver/pkg/util/webhook/validation.go`.
+//! Validates a webhook's `clientConfig`, for admission and for CRD conversion. Follows
+//! `apiserver/pkg/util/webhook/validation.go`.
 
 use k8s_openapi::api::admissionregistration::v1::{ServiceReference, WebhookClientConfig};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1 as apiextensions;
@@ -9,7 +10,7 @@ use crate::validation::names;
 /// The versions of AdmissionReview and of ConversionReview that the server sends.
 pub const REVIEW_VERSIONS: [&str; 2] = ["v1", "v1beta1"];
 
-/// A CRD's client configuration has the same fields in a type of its own.
+/// Converts the `clientConfig` of a CRD, which has the same fields in a different Rust type.
 pub fn of_conversion(config: &apiextensions::WebhookClientConfig) -> WebhookClientConfig {
     WebhookClientConfig {
         ca_bundle: config.ca_bundle.clone(),

@@ -11,7 +11,7 @@ use crate::validation::error_list::{At, ErrorList};
 
 const STRING: Type = Type::named("string");
 
-/// What an expression is for.
+/// The role of an expression, which determines its result type and its variables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
     /// A match condition or a validation.
@@ -32,7 +32,7 @@ pub struct Environment {
 
 fn object<const N: usize>(fields: [(&str, Type); N]) -> Type {
     Type::Object(Rc::new(
-        fields.map(|(name, it)| (name.to_owned(), it)).into(),
+        fields.map(|(name, ty)| (name.to_owned(), ty)).into(),
     ))
 }
 
@@ -62,7 +62,7 @@ fn request() -> Type {
 }
 
 impl Environment {
-    /// For objects of any kind.
+    /// Creates an environment in which `object` and `params` have the type `dyn`.
     pub fn new(has_params: bool) -> Self {
         Self::typed(Type::DYN, has_params.then_some(Type::DYN))
     }

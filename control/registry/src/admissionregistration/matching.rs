@@ -1,4 +1,4 @@
-//! Defaults and validation of what selects requests: rules, selectors and match conditions.
+//! Defaults and validates the fields that select requests: rules, selectors and match conditions.
 
 use std::collections::BTreeSet;
 
@@ -134,7 +134,7 @@ fn resources(errors: &mut ErrorList, resources: &[String], at: &At) {
             "if '*/*' is present, must not specify other resources",
         );
     }
-    // Only the last plain entry counts, as in Kubernetes: it accepts `[pods, "*"]`.
+    // Kubernetes checks only the last entry without a subresource, so it accepts `[pods, "*"]`.
     let last_plain = resources.iter().rfind(|entry| !entry.contains('/'));
     if earlier.contains("*") && last_plain.is_some_and(|entry| entry != "*") {
         errors.invalid(

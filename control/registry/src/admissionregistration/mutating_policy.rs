@@ -64,8 +64,8 @@ fn mutation(errors: &mut ErrorList, environment: &mut Environment, mutation: &Mu
     let apply = mutation
         .apply_configuration
         .as_ref()
-        .map(|it| &it.expression);
-    let patch = mutation.json_patch.as_ref().map(|it| &it.expression);
+        .map(|apply| &apply.expression);
+    let patch = mutation.json_patch.as_ref().map(|patch| &patch.expression);
     errors.one_of(
         &at.child("patchType"),
         Some(chosen),

@@ -21,7 +21,8 @@ pub(super) struct Shared<'a> {
 }
 
 impl Shared<'_> {
-    /// Returns the environment of the policy's other expressions.
+    /// Validates the shared fields, and returns the CEL environment for the policy's other
+    /// expressions.
     pub(super) fn validate(
         &self,
         errors: &mut ErrorList,

@@ -218,7 +218,7 @@ fn type_checking_uses_the_schema_of_the_matched_kind() {
             found
                 .iter()
                 .zip(expected)
-                .all(|(it, text)| it.warning.contains(text)),
+                .all(|(actual, text)| actual.warning.contains(text)),
             "{found:?}"
         );
     }

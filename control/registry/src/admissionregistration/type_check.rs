@@ -16,7 +16,7 @@ use crate::decoding::fields::types;
 use crate::extension::blocking::blocking;
 use crate::extension::custom;
 
-/// Kinds that are checked for one policy.
+/// The maximum number of kinds that one policy is checked against.
 const MAX_KINDS: usize = 10;
 
 pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<ExpressionWarning> {
@@ -75,14 +75,14 @@ pub fn warnings(spec: &ValidatingAdmissionPolicySpec, catalog: &Catalog) -> Vec<
     warnings.collect()
 }
 
-/// Wildcards name no kind.
+/// Whether a rule of the policy names this resource explicitly. Wildcards do not count.
 fn is_named(spec: &ValidatingAdmissionPolicySpec, resource_type: &ResourceTypeRef) -> bool {
     let has =
         |list: &Option<Vec<String>>, value: &str| list.iter().flatten().any(|one| one == value);
     let rules = spec
         .match_constraints
         .iter()
-        .flat_map(|it| &it.resource_rules);
+        .flat_map(|constraints| &constraints.resource_rules);
     rules.flatten().any(|rule| {
         has(&rule.api_groups, &resource_type.group)
             && has(&rule.api_versions, &resource_type.version)
@@ -94,7 +94,8 @@ fn of_kind(resource_type: &ResourceType) -> Type {
     let Some(rules) = custom::rules(resource_type) else {
         return of_shape(types(resource_type), &mut Vec::new());
     };
-    // A policy sees all of the metadata, a CRD's own rules only the name.
+    // A policy can read all of the metadata, whereas a CRD's validation rules can read only the
+    // names.
     match (rules.cel_type(), types(resource_type).child("metadata")) {
         (Type::Object(mut fields), Some(metadata)) => {
             Rc::make_mut(&mut fields)
@@ -105,7 +106,8 @@ fn of_kind(resource_type: &ResourceType) -> Type {
     }
 }
 
-/// `outer` holds the enclosing types: a type that contains itself is `dyn` there.
+/// Converts a schema type to a CEL type. `outer` holds the enclosing types, so that a recursive
+/// reference becomes `dyn`.
 fn of_shape<'a>(ty: TypeRef<'a>, outer: &mut Vec<&'a Shape>) -> Type {
     let shape = ty.shape();
     if outer.iter().any(|known| std::ptr::eq(*known, shape)) {

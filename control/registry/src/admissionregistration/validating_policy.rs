@@ -55,7 +55,7 @@ impl Strategy for ValidatingAdmissionPolicy {
         let checking = self.status.iter().flat_map(|status| &status.type_checking);
         let list = At::Root.child("status.typeChecking.expressionWarnings");
         for (index, warning) in checking
-            .flat_map(|it| &it.expression_warnings)
+            .flat_map(|checking| &checking.expression_warnings)
             .flatten()
             .enumerate()
         {

@@ -71,7 +71,8 @@ impl Strategy for ValidatingWebhookConfiguration {
     }
 }
 
-/// Validating webhooks in the type of mutating ones, which has all their fields.
+/// Converts validating webhooks to `MutatingWebhook`, which has all their fields, so that both can
+/// share code.
 pub fn validating(configuration: &ValidatingWebhookConfiguration) -> Vec<MutatingWebhook> {
     let hooks = configuration.webhooks.iter().flatten().cloned();
     let hooks = hooks.map(|hook| MutatingWebhook {

@@ -1,13 +1,14 @@
-//! A number of pods, or a share of them in per cent.
+//! Validates values that are either a number of pods or a percentage, such as `maxSurge`.
 //!
-//! Follows `ValidatePositiveIntOrPercent` and `IsNotMoreThan100Percent` of `pkg/apis/apps/validation`.
+//! Follows `ValidatePositiveIntOrPercent` and `IsNotMoreThan100Percent` of
+//! `pkg/apis/apps/validation`.
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::json;
 
 use crate::validation::error_list::{At, ErrorList};
 
-/// The number, whether of pods or per cent.
+/// Returns the number in `3` or `"25%"`, or `None` for a malformed percentage.
 pub fn amount(value: &IntOrString) -> Option<i32> {
     match value {
         IntOrString::Int(number) => Some(*number),

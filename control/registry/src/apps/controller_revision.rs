@@ -1,6 +1,7 @@
-//! ControllerRevisions: what the template of a DaemonSet or StatefulSet was.
+//! ControllerRevisions, which store the past templates of a DaemonSet or StatefulSet.
 //!
-//! Follows `pkg/registry/apps/controllerrevision` and `ValidateControllerRevision` of `pkg/apis/apps/validation`.
+//! Follows `pkg/registry/apps/controllerrevision` and `ValidateControllerRevision` of
+//! `pkg/apis/apps/validation`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::apps::v1::ControllerRevision;
@@ -14,19 +15,19 @@ impl Strategy for ControllerRevision {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         if self.data.0.is_null() {
-            found.required(&At::Root.child("data"), "data is mandatory");
+            errors.required(&At::Root.child("data"), "data is mandatory");
         }
-        found.not_negative(&At::Root.child("revision"), self.revision.unwrap_or(0));
-        found.into_errors()
+        errors.not_negative(&At::Root.child("revision"), self.revision.unwrap_or(0));
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        found.immutable(&At::Root.child("data"), &self.data, &old.data);
+        let mut error_list = ErrorList::new();
+        error_list.immutable(&At::Root.child("data"), &self.data, &old.data);
         let mut errors = self.validate();
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 }

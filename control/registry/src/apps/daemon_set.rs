@@ -17,7 +17,8 @@ use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, drop_zero};
 use crate::validation::labels;
 
-/// Counts the changes of the template, for readers that know nothing of revisions.
+/// The annotation that counts changes of the template, for clients that predate
+/// ControllerRevisions.
 pub(crate) const TEMPLATE_GENERATION: &str = "deprecated.daemonset.template.generation";
 
 impl Strategy for DaemonSet {
@@ -161,12 +162,12 @@ fn set_template_generation(set: &mut DaemonSet, generation: i64) {
 fn validate_spec(errors: &mut ErrorList, spec: &DaemonSetSpec, at: &At) {
     let selector_at = at.child("selector");
     labels::validate_selector(errors, &spec.selector, &selector_at);
-    let carried = spec.template.metadata.as_ref();
-    let carried = carried.and_then(|metadata| metadata.labels.as_ref());
-    if !labels::selects(&spec.selector, carried) {
+    let template_labels = spec.template.metadata.as_ref();
+    let template_labels = template_labels.and_then(|metadata| metadata.labels.as_ref());
+    if !labels::selects(&spec.selector, template_labels) {
         errors.invalid(
             &at.child("template").child("metadata").child("labels"),
-            json!(carried),
+            json!(template_labels),
             "`selector` does not match template `labels`",
         );
     }
@@ -224,8 +225,8 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateDaemonSet, at
         count_or_percent(errors, value, at);
         is_too_much(errors, value, at);
     }
-    let some = |value: &IntOrString| amount(value).unwrap_or(0) != 0;
-    match (some(unavailable), some(surge)) {
+    let is_nonzero = |value: &IntOrString| amount(value).unwrap_or(0) != 0;
+    match (is_nonzero(unavailable), is_nonzero(surge)) {
         (true, true) => errors.invalid(
             &surge_at,
             json!(surge),

@@ -69,7 +69,8 @@ impl Strategy for Deployment {
         self.metadata.labels.clone_from(&old.metadata.labels);
     }
 
-    /// Annotations count too: `kubectl rollout` writes into them.
+    /// A change of annotations increments the generation too, because they are copied to the
+    /// ReplicaSet.
     fn desired_changed(&self, old: &Self) -> bool {
         self.spec != old.spec || self.metadata.annotations != old.metadata.annotations
     }

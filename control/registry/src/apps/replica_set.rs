@@ -55,43 +55,43 @@ impl Strategy for ReplicaSet {
     );
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         let (spec, at) = (&self.spec, At::Root.child("spec"));
-        found.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
-        found.not_negative(
+        errors.not_negative(&at.child("replicas"), i64::from(spec.replicas.unwrap_or(0)));
+        errors.not_negative(
             &at.child("minReadySeconds"),
             i64::from(spec.min_ready_seconds.unwrap_or(0)),
         );
-        template::validate(&mut found, &spec.selector, spec.template.as_ref(), &at);
-        found.into_errors()
+        template::validate(&mut errors, &spec.selector, spec.template.as_ref(), &at);
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = ErrorList::new();
-        found.immutable(
+        let mut error_list = ErrorList::new();
+        error_list.immutable(
             &At::Root.child("spec").child("selector"),
             &self.spec.selector,
             &old.spec.selector,
         );
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let status = self.status.clone().unwrap_or_default();
-        found.not_negative(&at.child("replicas"), i64::from(status.replicas));
+        errors.not_negative(&at.child("replicas"), i64::from(status.replicas));
         for (name, count) in [
             ("fullyLabeledReplicas", status.fully_labeled_replicas),
             ("readyReplicas", status.ready_replicas),
             ("availableReplicas", status.available_replicas),
         ] {
             let count = count.unwrap_or(0);
-            found.not_negative(&at.child(name), i64::from(count));
+            errors.not_negative(&at.child(name), i64::from(count));
             if count > status.replicas {
-                found.invalid(
+                errors.invalid(
                     &at.child(name),
                     count,
                     "cannot be greater than status.replicas",
@@ -99,13 +99,13 @@ impl Strategy for ReplicaSet {
             }
         }
         if status.available_replicas > status.ready_replicas {
-            found.invalid(
+            errors.invalid(
                 &at.child("availableReplicas"),
                 status.available_replicas.unwrap_or(0),
                 "cannot be greater than readyReplicas",
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {

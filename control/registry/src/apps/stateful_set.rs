@@ -20,7 +20,7 @@ use crate::validation::labels;
 use crate::validation::names;
 
 impl Strategy for StatefulSet {
-    // Its pods are hosts of this name and a number.
+    // The name becomes part of each pod's hostname.
     const NAME: NameRule = NameRule::DnsLabel;
     const GENERATION: bool = true;
 
@@ -93,7 +93,7 @@ impl Strategy for StatefulSet {
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let (spec, at) = (&self.spec, At::Root.child("spec"));
-        validate_fixed(&mut errors, spec, &at);
+        validate_immutable_fields(&mut errors, spec, &at);
         validate_spec(&mut errors, spec, true, &at);
         errors.into_errors()
     }
@@ -101,7 +101,8 @@ impl Strategy for StatefulSet {
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
         let (spec, before, at) = (&self.spec, &old.spec, At::Root.child("spec"));
-        // What was let in once may stay: only a set that was sound before must be sound now.
+        // The template is validated only if the old spec was valid, so that a stored invalid
+        // StatefulSet can still be updated.
         let mut faults = ErrorList::new();
         validate_spec(&mut faults, before, true, &at);
         validate_spec(&mut errors, spec, faults.is_empty(), &at);
@@ -192,8 +193,9 @@ impl Strategy for StatefulSet {
     }
 }
 
-/// What can never be changed, and so is looked at once.
-fn validate_fixed(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
+/// Validates `serviceName` and the claim templates. They are immutable, so this runs only on
+/// create.
+fn validate_immutable_fields(errors: &mut ErrorList, spec: &StatefulSetSpec, at: &At) {
     if let Some(service) = text(&spec.service_name) {
         errors.faults(&at.child("serviceName"), service, names::dns_label(service));
     }
@@ -242,17 +244,17 @@ fn validate_spec(errors: &mut ErrorList, spec: &StatefulSetSpec, with_template: 
         );
     }
     let at = at.child("template");
-    let carried = spec.template.metadata.as_ref();
-    let carried = carried.and_then(|metadata| metadata.labels.as_ref());
-    if errors.len() == before && !labels::selects(&spec.selector, carried) {
+    let template_labels = spec.template.metadata.as_ref();
+    let template_labels = template_labels.and_then(|metadata| metadata.labels.as_ref());
+    if errors.len() == before && !labels::selects(&spec.selector, template_labels) {
         errors.invalid(
             &at.child("metadata").child("labels"),
-            json!(carried),
+            json!(template_labels),
             "`selector` does not match template `labels`",
         );
     }
     if with_template {
-        pod::spec::validate_template(errors, &as_its_pods(spec), &at);
+        pod::spec::validate_template(errors, &effective_template(spec), &at);
     }
     let Some(pod) = &spec.template.spec else {
         return;
@@ -306,8 +308,9 @@ fn validate_rolling(errors: &mut ErrorList, rolling: &RollingUpdateStatefulSetSt
     is_too_much(errors, unavailable, &at);
 }
 
-/// The template with what the controller puts into it: volumes of the claims, and names that are not the template's to give.
-fn as_its_pods(spec: &StatefulSetSpec) -> PodTemplateSpec {
+/// Returns the template as the controller will use it: with a volume for each claim template, and
+/// without `hostname` and `subdomain`, which the controller overwrites.
+fn effective_template(spec: &StatefulSetSpec) -> PodTemplateSpec {
     let mut template = spec.template.clone();
     let Some(pod) = &mut template.spec else {
         return template;

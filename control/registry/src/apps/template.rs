@@ -19,7 +19,7 @@ pub fn same_spec(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
         spec.containers.iter().map(|container| &container.image)
     }
     match (&a.spec, &b.spec) {
-        // Most revisions differ in an image, which shows without encoding them.
+        // Most revisions differ in an image, which can be detected without encoding the specs.
         (Some(a), Some(b)) if a != b && images(a).eq(images(b)) => {
             let (a, b) = (caravel_codec::to_vec(a), caravel_codec::to_vec(b));
             let ty = Schema::get().of("io.k8s.api.core.v1.PodSpec");
@@ -30,7 +30,7 @@ pub fn same_spec(a: &PodTemplateSpec, b: &PodTemplateSpec) -> bool {
     }
 }
 
-/// What is wrong with a selector and a template. `at` is where the specification stands.
+/// Validates a selector and a template. `at` is the path of the workload's spec.
 pub fn validate(
     errors: &mut ErrorList,
     selector: &LabelSelector,
@@ -38,7 +38,8 @@ pub fn validate(
     at: &At,
 ) {
     let selector_at = at.child("selector");
-    // Upstream tells a missing selector from an empty one; the type here does not, and missing is what happens.
+    // Upstream distinguishes a missing selector from an empty one. The Rust type cannot, so both
+    // are reported as missing, which is the common mistake.
     let missing = labels::is_empty(selector);
     if missing {
         errors.required(&selector_at, "");
@@ -50,14 +51,14 @@ pub fn validate(
     let Some(template) = template else {
         return errors.required(&at, "");
     };
-    let carried = template
+    let template_labels = template
         .metadata
         .as_ref()
         .and_then(|meta| meta.labels.as_ref());
-    if missing || (valid && !labels::selects(selector, carried)) {
+    if missing || (valid && !labels::selects(selector, template_labels)) {
         errors.invalid(
             &at.child("metadata").child("labels"),
-            json!(carried),
+            json!(template_labels),
             "`selector` does not match template `labels`",
         );
     }

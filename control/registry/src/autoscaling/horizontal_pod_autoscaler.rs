@@ -15,9 +15,9 @@ use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, NOT_NEGATIVE, drop_zero};
 use crate::validation::quantities;
 
-/// Of the CPU that is requested, where nothing else is asked for.
+/// The default target, as a percentage of the requested CPU.
 const UTILIZATION: i32 = 80;
-/// Longest stabilization window and longest period of a policy, in seconds.
+/// The maximum stabilization window and, below, the maximum period of a policy, in seconds.
 const MAX_WINDOW: i32 = 3600;
 const MAX_PERIOD: i32 = 1800;
 
@@ -79,10 +79,10 @@ impl Strategy for HorizontalPodAutoscaler {
         }
         if let Some(behavior) = &mut spec.behavior {
             let up = behavior.scale_up.get_or_insert_default();
-            fill(up, &[("Pods", 4), ("Percent", 100)]);
+            default_rules(up, &[("Pods", 4), ("Percent", 100)]);
             up.stabilization_window_seconds.get_or_insert(0);
-            // The window of scaling in is the controller's, where none is given.
-            fill(
+            // The scale-down window has no default here; the controller supplies one.
+            default_rules(
                 behavior.scale_down.get_or_insert_default(),
                 &[("Percent", 100)],
             );
@@ -118,7 +118,7 @@ impl Strategy for HorizontalPodAutoscaler {
     }
 }
 
-/// The metric that an autoscaler without any has.
+/// Returns the default metric, for an autoscaler that has none.
 fn cpu(utilization: i32) -> MetricSpec {
     MetricSpec {
         type_: "Resource".to_owned(),
@@ -134,8 +134,8 @@ fn cpu(utilization: i32) -> MetricSpec {
     }
 }
 
-/// Defaults of what rules leave out; `policies` within 15 seconds each.
-fn fill(rules: &mut HPAScalingRules, policies: &[(&str, i32)]) {
+/// Sets the defaults of scaling rules. Each of the default `policies` has a period of 15 seconds.
+fn default_rules(rules: &mut HPAScalingRules, policies: &[(&str, i32)]) {
     rules.select_policy.get_or_insert_with(|| "Max".to_owned());
     rules.policies.get_or_insert_with(|| {
         let policy = |(kind, value): &(&str, i32)| HPAScalingPolicy {
@@ -171,14 +171,18 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     let target = &spec.scale_target_ref;
     let group = match old.map(|old| &old.spec.scale_target_ref) {
         Some(old) if old.api_version == target.api_version && old.kind == target.kind => Group::Any,
-        // The one kind of the core group that scales.
+        // This is the only scalable kind in the core group.
         _ if target.kind == "ReplicationController" => Group::MayBeCore,
         _ => Group::Named,
     };
     reference(&mut errors, target, &at.child("scaleTargetRef"), group);
-    let kept = old.and_then(|old| old.spec.metrics.as_ref()) == spec.metrics.as_ref();
+    let metrics_unchanged = old.and_then(|old| old.spec.metrics.as_ref()) == spec.metrics.as_ref();
     for (index, metric) in spec.metrics.iter().flatten().enumerate() {
-        let group = if kept { Group::Any } else { Group::MayBeCore };
+        let group = if metrics_unchanged {
+            Group::Any
+        } else {
+            Group::MayBeCore
+        };
         metric::validate(
             &mut errors,
             metric,
@@ -205,12 +209,12 @@ fn validate(hpa: &HorizontalPodAutoscaler, old: Option<&HorizontalPodAutoscaler>
     errors.into_errors()
 }
 
-/// What a reference's `apiVersion` must say.
+/// Which API groups a reference's `apiVersion` may have. `Named` excludes the core group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Group {
     Named,
     MayBeCore,
-    /// What was taken before stays as it is.
+    /// The reference is unchanged by an update, so its `apiVersion` is not checked.
     Any,
 }
 
@@ -298,7 +302,7 @@ mod tests {
 
     const RULES: Typed<HorizontalPodAutoscaler> = Typed::NEW;
 
-    fn made(spec: Value) -> Box<dyn Object> {
+    fn autoscaler(spec: Value) -> Box<dyn Object> {
         let mut whole = json!({"scaleTargetRef": {"apiVersion": "apps/v1", "kind": "Deployment", "name": "d"}, "maxReplicas": 3});
         whole
             .as_object_mut()
@@ -314,9 +318,9 @@ mod tests {
 
     #[test]
     fn defaults_are_upstreams() {
-        let spec =
-            made(json!({"behavior": {"scaleDown": {"selectPolicy": "Min"}}})).to_value()["spec"]
-                .clone();
+        let spec = autoscaler(json!({"behavior": {"scaleDown": {"selectPolicy": "Min"}}}))
+            .to_value()["spec"]
+            .clone();
         let cpu = json!({"type": "Resource", "resource": {"name": "cpu", "target": {"type": "Utilization", "averageUtilization": 80}}});
         assert_eq!(
             (&spec["minReplicas"], &spec["metrics"]),
@@ -333,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn invalid_fields_are_reported() {
         let pods = |target: Value| json!({"metrics": [{"type": "Pods", "pods": {"metric": {"name": "m"}, "target": target}}]});
         for (spec, want) in [
             (json!({}), "[]"),
@@ -414,16 +418,17 @@ mod tests {
                 "spec.metrics[0].pods: Forbidden: must populate the given metric source only",
             ),
         ] {
-            let message = RULES.validate(&*made(spec.clone())).message();
+            let message = RULES.validate(&*autoscaler(spec.clone())).message();
             assert!(message.contains(want), "{spec}: {message}");
         }
     }
 
     #[test]
     fn an_old_autoscaler_may_keep_its_reference_and_counts_changes() {
-        let old = made(json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}}));
-        let mut new =
-            made(json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "maxReplicas": 9}));
+        let old = autoscaler(json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}}));
+        let mut new = autoscaler(
+            json!({"scaleTargetRef": {"kind": "Deployment", "name": "d"}, "maxReplicas": 9}),
+        );
         RULES.prepare_update(&mut *new, &*old);
         assert_eq!(RULES.validate_update(&*new, &*old).message(), "[]");
         assert_eq!(

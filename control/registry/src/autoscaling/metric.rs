@@ -1,4 +1,5 @@
-//! One metric of an autoscaler: exactly one source, which its type names, with a target that this source can have.
+//! Validates one metric of an autoscaler. It must have exactly the source that its `type` names,
+//! with a target that suits that source.
 //!
 //! Follows `pkg/apis/autoscaling/validation/validation.go` (`validateMetricSpec`).
 
@@ -17,7 +18,7 @@ const TYPES: [&str; 5] = [
     "Resource",
 ];
 
-/// The targets of whichever sources are there.
+/// Returns the target of each source that is set.
 pub(super) fn targets(spec: &MetricSpec) -> impl Iterator<Item = &MetricTarget> {
     [
         spec.object.as_ref().map(|source| &source.target),
@@ -86,11 +87,11 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &MetricSpec, at: &At, group
             spec.container_resource.is_some(),
         ),
     ];
-    for (named, name, there) in sources {
-        if named == kind && !there {
+    for (named, name, is_set) in sources {
+        if named == kind && !is_set {
             let why = "must populate information for the given metric source";
             errors.required(&at.child(name), why);
-        } else if named != kind && there && TYPES.contains(&kind) {
+        } else if named != kind && is_set && TYPES.contains(&kind) {
             let why = "must populate the given metric source only";
             errors.forbidden(&at.child(name), why);
         }

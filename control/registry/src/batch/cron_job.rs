@@ -13,7 +13,7 @@ use crate::core::pod;
 use crate::strategy::{Strategy, spec_and_status};
 use crate::validation::error_list::{At, ErrorList, default_text, text};
 
-/// 63 characters of a Job's name, less what a time adds to it.
+/// A Job's name may have 63 characters, and the controller appends 11 for the scheduled time.
 const NAME_MAX: usize = 52;
 
 fn job_of(cron: &CronJob) -> Option<&JobSpec> {

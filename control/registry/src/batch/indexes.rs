@@ -1,8 +1,9 @@
-//! Sets of a Job's indexes as its writers spell them: `0,3-5,9`, in rising order.
+//! Parses sets of Job completion indexes, such as `0,3-5,9`. They must be in increasing order.
 //!
 //! Follows `validateIndexesFormat` of `pkg/apis/batch/validation`.
 
-/// First and last index of each interval; what is wrong with the text, if it is no such set of a Job of so many completions.
+/// Returns the first and last index of each interval. It fails if the text is malformed, or an
+/// index is not below `completions`.
 pub fn parse(text: &str, completions: i32) -> Result<Vec<(i32, i32)>, String> {
     let mut intervals: Vec<(i32, i32)> = Vec::new();
     for part in text.split(',').filter(|_| !text.is_empty()) {
@@ -10,7 +11,7 @@ pub fn parse(text: &str, completions: i32) -> Result<Vec<(i32, i32)>, String> {
         if let Some((_, previous)) = intervals.last()
             && *previous >= first
         {
-            return Err(rising(*previous, first));
+            return Err(order_error(*previous, first));
         }
         intervals.push((first, last));
     }
@@ -21,7 +22,7 @@ pub fn count(intervals: &[(i32, i32)]) -> i32 {
     intervals.iter().map(|(first, last)| last - first + 1).sum()
 }
 
-/// The first index that is in both.
+/// Returns the lowest index that is in both sets.
 pub fn common(one: &[(i32, i32)], other: &[(i32, i32)]) -> Option<i32> {
     let (mut one, mut other) = (one.iter().peekable(), other.iter().peekable());
     while let (Some(a), Some(b)) = (one.peek(), other.peek()) {
@@ -50,7 +51,7 @@ fn interval(text: &str, completions: i32) -> Result<(i32, i32), String> {
     match text.split('-').collect::<Vec<_>>()[..] {
         [only] => index(only).map(|index| (index, index)),
         [first, last] => match (index(first)?, index(last)?) {
-            (first, last) if first >= last => Err(rising(first, last)),
+            (first, last) if first >= last => Err(order_error(first, last)),
             both => Ok(both),
         },
         _ => Err(format!(
@@ -59,7 +60,7 @@ fn interval(text: &str, completions: i32) -> Result<(i32, i32), String> {
     }
 }
 
-fn rising(previous: i32, current: i32) -> String {
+fn order_error(previous: i32, current: i32) -> String {
     format!("non-increasing order, previous: {previous}, current: {current}")
 }
 

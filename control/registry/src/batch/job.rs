@@ -17,7 +17,7 @@ use crate::{validation::labels, validation::names};
 
 const JOB_NAME: &str = "batch.kubernetes.io/job-name";
 const CONTROLLER_UID: &str = "batch.kubernetes.io/controller-uid";
-/// The same labels as they were called first.
+/// The legacy, unprefixed names of the same labels.
 const OLD_JOB_NAME: &str = "job-name";
 const OLD_CONTROLLER_UID: &str = "controller-uid";
 
@@ -71,7 +71,7 @@ impl Strategy for Job {
             .get_or_insert_with(|| replaced.to_owned());
         spec.manual_selector.get_or_insert(false);
         job_spec::apply_defaults(spec);
-        carry_labels(&mut self.metadata, spec);
+        default_labels(&mut self.metadata, spec);
     }
 
     fn prepare_create(&mut self) {
@@ -79,7 +79,7 @@ impl Strategy for Job {
         let spec = self.spec.get_or_insert_default();
         if spec.manual_selector != Some(true) {
             generate_selector(&self.metadata, spec);
-            carry_labels(&mut self.metadata, spec);
+            default_labels(&mut self.metadata, spec);
         }
     }
 
@@ -87,10 +87,10 @@ impl Strategy for Job {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        generated_selector(&mut errors, self);
-        whole(&mut errors, self);
+        validate_generated_selector(&mut errors, self);
+        validate_job(&mut errors, self);
         if spec_of(self).selector.as_ref().is_some_and(|selector| {
-            Selector::from_label_selector(Some(selector)).is_ok_and(|it| it.is_empty())
+            Selector::from_label_selector(Some(selector)).is_ok_and(|parsed| parsed.is_empty())
         }) {
             let at = At::Root.child("spec");
             errors.invalid(
@@ -104,8 +104,8 @@ impl Strategy for Job {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        whole(&mut errors, self);
-        changes(&mut errors, self, old);
+        validate_job(&mut errors, self);
+        validate_changes(&mut errors, self, old);
         errors.into_errors()
     }
 
@@ -138,18 +138,20 @@ fn labels_of(template: &PodTemplateSpec) -> Option<&std::collections::BTreeMap<S
     template.metadata.as_ref()?.labels.as_ref()
 }
 
-/// A Job without labels has those of its pods, once these are complete.
-fn carry_labels(metadata: &mut ObjectMeta, spec: &JobSpec) {
-    let carried = labels_of(&spec.template);
+/// Copies the template's labels to a Job that has none. If the selector is generated, this waits
+/// until the generated labels are present.
+fn default_labels(metadata: &mut ObjectMeta, spec: &JobSpec) {
+    let template_labels = labels_of(&spec.template);
     let complete = spec.manual_selector == Some(true)
-        || carried.is_some_and(|labels| labels.contains_key(JOB_NAME));
+        || template_labels.is_some_and(|labels| labels.contains_key(JOB_NAME));
     let own = metadata.labels.as_ref();
     if complete && own.is_none_or(|own| own.is_empty()) {
-        metadata.labels = carried.cloned();
+        metadata.labels = template_labels.cloned();
     }
 }
 
-/// Gives the pods labels that only this Job's have, and selects by them. What the user set stays, and is judged later.
+/// Adds labels with the Job's name and UID to the template, and selects by the UID. Values that the
+/// user set are kept, and validated later.
 fn generate_selector(metadata: &ObjectMeta, spec: &mut JobSpec) {
     let name = metadata.name().to_owned();
     let uid = metadata.uid().to_owned();
@@ -170,7 +172,7 @@ fn generate_selector(metadata: &ObjectMeta, spec: &mut JobSpec) {
     selected.entry(CONTROLLER_UID.to_owned()).or_insert(uid);
 }
 
-fn generated_selector(errors: &mut ErrorList, job: &Job) {
+fn validate_generated_selector(errors: &mut ErrorList, job: &Job) {
     let spec = spec_of(job);
     let Some(selector) = spec
         .selector
@@ -185,7 +187,7 @@ fn generated_selector(errors: &mut ErrorList, job: &Job) {
     let at = spec_at.child("template");
     let at = at.child("metadata");
     let at = at.child("labels");
-    let carried = labels_of(&spec.template);
+    let template_labels = labels_of(&spec.template);
     let mut expected = std::collections::BTreeMap::new();
     for (key, value) in [
         (OLD_CONTROLLER_UID, uid),
@@ -193,11 +195,13 @@ fn generated_selector(errors: &mut ErrorList, job: &Job) {
         (CONTROLLER_UID, uid),
         (JOB_NAME, name),
     ] {
-        match carried.and_then(|labels| labels.get(key)) {
+        match template_labels.and_then(|labels| labels.get(key)) {
             None => errors.required(&at.key(key), format!("must be '{value}'")),
-            Some(actual) if actual != value => {
-                errors.invalid(&at.key(key), json!(carried), format!("must be '{value}'"))
-            }
+            Some(actual) if actual != value => errors.invalid(
+                &at.key(key),
+                json!(template_labels),
+                format!("must be '{value}'"),
+            ),
             Some(_) => {}
         }
         expected.insert(key.to_owned(), value.to_owned());
@@ -211,8 +215,8 @@ fn generated_selector(errors: &mut ErrorList, job: &Job) {
     }
 }
 
-/// What any Job must be, new or changed.
-fn whole(errors: &mut ErrorList, job: &Job) {
+/// Runs the checks that apply to both create and update.
+fn validate_job(errors: &mut ErrorList, job: &Job) {
     let spec = spec_of(job);
     let at = At::Root.child("spec");
     job_spec::validate(errors, spec, &at);
@@ -221,11 +225,11 @@ fn whole(errors: &mut ErrorList, job: &Job) {
         None => errors.required(&selector_at, ""),
         Some(selector) => {
             labels::validate_selector(errors, selector, &selector_at);
-            let carried = labels_of(&spec.template);
-            if !labels::selects(selector, carried) {
+            let template_labels = labels_of(&spec.template);
+            if !labels::selects(selector, template_labels) {
                 errors.invalid(
                     &at.child("template").child("metadata").child("labels"),
-                    json!(carried),
+                    json!(template_labels),
                     "`selector` does not match template `labels`",
                 );
             }
@@ -246,8 +250,8 @@ fn whole(errors: &mut ErrorList, job: &Job) {
     }
 }
 
-/// What may not become of a Job that is there.
-fn changes(errors: &mut ErrorList, job: &Job, old: &Job) {
+/// Checks that an update changes no immutable field.
+fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     let (new, before) = (spec_of(job), spec_of(old));
     let at = At::Root.child("spec");
     let completions_at = at.child("completions");
@@ -264,7 +268,7 @@ fn changes(errors: &mut ErrorList, job: &Job, old: &Job) {
         );
     }
     errors.immutable(&at.child("selector"), &new.selector, &before.selector);
-    template_changes(errors, &new.template, old, &at.child("template"));
+    validate_template_changes(errors, &new.template, old, &at.child("template"));
     errors.immutable(
         &at.child("completionMode"),
         &new.completion_mode,
@@ -288,8 +292,9 @@ fn changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     );
 }
 
-/// While a Job is suspended and has no pods, a queue may still say where they go and what they get.
-fn template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
+/// The template is immutable, except while the Job is suspended and has no active pods. A queue
+/// controller may then change the scheduling constraints and the resources.
+fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
     let status = old.status.clone().unwrap_or_default();
     let idle = status.active.unwrap_or(0) == 0
         && (status.start_time.is_none() || job_status::is(&status, "Suspended"));

@@ -1,4 +1,4 @@
-//! A Job's specification, wherever it stands: in a Job or in the template of a CronJob.
+//! Defaults and validates a `JobSpec`, in a Job or in a CronJob's template.
 //!
 //! Follows `validateJobSpec` of `pkg/apis/batch/validation` and `pkg/api/job/warnings.go`.
 
@@ -9,12 +9,13 @@ use crate::core::pod;
 use crate::validation::error_list::{At, ErrorList, default_text};
 use crate::validation::names;
 
-/// Pods that an Indexed Job may run at once, and indexes that may fail.
+/// The maximum `parallelism` and `maxFailedIndexes` of an Indexed Job.
 const INDEXED_MAX: i32 = 100_000;
-/// The same where `completions` is above [`INDEXED_MAX`] and each index may fail on its own.
+/// The lower maximum that applies if `completions` exceeds [`INDEXED_MAX`] and
+/// `backoffLimitPerIndex` is set.
 const INDEXED_MANY_MAX: i32 = 10_000;
 const MANAGED_BY_MAX: usize = 63;
-/// What a path may hold beside letters and digits (RFC 3986).
+/// The characters that a URL path may contain besides letters and digits (RFC 3986).
 const PATH: &str = "/-._~%!$&'()*+,;=:";
 const PATH_AS_REGEX: &str = "/\\-._~%!$&'()*+,;=:";
 
@@ -26,7 +27,8 @@ pub fn normalise(spec: &mut JobSpec) {
     pod::normalise::template(&mut spec.template);
 }
 
-/// What holds in the template of a CronJob too; the rest is defaulted in the Job that is made of it.
+/// Applies the defaults that a CronJob's template gets too. The others are applied to the Job
+/// itself.
 pub fn apply_defaults(spec: &mut JobSpec) {
     let rules = spec
         .pod_failure_policy
@@ -38,7 +40,7 @@ pub fn apply_defaults(spec: &mut JobSpec) {
     pod::defaults::template(&mut spec.template);
 }
 
-/// All but the selector.
+/// Validates everything except the selector.
 pub fn validate(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     for (name, value) in [
         ("parallelism", spec.parallelism.map(i64::from)),
@@ -186,7 +188,7 @@ fn restart_policy(errors: &mut ErrorList, spec: &JobSpec, at: &At) {
     let at = at.child("spec");
     let at = at.child("restartPolicy");
     match policy.unwrap_or_default() {
-        // The default of pods is no choice that anybody made for a Job.
+        // `Always` is the pod default, so it is reported as a missing value.
         "" | "Always" => errors.required(&at, "valid values: \"OnFailure\", \"Never\""),
         "OnFailure" if spec.pod_failure_policy.is_some() => errors.invalid(
             &at,
@@ -218,7 +220,7 @@ pub fn warnings(spec: &JobSpec, at: &At) -> Vec<String> {
     warnings
 }
 
-/// A warning for a name that pods and their hosts cannot be called by.
+/// Warns if the name is not a DNS label, since pod names and hostnames are derived from it.
 pub fn name_warning(name: &str) -> Option<String> {
     let faults = names::dns_label(name);
     (!faults.is_empty()).then(|| {

@@ -1,7 +1,8 @@
-//! What a Job's status may be, and become: its writer may be a controller that is not ours (`spec.managedBy`).
+//! Validates updates of a Job's status, which an external controller may write (`spec.managedBy`).
 //!
-//! Follows `validateJobStatus` and `ValidateJobStatusUpdate` of `pkg/apis/batch/validation`. A rule is asked only where the
-//! fields that it is about changed: what was wrong before hinders no other change.
+//! Most rules are checked only if their fields changed, so an existing violation does not block
+//! other updates. Follows `validateJobStatus` and `ValidateJobStatusUpdate` of
+//! `pkg/apis/batch/validation`.
 
 use k8s_openapi::api::batch::v1::{Job, JobSpec, JobStatus};
 use serde_json::json;
@@ -9,7 +10,7 @@ use serde_json::json;
 use super::{indexes, job_spec};
 use crate::validation::error_list::{At, ErrorList, drop_zero, text};
 
-/// Has the Job this condition?
+/// Whether the condition of this type is `True`.
 pub fn is(status: &JobStatus, kind: &str) -> bool {
     has(status, kind, "True")
 }
@@ -156,10 +157,10 @@ fn conditions(
 
 fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &JobSpec, at: &At) {
     let (start_at, end_at) = (at.child("startTime"), at.child("completionTime"));
-    let started = before.start_time != after.start_time;
-    let ended = before.completion_time != after.completion_time;
+    let start_time_changed = before.start_time != after.start_time;
+    let completion_time_changed = before.completion_time != after.completion_time;
     let complete = is(after, "Complete");
-    if complete != is(before, "Complete") || ended {
+    if complete != is(before, "Complete") || completion_time_changed {
         match (&after.completion_time, complete) {
             (Some(time), false) => errors.invalid(
                 &end_at,
@@ -172,9 +173,11 @@ fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &J
             _ => {}
         }
     }
-    if let (Some(start), Some(end), true) =
-        (&after.start_time, &after.completion_time, started || ended)
-        && end.0 < start.0
+    if let (Some(start), Some(end), true) = (
+        &after.start_time,
+        &after.completion_time,
+        start_time_changed || completion_time_changed,
+    ) && end.0 < start.0
     {
         errors.invalid(
             &end_at,
@@ -186,7 +189,7 @@ fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &J
         errors.immutable(&end_at, &after.completion_time, &before.completion_time);
     }
     let resumes = is(before, "Suspended") && has(after, "Suspended", "False");
-    if before.start_time.is_some() && started && !resumes && spec.suspend != Some(true) {
+    if before.start_time.is_some() && start_time_changed && !resumes && spec.suspend != Some(true) {
         errors.invalid(
             &start_at,
             json!(after.start_time),
@@ -197,15 +200,16 @@ fn times(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, spec: &J
     if is_finished(after)
         && after.start_time.is_none()
         && !never_started
-        && (!is_finished(before) || started)
+        && (!is_finished(before) || start_time_changed)
     {
         errors.required(&start_at, "startTime is required for finished job");
     }
 }
 
-/// Nothing of a Job that has ended may still run or wait to be counted.
+/// Checks that `ready` does not exceed `active`, and that a finished Job has no active, terminating
+/// or uncounted pods.
 fn finished(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &At) {
-    let ends = is_finished(before) != is_finished(after);
+    let finished_changed = is_finished(before) != is_finished(after);
     let (active, ready) = (after.active.unwrap_or(0), after.ready.unwrap_or(0));
     if ready > active && (before.ready != after.ready || before.active != after.active) {
         let why = "cannot set more ready pods than active";
@@ -214,21 +218,21 @@ fn finished(errors: &mut ErrorList, before: &JobStatus, after: &JobStatus, at: &
     if !is_finished(after) {
         return;
     }
-    if active > 0 && (ends || before.active != after.active) {
+    if active > 0 && (finished_changed || before.active != after.active) {
         let why = "active>0 is invalid for finished job";
         errors.invalid(&at.child("active"), active, why);
     }
     let terminating = after.terminating.unwrap_or(0);
-    if terminating > 0 && (ends || before.terminating != after.terminating) {
+    if terminating > 0 && (finished_changed || before.terminating != after.terminating) {
         let why = "terminating>0 is invalid for finished job";
         errors.invalid(&at.child("terminating"), terminating, why);
     }
     let uncounted = &after.uncounted_terminated_pods;
-    let some = uncounted.as_ref().is_some_and(|pods| {
+    let has_uncounted = uncounted.as_ref().is_some_and(|pods| {
         let mut uids = pods.succeeded.iter().chain(&pods.failed).flatten();
         uids.next().is_some()
     });
-    if some && (ends || before.uncounted_terminated_pods != *uncounted) {
+    if has_uncounted && (finished_changed || before.uncounted_terminated_pods != *uncounted) {
         errors.invalid(
             &at.child("uncountedTerminatedPods"),
             json!(uncounted),

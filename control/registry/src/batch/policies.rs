@@ -15,14 +15,15 @@ use crate::validation::names;
 const RULES_MAX: usize = 20;
 const PATTERNS_MAX: usize = 20;
 const EXIT_CODES_MAX: usize = 255;
-/// Characters of `succeededIndexes`.
+/// The maximum length of `succeededIndexes`.
 const INDEXES_MAX: usize = 64 * 1024;
 
 const ACTIONS: &[&str] = &["Count", "FailIndex", "FailJob", "Ignore"];
 const OPERATORS: &[&str] = &["In", "NotIn"];
 const STATUSES: &[&str] = &["False", "True", "Unknown"];
 
-/// The value must be one of these; upstream names them too where there is none.
+/// Requires one of the `supported` values. As upstream does, it also lists them in the error for a
+/// missing value.
 fn one_of(errors: &mut ErrorList, at: &At, value: &str, supported: &[&str]) {
     if value.is_empty() {
         errors.required(at, format!("valid values: [{}]", quoted(supported)));

@@ -85,16 +85,16 @@ impl Strategy for PodCertificateRequest {
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
-        let [new, old] = [self, old].map(|it| it.status.clone().unwrap_or_default());
+        let [new, old] = [self, old].map(|request| request.status.clone().unwrap_or_default());
         let list = at.child("conditions");
         conditions::validate(&mut errors, &new.conditions, 1, &list);
-        errors.bounded(&list, &new.conditions, 1, |errors, it, at| {
+        errors.bounded(&list, &new.conditions, 1, |errors, condition, at| {
             errors.one_of(
                 &at.child("type"),
-                Some(&it.type_),
+                Some(&condition.type_),
                 &["Issued", "Denied", "Failed"],
             );
-            errors.one_of(&at.child("status"), Some(&it.status), &["True"]);
+            errors.one_of(&at.child("status"), Some(&condition.status), &["True"]);
         });
         let bare = PodCertificateRequestStatus {
             conditions: new.conditions.clone(),
@@ -139,7 +139,8 @@ fn requested_key(spec: &PodCertificateRequestSpec) -> Result<Vec<u8>, String> {
     }
 }
 
-/// The first field of an issued status that does not fit its certificate or the request.
+/// Validates an issued status against its certificate and the request. An error has the first
+/// invalid field and the reason.
 fn issued(
     spec: &PodCertificateRequestSpec,
     status: &PodCertificateRequestStatus,

@@ -14,7 +14,7 @@ pub const KUBELET_SERVING: &str = "kubernetes.io/kubelet-serving";
 pub const BUILT_IN: [&str; 3] = [CLIENT, KUBELET_CLIENT, KUBELET_SERVING];
 
 const NODE_PREFIX: &str = "system:node:";
-/// Servers' names and their group begin with this.
+/// The user names and the group of servers start with this prefix.
 const RESERVED_PREFIX: &str = "caravel:server";
 /// Nodes accept this user as the API server.
 const API_SERVER: &str = "system:kube-apiserver";
@@ -39,7 +39,7 @@ pub fn check_subject(signer: &str, request: &Request) -> Result<(), String> {
     }
 }
 
-/// The node that a request is for.
+/// Returns the node name in the request's common name, `system:node:<name>`.
 pub fn node_name(request: &Request) -> Option<&str> {
     request.common_names.first()?.strip_prefix(NODE_PREFIX)
 }

@@ -117,7 +117,7 @@ impl Strategy for CertificateSigningRequest {
         errors.into_errors()
     }
 
-    /// Only metadata changes.
+    /// An update can change only the metadata, so there is nothing to validate.
     fn validate_update(&self, _: &Self) -> FieldErrors {
         FieldErrors::new()
     }
@@ -128,15 +128,15 @@ impl Strategy for CertificateSigningRequest {
             self.status.clone().unwrap_or_default().conditions,
             at.child("conditions"),
         );
-        errors.no_duplicates(&list, conditions.iter().flatten().map(|it| &it.type_));
-        errors.bounded(&list, &conditions, usize::MAX, |errors, it, at| {
-            errors.required_name(&at.child("type"), &it.type_, |_| Vec::new());
-            let allowed: &[&str] = if FINAL.contains(&it.type_.as_str()) {
+        errors.no_duplicates(&list, conditions.iter().flatten().map(|entry| &entry.type_));
+        errors.bounded(&list, &conditions, usize::MAX, |errors, entry, at| {
+            errors.required_name(&at.child("type"), &entry.type_, |_| Vec::new());
+            let allowed: &[&str] = if FINAL.contains(&entry.type_.as_str()) {
                 &["True"]
             } else {
                 &["False", "True", "Unknown"]
             };
-            errors.one_of(&at.child("status"), Some(&it.status), allowed);
+            errors.one_of(&at.child("status"), Some(&entry.status), allowed);
         });
         if condition(self, "Approved")
             .and(condition(self, "Denied"))

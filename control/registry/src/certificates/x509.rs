@@ -1,4 +1,4 @@
-//! Parses PKCS#10 requests and PEM certificates into the values that validation and signers decide on.
+//! Parses PKCS#10 requests and PEM certificates into the fields that validation and signers need.
 
 use std::net::IpAddr;
 
@@ -87,15 +87,17 @@ impl Request {
             subject: subject.as_raw().to_vec(),
             common_names: subject
                 .iter_common_name()
-                .flat_map(|it| it.as_str())
+                .flat_map(|attribute| attribute.as_str())
                 .map(str::to_owned)
                 .collect(),
             organizations: subject
                 .iter_organization()
-                .flat_map(|it| it.as_str())
+                .flat_map(|attribute| attribute.as_str())
                 .map(str::to_owned)
                 .collect(),
-            unreadable_subject: subject.iter_attributes().any(|it| it.as_str().is_err()),
+            unreadable_subject: subject
+                .iter_attributes()
+                .any(|attribute| attribute.as_str().is_err()),
             ..Self::default()
         }
     }
@@ -129,7 +131,7 @@ pub struct Certificate {
     pub not_after: i64,
 }
 
-/// One or more certificates, and no other PEM block.
+/// Parses one or more PEM certificates, and rejects any other type of block.
 pub fn certificates(pem: &[u8]) -> Result<Vec<Certificate>, String> {
     let mut all = Vec::new();
     for (index, block) in Pem::iter_from_buffer(pem).enumerate() {

@@ -11,7 +11,8 @@ use crate::validation::names;
 
 impl Strategy for Lease {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
-    /// Who renews one without having seen it last could take it from its holder.
+    /// An update without a resourceVersion could take the Lease from a holder that the client has
+    /// not seen.
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn validate(&self) -> FieldErrors {

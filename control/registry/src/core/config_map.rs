@@ -1,4 +1,5 @@
-//! ConfigMaps: keys that are file names, a limited size, immutable on request.
+//! ConfigMaps. Their keys must be valid file names, their size is limited, and they can be marked
+//! immutable.
 //!
 //! Follows `ValidateConfigMap` and `ValidateConfigMapUpdate` of `pkg/apis/core/validation`.
 
@@ -9,23 +10,23 @@ use crate::strategy::Strategy;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
-/// All values of a ConfigMap (or Secret) together, in bytes.
+/// The maximum total size of the values of a ConfigMap or Secret, in bytes.
 pub const DATA_MAX: usize = 1024 * 1024;
 pub const IMMUTABLE_MESSAGE: &str = "field is immutable when `immutable` is set";
 
 impl Strategy for ConfigMap {
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         let (data_at, binary_at) = (At::Root.child("data"), At::Root.child("binaryData"));
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
-            found.faults(&data_at.key(key), key, names::config_key(key));
+            errors.faults(&data_at.key(key), key, names::config_key(key));
             if self
                 .binary_data
                 .as_ref()
                 .is_some_and(|binary| binary.contains_key(key))
             {
-                found.invalid(
+                errors.invalid(
                     &data_at.key(key),
                     key.as_str(),
                     "duplicate of key present in binaryData",
@@ -34,17 +35,17 @@ impl Strategy for ConfigMap {
             size += value.len();
         }
         for (key, value) in self.binary_data.iter().flatten() {
-            found.faults(&binary_at.key(key), key, names::config_key(key));
+            errors.faults(&binary_at.key(key), key, names::config_key(key));
             size += value.0.len();
         }
         if size > DATA_MAX {
-            found.too_long(&At::Root.child(""), DATA_MAX);
+            errors.too_long(&At::Root.child(""), DATA_MAX);
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut error_list = ErrorList::new();
         if old.immutable == Some(true) {
             for (name, changed) in [
                 ("immutable", self.immutable != Some(true)),
@@ -52,11 +53,11 @@ impl Strategy for ConfigMap {
                 ("binaryData", self.binary_data != old.binary_data),
             ] {
                 if changed {
-                    found.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
+                    error_list.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }
-        let mut errors = found.into_errors();
+        let mut errors = error_list.into_errors();
         errors.extend(self.validate());
         errors
     }

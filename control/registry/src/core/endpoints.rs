@@ -105,7 +105,7 @@ fn validate_address(errors: &mut ErrorList, address: &EndpointAddress, at: &At) 
     non_special_ip(errors, &address.ip, &at.child("ip"));
 }
 
-/// An address that traffic may be sent to: not unspecified, loopback or link-local.
+/// Validates an endpoint's address, which must not be unspecified, loopback or link-local.
 pub fn non_special_ip(errors: &mut ErrorList, text: &str, at: &At) {
     let Ok(ip) = text.parse::<std::net::IpAddr>() else {
         return errors.faults(at, text, names::ip(text));

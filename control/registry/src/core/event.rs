@@ -50,7 +50,7 @@ impl Strategy for Event {
     }
 }
 
-/// What an Event's members are called in the version that its writer speaks.
+/// The names of an Event's fields in the request's API group, for error messages.
 #[derive(Clone, Copy)]
 pub struct Names {
     pub object: &'static str,
@@ -103,7 +103,7 @@ pub fn field(event: &Event, path: &str) -> Option<String> {
     Some(value.clone().unwrap_or_default())
 }
 
-/// What is wrong with an Event; those with an `eventTime` are of the new make and checked in full.
+/// Validates an Event. Only new-style Events, which have an `eventTime`, are checked in full.
 pub fn validate(event: &Event, names: Names) -> FieldErrors {
     let mut errors = ErrorList::new();
     let namespace = event.metadata.namespace();
@@ -115,7 +115,7 @@ pub fn validate(event: &Event, names: Names) -> FieldErrors {
     let object_at = At::Root.child(names.object);
     let at = object_at.child("namespace");
     if about.is_empty() {
-        // What has no namespace is told of in the default one, or in the system's.
+        // An Event about a cluster-scoped object must be in `default` or `kube-system`.
         if !matches!(namespace, "default" | "kube-system") {
             errors.invalid(&at, about, "does not match event.namespace");
         }

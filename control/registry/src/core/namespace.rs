@@ -1,4 +1,5 @@
-//! Namespaces. Their own finalizers (`spec.finalizers`) hold them until they are empty.
+//! Namespaces. A deleted Namespace remains until its `spec.finalizers` are removed, which happens
+//! once it is empty.
 //!
 //! Follows `pkg/registry/core/namespace` and `ValidateNamespace*` of `pkg/apis/core/validation`.
 
@@ -37,7 +38,8 @@ impl Strategy for Namespace {
     }
 
     fn prepare_create(&mut self) {
-        // A generated name came after the defaults.
+        // The defaults run again, because the name label needs a name that may have been generated
+        // since.
         self.status = None;
         self.apply_defaults();
         let finalizers = self
@@ -50,7 +52,7 @@ impl Strategy for Namespace {
         }
     }
 
-    /// The finalizers have a subresource of their own.
+    /// Only the `finalize` subresource may change `spec.finalizers`.
     fn prepare_update(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
         self.status.clone_from(&old.status);
@@ -141,7 +143,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_namespace_is_born_active_and_held() {
+    fn a_new_namespace_is_active_and_has_a_finalizer() {
         let namespaces = Typed::<Namespace>::NEW;
         let mut object = namespaces
             .from_value(json!({"metadata": {"name": "a"}, "status": {"phase": "Terminating"}}))

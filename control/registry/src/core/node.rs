@@ -101,8 +101,8 @@ impl Strategy for Node {
                 errors.duplicate(&at.index(index), cidr.as_str());
             }
         }
-        let six = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
-        if six > 1 || cidrs.len() - six > 1 {
+        let ipv6_count = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
+        if ipv6_count > 1 || cidrs.len() - ipv6_count > 1 {
             errors.invalid(
                 &at,
                 json!(cidrs),
@@ -114,13 +114,13 @@ impl Strategy for Node {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        changed(&mut errors, self, old);
+        validate_changes(&mut errors, self, old);
         errors.into_errors()
     }
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        changed(&mut errors, self, old);
+        validate_changes(&mut errors, self, old);
         errors.into_errors()
     }
 
@@ -136,7 +136,7 @@ impl Strategy for Node {
     }
 }
 
-fn changed(errors: &mut ErrorList, new: &Node, old: &Node) {
+fn validate_changes(errors: &mut ErrorList, new: &Node, old: &Node) {
     resources(errors, new);
     let addresses = new
         .status
@@ -192,7 +192,7 @@ fn resources(errors: &mut ErrorList, node: &Node) {
     }
 }
 
-/// Upstream names the taints as if they were metadata.
+/// Errors have the path `metadata.taints`, as upstream's do.
 fn taints(errors: &mut ErrorList, spec: &NodeSpec) {
     let at = At::Root.child("metadata");
     let at = at.child("taints");

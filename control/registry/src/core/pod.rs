@@ -1,7 +1,6 @@
-//! Pods.
+//! Pods. The submodules have the defaults and validation, which workload templates share.
 //!
-//! Follows `pkg/registry/core/pod/strategy.go`; defaults and validation, shared with the templates of workloads, are in
-//! the files below.
+//! Follows `pkg/registry/core/pod/strategy.go`.
 
 pub mod container;
 pub mod defaults;
@@ -133,7 +132,7 @@ impl Strategy for Pod {
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        whole(&mut errors, self);
+        validate_pod(&mut errors, self);
         let at = At::Root.child("spec");
         let spec = spec_of(self);
         if spec
@@ -160,7 +159,7 @@ impl Strategy for Pod {
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = ErrorList::new();
-        whole(&mut errors, self);
+        validate_pod(&mut errors, self);
         update::validate(&mut errors, self, old);
         errors.into_errors()
     }
@@ -176,7 +175,7 @@ impl Strategy for Pod {
         warnings::of_spec(spec_of(self), &At::Root.child("spec"))
     }
 
-    /// A pod that runs nowhere, or has ended, has nothing to be graceful about.
+    /// A pod that is unscheduled or has terminated is deleted without a grace period.
     fn grace(&self, requested: Option<i64>) -> Grace {
         let spec = spec_of(self);
         let phase = self
@@ -222,8 +221,8 @@ fn spec_of(pod: &Pod) -> &PodSpec {
     pod.spec.as_ref().unwrap_or(&NONE)
 }
 
-/// What any pod must be, new or changed.
-fn whole(errors: &mut ErrorList, pod: &Pod) {
+/// Runs the checks that apply to both create and update.
+fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
     let spec = spec_of(pod);
     if let Some(annotations) = &pod.metadata.annotations {
         spec::validate_annotations(

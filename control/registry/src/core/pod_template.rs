@@ -1,4 +1,4 @@
-//! PodTemplates: descriptions of pods that are kept for later.
+//! PodTemplates.
 //!
 //! Follows `pkg/registry/core/podtemplate/strategy.go`.
 

@@ -1,6 +1,8 @@
-//! ReplicationControllers: ReplicaSets as they were first, with a selector that is a plain set of labels.
+//! ReplicationControllers, the predecessors of ReplicaSets. Their selector is a plain map of
+//! labels.
 //!
-//! Follows `pkg/registry/core/replicationcontroller/strategy.go` and `pkg/apis/core/{v1,validation}`.
+//! Follows `pkg/registry/core/replicationcontroller/strategy.go` and
+//! `pkg/apis/core/{v1,validation}`.
 
 use std::collections::BTreeMap;
 
@@ -141,11 +143,11 @@ fn validate_template(
     selector: &BTreeMap<String, String>,
     at: &At,
 ) {
-    let carried = labels_of(template).cloned().unwrap_or_default();
-    if !Selector::from_map(selector).matches(&carried) {
+    let template_labels = labels_of(template).cloned().unwrap_or_default();
+    if !Selector::from_map(selector).matches(&template_labels) {
         errors.invalid(
             &at.child("metadata").child("labels"),
-            json!(carried),
+            json!(template_labels),
             "`selector` does not match template `labels`",
         );
     }
@@ -186,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn the_template_says_what_is_selected() {
+    fn the_selector_defaults_to_the_template_labels() {
         let value = controller(json!({})).to_value();
         assert_eq!(value["spec"]["selector"], json!({"app": "a"}));
         assert_eq!(value["metadata"]["labels"], json!({"app": "a"}));

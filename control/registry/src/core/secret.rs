@@ -1,4 +1,5 @@
-//! Secrets: typed, of limited size, immutable on request. `stringData` is for writing only.
+//! Secrets. Their type determines the required keys, and the write-only `stringData` is merged into
+//! `data`. Like ConfigMaps, they have a size limit and can be marked immutable.
 //!
 //! Follows `ValidateSecret` of `pkg/apis/core/validation` and the conversion of `stringData`.
 
@@ -38,15 +39,15 @@ impl Strategy for Secret {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("data");
         let mut size = 0;
         for (key, value) in self.data.iter().flatten() {
-            found.faults(&at.key(key), key, names::config_key(key));
+            errors.faults(&at.key(key), key, names::config_key(key));
             size += value.0.len();
         }
         if size > DATA_MAX {
-            found.too_long(&at, DATA_MAX);
+            errors.too_long(&at, DATA_MAX);
         }
         let value = |key: &str| {
             self.data
@@ -54,9 +55,9 @@ impl Strategy for Secret {
                 .and_then(|data| data.get(key))
                 .map(|value| value.0.as_slice())
         };
-        let mut required = |key: &str, there: bool| {
-            if !there {
-                found.required(&at.key(key), "");
+        let mut required = |key: &str, is_set: bool| {
+            if !is_set {
+                errors.required(&at.key(key), "");
             }
         };
         match self.type_.as_deref().unwrap_or_default() {
@@ -67,7 +68,7 @@ impl Strategy for Secret {
                     .as_ref()
                     .and_then(|set| set.get(ACCOUNT_NAME));
                 if name.is_none_or(String::is_empty) {
-                    found.required(
+                    errors.required(
                         &At::Root
                             .child("metadata")
                             .child("annotations")
@@ -77,10 +78,10 @@ impl Strategy for Secret {
                 }
             }
             "kubernetes.io/dockercfg" => {
-                docker(&mut found, value(".dockercfg"), &at.key(".dockercfg"))
+                docker(&mut errors, value(".dockercfg"), &at.key(".dockercfg"))
             }
             "kubernetes.io/dockerconfigjson" => docker(
-                &mut found,
+                &mut errors,
                 value(".dockerconfigjson"),
                 &at.key(".dockerconfigjson"),
             ),
@@ -99,23 +100,23 @@ impl Strategy for Secret {
             }
             _ => {}
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        found.immutable(&At::Root.child("type"), &self.type_, &old.type_);
+        let mut error_list = ErrorList::new();
+        error_list.immutable(&At::Root.child("type"), &self.type_, &old.type_);
         if old.immutable == Some(true) {
             for (name, changed) in [
                 ("immutable", self.immutable != Some(true)),
                 ("data", self.data != old.data),
             ] {
                 if changed {
-                    found.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
+                    error_list.forbidden(&At::Root.child(name), IMMUTABLE_MESSAGE);
                 }
             }
         }
-        let mut errors = found.into_errors();
+        let mut errors = error_list.into_errors();
         errors.extend(self.validate());
         errors
     }
@@ -125,10 +126,10 @@ impl Strategy for Secret {
     }
 }
 
-fn docker(found: &mut ErrorList, value: Option<&[u8]>, at: &At) {
+fn docker(errors: &mut ErrorList, value: Option<&[u8]>, at: &At) {
     match value.map(serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>) {
-        None => found.required(at, ""),
-        Some(Err(cause)) => found.invalid(at, "<secret contents redacted>", cause.to_string()),
+        None => errors.required(at, ""),
+        Some(Err(cause)) => errors.invalid(at, "<secret contents redacted>", cause.to_string()),
         Some(Ok(_)) => {}
     }
 }

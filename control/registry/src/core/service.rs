@@ -24,7 +24,7 @@ use crate::validation::error_list::{At, ErrorList, default_text, drop_zero, text
 use crate::validation::labels;
 use crate::validation::names;
 
-/// Three hours.
+/// The default timeout of `ClientIP` session affinity: three hours.
 const AFFINITY_SECONDS: i32 = 10_800;
 const AFFINITY_SECONDS_MAX: i32 = 86_400;
 const TYPES: &[&str] = &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"];
@@ -94,8 +94,14 @@ impl Strategy for Service {
         }
         if is_balancer(spec) {
             spec.allocate_load_balancer_node_ports.get_or_insert(true);
-            let balancer = self.status.iter_mut().flat_map(|it| &mut it.load_balancer);
-            for ingress in balancer.flat_map(|it| &mut it.ingress).flatten() {
+            let balancer = self
+                .status
+                .iter_mut()
+                .flat_map(|status| &mut status.load_balancer);
+            for ingress in balancer
+                .flat_map(|balancer| &mut balancer.ingress)
+                .flatten()
+            {
                 if text(&ingress.ip).is_some() {
                     default_text(&mut ingress.ip_mode, "VIP");
                 }
@@ -117,7 +123,7 @@ impl Strategy for Service {
         self.status.clone_from(&old.status);
         if let (Some(new), Some(old)) = (&mut self.spec, &old.spec) {
             addresses::carry(new, old);
-            drop_what_the_type_lost(new, old);
+            drop_type_dependent_fields(new, old);
             drop_internal_policy(new);
             if !is_balancer(new) {
                 self.status.get_or_insert_default().load_balancer = Some(Default::default());
@@ -128,23 +134,23 @@ impl Strategy for Service {
     spec_and_status!(prepare_status);
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         if let Some(spec) = &self.spec {
-            validate_spec(&mut found, spec, &At::Root.child("spec"));
+            validate_spec(&mut errors, spec, &At::Root.child("spec"));
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut error_list = ErrorList::new();
         if let (Some(new), Some(old)) = (&self.spec, &old.spec) {
             let at = At::Root.child("spec");
-            addresses::validate_change(&mut found, new, old, &at);
+            addresses::validate_change(&mut error_list, new, old, &at);
             if is_balancer(new)
                 && is_balancer(old)
                 && new.load_balancer_class != old.load_balancer_class
             {
-                found.invalid(
+                error_list.invalid(
                     &at.child("loadBalancerClass"),
                     json!(new.load_balancer_class),
                     "may not change once set",
@@ -155,16 +161,16 @@ impl Strategy for Service {
                 && old.health_check_node_port.is_some()
                 && new.health_check_node_port != old.health_check_node_port
             {
-                found.forbidden(&at.child("healthCheckNodePort"), "field is immutable");
+                error_list.forbidden(&at.child("healthCheckNodePort"), "field is immutable");
             }
         }
-        let mut errors = found.into_errors();
+        let mut errors = error_list.into_errors();
         errors.extend(self.validate());
         errors
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         let at = At::Root.child("status");
         let at = at.child("loadBalancer");
         let status = self
@@ -175,7 +181,7 @@ impl Strategy for Service {
             .and_then(|status| status.ingress.as_deref())
             .unwrap_or_default();
         if !ingress.is_empty() && !self.spec.as_ref().is_some_and(is_balancer) {
-            found.forbidden(
+            errors.forbidden(
                 &at.child("ingress"),
                 "may only be used when `spec.type` is 'LoadBalancer'",
             );
@@ -184,16 +190,16 @@ impl Strategy for Service {
             let at = at.child("ingress");
             let at = at.index(index);
             if let Some(ip) = text(&ingress.ip) {
-                found.faults(&at.child("ip"), ip, names::ip(ip));
+                errors.faults(&at.child("ip"), ip, names::ip(ip));
             }
             if let Some(mode) = text(&ingress.ip_mode) {
-                found.one_of(&at.child("ipMode"), Some(mode), &["Proxy", "VIP"]);
+                errors.one_of(&at.child("ipMode"), Some(mode), &["Proxy", "VIP"]);
             }
             if let Some(name) = text(&ingress.hostname) {
-                found.faults(&at.child("hostname"), name, names::dns_subdomain(name));
+                errors.faults(&at.child("hostname"), name, names::dns_subdomain(name));
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -248,8 +254,9 @@ fn drop_internal_policy(spec: &mut ServiceSpec) {
     }
 }
 
-/// A change of type takes along what only the old type had, unless the writer says something new there.
-fn drop_what_the_type_lost(new: &mut ServiceSpec, old: &ServiceSpec) {
+/// Clears the fields that the Service's new type does not support, unless the update also changed
+/// them.
+fn drop_type_dependent_fields(new: &mut ServiceSpec, old: &ServiceSpec) {
     if externally_accessible(old)
         && !externally_accessible(new)
         && new.external_traffic_policy == old.external_traffic_policy
@@ -272,61 +279,61 @@ fn drop_what_the_type_lost(new: &mut ServiceSpec, old: &ServiceSpec) {
     }
 }
 
-fn validate_spec(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+fn validate_spec(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     let kind = spec.type_.as_deref().unwrap_or_default();
     let headless = addresses::is_headless(spec);
     let ports = spec.ports.as_deref().unwrap_or_default();
     if ports.is_empty() && !headless && kind != "ExternalName" {
-        found.required(&at.child("ports"), "");
+        errors.required(&at.child("ports"), "");
     }
     match kind {
         "LoadBalancer" | "NodePort" if headless => {
-            found.invalid(
+            errors.invalid(
                 &at.child("clusterIPs").index(0),
                 "None",
                 format!("may not be set to 'None' for {kind} services"),
             );
         }
-        "ExternalName" => external_name(found, spec, at),
+        "ExternalName" => external_name(errors, spec, at),
         _ => {}
     }
-    validate_ports(found, ports, kind, &at.child("ports"));
+    validate_ports(errors, ports, kind, &at.child("ports"));
     if let Some(selector) = &spec.selector {
-        labels::validate(found, selector, &at.child("selector"));
+        labels::validate(errors, selector, &at.child("selector"));
     }
-    session_affinity(found, spec, at);
-    addresses::validate(found, spec, at);
+    session_affinity(errors, spec, at);
+    addresses::validate(errors, spec, at);
     for (index, ip) in spec.external_ips.iter().flatten().enumerate() {
-        non_special_ip(found, ip, &at.child("externalIPs").index(index));
+        non_special_ip(errors, ip, &at.child("externalIPs").index(index));
     }
-    found.one_of(&at.child("type"), Some(kind), TYPES);
+    errors.one_of(&at.child("type"), Some(kind), TYPES);
     let ranges = spec
         .load_balancer_source_ranges
         .as_deref()
         .unwrap_or_default();
     let ranges_at = at.child("LoadBalancerSourceRanges");
     if !ranges.is_empty() && !is_balancer(spec) {
-        found.forbidden(&ranges_at, BALANCER_ONLY);
+        errors.forbidden(&ranges_at, BALANCER_ONLY);
     }
     for (index, range) in ranges.iter().enumerate() {
-        found.faults(&ranges_at.index(index), range, names::cidr(range.trim()));
+        errors.faults(&ranges_at.index(index), range, names::cidr(range.trim()));
     }
     if spec.allocate_load_balancer_node_ports.is_some() && !is_balancer(spec) {
-        found.forbidden(&at.child("allocateLoadBalancerNodePorts"), BALANCER_ONLY);
+        errors.forbidden(&at.child("allocateLoadBalancerNodePorts"), BALANCER_ONLY);
     }
     if let Some(class) = &spec.load_balancer_class {
         let at = at.child("loadBalancerClass");
         if is_balancer(spec) {
-            found.faults(&at, class, names::qualified_name(class));
+            errors.faults(&at, class, names::qualified_name(class));
         } else {
-            found.forbidden(&at, BALANCER_ONLY);
+            errors.forbidden(&at, BALANCER_ONLY);
         }
     }
-    traffic(found, spec, kind, at);
+    traffic(errors, spec, kind, at);
 }
 
-fn external_name(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
-    for (name, there) in [
+fn external_name(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+    for (name, is_set) in [
         (
             "clusterIPs",
             spec.cluster_ips.as_ref().is_some_and(|ips| !ips.is_empty()),
@@ -339,73 +346,73 @@ fn external_name(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
         ),
         ("ipFamilyPolicy", spec.ip_family_policy.is_some()),
     ] {
-        if there {
-            found.forbidden(&at.child(name), "may not be set for ExternalName services");
+        if is_set {
+            errors.forbidden(&at.child(name), "may not be set for ExternalName services");
         }
     }
     let name = spec.external_name.as_deref().unwrap_or_default();
     let name = name.strip_suffix('.').unwrap_or(name);
     let at = at.child("externalName");
     if name.is_empty() {
-        found.required(&at, "");
+        errors.required(&at, "");
     } else {
-        found.faults(&at, name, names::dns_subdomain(name));
+        errors.faults(&at, name, names::dns_subdomain(name));
     }
 }
 
-fn validate_ports(found: &mut ErrorList, ports: &[ServicePort], kind: &str, at: &At) {
+fn validate_ports(errors: &mut ErrorList, ports: &[ServicePort], kind: &str, at: &At) {
     let (mut seen_names, mut seen_ports, mut seen_node_ports) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
     for (index, port) in ports.iter().enumerate() {
         let at = at.index(index);
         let protocol = port.protocol.as_deref().unwrap_or_default();
         match text(&port.name) {
-            None if ports.len() > 1 => found.required(&at.child("name"), ""),
+            None if ports.len() > 1 => errors.required(&at.child("name"), ""),
             None => {}
             Some(name) => {
-                found.faults(&at.child("name"), name, names::dns_label(name));
+                errors.faults(&at.child("name"), name, names::dns_label(name));
                 if !seen_names.insert(name) {
-                    found.duplicate(&at.child("name"), name);
+                    errors.duplicate(&at.child("name"), name);
                 }
             }
         }
-        found.number_faults(
+        errors.number_faults(
             &at.child("port"),
             i64::from(port.port),
             names::port_number(port.port),
         );
-        found.one_of(&at.child("protocol"), Some(protocol), PROTOCOLS);
+        errors.one_of(&at.child("protocol"), Some(protocol), PROTOCOLS);
         if let Some(target) = &port.target_port {
-            probe::port(found, target, &at.child("targetPort"));
+            probe::port(errors, target, &at.child("targetPort"));
         }
         if let Some(name) = &port.app_protocol {
-            found.faults(&at.child("appProtocol"), name, names::qualified_name(name));
+            errors.faults(&at.child("appProtocol"), name, names::qualified_name(name));
         }
         if let Some(number) = port.node_port.filter(|number| *number != 0) {
             let at = at.child("nodePort");
             if kind == "ClusterIP" {
-                found.forbidden(&at, "may not be used when `type` is 'ClusterIP'");
+                errors.forbidden(&at, "may not be used when `type` is 'ClusterIP'");
             }
             if !seen_node_ports.insert((protocol, number)) {
-                found.duplicate(&at, number);
+                errors.duplicate(&at, number);
             }
         }
         if !seen_ports.insert((protocol, port.port)) {
-            found.duplicate(&at, json!({"port": port.port, "protocol": protocol}));
+            errors.duplicate(&at, json!({"port": port.port, "protocol": protocol}));
         }
     }
 }
 
-fn session_affinity(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
+fn session_affinity(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     let affinity = spec.session_affinity.as_deref();
-    found.one_of(
+    errors.one_of(
         &at.child("sessionAffinity"),
         affinity,
         &["ClientIP", "None"],
     );
     let at = at.child("sessionAffinityConfig");
     match (affinity, &spec.session_affinity_config) {
-        (Some("ClientIP"), None) => found.required(&at, "when session affinity type is ClientIP"),
+        (Some("ClientIP"), None) => errors.required(&at, "when session affinity type is ClientIP"),
         (Some("ClientIP"), Some(config)) => {
             let at = at.child("clientIP");
             let seconds_at = at.child("timeoutSeconds");
@@ -414,10 +421,12 @@ fn session_affinity(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
                 .as_ref()
                 .map(|client| client.timeout_seconds)
             {
-                None => found.required(&at, "when session affinity type is ClientIP"),
-                Some(None) => found.required(&seconds_at, "when session affinity type is ClientIP"),
+                None => errors.required(&at, "when session affinity type is ClientIP"),
+                Some(None) => {
+                    errors.required(&seconds_at, "when session affinity type is ClientIP")
+                }
                 Some(Some(seconds)) if !(1..=AFFINITY_SECONDS_MAX).contains(&seconds) => {
-                    found.invalid(
+                    errors.invalid(
                         &seconds_at,
                         seconds,
                         format!("must be greater than 0 and less than {AFFINITY_SECONDS_MAX}"),
@@ -427,44 +436,44 @@ fn session_affinity(found: &mut ErrorList, spec: &ServiceSpec, at: &At) {
             }
         }
         (Some("None"), Some(_)) => {
-            found.forbidden(&at, "must not be set when session affinity is None")
+            errors.forbidden(&at, "must not be set when session affinity is None")
         }
         _ => {}
     }
 }
 
-fn traffic(found: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &At) {
+fn traffic(errors: &mut ErrorList, spec: &ServiceSpec, kind: &str, at: &At) {
     let external_at = at.child("externalTrafficPolicy");
     match (
         externally_accessible(spec),
         text(&spec.external_traffic_policy),
     ) {
-        (false, Some(policy)) => found.invalid(
+        (false, Some(policy)) => errors.invalid(
             &external_at,
             policy,
             "may only be set for externally-accessible services",
         ),
-        (true, policy) => found.one_of(&external_at, policy, POLICIES),
+        (true, policy) => errors.one_of(&external_at, policy, POLICIES),
         (false, None) => {}
     }
     if let Some(port) = spec.health_check_node_port.filter(|port| *port != 0) {
         let at = at.child("healthCheckNodePort");
         if needs_health_check(spec) {
-            found.number_faults(&at, i64::from(port), names::port_number(port));
+            errors.number_faults(&at, i64::from(port), names::port_number(port));
         } else {
-            found.invalid(&at, port, "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'");
+            errors.invalid(&at, port, "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'");
         }
     }
     let internal = text(&spec.internal_traffic_policy);
     if internal.is_some() || matches!(kind, "ClusterIP" | "LoadBalancer" | "NodePort") {
-        found.one_of(&at.child("internalTrafficPolicy"), internal, POLICIES);
+        errors.one_of(&at.child("internalTrafficPolicy"), internal, POLICIES);
     }
     if let Some(distribution) = spec
         .traffic_distribution
         .as_deref()
         .filter(|distribution| !DISTRIBUTIONS.contains(distribution))
     {
-        found.not_supported(
+        errors.not_supported(
             &at.child("trafficDistribution"),
             distribution,
             DISTRIBUTIONS,

@@ -12,7 +12,7 @@ use crate::decoding::single_pass::SchemaChecked;
 use crate::strategy::Strategy;
 use crate::{decoding::footprint, decoding::lenient};
 
-/// Why a body is no object of the kind; becomes 400.
+/// Why JSON cannot be decoded as an object of the kind. For a request body, the response is 400.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// Not JSON at all, or not an object.
@@ -27,7 +27,7 @@ pub enum DecodeError {
         version: String,
         cause: String,
     },
-    /// Another `kind` than the path's.
+    /// The body's `kind` differs from that of the request URL.
     #[error(
         "{found} in version {version:?} cannot be handled as a {kind}: converting ({found}) to ({kind}): unknown conversion"
     )]
@@ -36,12 +36,12 @@ pub enum DecodeError {
         version: String,
         found: String,
     },
-    /// Another `apiVersion` than the path's.
+    /// The body's `apiVersion` differs from that of the request URL.
     #[error(
         "the API version in the data ({found}) does not match the expected API version ({expected})"
     )]
     Version { found: String, expected: String },
-    /// What lies in the store cannot be read.
+    /// A stored object cannot be decoded.
     #[error("stored {kind} cannot be decoded: {cause}")]
     Stored { kind: String, cause: String },
 }
@@ -65,7 +65,8 @@ pub fn stored_api_version(json: &[u8]) -> Option<String> {
     Some(serde_json::from_slice::<Versioned>(json).ok()?.api_version)
 }
 
-/// What [`body`] would give, if one pass suffices and no field is unknown or duplicate.
+/// The fast path of [`body`]. It returns `None` if the body needs the general decoder, for example
+/// because a field is unknown or duplicate.
 pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K> {
     if K::QUANTITIES_BY_SCHEMA {
         return None;
@@ -75,9 +76,10 @@ pub(crate) fn single_pass<K: Strategy>(source: &mut dyn Source<'_>) -> Option<K>
     checked(caravel_codec::from_source(&mut source).ok()?).ok()
 }
 
-/// Any request body as a `K`.
+/// Decodes any request body.
 pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
-    // Such a body needs no tree.
+    // A small body without nulls or empty collections needs no rewriting, so it is decoded
+    // directly.
     if !K::QUANTITIES_BY_SCHEMA
         && !lenient::has_empties(json)
         && footprint::is_small(json)
@@ -88,7 +90,7 @@ pub(crate) fn body<K: Strategy>(json: &[u8]) -> Result<K, DecodeError> {
     value(serde_json::from_slice(json).map_err(|cause| explain(K::resource_type(), json, &cause))?)
 }
 
-/// Normalised, with quantities that can be read.
+/// Checks that the object's quantities can be parsed, and normalises it.
 fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
     for amount in object.amounts() {
         Quantity::parse(&amount.0).map_err(|cause| DecodeError::Type {
@@ -101,7 +103,7 @@ fn checked<K: Strategy>(mut object: K) -> Result<K, DecodeError> {
     Ok(object)
 }
 
-/// A value (a patch's result) as a `K`.
+/// Decodes a JSON value, such as the result of a patch.
 pub(crate) fn value<K: Strategy>(mut value: Value) -> Result<K, DecodeError> {
     let ty = caravel_schema::Schema::get().of(&K::resource_type().definition);
     footprint::check(&value, ty).map_err(|cause| DecodeError::Type {
@@ -170,7 +172,7 @@ fn explain(resource_type: &ResourceType, json: &[u8], cause: &serde_json::Error)
     }
 }
 
-/// serde's message as Go's decoder would say it.
+/// Translates serde's message into that of Go's decoder.
 fn in_gos_words(kind: &str, path: &str, text: &str) -> String {
     if let Some(at) = base64_offset(text) {
         return format!("illegal base64 data at input byte {at} ({path})");
@@ -206,7 +208,7 @@ fn in_gos_words(kind: &str, path: &str, text: &str) -> String {
     format!("json: {path}: {text}")
 }
 
-/// The byte at which base64 is broken, where that is what a message says.
+/// Extracts the offset from a base64 error message. Returns `None` for any other message.
 fn base64_offset(text: &str) -> Option<usize> {
     if let Some(rest) = text
         .strip_prefix("Invalid symbol ")
@@ -218,7 +220,7 @@ fn base64_offset(text: &str) -> Option<usize> {
     (text.starts_with("Invalid padding") || text.starts_with("Invalid input length")).then_some(0)
 }
 
-/// Line and column (from 1) as an offset.
+/// Converts a 1-based line and column to a byte offset.
 fn offset(json: &[u8], line: usize, column: usize) -> usize {
     let start: usize = json
         .split_inclusive(|byte| *byte == b'\n')
@@ -228,13 +230,13 @@ fn offset(json: &[u8], line: usize, column: usize) -> usize {
     (start + column).min(json.len())
 }
 
-/// Which member lies at this offset: `spec.containers[0].name`.
+/// Returns the path of the value at a byte offset, such as `spec.containers[0].name`.
 fn path_at(json: &[u8], end: usize) -> String {
     enum Segment {
         Member(String),
         Item(usize),
     }
-    let mut way: Vec<Segment> = Vec::new();
+    let mut segments: Vec<Segment> = Vec::new();
     let mut last = String::new();
     let mut at = 0;
     while at < end {
@@ -248,18 +250,19 @@ fn path_at(json: &[u8], end: usize) -> String {
                 last = String::from_utf8_lossy(&json[start..at.min(json.len())]).into_owned();
             }
             b':' => {
-                if let Some(Segment::Member(name)) = way.last_mut() {
+                if let Some(Segment::Member(name)) = segments.last_mut() {
                     *name = std::mem::take(&mut last);
                 }
             }
-            b'{' if at + 1 < end => way.push(Segment::Member(String::new())),
-            b'[' if at + 1 < end => way.push(Segment::Item(0)),
-            // The parser notices a wrong scalar only after it: what closes last still belongs to it.
+            b'{' if at + 1 < end => segments.push(Segment::Member(String::new())),
+            b'[' if at + 1 < end => segments.push(Segment::Item(0)),
+            // The parser reports a bad scalar after reading past it, so a closing bracket in the
+            // last byte is ignored.
             b'}' | b']' if at + 1 < end => {
-                way.pop();
+                segments.pop();
             }
             b',' if at + 1 < end => {
-                if let Some(Segment::Item(index)) = way.last_mut() {
+                if let Some(Segment::Item(index)) = segments.last_mut() {
                     *index += 1;
                 }
             }
@@ -268,7 +271,7 @@ fn path_at(json: &[u8], end: usize) -> String {
         at += 1;
     }
     let mut path = String::new();
-    for step in way {
+    for step in segments {
         match step {
             Segment::Member(name) if name.is_empty() => {}
             Segment::Member(name) => {

@@ -26,7 +26,8 @@ pub fn is_string(ty: TypeRef<'_>, path: &[Step<'_>]) -> bool {
     matches!(shape, Some(Shape::Scalar(Scalar::String | Scalar::Bytes)))
 }
 
-/// What a strict decoder would refuse in a body: `unknown field "spec.foo"`, `duplicate field "spec.replicas"`.
+/// Returns the messages of strict decoding, such as `unknown field "spec.foo"` or `duplicate field
+/// "spec.replicas"`.
 pub fn unknown_fields(resource_type: &ResourceType, json: &[u8]) -> Vec<String> {
     let violations = strict_violations(resource_type, json);
     violations.iter().map(ToString::to_string).collect()
@@ -40,7 +41,7 @@ pub fn strict_violations(resource_type: &ResourceType, json: &[u8]) -> Vec<Viola
     }
 }
 
-/// Where a custom resource that can be scaled keeps its replicas.
+/// Returns the field paths of a custom resource's `scale` subresource, if it has one.
 pub fn replicas(resource_type: &ResourceType) -> Option<&Replicas> {
     custom::rules(resource_type)?.replicas()
 }

@@ -5,13 +5,14 @@
 use caravel_schema::tree::{Shape, TypeRef};
 use serde_json::Value;
 
-/// For the list items of one object: about 8,000 volumes or 60,000 environment variables.
+/// The memory that one object's list items may use: about 8,000 volumes or 60,000 environment
+/// variables.
 const MAX_FOOTPRINT: usize = 32 << 20;
 /// No API type is larger.
 const LARGEST_STRUCT: usize = 16 << 10;
-/// So many items cannot exceed the limit.
+/// An object with at most this many list items cannot exceed the limit.
 pub(super) const FEW_ITEMS: usize = MAX_FOOTPRINT / LARGEST_STRUCT;
-/// A string, a list or a map, without its content.
+/// The inline size of a string, list or map.
 const FIELD: usize = size_of::<String>();
 
 /// Whether `json` has too few objects to exceed the limit, whatever their types.
@@ -60,7 +61,7 @@ fn inline(ty: TypeRef<'_>) -> usize {
         return FIELD;
     };
     let types = fields.iter().filter_map(|field| ty.child(&field.name));
-    // A type that contains itself is boxed there.
+    // A field of the struct's own type is boxed.
     let boxed = |field: TypeRef<'_>| std::ptr::eq(field.shape(), ty.shape());
     types
         .map(|field| if boxed(field) { FIELD } else { inline(field) })

@@ -98,7 +98,7 @@ fn is(ty: TypeRef<'_>, definition: &str) -> bool {
     std::ptr::eq(ty.shape(), Schema::get().of(definition).shape())
 }
 
-/// The metadata of a custom resource, which no typed object surrounds.
+/// Rewrites the metadata of a custom resource, which is decoded on its own.
 pub(crate) fn metadata(mut meta: Value) -> Value {
     if let Value::Object(members) = &mut meta {
         members.retain(|_, value| !value.is_null());
@@ -153,14 +153,14 @@ pub(crate) fn drop_empties(value: &mut Value, ty: TypeRef<'_>) {
     }
 }
 
-/// Is there a `[]`, `{}` or `null` outside of strings?
+/// Whether the JSON has a `[]`, `{}` or `null` outside of strings.
 pub(crate) fn has_empties(json: &[u8]) -> bool {
     let mut at = 0;
     while at < json.len() {
         match json[at] {
             b'"' => {
                 at += 1;
-                // Most of a big body is text.
+                // Strings are most of a large body, so they are skipped with `memchr`.
                 while let Some(step) =
                     memchr::memchr2(b'"', b'\\', json.get(at..).unwrap_or_default())
                 {

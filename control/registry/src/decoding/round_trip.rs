@@ -1,6 +1,8 @@
-//! Tells whether encoding an object and decoding it again would change it, without doing so.
+//! Predicts whether encoding and decoding an object would change it, so that the round trip can be
+//! skipped.
 //!
-//! Encoding truncates times. Decoding a request also drops empty lists and maps. When in doubt, the answer is that it changes.
+//! Encoding truncates times, and decoding a request drops empty lists and maps. The prediction is
+//! conservative: an unknown case counts as a change.
 
 use caravel_schema::tree::{Shape, TypeRef};
 use jiff::Timestamp;

@@ -11,7 +11,7 @@ use serde_json::{Error, Result};
 
 use super::{footprint, lenient};
 
-/// Both are well below the API server's limits for a body.
+/// This limit and the next are well below the API server's limits for a body.
 const MAX_DEPTH: usize = 64;
 const MAX_CONTAINERS: usize = 10_000;
 
@@ -19,7 +19,8 @@ pub(crate) struct SchemaChecked<'s, 'a> {
     source: &'s mut dyn Source<'a>,
     open: Vec<Container>,
     next: Position,
-    /// Of the keys in the open maps. A collision only costs the general decoder's time.
+    /// The hashes of the keys in the open maps, to detect duplicates. A collision only causes a
+    /// fallback to the general decoder.
     key_hashes: Vec<u64>,
     containers: usize,
     items: usize,

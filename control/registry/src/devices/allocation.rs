@@ -36,11 +36,19 @@ fn allocated(status: Option<&ResourceClaimStatus>) -> BTreeSet<DeviceId<'_>> {
     });
     let results = results.into_iter().flatten();
     results
-        .map(|it| (&*it.driver, &*it.pool, &*it.device, it.share_id.as_deref()))
+        .map(|result| {
+            (
+                &*result.driver,
+                &*result.pool,
+                &*result.device,
+                result.share_id.as_deref(),
+            )
+        })
         .collect()
 }
 
-/// A device that is deallocated loses its state, so a scheduler need not know about it.
+/// Drops the status of each device that this update deallocates, so that a scheduler need not
+/// remove it.
 pub fn drop_deallocated(new: &mut ResourceClaim, old: &ResourceClaim) {
     let status = new.status.get_or_insert_default();
     let mut devices = status.devices.take().unwrap_or_default();
@@ -55,9 +63,15 @@ pub fn validate(
     requests: &BTreeSet<String>,
 ) -> FieldErrors {
     let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
-    let [new, old] = [claim, old].map(|it| it.status.clone().unwrap_or_default());
+    let [new, old] = [claim, old].map(|claim| claim.status.clone().unwrap_or_default());
     let list = at.child("reservedFor");
-    errors.no_duplicates(&list, new.reserved_for.iter().flatten().map(|it| &it.uid));
+    errors.no_duplicates(
+        &list,
+        new.reserved_for
+            .iter()
+            .flatten()
+            .map(|consumer| &consumer.uid),
+    );
     errors.bounded(&list, &new.reserved_for, 256, |errors, consumer, at| {
         for (field, value) in [("resource", &consumer.resource), ("name", &consumer.name), ("uid", &consumer.uid)] {
             errors.required_name(&at.child(field), value, |_| Vec::new());
@@ -175,7 +189,7 @@ fn device_status(errors: &mut ErrorList, device: &AllocatedDeviceStatus, at: &At
     });
 }
 
-/// The field `requests` of a constraint or a configuration.
+/// Validates the `requests` of a constraint or configuration, which must name the claim's requests.
 pub fn references(
     errors: &mut ErrorList,
     names: &Option<Vec<String>>,

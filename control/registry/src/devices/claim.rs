@@ -108,10 +108,21 @@ fn defaults(spec: &mut ResourceClaimSpec) {
         .flatten()
     {
         let exact = request.exactly.iter_mut();
-        let exact = exact.map(|it| (&mut it.allocation_mode, &mut it.count, &mut it.tolerations));
+        let exact = exact.map(|exact| {
+            (
+                &mut exact.allocation_mode,
+                &mut exact.count,
+                &mut exact.tolerations,
+            )
+        });
         let choices = request.first_available.iter_mut().flatten();
-        let choices =
-            choices.map(|it| (&mut it.allocation_mode, &mut it.count, &mut it.tolerations));
+        let choices = choices.map(|choice| {
+            (
+                &mut choice.allocation_mode,
+                &mut choice.count,
+                &mut choice.tolerations,
+            )
+        });
         for (mode, count, tolerations) in exact.chain(choices) {
             default_text(mode, "ExactCount");
             drop_zero(count);
@@ -125,13 +136,13 @@ fn defaults(spec: &mut ResourceClaimSpec) {
     }
 }
 
-/// `request` and `request/subrequest`.
+/// Returns the names that can be referenced, as `request` and `request/subrequest`.
 fn request_names(spec: Option<&ResourceClaimSpec>) -> BTreeSet<String> {
     let devices = spec.and_then(|spec| spec.devices.as_ref());
     let mut names = BTreeSet::new();
     for request in devices
         .into_iter()
-        .flat_map(|it| it.requests.iter().flatten())
+        .flat_map(|devices| devices.requests.iter().flatten())
         .take(LIST_MAX)
     {
         let choices = request.first_available.iter().flatten().take(LIST_MAX);
@@ -148,7 +159,11 @@ fn validate(errors: &mut ErrorList, spec: Option<&ResourceClaimSpec>, at: &At) {
     let (known, at) = (request_names(spec), at.child("devices"));
     errors.no_duplicates(
         &at.child("requests"),
-        devices.requests.iter().flatten().map(|it| &it.name),
+        devices
+            .requests
+            .iter()
+            .flatten()
+            .map(|request| &request.name),
     );
     errors.bounded(&at.child("requests"), &devices.requests, LIST_MAX, request);
     errors.bounded(
@@ -198,30 +213,34 @@ fn request(errors: &mut ErrorList, request: &DeviceRequest, at: &At) {
     match (&request.exactly, &request.first_available) {
         (None, None) => errors.required(at, ONE_FORM),
         (Some(_), Some(_)) => errors.wrong(at, format!("{ONE_FORM}, but multiple fields are set")),
-        (Some(it), None) => {
+        (Some(exact), None) => {
             let at = at.child("exactly");
             filters(
                 errors,
-                &it.device_class_name,
-                &it.selectors,
-                &it.tolerations,
+                &exact.device_class_name,
+                &exact.selectors,
+                &exact.tolerations,
                 &at,
             );
-            count(errors, it.allocation_mode.as_deref(), it.count, &at);
+            count(errors, exact.allocation_mode.as_deref(), exact.count, &at);
         }
         (None, choices) => {
             let at = at.child("firstAvailable");
-            errors.no_duplicates(&at, choices.iter().flatten().map(|it| &it.name));
-            errors.bounded(&at, choices, 8, |errors, it, at| {
-                errors.faults(&at.child("name"), &it.name, names::dns_label(&it.name));
+            errors.no_duplicates(&at, choices.iter().flatten().map(|choice| &choice.name));
+            errors.bounded(&at, choices, 8, |errors, choice, at| {
+                errors.faults(
+                    &at.child("name"),
+                    &choice.name,
+                    names::dns_label(&choice.name),
+                );
                 filters(
                     errors,
-                    &it.device_class_name,
-                    &it.selectors,
-                    &it.tolerations,
+                    &choice.device_class_name,
+                    &choice.selectors,
+                    &choice.tolerations,
                     at,
                 );
-                count(errors, it.allocation_mode.as_deref(), it.count, at);
+                count(errors, choice.allocation_mode.as_deref(), choice.count, at);
             });
         }
     }

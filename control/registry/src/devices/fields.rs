@@ -23,7 +23,7 @@ pub fn pool_name(errors: &mut ErrorList, name: &str, at: &At) {
     });
 }
 
-/// The name of an attribute or a capacity: `name` or `domain/name`.
+/// Validates the name of an attribute or a capacity: `name` or `domain/name`.
 pub fn attribute_name(errors: &mut ErrorList, name: &str, at: &At) {
     let id = match name.split_once('/') {
         Some((domain, id)) => {
@@ -70,7 +70,7 @@ pub fn opaque(errors: &mut ErrorList, config: Option<&OpaqueDeviceConfiguration>
     driver_data(errors, &config.parameters.0, &at.child("parameters"));
 }
 
-/// JSON that only a driver understands.
+/// Validates a driver's opaque JSON, which must be an object of limited size.
 pub fn driver_data(errors: &mut ErrorList, data: &Value, at: &At) {
     match data {
         Value::Null => errors.required(at, ""),

@@ -59,7 +59,7 @@ impl Strategy for ResourceSlice {
         if spec
             .node_selector
             .as_ref()
-            .is_some_and(|it| it.node_selector_terms.len() != 1)
+            .is_some_and(|selector| selector.node_selector_terms.len() != 1)
         {
             errors.wrong(
                 &at.child("nodeSelector").child("nodeSelectorTerms"),
@@ -73,19 +73,22 @@ impl Strategy for ResourceSlice {
             .devices
             .iter()
             .flatten()
-            .any(|it| it.taints.is_some() || it.consumes_counters.is_some());
+            .any(|device| device.taints.is_some() || device.consumes_counters.is_some());
         let list = at.child("devices");
-        errors.no_duplicates(&list, spec.devices.iter().flatten().map(|it| &it.name));
+        errors.no_duplicates(
+            &list,
+            spec.devices.iter().flatten().map(|device| &device.name),
+        );
         errors.bounded(
             &list,
             &spec.devices,
             if advanced { 64 } else { 128 },
-            |errors, it, at| device(errors, it, per_device, at),
+            |errors, entry, at| device(errors, entry, per_device, at),
         );
         let list = at.child("sharedCounters");
         errors.no_duplicates(
             &list,
-            spec.shared_counters.iter().flatten().map(|it| &it.name),
+            spec.shared_counters.iter().flatten().map(|set| &set.name),
         );
         errors.bounded(&list, &spec.shared_counters, 8, |errors, set, at| {
             errors.required_name(&at.child("name"), &set.name, names::dns_label);
@@ -185,7 +188,7 @@ fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
             .consumes_counters
             .iter()
             .flatten()
-            .map(|it| &it.counter_set),
+            .map(|used| &used.counter_set),
     );
     errors.bounded(&list, &device.consumes_counters, 2, |errors, used, at| {
         errors.required_name(&at.child("counterSet"), &used.counter_set, names::dns_label);
@@ -209,24 +212,24 @@ fn device(errors: &mut ErrorList, device: &Device, per_device: bool, at: &At) {
     );
 }
 
-fn attribute(errors: &mut ErrorList, it: &DeviceAttribute, at: &At) {
+fn attribute(errors: &mut ErrorList, value: &DeviceAttribute, at: &At) {
     let set = [
-        it.bool.is_some(),
-        it.int.is_some(),
-        it.string.is_some(),
-        it.version.is_some(),
-        it.bools.is_some(),
-        it.ints.is_some(),
-        it.strings.is_some(),
-        it.versions.is_some(),
+        value.bool.is_some(),
+        value.int.is_some(),
+        value.string.is_some(),
+        value.version.is_some(),
+        value.bools.is_some(),
+        value.ints.is_some(),
+        value.strings.is_some(),
+        value.versions.is_some(),
     ];
     if set.into_iter().filter(|set| *set).count() != 1 {
         errors.wrong(at, "exactly one value must be specified");
     }
-    for text in it.string.iter().chain(it.strings.iter().flatten()) {
+    for text in value.string.iter().chain(value.strings.iter().flatten()) {
         errors.at_most_bytes(&at.child("string"), text, 64);
     }
-    for version in it.version.iter().chain(it.versions.iter().flatten()) {
+    for version in value.version.iter().chain(value.versions.iter().flatten()) {
         errors.at_most_bytes(&at.child("version"), version, 64);
         if semver::Version::parse(version).is_err() {
             errors.invalid(

@@ -22,7 +22,7 @@ impl Strategy for DeviceTaintRule {
 
     fn prepare_update(&mut self, old: &Self) {
         self.status.clone_from(&old.status);
-        // Tolerations count their seconds from when the effect began.
+        // `tolerationSeconds` counts from `timeAdded`, so a new effect resets that time.
         let (new, old) = (&mut self.spec.taint, &old.spec.taint);
         if new.effect != old.effect && new.time_added == old.time_added {
             new.time_added = Some(time::time(time::now()));

@@ -49,8 +49,8 @@ impl Strategy for EndpointSlice {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        found.one_of(
+        let mut errors = ErrorList::new();
+        errors.one_of(
             &At::Root.child("addressType"),
             Some(&self.address_type),
             FAMILIES,
@@ -58,59 +58,59 @@ impl Strategy for EndpointSlice {
         let at = At::Root.child("endpoints");
         let endpoints = self.endpoints.as_deref().unwrap_or_default();
         if endpoints.len() > ENDPOINTS_MAX {
-            found.too_many(&at, endpoints.len(), ENDPOINTS_MAX);
+            errors.too_many(&at, endpoints.len(), ENDPOINTS_MAX);
         } else {
             for (index, endpoint) in endpoints.iter().enumerate() {
-                validate_endpoint(&mut found, endpoint, &self.address_type, &at.index(index));
+                validate_endpoint(&mut errors, endpoint, &self.address_type, &at.index(index));
             }
         }
         validate_ports(
-            &mut found,
+            &mut errors,
             self.ports.as_deref().unwrap_or_default(),
             &At::Root.child("ports"),
         );
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = ErrorList::new();
-        found.immutable(
+        let mut error_list = ErrorList::new();
+        error_list.immutable(
             &At::Root.child("addressType"),
             &self.address_type,
             &old.address_type,
         );
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 }
 
-fn validate_endpoint(found: &mut ErrorList, endpoint: &Endpoint, family: &str, at: &At) {
+fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, at: &At) {
     let addresses_at = at.child("addresses");
     if endpoint.addresses.is_empty() {
-        found.required(&addresses_at, "must contain at least 1 address");
+        errors.required(&addresses_at, "must contain at least 1 address");
     } else if endpoint.addresses.len() > ADDRESSES_MAX {
-        found.too_many(&addresses_at, endpoint.addresses.len(), ADDRESSES_MAX);
+        errors.too_many(&addresses_at, endpoint.addresses.len(), ADDRESSES_MAX);
     }
     for (index, address) in endpoint.addresses.iter().enumerate() {
         let at = addresses_at.index(index);
-        let is_six = address.contains(':');
+        let is_ipv6 = address.contains(':');
         match family {
-            "IPv4" if is_six || address.parse::<std::net::Ipv4Addr>().is_err() => {
-                found.invalid(&at, address.as_str(), "must be a valid IPv4 address");
+            "IPv4" if is_ipv6 || address.parse::<std::net::Ipv4Addr>().is_err() => {
+                errors.invalid(&at, address.as_str(), "must be a valid IPv4 address");
             }
             "IPv6" if address.parse::<std::net::Ipv6Addr>().is_err() => {
-                found.invalid(&at, address.as_str(), "must be a valid IPv6 address");
+                errors.invalid(&at, address.as_str(), "must be a valid IPv6 address");
             }
-            "IPv4" | "IPv6" => non_special_ip(found, address, &at),
-            _ => found.faults(&at, address, names::dns_subdomain(address)),
+            "IPv4" | "IPv6" => non_special_ip(errors, address, &at),
+            _ => errors.faults(&at, address, names::dns_subdomain(address)),
         }
     }
     if let Some(node) = &endpoint.node_name {
-        found.faults(&at.child("nodeName"), node, names::dns_subdomain(node));
+        errors.faults(&at.child("nodeName"), node, names::dns_subdomain(node));
     }
     if let Some(name) = &endpoint.hostname {
-        found.faults(&at.child("hostname"), name, names::dns_label(name));
+        errors.faults(&at.child("hostname"), name, names::dns_label(name));
     }
     let mut seen = BTreeSet::new();
     let zones = endpoint
@@ -123,9 +123,9 @@ fn validate_endpoint(found: &mut ErrorList, endpoint: &Endpoint, family: &str, a
         let at = at.child("forZones");
         let at = at.index(index);
         if !seen.insert(zone.name.as_str()) {
-            found.duplicate(&at.child("name"), zone.name.as_str());
+            errors.duplicate(&at.child("name"), zone.name.as_str());
         }
-        found.faults(
+        errors.faults(
             &at.child("name"),
             &zone.name,
             names::label_value(&zone.name),
@@ -133,23 +133,23 @@ fn validate_endpoint(found: &mut ErrorList, endpoint: &Endpoint, family: &str, a
     }
 }
 
-fn validate_ports(found: &mut ErrorList, ports: &[EndpointPort], at: &At) {
+fn validate_ports(errors: &mut ErrorList, ports: &[EndpointPort], at: &At) {
     if ports.len() > PORTS_MAX {
-        return found.too_many(at, ports.len(), PORTS_MAX);
+        return errors.too_many(at, ports.len(), PORTS_MAX);
     }
     let mut seen = BTreeSet::new();
     for (index, port) in ports.iter().enumerate() {
         let at = at.index(index);
         let name = port.name.as_deref().unwrap_or_default();
         if let Some(name) = text(&port.name) {
-            found.faults(&at.child("name"), name, names::dns_label(name));
+            errors.faults(&at.child("name"), name, names::dns_label(name));
         }
         if !seen.insert(name) {
-            found.duplicate(&at.child("name"), name);
+            errors.duplicate(&at.child("name"), name);
         }
-        found.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
+        errors.one_of(&at.child("protocol"), port.protocol.as_deref(), PROTOCOLS);
         if let Some(protocol) = &port.app_protocol {
-            found.faults(
+            errors.faults(
                 &at.child("appProtocol"),
                 protocol,
                 names::qualified_name(protocol),

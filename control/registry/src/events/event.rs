@@ -1,4 +1,5 @@
-//! Events of `events.k8s.io/v1`: the core group's under other names. Stored as the core group's.
+//! Events of `events.k8s.io/v1`. They are converted to and from core Events, which have other field
+//! names and are the stored form.
 //!
 //! Follows `pkg/apis/events/v1/conversion.go` and `pkg/apis/core/validation/events.go`.
 
@@ -40,14 +41,14 @@ impl Strategy for Event {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut error_list = ErrorList::new();
         if self.event_time.is_none() {
-            found.required(&At::Root.child("eventTime"), "");
+            error_list.required(&At::Root.child("eventTime"), "");
         }
         if let Some(series) = &self.series
             && series.count < 2
         {
-            found.invalid(
+            error_list.invalid(
                 &At::Root.child("series").child("count"),
                 series.count,
                 "should be at least 2",
@@ -55,7 +56,7 @@ impl Strategy for Event {
         }
         let kind = text(&self.type_).unwrap_or_default();
         if !matches!(kind, "Normal" | "Warning") {
-            found.invalid(
+            error_list.invalid(
                 &At::Root.child("type"),
                 "",
                 format!("has invalid value: {kind}"),
@@ -79,17 +80,18 @@ impl Strategy for Event {
             ),
         ] {
             if set {
-                found.invalid(&At::Root.child(name), "", "needs to be unset");
+                error_list.invalid(&At::Root.child(name), "", "needs to be unset");
             }
         }
         let mut errors = event::validate(&to_core(self.clone()), Names::EVENTS);
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 
-    /// Old Events are served in this version too; their writers may go on counting.
+    /// Checks only immutability. Old-style Events are served in this version too, and their count
+    /// must remain updatable.
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         for (name, same) in [
             ("eventTime", self.event_time == old.event_time),
             (
@@ -108,14 +110,14 @@ impl Strategy for Event {
             ("type", self.type_ == old.type_),
         ] {
             if !same {
-                found.invalid(
+                errors.invalid(
                     &At::Root.child(name),
                     serde_json::Value::Null,
                     "field is immutable",
                 );
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn field(&self, path: &str) -> Option<String> {
@@ -139,7 +141,7 @@ impl Strategy for Event {
     }
 }
 
-/// As the core group says it.
+/// Converts an Event to the core group.
 pub fn to_core(event: Event) -> core::Event {
     core::Event {
         action: event.action,
@@ -163,7 +165,7 @@ pub fn to_core(event: Event) -> core::Event {
     }
 }
 
-/// As `events.k8s.io/v1` says it.
+/// Converts a core Event to `events.k8s.io/v1`.
 pub fn from_core(event: core::Event) -> Event {
     let series = event.series.and_then(|series| {
         Some(EventSeries {

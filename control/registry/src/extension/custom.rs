@@ -1,4 +1,4 @@
-//! Objects whose kind a definition made: metadata as every object has it, and whatever the schema allows beside it.
+//! Custom resources: typed metadata, and JSON fields that the CRD's schema describes.
 
 use std::any::Any;
 
@@ -25,12 +25,12 @@ pub struct Custom {
     pub meta: ObjectMeta,
     /// All members but `metadata`; `apiVersion` and `kind` are among them.
     pub members: Map<String, Value>,
-    /// Its defaults did not all fit, so it cannot be written.
-    overfull: bool,
+    /// Whether defaulting exceeded its size limit. Validation then rejects the object.
+    defaults_too_large: bool,
 }
 
 impl Custom {
-    /// The whole object.
+    /// Returns the whole object as JSON, including its metadata.
     pub fn value(&self) -> Value {
         let mut members = self.members.clone();
         let meta = caravel_codec::to_value(&self.meta);
@@ -38,7 +38,7 @@ impl Custom {
         Value::Object(members)
     }
 
-    /// A member's text; empty where there is none.
+    /// Returns a top-level string field, or `""` if there is none.
     pub fn text(&self, name: &str) -> &str {
         self.members
             .get(name)
@@ -81,7 +81,8 @@ impl Object for Custom {
     }
 }
 
-/// The rules of a row that a definition made; built when they are first needed, kept as long as the row.
+/// Returns the strategy of a custom resource type, or `None` for a built-in one. It is built on
+/// first use, and cached with the resource type.
 pub fn rules(resource_type: &ResourceType) -> Option<&Rules> {
     resource_type
         .custom

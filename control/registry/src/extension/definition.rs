@@ -1,6 +1,7 @@
-//! CustomResourceDefinitions: what is filled in, what may change, and how one goes only after its objects.
+//! The strategy of CRDs. A deleted CRD keeps a finalizer until its custom resources are deleted.
 //!
-//! Follows `apiextensions-apiserver/pkg/registry/customresourcedefinition` and `pkg/apis/apiextensions/v1/defaults.go`.
+//! Follows `apiextensions-apiserver/pkg/registry/customresourcedefinition` and
+//! `pkg/apis/apiextensions/v1/defaults.go`.
 
 use caravel_api::{FieldErrors, ObjectMetaExt, time};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::{
@@ -22,7 +23,7 @@ mod validations;
 #[cfg(test)]
 mod tests;
 
-/// Holds a definition until its objects are gone.
+/// The finalizer that keeps a CRD until its custom resources are deleted.
 pub const CLEANUP: &str = "customresourcecleanup.apiextensions.k8s.io";
 
 impl Strategy for CustomResourceDefinition {
@@ -91,53 +92,56 @@ impl Strategy for CustomResourceDefinition {
     spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        named(&mut found, self);
-        spec::validate(&mut found, &self.spec, None);
-        status(&mut found, self);
-        approval::validate(&mut found, self, None);
-        found.into_errors()
+        let mut errors = ErrorList::new();
+        validate_name(&mut errors, self);
+        spec::validate(&mut errors, &self.spec, None);
+        status(&mut errors, self);
+        approval::validate(&mut errors, self, None);
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        spec::validate(&mut found, &self.spec, Some(&old.spec));
+        let mut errors = ErrorList::new();
+        spec::validate(&mut errors, &self.spec, Some(&old.spec));
         let at = At::Root.child("spec");
         let names_at = at.child("names");
         if condition(old, "Established") {
-            found.immutable(&at.child("scope"), &self.spec.scope, &old.spec.scope);
+            errors.immutable(&at.child("scope"), &self.spec.scope, &old.spec.scope);
             let (new, old) = (&self.spec.names, &old.spec.names);
-            found.immutable(&names_at.child("kind"), &new.kind, &old.kind);
+            errors.immutable(&names_at.child("kind"), &new.kind, &old.kind);
         }
-        found.immutable(&at.child("group"), &self.spec.group, &old.spec.group);
+        errors.immutable(&at.child("group"), &self.spec.group, &old.spec.group);
         let (new, before) = (&self.spec.names, &old.spec.names);
-        found.immutable(&names_at.child("plural"), &new.plural, &before.plural);
-        status(&mut found, self);
-        approval::validate(&mut found, self, Some(old));
-        found.into_errors()
+        errors.immutable(&names_at.child("plural"), &new.plural, &before.plural);
+        status(&mut errors, self);
+        approval::validate(&mut errors, self, Some(old));
+        errors.into_errors()
     }
 
     fn validate_status(&self, _: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         if let Some(accepted) = self
             .status
             .as_ref()
             .and_then(|status| status.accepted_names.as_ref())
         {
             let at = At::Root.child("status");
-            names::validate(&mut found, accepted, &at.child("acceptedNames"));
+            names::validate(&mut errors, accepted, &at.child("acceptedNames"));
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn warnings(&self, old: Option<&Self>) -> Vec<String> {
-        let before = old.map(|old| told(&old.spec)).unwrap_or_default();
-        let mut told = told(&self.spec);
-        told.retain(|warning| !before.contains(warning));
-        told
+        let before = old
+            .map(|old| schema_warnings(&old.spec))
+            .unwrap_or_default();
+        let mut warnings = schema_warnings(&self.spec);
+        warnings.retain(|warning| !before.contains(warning));
+        warnings
     }
 
-    /// Nothing: it goes in two steps, and the first is always the mark.
+    /// The first delete request never removes a CRD. It only sets the deletion timestamp and adds
+    /// the cleanup finalizer.
     fn held(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
     }
@@ -157,7 +161,7 @@ impl Strategy for CustomResourceDefinition {
     }
 }
 
-/// The version that objects are stored in now is one of those that were stored.
+/// Adds the current storage version to `status.storedVersions`.
 fn store_version(definition: &mut CustomResourceDefinition) {
     let storage = definition.spec.versions.iter().find(|one| one.storage);
     let Some(name) = storage.map(|version| version.name.clone()) else {
@@ -177,7 +181,7 @@ pub fn condition(definition: &CustomResourceDefinition, kind: &str) -> bool {
         .any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
-/// Says what a condition is now; its time changes only with its status.
+/// Sets a condition. `lastTransitionTime` changes only if the status does.
 pub fn set_condition(
     definition: &mut CustomResourceDefinition,
     kind: &str,
@@ -210,12 +214,12 @@ pub fn set_condition(
     }
 }
 
-fn named(found: &mut ErrorList, definition: &CustomResourceDefinition) {
+fn validate_name(errors: &mut ErrorList, definition: &CustomResourceDefinition) {
     let spec = &definition.spec;
     let name = definition.metadata.name();
     if name != format!("{}.{}", spec.names.plural, spec.group) {
         let at = At::Root.child("metadata");
-        found.invalid(
+        errors.invalid(
             &at.child("name"),
             name,
             r#"must be spec.names.plural+"."+spec.group"#,
@@ -223,17 +227,17 @@ fn named(found: &mut ErrorList, definition: &CustomResourceDefinition) {
     }
 }
 
-fn status(found: &mut ErrorList, definition: &CustomResourceDefinition) {
+fn status(errors: &mut ErrorList, definition: &CustomResourceDefinition) {
     let at = At::Root.child("status");
     let status = definition.status.clone().unwrap_or_default();
     if let Some(accepted) = &status.accepted_names {
-        names::validate(found, accepted, &at.child("acceptedNames"));
+        names::validate(errors, accepted, &at.child("acceptedNames"));
     }
     let at = at.child("storedVersions");
     let stored = status.stored_versions.unwrap_or_default();
     let versions = &definition.spec.versions;
     if stored.is_empty() {
-        return found.invalid(
+        return errors.invalid(
             &at,
             serde_json::json!(stored),
             "must have at least one stored version",
@@ -241,26 +245,26 @@ fn status(found: &mut ErrorList, definition: &CustomResourceDefinition) {
     }
     for version in versions.iter().filter(|version| version.storage) {
         if !stored.contains(&version.name) {
-            let said = format!("must have the storage version {}", version.name);
-            found.invalid(&at, serde_json::json!(stored), said);
+            let detail = format!("must have the storage version {}", version.name);
+            errors.invalid(&at, serde_json::json!(stored), detail);
         }
     }
     for (index, name) in stored.iter().enumerate() {
         if !versions.iter().any(|version| version.name == *name) {
-            let said = format!(
+            let detail = format!(
                 "missing from spec.versions; {name} was previously a storage version, and must remain in spec.versions until a storage migration ensures no data remains persisted in {name} and removes {name} from status.storedVersions"
             );
-            found.invalid(&at.index(index), name.as_str(), said);
+            errors.invalid(&at.index(index), name.as_str(), detail);
         }
     }
 }
 
-/// What is allowed and probably not meant.
-fn told(spec: &CustomResourceDefinitionSpec) -> Vec<String> {
-    let mut told = Vec::new();
-    let mut tell = |warning: String| {
-        if !told.contains(&warning) {
-            told.push(warning);
+/// Returns warnings about schema features that are valid but probably mistakes.
+fn schema_warnings(spec: &CustomResourceDefinitionSpec) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut warn = |warning: String| {
+        if !warnings.contains(&warning) {
+            warnings.push(warning);
         }
     };
     for version in &spec.versions {
@@ -277,17 +281,17 @@ fn told(spec: &CustomResourceDefinitionSpec) -> Vec<String> {
                 _ => false,
             };
             if !format.is_empty() && !known {
-                tell(format!("unrecognized format {format:?}"));
+                warn(format!("unrecognized format {format:?}"));
             }
             let item = schema::items(schema).and_then(|items| items.type_.as_deref());
             if schema.x_kubernetes_list_type.as_deref() == Some("set")
                 && let Some(kind @ ("object" | "array")) = item
             {
-                tell(format!(
+                warn(format!(
                     "x-kubernetes-list-type: set for items of type {kind:?} is not supported by server-side apply or CEL validation rules"
                 ));
             }
         });
     }
-    told
+    warnings
 }

@@ -45,7 +45,8 @@ const ROUTES: &[(&str, &str, i32, &str, &str, Requests)] = &[
     ("probes", EXEMPT, 2, "", EVERYONE, Requests::Probes),
     ("system-leader-election", "leader-election", 100, "ByUser", "user=system:kube-controller-manager user=system:kube-scheduler account=*", Requests::Elections),
     ("endpoint-controller", "workload-high", 150, "ByUser", "account=endpoint-controller", Requests::Endpoints),
-    // Not in upstream, whose kubelet lists only its own Node. Ours list all, which would take the seats of heartbeats.
+    // Upstream lacks this schema, because its kubelet lists only its own Node. Our nodes list all
+    // Nodes, which would use up the seats of heartbeats.
     ("system-node-lists", "system", 399, "ByUser", "group=system:nodes", Requests::NodeLists),
     ("system-node-high", "node-high", 400, "ByUser", "group=system:nodes", Requests::Heartbeats),
     ("system-nodes", "system", 500, "ByUser", "group=system:nodes", Requests::All),

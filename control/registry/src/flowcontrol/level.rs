@@ -11,7 +11,7 @@ use crate::validation::error_list::{At, ErrorList, drop_zero};
 use crate::validation::names::inclusive_range;
 
 const QUEUES_MAX: i32 = 10_000_000;
-/// The bits of a flow's hash that a hand of queues is dealt from.
+/// The number of hash bits that shuffle sharding can use to choose a flow's queues.
 const HASH_BITS: f64 = 60.0;
 
 impl Strategy for PriorityLevelConfiguration {
@@ -27,11 +27,11 @@ impl Strategy for PriorityLevelConfiguration {
         };
         limited.nominal_concurrency_shares.get_or_insert(30);
         limited.lendable_percent.get_or_insert(0);
-        if let Some(it) = &mut limited.limit_response.queuing {
+        if let Some(queuing) = &mut limited.limit_response.queuing {
             for (field, default) in [
-                (&mut it.queues, 64),
-                (&mut it.hand_size, 8),
-                (&mut it.queue_length_limit, 50),
+                (&mut queuing.queues, 64),
+                (&mut queuing.hand_size, 8),
+                (&mut queuing.queue_length_limit, 50),
             ] {
                 drop_zero(field);
                 field.get_or_insert(default);
@@ -59,7 +59,7 @@ impl Strategy for PriorityLevelConfiguration {
             );
         }
         match (&spec.limited, is_exempt) {
-            (Some(it), false) => limited(&mut errors, it, &at.child("limited")),
+            (Some(config), false) => limited(&mut errors, config, &at.child("limited")),
             (Some(_), true) => errors.forbidden(
                 &at.child("limited"),
                 "must be nil if the type is not Limited",
@@ -71,10 +71,10 @@ impl Strategy for PriorityLevelConfiguration {
             (None, true) => {}
         }
         match &spec.exempt {
-            Some(it) if is_exempt => shares(
+            Some(exempt) if is_exempt => shares(
                 &mut errors,
-                it.nominal_concurrency_shares,
-                it.lendable_percent,
+                exempt.nominal_concurrency_shares,
+                exempt.lendable_percent,
                 &at.child("exempt"),
             ),
             Some(_) => errors.forbidden(&at.child("exempt"), "must be nil if the type is Limited"),
@@ -133,7 +133,7 @@ fn limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at
     );
     let at = at.child("queuing");
     match (response.type_.as_str(), &response.queuing) {
-        ("Queue", Some(it)) => queuing(errors, it, &at),
+        ("Queue", Some(config)) => queuing(errors, config, &at),
         ("Queue", None) => errors.required(
             &at,
             "must not be empty if limited.limitResponse.type is Queue",
@@ -145,17 +145,17 @@ fn limited(errors: &mut ErrorList, level: &LimitedPriorityLevelConfiguration, at
     }
 }
 
-fn queuing(errors: &mut ErrorList, it: &QueuingConfiguration, at: &At) {
-    let (queues, hand) = (it.queues.unwrap_or(1), it.hand_size.unwrap_or(1));
+fn queuing(errors: &mut ErrorList, config: &QueuingConfiguration, at: &At) {
+    let (queues, hand) = (config.queues.unwrap_or(1), config.hand_size.unwrap_or(1));
     between(
         errors,
-        it.queue_length_limit,
+        config.queue_length_limit,
         1,
         i32::MAX,
         &at.child("queueLengthLimit"),
     );
-    between(errors, it.queues, 1, QUEUES_MAX, &at.child("queues"));
-    between(errors, it.hand_size, 1, queues, &at.child("handSize"));
+    between(errors, config.queues, 1, QUEUES_MAX, &at.child("queues"));
+    between(errors, config.hand_size, 1, queues, &at.child("handSize"));
     if f64::from(queues).log2() * f64::from(hand) > HASH_BITS {
         let why = format!(
             "required entropy bits of deckSize {queues} and handSize {hand} should not be greater than {HASH_BITS}"

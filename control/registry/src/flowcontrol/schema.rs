@@ -141,13 +141,17 @@ fn subject(errors: &mut ErrorList, subject: &Subject, at: &At) {
     );
     let account = subject.service_account.as_ref();
     for (kind, field, name) in [
-        ("Group", "group", subject.group.as_ref().map(|it| &it.name)),
+        (
+            "Group",
+            "group",
+            subject.group.as_ref().map(|group| &group.name),
+        ),
         (
             "ServiceAccount",
             "serviceAccount",
-            account.map(|it| &it.name),
+            account.map(|account| &account.name),
         ),
-        ("User", "user", subject.user.as_ref().map(|it| &it.name)),
+        ("User", "user", subject.user.as_ref().map(|user| &user.name)),
     ] {
         let at = at.child(field);
         match (name, subject.kind == kind) {

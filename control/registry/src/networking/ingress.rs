@@ -87,7 +87,7 @@ impl Strategy for Ingress {
         );
         let balancer = self.status.iter().flat_map(|status| &status.load_balancer);
         for (index, point) in balancer
-            .flat_map(|it| it.ingress.iter().flatten())
+            .flat_map(|balancer| balancer.ingress.iter().flatten())
             .enumerate()
         {
             if let Some(ip) = text(&point.ip) {

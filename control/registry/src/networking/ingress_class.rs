@@ -26,15 +26,15 @@ impl Strategy for IngressClass {
     spec_and_status!(desired_changed);
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, spec) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, spec) = (ErrorList::new(), At::Root.child("spec"));
         let (controller, at) = (controller(self), spec.child("controller"));
         match controller.split_once('/') {
-            _ if controller.is_empty() => found.required(&at, ""),
-            _ if controller.len() > LONGEST_CONTROLLER => found.too_long(&at, LONGEST_CONTROLLER),
+            _ if controller.is_empty() => errors.required(&at, ""),
+            _ if controller.len() > LONGEST_CONTROLLER => errors.too_long(&at, LONGEST_CONTROLLER),
             Some((domain, path)) if !path.is_empty() => {
-                found.faults(&at, domain, names::dns_subdomain(domain))
+                errors.faults(&at, domain, names::dns_subdomain(domain))
             }
-            _ => found.invalid(
+            _ => errors.invalid(
                 &at,
                 controller,
                 "must be a domain-prefixed path (such as \"acme.io/foo\")",
@@ -46,9 +46,9 @@ impl Strategy for IngressClass {
                 .iter()
                 .filter(|(_, text)| text.is_empty())
             {
-                found.required(&at.child(field), "");
+                errors.required(&at.child(field), "");
             }
-            found.one_of(
+            errors.one_of(
                 &at.child("scope"),
                 parameters.scope.as_deref(),
                 &["Cluster", "Namespace"],
@@ -56,25 +56,25 @@ impl Strategy for IngressClass {
             let at = at.child("namespace");
             match (parameters.scope.as_deref(), &parameters.namespace) {
                 (Some("Namespace"), None) => {
-                    found.required(&at, "`parameters.scope` is set to 'Namespace'")
+                    errors.required(&at, "`parameters.scope` is set to 'Namespace'")
                 }
                 (Some("Cluster"), Some(_)) => {
-                    found.forbidden(&at, "`parameters.scope` is set to 'Cluster'")
+                    errors.forbidden(&at, "`parameters.scope` is set to 'Cluster'")
                 }
                 _ => {}
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        found.immutable(
+        let mut error_list = ErrorList::new();
+        error_list.immutable(
             &At::Root.child("spec").child("controller"),
             &controller(self),
             &controller(old),
         );
-        let mut errors = found.into_errors();
+        let mut errors = error_list.into_errors();
         errors.extend(self.validate());
         errors
     }

@@ -13,43 +13,43 @@ use crate::validation::names;
 impl Strategy for IPAddress {
     const NAME: NameRule = NameRule::Ip;
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         let parent = &self.spec.parent_ref;
         let at = At::Root.child("spec");
         let at = at.child("parentRef");
         if *parent == Default::default() {
-            found.required(&at, "");
-            return found.into_errors();
+            errors.required(&at, "");
+            return errors.into_errors();
         }
         if let Some(group) = text(&parent.group) {
-            found.faults(&at.child("group"), group, names::dns_subdomain(group));
+            errors.faults(&at.child("group"), group, names::dns_subdomain(group));
         }
         for (name, value) in [("resource", &parent.resource), ("name", &parent.name)] {
             if value.is_empty() {
-                found.required(&at.child(name), "");
+                errors.required(&at.child(name), "");
             } else {
-                found.faults(&at.child(name), value, names::path_segment(value));
+                errors.faults(&at.child(name), value, names::path_segment(value));
             }
         }
         if let Some(namespace) = text(&parent.namespace) {
-            found.faults(
+            errors.faults(
                 &at.child("namespace"),
                 namespace,
                 names::path_segment(namespace),
             );
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = ErrorList::new();
-        found.immutable(
+        let mut error_list = ErrorList::new();
+        error_list.immutable(
             &At::Root.child("spec").child("parentRef"),
             &self.spec.parent_ref,
             &old.spec.parent_ref,
         );
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 }

@@ -19,8 +19,12 @@ impl Strategy for NetworkPolicy {
     fn apply_defaults(&mut self) {
         let spec = self.spec.get_or_insert_default();
         spec.pod_selector.get_or_insert_default();
-        let ingress = spec.ingress.iter_mut().flatten().map(|it| &mut it.ports);
-        let egress = spec.egress.iter_mut().flatten().map(|it| &mut it.ports);
+        let ingress = spec
+            .ingress
+            .iter_mut()
+            .flatten()
+            .map(|rule| &mut rule.ports);
+        let egress = spec.egress.iter_mut().flatten().map(|rule| &mut rule.ports);
         for port in ingress.chain(egress).flatten().flatten() {
             port.protocol.get_or_insert_with(|| "TCP".into());
         }
@@ -44,9 +48,10 @@ impl Strategy for NetworkPolicy {
             labels::validate_selector(&mut errors, selector, &at.child("podSelector"));
         }
         let ingress = spec.ingress.iter().flatten().enumerate();
-        let ingress = ingress.map(|(index, it)| ("ingress", index, &it.ports, "from", &it.from));
+        let ingress =
+            ingress.map(|(index, rule)| ("ingress", index, &rule.ports, "from", &rule.from));
         let egress = spec.egress.iter().flatten().enumerate();
-        let egress = egress.map(|(index, it)| ("egress", index, &it.ports, "to", &it.to));
+        let egress = egress.map(|(index, rule)| ("egress", index, &rule.ports, "to", &rule.to));
         for (direction, index, ports, side, peers) in ingress.chain(egress) {
             let list = at.child(direction);
             let at = list.index(index);
@@ -74,7 +79,8 @@ impl Strategy for NetworkPolicy {
 
 fn port(errors: &mut ErrorList, port: &NetworkPolicyPort, at: &At) {
     let protocols = ["TCP", "UDP", "SCTP"];
-    if let Some(other) = (port.protocol.as_deref()).filter(|it| !protocols.contains(it)) {
+    if let Some(other) = (port.protocol.as_deref()).filter(|protocol| !protocols.contains(protocol))
+    {
         errors.not_supported(&at.child("protocol"), other, &protocols);
     }
     let (first_at, end_at) = (at.child("port"), at.child("endPort"));
@@ -196,7 +202,7 @@ mod tests {
             let errors: Vec<String> = errors.0.iter().map(ToString::to_string).collect();
             assert_eq!(errors.len(), usize::from(expected.is_some()), "{errors:?}");
             assert!(
-                expected.is_none_or(|it| errors[0].contains(it)),
+                expected.is_none_or(|text| errors[0].contains(text)),
                 "{errors:?}"
             );
         }

@@ -40,14 +40,14 @@ impl Strategy for ServiceCIDR {
                 Ok(_) => {}
             }
         }
-        let six = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
-        if cidrs.len() > 2 || six > 1 || cidrs.len() - six > 1 {
+        let ipv6_count = cidrs.iter().filter(|cidr| cidr.contains(':')).count();
+        if cidrs.len() > 2 || ipv6_count > 1 || cidrs.len() - ipv6_count > 1 {
             errors.invalid(&at, json!(cidrs), "may specify no more than one IP for each IP family, i.e 192.168.0.0/24 and 2001:db8::/64");
         }
         errors.into_errors()
     }
 
-    /// A second family may be added; what is there stays.
+    /// A CIDR of the second IP family may be appended. Existing ones are immutable.
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let (new, old) = (cidrs(self), cidrs(old));
         if !old.is_empty() && new.len() > old.len() && new.starts_with(old) {

@@ -1,4 +1,5 @@
-//! A claim's devices also count as the extended resources of their classes, so a quota limits both ways of asking for them.
+//! Counts a ResourceClaim's devices as the extended resources of their classes too, so that a quota
+//! limits both ways of requesting them.
 //!
 //! Follows `pkg/quota/v1/evaluator/core/resource_claims.go`.
 
@@ -14,18 +15,21 @@ use super::usage;
 
 /// Marks the claim that the scheduler makes for a pod's extended resources.
 pub const ANNOTATION: &str = "resource.kubernetes.io/extended-resource-claim";
-/// With a class's name, the extended resource that every class provides.
+/// The prefix of the implicit extended resource of a DeviceClass. The class's name follows it.
 pub const IMPLICIT: &str = "deviceclass.resource.kubernetes.io/";
 
-/// The UID of the pod for whose extended resources the claim says it was made.
+/// Returns the UID of the owning pod, if the claim is annotated as backing a pod's extended
+/// resources.
 pub fn made_for(claim: &ResourceClaim) -> Option<&str> {
     let annotations = claim.metadata.annotations.as_ref()?;
-    annotations.get(ANNOTATION).filter(|it| *it == "true")?;
+    annotations
+        .get(ANNOTATION)
+        .filter(|value| *value == "true")?;
     let mut owners = claim.metadata.owner_references.iter().flatten();
-    Some(&owners.find(|it| it.controller == Some(true))?.uid)
+    Some(&owners.find(|owner| owner.controller == Some(true))?.uid)
 }
 
-/// What `pod` is charged for already is left out.
+/// Returns the extended resources that a claim uses, minus those that `pod` is already charged for.
 pub fn of_claim(
     claim: &ResourceClaim,
     class: impl Fn(&str) -> Option<Arc<DeviceClass>>,
@@ -35,16 +39,19 @@ pub fn of_claim(
     let mut used = ResourceList::new();
     for (name, count) in usage::devices(claim) {
         let name = name.trim_end_matches(usage::DEVICES);
-        let explicit = class(name).and_then(|it| it.spec.as_ref()?.extended_resource_name.clone());
+        let explicit =
+            class(name).and_then(|class| class.spec.as_ref()?.extended_resource_name.clone());
         let names = explicit.into_iter().chain([format!("{IMPLICIT}{name}")]);
         resources::add(
             &mut used,
-            &names.map(|it| (format!("requests.{it}"), count)).collect(),
+            &names
+                .map(|resource| (format!("requests.{resource}"), count))
+                .collect(),
         );
     }
-    let pod = pod.filter(|it| it.metadata.namespace == claim.metadata.namespace);
+    let pod = pod.filter(|pod| pod.metadata.namespace == claim.metadata.namespace);
     let charged = pod
-        .map(|it| usage::of_object(Pod::resource_type(), it, now))
+        .map(|pod| usage::of_object(Pod::resource_type(), pod, now))
         .unwrap_or_default();
     used.retain(|name, count| {
         if let Some(charged) = charged.get(name) {
@@ -77,7 +84,7 @@ mod tests {
                 "requests.e.com/gpu",
                 "requests.deviceclass.resource.kubernetes.io/gpu",
             ];
-            assert_eq!(names.map(|it| used[it].value()), expected);
+            assert_eq!(names.map(|name| used[name].value()), expected);
         }
     }
 }

@@ -90,7 +90,7 @@ impl Strategy for LimitRange {
 }
 
 fn validate_item(errors: &mut ErrorList, item: &LimitRangeItem, at: &At) {
-    // No list may exceed one that follows it.
+    // The lists are in ascending order: no amount may exceed that of a later list.
     let lists = [
         ("min", "min", &item.min),
         ("defaultRequest", "default request", &item.default_request),

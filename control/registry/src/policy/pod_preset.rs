@@ -12,7 +12,8 @@ use crate::validation::labels;
 impl Strategy for PodPreset {
     const GENERATION: bool = true;
 
-    /// The defaults of a pod, so that what a preset and a pod both say compares equal.
+    /// Applies the pod defaults, so that a preset's field compares equal to the same field in a
+    /// pod.
     fn apply_defaults(&mut self) {
         let own = &mut self.spec;
         let container = Container {

@@ -60,10 +60,10 @@ impl Strategy for ResourceQuota {
     spec_and_status!(prepare_create, prepare_update, prepare_status);
 
     fn validate(&self) -> FieldErrors {
-        let (mut found, at) = (ErrorList::new(), At::Root.child("spec"));
+        let (mut errors, at) = (ErrorList::new(), At::Root.child("spec"));
         let hard = self.spec.iter().map(|spec| &spec.hard);
         let standard: Vec<&str> = hard
-            .flat_map(|hard| validate_amounts(&mut found, hard, &at.child("hard")))
+            .flat_map(|hard| validate_amounts(&mut errors, hard, &at.child("hard")))
             .collect();
         let scopes = scopes(self);
         let plain = self
@@ -81,46 +81,47 @@ impl Strategy for ResourceQuota {
             } else {
                 "scopeSelector.matchExpressions"
             });
-            validate_scope(&mut found, scope, &standard, &at);
+            validate_scope(&mut errors, scope, &standard, &at);
             if scope
                 .scope_name
                 .strip_prefix("Not")
                 .is_some_and(|opposite| named.contains(opposite))
             {
-                found.invalid(&at, scope.scope_name.as_str(), "conflicting scopes");
+                errors.invalid(&at, scope.scope_name.as_str(), "conflicting scopes");
             }
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut error_list = ErrorList::new();
         let scopes = |quota: &Self| -> BTreeSet<String> {
             let lists = quota.spec.iter().flat_map(|spec| &spec.scopes);
             lists.flatten().cloned().collect()
         };
-        found.immutable(
+        error_list.immutable(
             &At::Root.child("spec").child("scopes"),
             &scopes(self),
             &scopes(old),
         );
         let mut errors = self.validate();
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 }
 
-/// Returns the names of the standard resources.
+/// Validates a quota's resource names and amounts, and returns the names of the standard resources
+/// among them.
 pub(crate) fn validate_amounts<'a>(
-    found: &mut ErrorList,
+    errors: &mut ErrorList,
     list: &'a Option<quantities::Amounts>,
     at: &At,
 ) -> Vec<&'a str> {
     let mut standard = Vec::new();
     for (name, amount) in list.iter().flatten() {
         let (at, name) = (at.key(name), name.as_str());
-        found.faults(&at, name, names::qualified_name(name));
-        quantities::validate_amount(found, name, amount, &at);
+        errors.faults(&at, name, names::qualified_name(name));
+        quantities::validate_amount(errors, name, amount, &at);
         if [COMPUTE, COUNTED, OTHERS]
             .iter()
             .any(|names| names.contains(&name))
@@ -131,21 +132,21 @@ pub(crate) fn validate_amounts<'a>(
                 .trim_start_matches("requests.")
                 .starts_with("hugepages-")
         {
-            found.invalid(&at, name, "must be a standard resource for quota");
+            errors.invalid(&at, name, "must be a standard resource for quota");
         }
     }
     standard
 }
 
 fn validate_scope(
-    found: &mut ErrorList,
+    errors: &mut ErrorList,
     scope: &ScopedResourceSelectorRequirement,
     resources: &[&str],
     at: &At,
 ) {
     let name = scope.scope_name.as_str();
     if !SCOPES.contains(&name) {
-        return found.invalid(at, name, "unsupported scope");
+        return errors.invalid(at, name, "unsupported scope");
     }
     let applies = |resource: &&str| match name {
         "BestEffort" => *resource == "pods",
@@ -159,16 +160,16 @@ fn validate_scope(
         }
     };
     if !resources.iter().all(applies) {
-        found.invalid(at, name, "unsupported scope applied to resource");
+        errors.invalid(at, name, "unsupported scope applied to resource");
     }
     let operators: &[&str] = if name.ends_with("Class") {
         &["DoesNotExist", "Exists", "In", "NotIn"]
     } else {
         &["Exists"]
     };
-    found.one_of(&at.child("operator"), Some(&scope.operator), operators);
+    errors.one_of(&at.child("operator"), Some(&scope.operator), operators);
     if scope.operator.ends_with("In") == scope.values.as_ref().is_none_or(Vec::is_empty) {
-        found.wrong(
+        errors.wrong(
             &at.child("values"),
             "must be given for the operators In and NotIn, and for no other",
         );

@@ -41,14 +41,14 @@ impl Strategy for RuntimeClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         for why in names::dns_label(&self.handler) {
-            found.invalid(&At::Root.child("handler"), self.handler.as_str(), why);
+            errors.invalid(&At::Root.child("handler"), self.handler.as_str(), why);
         }
         if let Some(overhead) = &self.overhead {
             let at = At::Root.child("overhead");
             quantities::validate_requirements(
-                &mut found,
+                &mut errors,
                 overhead.pod_fixed.as_ref(),
                 None,
                 false,
@@ -58,18 +58,18 @@ impl Strategy for RuntimeClass {
         if let Some(scheduling) = &self.scheduling {
             let at = At::Root.child("scheduling");
             if let Some(selector) = &scheduling.node_selector {
-                labels::validate(&mut found, selector, &at.child("nodeSelector"));
+                labels::validate(&mut errors, selector, &at.child("nodeSelector"));
             }
             let tolerations = scheduling.tolerations.as_deref().unwrap_or_default();
-            placement::validate_tolerations(&mut found, tolerations, &at.child("tolerations"));
+            placement::validate_tolerations(&mut errors, tolerations, &at.child("tolerations"));
         }
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
-        let mut found = ErrorList::new();
-        found.immutable(&At::Root.child("handler"), &self.handler, &old.handler);
-        let mut errors = found.into_errors();
+        let mut error_list = ErrorList::new();
+        error_list.immutable(&At::Root.child("handler"), &self.handler, &old.handler);
+        let mut errors = error_list.into_errors();
         errors.extend(self.validate());
         errors
     }

@@ -1,4 +1,4 @@
-//! What an object uses of a ResourceQuota. Admission and the quota controller both count by this.
+//! Computes an object's usage of a ResourceQuota, for both admission and the quota controller.
 //!
 //! Follows `pkg/quota/v1/evaluator/core`.
 
@@ -24,7 +24,7 @@ pub const COMPUTE: &[&str] = &[
     "requests.cpu",
     "requests.memory",
 ];
-/// Kinds whose count has a name without `count/`, too.
+/// The resources whose object count also has a quota name without the `count/` prefix.
 pub const COUNTED: &[&str] = &[
     "configmaps",
     "persistentvolumeclaims",
@@ -34,7 +34,7 @@ pub const COUNTED: &[&str] = &[
     "services",
 ];
 
-/// After a class's name: the devices that claims request of it.
+/// Appended to a DeviceClass's name, this gives the quota name for its requested devices.
 pub(super) const DEVICES: &str = ".deviceclass.resource.k8s.io/devices";
 
 /// `scopes` and `scopeSelector` as one list.
@@ -61,10 +61,10 @@ pub fn covers(scopes: &[Scope], object: &dyn Any) -> bool {
     scopes.is_empty() || ScopeFacts::of(object).covered_by(scopes)
 }
 
-/// All that a quota's scopes can ask about an object.
+/// The properties of an object that quota scopes select by.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ScopeFacts {
-    /// Only a quota without scopes covers it. Sorts first.
+    /// An object that only quotas without scopes cover. This variant sorts first.
     Other,
     Pod {
         has_deadline: bool,
@@ -178,7 +178,7 @@ fn crosses_namespaces(pod: &PodSpec) -> bool {
     terms.any(|term| term.namespaces.is_some() || term.namespace_selector.is_some())
 }
 
-/// What so many objects of a kind use by their number alone.
+/// Returns the object-count usage of `count` objects of a kind.
 pub fn of_count(resource_type: &ResourceType, count: i64) -> ResourceList {
     let name = resource_type.storage_type().group_resource();
     let count = Quantity::from_value(count);
@@ -189,7 +189,8 @@ pub fn of_count(resource_type: &ResourceType, count: i64) -> ResourceList {
     used
 }
 
-/// When a deleted pod stops counting although it is still there: its node may be dead, and its replacement needs the room.
+/// Returns when a terminating pod stops counting against quota. Its node may be down, and its
+/// replacement needs the quota.
 pub fn counts_until(pod: &Pod) -> Option<Timestamp> {
     let meta = &pod.metadata;
     Some(time::after(
@@ -241,9 +242,10 @@ pub fn of_object(resource_type: &ResourceType, object: &dyn Any, now: Timestamp)
     used
 }
 
-/// Devices by class. Of a request's alternatives, the largest of each class counts.
+/// Counts a claim's devices by class. Of a request's alternatives, the largest of each class
+/// counts.
 pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
-    /// An allocation holds no more.
+    /// The maximum size of an allocation, which a request for all devices is charged.
     const ALL: i64 = 32;
     let requests = claim
         .spec
@@ -254,10 +256,12 @@ pub(super) fn devices(claim: &ResourceClaim) -> ResourceList {
         let exact = request
             .exactly
             .iter()
-            .map(|it| (&it.device_class_name, it.count));
+            .map(|exact| (&exact.device_class_name, exact.count));
         let choices = request.first_available.iter().flatten();
         let mut largest = ResourceList::new();
-        for (class, count) in exact.chain(choices.map(|it| (&it.device_class_name, it.count))) {
+        for (class, count) in
+            exact.chain(choices.map(|choice| (&choice.device_class_name, choice.count)))
+        {
             let count = Quantity::from_value(count.unwrap_or(ALL));
             let known = largest.entry(format!("{class}{DEVICES}")).or_insert(count);
             if count > *known {

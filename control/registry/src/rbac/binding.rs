@@ -1,4 +1,4 @@
-//! RoleBindings and ClusterRoleBindings. What a binding refers to never changes.
+//! RoleBindings and ClusterRoleBindings. Their `roleRef` is immutable.
 //!
 //! Follows `pkg/apis/rbac/{v1,validation}`.
 
@@ -75,15 +75,15 @@ fn defaults(role: &mut RoleRef, subjects: Option<&mut [Subject]>) {
 }
 
 fn changed(new: &RoleRef, old: &RoleRef, mut errors: FieldErrors) -> FieldErrors {
-    let mut found = ErrorList::new();
+    let mut error_list = ErrorList::new();
     if new != old {
-        found.invalid(
+        error_list.invalid(
             &At::Root.child("roleRef"),
             json!(new),
             "cannot change roleRef",
         );
     }
-    errors.extend(found.into_errors());
+    errors.extend(error_list.into_errors());
     errors
 }
 
@@ -93,22 +93,22 @@ fn validate(
     kinds: &[&str],
     namespaced: bool,
 ) -> FieldErrors {
-    let mut found = ErrorList::new();
+    let mut errors = ErrorList::new();
     let at = At::Root.child("roleRef");
     if role.api_group.as_deref() != Some(GROUP) {
-        found.not_supported(
+        errors.not_supported(
             &at.child("apiGroup"),
             role.api_group.as_deref().unwrap_or_default(),
             &[GROUP],
         );
     }
     if !kinds.contains(&role.kind.as_str()) {
-        found.not_supported(&at.child("kind"), role.kind.as_str(), kinds);
+        errors.not_supported(&at.child("kind"), role.kind.as_str(), kinds);
     }
     if role.name.is_empty() {
-        found.required(&at.child("name"), "");
+        errors.required(&at.child("name"), "");
     } else {
-        found.faults(
+        errors.faults(
             &at.child("name"),
             &role.name,
             names::path_segment(&role.name),
@@ -116,38 +116,38 @@ fn validate(
     }
     let at = At::Root.child("subjects");
     for (index, subject) in subjects.unwrap_or_default().iter().enumerate() {
-        validate_subject(&mut found, subject, namespaced, &at.index(index));
+        validate_subject(&mut errors, subject, namespaced, &at.index(index));
     }
-    found.into_errors()
+    errors.into_errors()
 }
 
-fn validate_subject(found: &mut ErrorList, subject: &Subject, namespaced: bool, at: &At) {
+fn validate_subject(errors: &mut ErrorList, subject: &Subject, namespaced: bool, at: &At) {
     if subject.name.is_empty() {
-        found.required(&at.child("name"), "");
+        errors.required(&at.child("name"), "");
     }
     let group = subject.api_group.as_deref().unwrap_or_default();
     match subject.kind.as_str() {
         "ServiceAccount" => {
             if !subject.name.is_empty() {
-                found.faults(
+                errors.faults(
                     &at.child("name"),
                     &subject.name,
                     names::dns_subdomain(&subject.name),
                 );
             }
             if !group.is_empty() {
-                found.not_supported(&at.child("apiGroup"), group, &[""]);
+                errors.not_supported(&at.child("apiGroup"), group, &[""]);
             }
             if !namespaced && text(&subject.namespace).is_none() {
-                found.required(&at.child("namespace"), "");
+                errors.required(&at.child("namespace"), "");
             }
         }
         "User" | "Group" => {
             if group != GROUP {
-                found.not_supported(&at.child("apiGroup"), group, &[GROUP]);
+                errors.not_supported(&at.child("apiGroup"), group, &[GROUP]);
             }
         }
-        other => found.not_supported(
+        other => errors.not_supported(
             &at.child("kind"),
             other,
             &["Group", "ServiceAccount", "User"],

@@ -1,6 +1,6 @@
-//! Roles and ClusterRoles.
+//! Roles and ClusterRoles. The API server checks for privilege escalation.
 //!
-//! Follows `pkg/apis/rbac/validation`. Whether the writer may grant what a role grants is the API server's to check.
+//! Follows `pkg/apis/rbac/validation`.
 
 use caravel_api::FieldErrors;
 use k8s_openapi::api::rbac::v1::{ClusterRole, PolicyRule, Role};

@@ -1,7 +1,7 @@
-//! PersistentVolumeClaims, and the claims that templates describe.
+//! PersistentVolumeClaims, and the claim templates of StatefulSets and ephemeral volumes.
 //!
-//! Follows `pkg/registry/core/persistentvolumeclaim`, `ValidatePersistentVolumeClaim*` of `pkg/apis/core/validation` and
-//! `pkg/api/persistentvolumeclaim`.
+//! Follows `pkg/registry/core/persistentvolumeclaim`, `ValidatePersistentVolumeClaim*` of
+//! `pkg/apis/core/validation` and `pkg/api/persistentvolumeclaim`.
 
 use caravel_api::storage::{OLD_CLASS, annotation};
 use caravel_api::{FieldErrors, Quantity};
@@ -49,7 +49,7 @@ impl Strategy for PersistentVolumeClaim {
         });
         if let Some(spec) = &mut self.spec {
             drop_unknown_source(spec);
-            same_source(spec);
+            sync_data_sources(spec);
         }
     }
 
@@ -62,7 +62,7 @@ impl Strategy for PersistentVolumeClaim {
             if !old.spec.as_ref().is_some_and(had_source) {
                 drop_unknown_source(spec);
             }
-            same_source(spec);
+            sync_data_sources(spec);
         }
     }
 
@@ -102,14 +102,14 @@ impl Strategy for PersistentVolumeClaim {
     }
 }
 
-/// What is said of the annotation that named a class before there was a field.
+/// Returns the warning about the deprecated storage class annotation.
 pub(super) fn old_class() -> String {
     format!(
         "metadata.annotations[{OLD_CLASS}]: deprecated since v1.8; use \"storageClassName\" attribute instead"
     )
 }
 
-/// No volume has a part of a byte.
+/// Warns if the requested storage is not a whole number of bytes.
 pub fn fraction(spec: &PersistentVolumeClaimSpec, at: &str) -> Option<String> {
     let size = requested(spec)?;
     (quantities::parsed(size).nanos() % 1_000_000_000 != 0).then(|| {
@@ -137,7 +137,7 @@ pub fn amounts(spec: &PersistentVolumeClaimSpec) -> Vec<&Amount> {
         .collect()
 }
 
-/// Also for the claims in templates.
+/// Normalises a claim or a claim template.
 pub fn normalise(claim: &mut PersistentVolumeClaim) {
     if let Some(spec) = &mut claim.spec {
         normalise_spec(spec);
@@ -156,7 +156,7 @@ pub fn normalise_spec(spec: &mut PersistentVolumeClaimSpec) {
     quantities::normalise(&mut resources.requests);
 }
 
-/// Also for the claims in templates, which show a phase too.
+/// Defaults a claim or a claim template. As upstream, a template also gets `status.phase`.
 pub fn apply_defaults(claim: &mut PersistentVolumeClaim) {
     default_spec(claim.spec.get_or_insert_default());
     default_text(&mut claim.status.get_or_insert_default().phase, "Pending");
@@ -179,8 +179,9 @@ fn drop_unknown_source(spec: &mut PersistentVolumeClaimSpec) {
     }
 }
 
-/// Both fields that name what a volume begins with say the same; the older one cannot name another namespace.
-fn same_source(spec: &mut PersistentVolumeClaimSpec) {
+/// Copies `dataSource` to `dataSourceRef`, or the reverse, if only one is set. A reference with a
+/// namespace is not copied, because `dataSource` cannot express it.
+fn sync_data_sources(spec: &mut PersistentVolumeClaimSpec) {
     if let Some(old) = &spec.data_source {
         spec.data_source_ref
             .get_or_insert_with(|| TypedObjectReference {
@@ -200,7 +201,8 @@ fn same_source(spec: &mut PersistentVolumeClaimSpec) {
     }
 }
 
-/// What is wrong with how a volume may be reached, of a claim or of a volume. `missing` is said where nothing is.
+/// Validates the access modes of a claim or a volume. `missing` is the error detail for an empty
+/// list.
 pub(super) fn access_modes(
     errors: &mut ErrorList,
     modes: Option<&[String]>,
@@ -241,7 +243,7 @@ pub(super) fn positive(errors: &mut ErrorList, amount: &Amount, at: &At) {
     }
 }
 
-/// What is wrong with a claim, on its own or in a template.
+/// Validates the spec of a claim or a claim template.
 pub fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &At) {
     access_modes(
         errors,
@@ -311,24 +313,25 @@ fn data_sources(errors: &mut ErrorList, spec: &PersistentVolumeClaimSpec, at: &A
     let (Some(old), Some(new)) = (&spec.data_source, &spec.data_source_ref) else {
         return;
     };
-    let said = if text(&new.namespace).is_some() {
+    let detail = if text(&new.namespace).is_some() {
         "may not be specified when dataSourceRef.namespace is specified"
     } else if (&old.api_group, &old.kind, &old.name) != (&new.api_group, &new.kind, &new.name) {
         "must match dataSourceRef"
     } else {
         return;
     };
-    errors.invalid(at, "dataSource", said);
+    errors.invalid(at, "dataSource", detail);
 }
 
-/// A claim says once what it wants; the cluster adds the volume, and a bound one may ask for more room.
+/// A claim's spec is immutable, except that an unset volume name or class may be set, and a bound
+/// claim may change its size and attributes class.
 fn validate_change(
     errors: &mut ErrorList,
     new: &PersistentVolumeClaim,
     old: &PersistentVolumeClaim,
 ) {
     let (wanted, mut before) = (spec_of(new), spec_of(old));
-    same_source(&mut before);
+    sync_data_sources(&mut before);
     let bound = old
         .status
         .as_ref()
@@ -351,7 +354,7 @@ fn validate_change(
             "field is immutable",
         );
     }
-    // A class may be named once for a claim that had none, if the annotation says no other.
+    // An unset `storageClassName` may be set once, if it matches any legacy annotation.
     if before.storage_class_name.is_none()
         && wanted.storage_class_name.is_some()
         && class.is_none_or(|class| wanted.storage_class_name.as_deref() == Some(class))
@@ -369,11 +372,11 @@ fn validate_change(
             .clone_from(&before.volume_attributes_class_name);
     }
     if allowed != before {
-        let said = format!(
+        let detail = format!(
             "spec is immutable after creation except resources.requests and volumeAttributesClassName for bound claims\n{}",
             difference("spec", &json!(before), &json!(allowed))
         );
-        errors.forbidden(&At::Root.child("spec"), said);
+        errors.forbidden(&At::Root.child("spec"), detail);
     }
     let size = |amount: Option<&Amount>| amount.map_or(Quantity::ZERO, quantities::parsed).nanos();
     let (now, then) = (size(requested(&wanted)), size(requested(&before)));

@@ -45,83 +45,83 @@ impl Strategy for StorageClass {
     }
 
     fn validate(&self) -> FieldErrors {
-        let mut found = ErrorList::new();
+        let mut errors = ErrorList::new();
         provisioner(
-            &mut found,
+            &mut errors,
             &self.provisioner,
             &At::Root.child("provisioner"),
         );
-        parameters(&mut found, self.parameters.as_ref());
-        found.one_of(
+        parameters(&mut errors, self.parameters.as_ref());
+        errors.one_of(
             &At::Root.child("reclaimPolicy"),
             self.reclaim_policy.as_deref(),
             POLICIES,
         );
-        found.one_of(
+        errors.one_of(
             &At::Root.child("volumeBindingMode"),
             self.volume_binding_mode.as_deref(),
             BINDING,
         );
         topologies(
-            &mut found,
+            &mut errors,
             self.allowed_topologies.as_deref().unwrap_or_default(),
         );
-        found.into_errors()
+        errors.into_errors()
     }
 
     fn validate_update(&self, old: &Self) -> FieldErrors {
         let mut errors = self.validate();
-        let mut found = ErrorList::new();
-        found.immutable(
+        let mut error_list = ErrorList::new();
+        error_list.immutable(
             &At::Root.child("parameters"),
             &self.parameters,
             &old.parameters,
         );
-        found.immutable(
+        error_list.immutable(
             &At::Root.child("provisioner"),
             &self.provisioner,
             &old.provisioner,
         );
-        found.immutable(
+        error_list.immutable(
             &At::Root.child("reclaimPolicy"),
             &self.reclaim_policy,
             &old.reclaim_policy,
         );
-        found.immutable(
+        error_list.immutable(
             &At::Root.child("volumeBindingMode"),
             &self.volume_binding_mode,
             &old.volume_binding_mode,
         );
-        errors.extend(found.into_errors());
+        errors.extend(error_list.into_errors());
         errors
     }
 }
 
-pub(super) fn provisioner(found: &mut ErrorList, name: &str, at: &At) {
-    found.required_name(at, &name.to_lowercase(), names::qualified_name);
+pub(super) fn provisioner(errors: &mut ErrorList, name: &str, at: &At) {
+    errors.required_name(at, &name.to_lowercase(), names::qualified_name);
 }
 
-pub(super) fn parameters(found: &mut ErrorList, parameters: Option<&BTreeMap<String, String>>) {
+pub(super) fn parameters(errors: &mut ErrorList, parameters: Option<&BTreeMap<String, String>>) {
     let at = At::Root.child("parameters");
     let Some(parameters) = parameters else {
         return;
     };
     if parameters.len() > PARAMETERS {
-        return found.too_long(&at, PARAMETERS);
+        return errors.too_long(&at, PARAMETERS);
     }
     if parameters.contains_key("") {
-        found.invalid(&at, "", "field can not be empty.");
+        errors.invalid(&at, "", "field can not be empty.");
     }
     let size: usize = parameters
         .iter()
         .map(|(name, value)| name.len() + value.len())
         .sum();
     if size > PARAMETERS_SIZE {
-        found.too_long(&at, PARAMETERS_SIZE);
+        errors.too_long(&at, PARAMETERS_SIZE);
     }
 }
 
-fn topologies(found: &mut ErrorList, terms: &[TopologySelectorTerm]) {
+fn topologies(errors: &mut ErrorList, terms: &[TopologySelectorTerm]) {
     let list = At::Root.child("allowedTopologies");
     for (index, term) in terms.iter().enumerate() {
         let at = list.index(index);
@@ -131,20 +131,20 @@ fn topologies(found: &mut ErrorList, terms: &[TopologySelectorTerm]) {
             let at = rules_at.index(index);
             let values_at = at.child("values");
             if rule.values.is_empty() {
-                found.required(&values_at, "");
+                errors.required(&values_at, "");
             }
             for (index, value) in rule.values.iter().enumerate() {
                 if rule.values[..index].contains(value) {
-                    found.duplicate(&values_at.index(index), value.as_str());
+                    errors.duplicate(&values_at.index(index), value.as_str());
                 }
             }
-            labels::validate_key(found, &rule.key, &at.child("key"));
+            labels::validate_key(errors, &rule.key, &at.child("key"));
             if !keys.insert(rule.key.as_str()) {
-                found.duplicate(&at.child("key"), rule.key.as_str());
+                errors.duplicate(&at.child("key"), rule.key.as_str());
             }
         }
         if terms[..index].contains(term) {
-            found.duplicate(&rules_at, "");
+            errors.duplicate(&rules_at, "");
         }
     }
 }

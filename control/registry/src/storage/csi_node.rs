@@ -13,7 +13,7 @@ impl Strategy for CSINode {
     const RETURN_DELETED_OBJECT: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
-    /// The status is an alpha feature.
+    /// Drops the status, which is an alpha feature.
     fn normalise(&mut self) {
         self.status = None;
     }
@@ -27,7 +27,10 @@ impl Strategy for CSINode {
             errors.driver_name(&at.child("name"), &driver.name);
             errors.required_name(&at.child("nodeID"), &driver.node_id, |_| Vec::new());
             errors.at_most_bytes(&at.child("nodeID"), &driver.node_id, 256);
-            let count = driver.allocatable.as_ref().and_then(|it| it.count);
+            let count = driver
+                .allocatable
+                .as_ref()
+                .and_then(|allocatable| allocatable.count);
             errors.not_negative(
                 &at.child("allocatable").child("count"),
                 count.unwrap_or(0).into(),

@@ -47,7 +47,7 @@ impl Strategy for StorageVersionMigration {
 
     fn validate_status(&self, old: &Self) -> FieldErrors {
         let (mut errors, at) = (ErrorList::new(), At::Root.child("status"));
-        let [new, old] = [self, old].map(|it| it.status.clone().unwrap_or_default());
+        let [new, old] = [self, old].map(|migration| migration.status.clone().unwrap_or_default());
         let version_at = at.child("resourceVersion");
         if text(&old.resource_version).is_some() {
             errors.immutable(&version_at, &new.resource_version, &old.resource_version);

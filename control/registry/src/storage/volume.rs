@@ -1,9 +1,10 @@
 //! PersistentVolumes.
 //!
-//! Follows `pkg/registry/core/persistentvolume`, `ValidatePersistentVolume*` of `pkg/apis/core/validation` and
-//! `pkg/api/persistentvolume`. Sources that only name a disk of some provider are checked for being the only one.
+//! Provider-specific sources are only checked for being the volume's sole source. Follows
+//! `pkg/registry/core/persistentvolume`, `ValidatePersistentVolume*` of `pkg/apis/core/validation`
+//! and `pkg/api/persistentvolume`.
 
-use std::path::Path as File;
+use std::path::Path as FilePath;
 
 use caravel_api::FieldErrors;
 use caravel_api::storage::{OLD_CLASS, annotation};
@@ -84,11 +85,11 @@ impl Strategy for PersistentVolume {
         let (source, before) = (source(&new), source(&old));
         if source != before {
             let at = At::Root.child("spec");
-            let said = format!(
+            let detail = format!(
                 "spec.persistentvolumesource is immutable after creation\n{}",
                 difference("spec", &json!(before), &json!(source))
             );
-            errors.forbidden(&at.child("persistentvolumesource"), said);
+            errors.forbidden(&at.child("persistentvolumesource"), detail);
         }
         errors.immutable(
             &At::Root.child("volumeMode"),
@@ -163,7 +164,7 @@ fn normalise(spec: &mut PersistentVolumeSpec) {
     }
 }
 
-/// The sources a volume has (one, where it is valid), by their names.
+/// Returns the names of the sources that are set. A valid volume has exactly one.
 pub fn sources(spec: &PersistentVolumeSpec) -> impl Iterator<Item = &'static str> {
     [
         ("hostPath", spec.host_path.is_some()),
@@ -196,10 +197,10 @@ pub fn sources(spec: &PersistentVolumeSpec) -> impl Iterator<Item = &'static str
         ("csi", spec.csi.is_some()),
     ]
     .into_iter()
-    .filter_map(|(name, there)| there.then_some(name))
+    .filter_map(|(name, is_set)| is_set.then_some(name))
 }
 
-/// The specification with nothing but where the data lies.
+/// Returns the spec with only the volume source, which is immutable.
 fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
     let mut source = PersistentVolumeSpec {
         access_modes: None,
@@ -213,7 +214,7 @@ fn source(spec: &PersistentVolumeSpec) -> PersistentVolumeSpec {
         volume_mode: None,
         ..spec.clone()
     };
-    // Who may make a disk larger may be said later.
+    // The secret for expansion may be added after creation.
     if let Some(csi) = &mut source.csi {
         csi.controller_expand_secret_ref = None;
     }
@@ -256,7 +257,8 @@ fn validate_spec(errors: &mut ErrorList, spec: &PersistentVolumeSpec, at: &At) {
         }
     }
     validate_source(errors, spec, at);
-    let is_root = |path: &str| File::new(path).components().count() == 1 && path.starts_with('/');
+    let is_root =
+        |path: &str| FilePath::new(path).components().count() == 1 && path.starts_with('/');
     if spec
         .host_path
         .as_ref()
@@ -392,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn where_the_data_lies_stays() {
+    fn the_source_is_immutable() {
         let old = volume(json!({"hostPath": {"path": "/d"}}));
         for (spec, want) in [
             (

@@ -1,4 +1,5 @@
-//! Webhook configurations and admission policies. Follows `pkg/apis/admissionregistration/validation`.
+//! Tolerated errors in webhook configurations and admission policies. Follows
+//! `pkg/apis/admissionregistration/validation`.
 
 use k8s_openapi::api::admissionregistration::v1::{
     MatchResources, MutatingAdmissionPolicy, MutatingAdmissionPolicyBinding, MutatingWebhook,

@@ -1,4 +1,5 @@
-//! Services, EndpointSlices and IngressClasses.
+//! Tolerated errors in Services, EndpointSlices and IngressClasses: Kubernetes rejects them, and
+//! Caravel only warns.
 
 use std::net::IpAddr;
 
@@ -17,7 +18,7 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     let old = old.and_then(|old| old.spec.as_ref());
     let had_address = old.is_some_and(|old| old.cluster_ip.is_some());
     if spec.type_.as_deref() == Some("ExternalName") {
-        // A change of the type drops the old values.
+        // Unchanged values are not reported, because a change of the type drops them.
         macro_rules! is_new {
             ($field:ident) => {
                 spec.$field.is_some() && old.is_none_or(|old| old.$field != spec.$field)

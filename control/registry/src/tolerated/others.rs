@@ -1,4 +1,5 @@
-//! The kinds that have only one or two checks.
+//! Tolerated errors in the kinds that have only one or two checks. Kubernetes rejects them, and
+//! Caravel only warns.
 
 use caravel_pod::resources::read;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Namespace, Node, ResourceQuota};
@@ -29,7 +30,9 @@ pub(super) fn event(errors: &mut ErrorList, new: &Event, old: Option<&Event>) {
     let Some(old) = old else { return };
     fn source(event: &Event) -> [Option<&str>; 2] {
         let source = event.deprecated_source.as_ref();
-        source.map_or([None; 2], |it| [text(&it.component), text(&it.host)])
+        source.map_or([None; 2], |source| {
+            [text(&source.component), text(&source.host)]
+        })
     }
     let at = At::Root.child("deprecatedSource");
     errors.immutable(&at, &source(new), &source(old));
@@ -105,7 +108,7 @@ pub(super) fn namespace_finalizers(errors: &mut ErrorList, new: &Namespace, _: O
         .for_each(|error| errors.push(error));
 }
 
-/// The ranges that an update adds.
+/// Validates the pod CIDRs that an update adds.
 pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
     let has_ranges = |node: &Node| {
         node.spec

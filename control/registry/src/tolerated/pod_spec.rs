@@ -1,4 +1,5 @@
-//! The spec of a pod or of a template. Follows `ValidatePodSpec`.
+//! Tolerated errors in the spec of a pod or template: Kubernetes rejects them, and Caravel only
+//! warns. Follows `ValidatePodSpec`.
 
 use caravel_pod::resources::{self, limited, requested};
 use caravel_pod::spec::containers;

@@ -1,4 +1,5 @@
-//! A pod's status. Follows `ValidatePodStatusUpdate`.
+//! Tolerated errors in a pod's status: Kubernetes rejects them, and Caravel only warns. Follows
+//! `ValidatePodStatusUpdate`.
 
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{

@@ -1,4 +1,5 @@
-//! A pod, and changes of its spec. Follows `ValidatePodUpdate` and `ValidatePodResize`.
+//! Tolerated errors in a pod and in updates of its spec: Kubernetes rejects them, and Caravel only
+//! warns. Follows `ValidatePodUpdate` and `ValidatePodResize`.
 
 use caravel_pod::spec::containers;
 use k8s_openapi::api::core::v1::{NodeSelectorRequirement, NodeSelectorTerm, Pod, PodSpec};
@@ -27,7 +28,11 @@ pub(super) fn pod(errors: &mut ErrorList, new: &Pod, old: Option<&Pod>) {
     if old.scheduling_gates.is_none() {
         return;
     }
-    let is_empty = |spec: &PodSpec| spec.affinity.as_ref().map(|it| *it == Default::default());
+    let is_empty = |spec: &PodSpec| {
+        spec.affinity
+            .as_ref()
+            .map(|affinity| *affinity == Default::default())
+    };
     if is_empty(spec) == Some(true) && is_empty(old).is_none() {
         errors.forbidden(&SPEC.child("affinity"), "an empty value may not be added");
     }
@@ -49,7 +54,7 @@ fn node_terms(spec: &PodSpec) -> &[NodeSelectorTerm] {
     let nodes = spec
         .affinity
         .as_ref()
-        .and_then(|it| it.node_affinity.as_ref());
+        .and_then(|affinity| affinity.node_affinity.as_ref());
     nodes
         .and_then(|nodes| {
             nodes

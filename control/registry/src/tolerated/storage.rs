@@ -1,4 +1,5 @@
-//! Volumes, claims, StorageClasses and CSIDrivers.
+//! Tolerated errors in volumes, claims, StorageClasses and CSIDrivers: Kubernetes rejects them, and
+//! Caravel only warns.
 
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
@@ -52,7 +53,7 @@ pub(super) fn volume(
         let Some(secret) = secret else { continue };
         let at = at.child(field);
         let [name, namespace] =
-            [&secret.name, &secret.namespace].map(|it| text(it).unwrap_or_default());
+            [&secret.name, &secret.namespace].map(|field| text(field).unwrap_or_default());
         errors.required_name(&at.child("name"), name, names::dns_subdomain);
         errors.required_name(&at.child("namespace"), namespace, names::dns_label);
     }

@@ -1,4 +1,5 @@
-//! The kinds with a pod template, and their statuses. Follows `pkg/apis/apps/validation`.
+//! Tolerated errors in workloads and their statuses: Kubernetes rejects them, and Caravel only
+//! warns. Follows `pkg/apis/apps/validation`.
 
 use k8s_openapi::api::apps::v1::{DaemonSet, Deployment, ReplicaSet, StatefulSet};
 use k8s_openapi::api::batch::v1::{CronJob, Job, JobSpec};

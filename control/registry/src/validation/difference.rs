@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-/// Lines that are shown at most.
+/// The maximum number of lines in a diff.
 const LINES: usize = 20;
 
-/// The members that differ, one a line, old and new.
+/// Returns a diff with a `-` line for each old value and a `+` line for each new one.
 pub fn difference(path: &str, old: &Value, new: &Value) -> String {
     let mut lines = Vec::new();
     compare(path, old, new, &mut lines);

@@ -5,7 +5,7 @@ mod items;
 use caravel_api::{FieldError, FieldErrors, Path};
 use serde_json::Value;
 
-/// Where in an object: a chain of borrowed steps, written out only for a finding.
+/// A field path, as a chain of borrowed steps. It is formatted only for an error.
 #[derive(Clone, Copy, Debug)]
 pub enum At<'a> {
     Root,
@@ -37,7 +37,7 @@ impl<'a> At<'a> {
     }
 }
 
-/// What was found wrong so far.
+/// The field errors that validation has collected.
 #[derive(Debug, Default)]
 pub struct ErrorList(FieldErrors);
 
@@ -68,7 +68,7 @@ impl ErrorList {
         }
     }
 
-    /// As [`invalid`](Self::invalid), where the value would tell nothing.
+    /// Like [`invalid`](Self::invalid), but omits the value from the message.
     pub fn wrong(&mut self, at: &At, detail: impl Into<String>) {
         self.0.push(FieldError {
             value: None,
@@ -76,7 +76,7 @@ impl ErrorList {
         });
     }
 
-    /// One finding per fault of the value.
+    /// Reports `value` as invalid once for each message in `faults`.
     pub fn faults(&mut self, at: &At, value: &str, faults: Vec<String>) {
         for fault in faults {
             self.invalid(at, value, fault);
@@ -119,7 +119,7 @@ impl ErrorList {
         self.0.push(error);
     }
 
-    /// `new` must be what `old` was.
+    /// Reports an error if `new` differs from `old`.
     pub fn immutable<T: PartialEq + serde::Serialize>(&mut self, at: &At, new: &T, old: &T) {
         if new != old {
             self.0
@@ -151,19 +151,19 @@ impl From<ErrorList> for FieldErrors {
     }
 }
 
-/// A text that is there and not empty.
+/// Returns the string, unless it is absent or empty.
 pub fn text(value: &Option<String>) -> Option<&str> {
     value.as_deref().filter(|value| !value.is_empty())
 }
 
-/// Drops a member that says what leaving it out says (upstream's `omitempty` on plain values).
+/// Clears a field that has its zero value, as Go's `omitempty` does for non-pointer fields.
 pub fn drop_zero<T: Default + PartialEq>(member: &mut Option<T>) {
     if member.as_ref().is_some_and(|value| *value == T::default()) {
         *member = None;
     }
 }
 
-/// Fills a member that is absent or empty.
+/// Sets a field to `value` if it is absent or empty.
 pub fn default_text(member: &mut Option<String>, value: &str) {
     if member.as_deref().unwrap_or_default().is_empty() {
         *member = Some(value.to_owned());

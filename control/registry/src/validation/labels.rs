@@ -10,7 +10,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use crate::validation::error_list::{At, ErrorList};
 use crate::validation::names;
 
-/// What is wrong with a set of labels.
+/// Validates the keys and values of labels.
 pub fn validate(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At) {
     for (key, value) in set {
         validate_key(errors, key, at);
@@ -18,12 +18,12 @@ pub fn validate(errors: &mut ErrorList, set: &BTreeMap<String, String>, at: &At)
     }
 }
 
-/// What is wrong with a label's key.
+/// Validates a label key.
 pub fn validate_key(errors: &mut ErrorList, key: &str, at: &At) {
     errors.faults(at, key, names::qualified_name(key));
 }
 
-/// What is wrong with a selector.
+/// Validates a label selector.
 pub fn validate_selector(errors: &mut ErrorList, selector: &LabelSelector, at: &At) {
     if let Some(set) = &selector.match_labels {
         validate(errors, set, &at.child("matchLabels"));
@@ -65,7 +65,7 @@ pub fn validate_selector(errors: &mut ErrorList, selector: &LabelSelector, at: &
     }
 }
 
-/// Does it ask for nothing?
+/// Whether the selector has no requirements.
 pub fn is_empty(selector: &LabelSelector) -> bool {
     selector
         .match_labels
@@ -77,7 +77,7 @@ pub fn is_empty(selector: &LabelSelector) -> bool {
             .is_none_or(Vec::is_empty)
 }
 
-/// Does it select what carries these labels? A selector that is not valid selects nothing.
+/// Whether the selector matches these labels. An invalid selector matches nothing.
 pub fn selects(selector: &LabelSelector, labels: Option<&BTreeMap<String, String>>) -> bool {
     static NONE: BTreeMap<String, String> = BTreeMap::new();
     Selector::from_label_selector(Some(selector))

@@ -12,7 +12,7 @@ const SUBDOMAIN_UNDERSCORE: &str = "a lowercase RFC 1123 subdomain must consist 
 const HEADER: &str = "a valid HTTP header must consist of alphanumeric characters or '-' (e.g. 'X-Header-Name', regex used for validation is '[-A-Za-z0-9]+')";
 const CIDR: &str = "must be a valid CIDR value, (e.g. 10.9.8.0/24 or 2001:db8::/64)";
 
-/// As [`dns_subdomain`], underscores allowed: search domains.
+/// Like [`dns_subdomain`], but allows underscores, for DNS search domains.
 pub fn dns_subdomain_with_underscore(text: &str) -> Problems {
     let mut problems = Problems::new();
     if text.len() > 253 {
@@ -36,7 +36,7 @@ pub fn dns_subdomain_with_underscore(text: &str) -> Problems {
     problems
 }
 
-/// The name of an HTTP header.
+/// Validates the name of an HTTP header.
 pub fn header_name(text: &str) -> Problems {
     let good = !text.is_empty()
         && text
@@ -49,7 +49,7 @@ pub fn header_name(text: &str) -> Problems {
     }
 }
 
-/// A user or group id.
+/// Validates a user or group ID.
 pub fn unix_id(value: i64) -> Problems {
     if (0..=i64::from(i32::MAX)).contains(&value) {
         Problems::new()
@@ -58,7 +58,7 @@ pub fn unix_id(value: i64) -> Problems {
     }
 }
 
-/// `10.0.0.0/8`.
+/// Validates a CIDR, such as `10.0.0.0/8`.
 pub fn cidr(text: &str) -> Problems {
     if text.parse::<ipnet::IpNet>().is_ok() {
         Problems::new()
@@ -67,7 +67,7 @@ pub fn cidr(text: &str) -> Problems {
     }
 }
 
-/// How upstream says that a number must lie between two others.
+/// Returns upstream's message for a number that is out of range.
 pub fn inclusive_range(low: i64, high: i64) -> String {
     format!("must be between {low} and {high}, inclusive")
 }

@@ -12,7 +12,7 @@ const REPLACED: &[(&str, &str, &str)] = &[
     ("failure-domain.beta.kubernetes.io/zone", "topology.kubernetes.io/zone", "1.17"),
 ];
 
-/// The end of the warning about a beta label.
+/// Returns the deprecation notice for a beta label, or `None` for any other key.
 pub fn deprecation(key: &str) -> Option<String> {
     let (_, stable, since) = REPLACED.iter().find(|(beta, ..)| *beta == key)?;
     Some(format!("deprecated since v{since}; use {stable:?} instead"))
@@ -29,7 +29,8 @@ pub fn expression_warnings<'a>(path: &str, keys: impl Iterator<Item = &'a String
     keys.enumerate().filter_map(warning).collect()
 }
 
-/// Gives `old` the stable labels with which `new` replaces its beta labels.
+/// Renames the beta labels in `old` that `new` replaces by stable ones, so that the two compare
+/// equal.
 pub fn follow_renames(old: &mut NodeSelector, new: &NodeSelector) {
     for (old, new) in old
         .node_selector_terms

@@ -14,7 +14,7 @@ use crate::validation::names;
 
 pub type Amounts = BTreeMap<String, Amount>;
 
-/// Canonical forms, and nothing where there are none.
+/// Makes each quantity canonical, and replaces an empty list by `None`.
 pub fn normalise(list: &mut Option<Amounts>) {
     if list.as_ref().is_some_and(BTreeMap::is_empty) {
         *list = None;
@@ -52,7 +52,7 @@ pub fn canonicalise(value: &mut Value, ty: TypeRef<'_>) -> Result<(), quantity::
     }
 }
 
-/// Upstream keeps no resource finer than a thousandth.
+/// Rounds each quantity up to a thousandth, as upstream does.
 pub fn round_up(list: &mut Option<Amounts>) {
     for amount in list.iter_mut().flatten().map(|(_, amount)| amount) {
         if let Ok(parsed) = Quantity::parse(&amount.0)
@@ -63,12 +63,12 @@ pub fn round_up(list: &mut Option<Amounts>) {
     }
 }
 
-/// `amount`, zero where it is not one (validation names it).
+/// Parses a quantity. An invalid one gives zero, since validation reports it separately.
 pub fn parsed(amount: &Amount) -> Quantity {
     Quantity::parse(&amount.0).unwrap_or(Quantity::ZERO)
 }
 
-/// What is wrong with an amount of a resource.
+/// Validates the quantity of a resource.
 pub fn validate_amount(errors: &mut ErrorList, resource: &str, amount: &Amount, at: &At) {
     match Quantity::parse(&amount.0) {
         Err(cause) => errors.invalid(at, amount.0.as_str(), cause.to_string()),
@@ -97,7 +97,8 @@ fn is_integer(resource: &str) -> bool {
     ) || is_extended(resource)
 }
 
-/// `example.com/gpu`: with a domain that is not Kubernetes' own.
+/// Whether this is an extended resource, such as `example.com/gpu`, whose domain is not Kubernetes'
+/// own.
 pub fn is_extended(resource: &str) -> bool {
     resource.contains('/') && !is_native(resource) && !resource.starts_with("requests.")
 }
@@ -110,12 +111,12 @@ fn is_huge_page(resource: &str) -> bool {
     resource.starts_with("hugepages-")
 }
 
-/// May the limit be more than what is requested?
+/// Whether the resource's limit may exceed its request.
 pub fn may_overcommit(resource: &str) -> bool {
     is_native(resource) && !is_huge_page(resource)
 }
 
-/// What is wrong with the name of a resource that a container asks for.
+/// Validates a resource name in a container's requests or limits.
 pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &At) {
     let faults = names::qualified_name(resource);
     if !faults.is_empty() {
@@ -162,7 +163,7 @@ pub fn validate_container_resource(errors: &mut ErrorList, resource: &str, at: &
     }
 }
 
-/// What is wrong with what a container (or, with `pod_level`, a pod) requests and is limited to.
+/// Validates the requests and limits of a container, or of a pod if `pod_level` is set.
 pub fn validate_requirements(
     errors: &mut ErrorList,
     limits: Option<&Amounts>,
@@ -305,15 +306,15 @@ mod tests {
             ),
         ] {
             let (limits, requests) = (amounts(limits), amounts(requests));
-            let mut found = ErrorList::new();
+            let mut errors = ErrorList::new();
             validate_requirements(
-                &mut found,
+                &mut errors,
                 limits.as_ref(),
                 requests.as_ref(),
                 false,
                 &At::Root.child("r"),
             );
-            assert_eq!(found.into_errors().message(), want);
+            assert_eq!(errors.into_errors().message(), want);
         }
     }
 

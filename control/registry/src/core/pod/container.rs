@@ -1,4 +1,4 @@
-//! What is wrong with a pod's containers: regular, init (with and without `restartPolicy: Always`) and ephemeral.
+//! Validates a pod's containers: regular, init, sidecar and ephemeral ones.
 //!
 //! Follows `validateContainers`, `validateInitContainers` and `validateEphemeralContainers` of
 //! `pkg/apis/core/validation`.
@@ -33,8 +33,8 @@ impl PodContext<'_> {
     }
 }
 
-pub fn validate_all(errors: &mut ErrorList, around: &PodContext, at: &At) {
-    let spec = around.spec;
+pub fn validate_all(errors: &mut ErrorList, pod_context: &PodContext, at: &At) {
+    let spec = pod_context.spec;
     let regular_at = at.child("containers");
     if spec.containers.is_empty() {
         errors.required(&regular_at, "");
@@ -42,11 +42,11 @@ pub fn validate_all(errors: &mut ErrorList, around: &PodContext, at: &At) {
     let mut seen = BTreeSet::new();
     for (index, container) in spec.containers.iter().enumerate() {
         let at = regular_at.index(index);
-        validate_common(errors, container, around, &at);
+        validate_common(errors, container, pod_context, &at);
         if !seen.insert(container.name.as_str()) {
             errors.duplicate(&at.child("name"), container.name.as_str());
         }
-        validate_running(errors, container, around, &at);
+        validate_hooks_and_probes(errors, container, pod_context, &at);
         if container.restart_policy.is_some()
             && container
                 .restart_policy_rules
@@ -60,7 +60,7 @@ pub fn validate_all(errors: &mut ErrorList, around: &PodContext, at: &At) {
     let init_at = at.child("initContainers");
     for (index, container) in spec.init_containers.iter().flatten().enumerate() {
         let at = init_at.index(index);
-        validate_common(errors, container, around, &at);
+        validate_common(errors, container, pod_context, &at);
         let sidecar = container.restart_policy.as_deref() == Some("Always");
         if container.restart_policy.is_some() {
             container_restart_policy(errors, container, &at);
@@ -70,15 +70,15 @@ pub fn validate_all(errors: &mut ErrorList, around: &PodContext, at: &At) {
         }
         host_port_conflicts(errors, std::slice::from_ref(container), &init_at);
         if sidecar {
-            validate_running(errors, container, around, &at);
+            validate_hooks_and_probes(errors, container, pod_context, &at);
         } else {
-            for (name, there) in [
+            for (name, is_set) in [
                 ("lifecycle", container.lifecycle.is_some()),
                 ("livenessProbe", container.liveness_probe.is_some()),
                 ("readinessProbe", container.readiness_probe.is_some()),
                 ("startupProbe", container.startup_probe.is_some()),
             ] {
-                if there {
+                if is_set {
                     errors.forbidden(
                         &at.child(name),
                         "may not be set for init containers without restartPolicy=Always",
@@ -91,7 +91,7 @@ pub fn validate_all(errors: &mut ErrorList, around: &PodContext, at: &At) {
     let others = seen.clone();
     for (index, container) in spec.ephemeral_containers.iter().flatten().enumerate() {
         let at = ephemeral_at.index(index);
-        validate_ephemeral(errors, container, around, &others, &at);
+        validate_ephemeral(errors, container, pod_context, &others, &at);
         if !seen.insert(container.name.as_str()) {
             errors.duplicate(&at.child("name"), container.name.as_str());
         }
@@ -112,10 +112,20 @@ fn container_restart_policy(errors: &mut ErrorList, container: &Container, at: &
     }
 }
 
-/// Hooks and probes, for what runs along.
-fn validate_running(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
+/// Validates lifecycle hooks and probes, which only regular containers and sidecars may have.
+fn validate_hooks_and_probes(
+    errors: &mut ErrorList,
+    container: &Container,
+    pod_context: &PodContext,
+    at: &At,
+) {
     if let Some(lifecycle) = &container.lifecycle {
-        probe::validate_lifecycle(errors, lifecycle, around.grace(), &at.child("lifecycle"));
+        probe::validate_lifecycle(
+            errors,
+            lifecycle,
+            pod_context.grace(),
+            &at.child("lifecycle"),
+        );
     }
     for (name, which, probe) in [
         (
@@ -135,13 +145,18 @@ fn validate_running(errors: &mut ErrorList, container: &Container, around: &PodC
         ),
     ] {
         if let Some(probe) = probe {
-            probe::validate(errors, probe, which, around.grace(), &at.child(name));
+            probe::validate(errors, probe, which, pod_context.grace(), &at.child(name));
         }
     }
 }
 
-/// What any container must be.
-fn validate_common(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
+/// Validates the fields that every type of container has.
+fn validate_common(
+    errors: &mut ErrorList,
+    container: &Container,
+    pod_context: &PodContext,
+    at: &At,
+) {
     let name_at = at.child("name");
     if container.name.is_empty() {
         errors.required(&name_at, "");
@@ -171,8 +186,8 @@ fn validate_common(errors: &mut ErrorList, container: &Container, around: &PodCo
         container.env_from.as_deref().unwrap_or_default(),
         &at.child("envFrom"),
     );
-    mounts(errors, container, around, &at.child("volumeMounts"));
-    devices(errors, container, around, &at.child("volumeDevices"));
+    mounts(errors, container, pod_context, &at.child("volumeMounts"));
+    devices(errors, container, pod_context, &at.child("volumeDevices"));
     errors.one_of(
         &at.child("imagePullPolicy"),
         container.image_pull_policy.as_deref(),
@@ -188,23 +203,28 @@ fn validate_common(errors: &mut ErrorList, container: &Container, around: &PodCo
             &at,
         );
         for (index, claim) in resources.claims.iter().flatten().enumerate() {
-            if !around.claims.contains(&claim.name.as_str()) {
+            if !pod_context.claims.contains(&claim.name.as_str()) {
                 errors.not_found(&at.child("claims").index(index), claim.name.as_str());
             }
         }
     }
-    resize_policies(errors, container, around, &at.child("resizePolicy"));
+    resize_policies(errors, container, pod_context, &at.child("resizePolicy"));
     if let Some(context) = &container.security_context {
         security::validate_container(
             errors,
             context,
-            around.spec.host_users.unwrap_or(true),
+            pod_context.spec.host_users.unwrap_or(true),
             &at.child("securityContext"),
         );
     }
 }
 
-fn resize_policies(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
+fn resize_policies(
+    errors: &mut ErrorList,
+    container: &Container,
+    pod_context: &PodContext,
+    at: &At,
+) {
     let mut seen = BTreeSet::new();
     for (index, policy) in container.resize_policy.iter().flatten().enumerate() {
         if !seen.insert(policy.resource_name.as_str()) {
@@ -216,7 +236,7 @@ fn resize_policies(errors: &mut ErrorList, container: &Container, around: &PodCo
             Some(&policy.restart_policy),
             &["NotRequired", "RestartContainer"],
         );
-        if around.spec.restart_policy.as_deref() == Some("Never")
+        if pod_context.spec.restart_policy.as_deref() == Some("Never")
             && policy.restart_policy != "NotRequired"
         {
             errors.invalid(
@@ -267,28 +287,29 @@ fn host_port_conflicts(errors: &mut ErrorList, containers: &[Container], at: &At
             let Some(host) = port.host_port.filter(|host| *host != 0) else {
                 continue;
             };
-            let said = format!(
+            let binding = format!(
                 "{}/{}/{host}",
                 port.protocol.as_deref().unwrap_or_default(),
                 port.host_ip.as_deref().unwrap_or_default()
             );
-            if !seen.insert(said.clone()) {
+            if !seen.insert(binding.clone()) {
                 errors.duplicate(
                     &at.index(index)
                         .child("ports")
                         .index(port_index)
                         .child("hostPort"),
-                    said,
+                    binding,
                 );
             }
         }
     }
 }
 
-fn mounts(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
+fn mounts(errors: &mut ErrorList, container: &Container, pod_context: &PodContext, at: &At) {
     let devices = container.volume_devices.iter().flatten();
-    let (device_names, device_paths): (BTreeSet<_>, BTreeSet<_>) =
-        devices.map(|it| (&it.name, &it.device_path)).unzip();
+    let (device_names, device_paths): (BTreeSet<_>, BTreeSet<_>) = devices
+        .map(|device| (&device.name, &device.device_path))
+        .unzip();
     let privileged = container
         .security_context
         .as_ref()
@@ -301,7 +322,7 @@ fn mounts(errors: &mut ErrorList, container: &Container, around: &PodContext, at
         if mount.name.is_empty() {
             errors.required(&name_at, "");
         }
-        let named = around.volumes.get(mount.name.as_str());
+        let named = pod_context.volumes.get(mount.name.as_str());
         if named.is_none() {
             errors.not_found(&name_at, mount.name.as_str());
         }
@@ -326,7 +347,7 @@ fn mounts(errors: &mut ErrorList, container: &Container, around: &PodContext, at
             );
         }
         sub_paths(errors, mount, at, &item);
-        // Upstream leaves the index out of these.
+        // Upstream omits the mount's index from the paths of these errors.
         if let Some(propagation) = mount.mount_propagation.as_deref() {
             let at = at.child("mountPropagation");
             errors.one_of(
@@ -379,7 +400,7 @@ fn recursive_read_only(errors: &mut ErrorList, mount: &VolumeMount, at: &At) {
     }
 }
 
-fn devices(errors: &mut ErrorList, container: &Container, around: &PodContext, at: &At) {
+fn devices(errors: &mut ErrorList, container: &Container, pod_context: &PodContext, at: &At) {
     let (mut seen_names, mut seen_paths) = (BTreeSet::new(), BTreeSet::new());
     for (index, device) in container.volume_devices.iter().flatten().enumerate() {
         let at = at.index(index);
@@ -389,7 +410,7 @@ fn devices(errors: &mut ErrorList, container: &Container, around: &PodContext, a
         } else if !seen_names.insert(device.name.as_str()) {
             errors.invalid(&name_at, device.name.as_str(), "must be unique");
         }
-        match around.volumes.get(device.name.as_str()) {
+        match pod_context.volumes.get(device.name.as_str()) {
             None => errors.not_found(&name_at, device.name.as_str()),
             Some(volume) if volume.persistent_volume_claim.is_none() && volume.ephemeral.is_none() => errors.invalid(
                 &name_at,
@@ -415,14 +436,14 @@ fn devices(errors: &mut ErrorList, container: &Container, around: &PodContext, a
 fn validate_ephemeral(
     errors: &mut ErrorList,
     container: &EphemeralContainer,
-    around: &PodContext,
+    pod_context: &PodContext,
     others: &BTreeSet<&str>,
     at: &At,
 ) {
     validate_common(
         errors,
         &caravel_pod::spec::of_ephemeral(container),
-        around,
+        pod_context,
         at,
     );
     image_spaces(errors, container.image.as_deref(), at);
@@ -431,11 +452,11 @@ fn validate_ephemeral(
     {
         errors.not_found(&at.child("targetContainerName"), target);
     }
-    let asks = container
+    let has_resources = container
         .resources
         .as_ref()
         .is_some_and(|resources| json!(resources) != json!({}));
-    for (name, there) in [
+    for (name, is_set) in [
         (
             "ports",
             container
@@ -443,7 +464,7 @@ fn validate_ephemeral(
                 .as_ref()
                 .is_some_and(|ports| !ports.is_empty()),
         ),
-        ("resources", asks),
+        ("resources", has_resources),
         ("livenessProbe", container.liveness_probe.is_some()),
         ("readinessProbe", container.readiness_probe.is_some()),
         ("startupProbe", container.startup_probe.is_some()),
@@ -455,7 +476,7 @@ fn validate_ephemeral(
         ),
         ("resizePolicy", container.resize_policy.is_some()),
     ] {
-        if there {
+        if is_set {
             errors.forbidden(&at.child(name), "cannot be set for an Ephemeral Container");
         }
     }
@@ -474,7 +495,8 @@ fn validate_ephemeral(
     }
 }
 
-/// Pods (not templates, for their history's sake) have images without spaces around.
+/// Rejects whitespace around an image. Templates are exempt, because upstream has always accepted
+/// it there.
 pub fn image_spaces(errors: &mut ErrorList, image: Option<&str>, at: &At) {
     if let Some(image) = image.filter(|image| image.trim().len() != image.len()) {
         errors.invalid(

@@ -1,7 +1,7 @@
-//! What a pod is when its writer did not say.
+//! The defaults of pods and pod templates.
 //!
-//! Follows `pkg/apis/core/v1/defaults.go` and the generated calls of it. What applies to any pod specification (also in
-//! templates) is apart from what applies to pods alone: a default added to templates would roll every Deployment.
+//! Some defaults apply only to pods, because adding one to templates would roll out every
+//! Deployment. Follows `pkg/apis/core/v1/defaults.go` and the generated code that calls it.
 
 use k8s_openapi::api::core::v1::{
     ConfigMapVolumeSource, Container, EnvVar, EphemeralContainer, HTTPGetAction, Lifecycle,
@@ -13,9 +13,9 @@ use super::image;
 use crate::validation::error_list::default_text;
 use crate::validation::quantities;
 
-/// Files of mounted configuration: rw-r--r--.
+/// The default mode of files in Secret, ConfigMap, downward API and projected volumes.
 const FILE_MODE: i32 = 0o644;
-/// Seconds that a projected token lives.
+/// The default lifetime of a projected service account token.
 const TOKEN_SECONDS: i64 = 3600;
 
 pub fn pod(pod: &mut Pod) {
@@ -70,7 +70,8 @@ fn spec(spec: &mut PodSpec) {
         .get_or_insert_with(PodSecurityContext::default);
     spec.termination_grace_period_seconds.get_or_insert(30);
     default_text(&mut spec.scheduler_name, "default-scheduler");
-    // Admission may have named the account since decoding; the old member follows the new one.
+    // Admission may have set `serviceAccountName` since decoding. The deprecated `serviceAccount`
+    // must match it.
     spec.service_account.clone_from(&spec.service_account_name);
     quantities::round_up(&mut spec.overhead);
     spec.volumes.iter_mut().flatten().for_each(volume);
@@ -171,7 +172,7 @@ fn env(var: &mut EnvVar) {
     }
 }
 
-/// Upstream holds a divisor by value, so it is always written.
+/// Returns the default divisor. The field is not a pointer in Go, so upstream always writes it.
 fn zero() -> k8s_openapi::apimachinery::pkg::api::resource::Quantity {
     k8s_openapi::apimachinery::pkg::api::resource::Quantity("0".to_owned())
 }
@@ -257,7 +258,7 @@ fn projection(source: &mut VolumeProjection) {
     }
 }
 
-/// Does the volume say what it is?
+/// Whether the volume has a source, such as `emptyDir`.
 pub fn has_source(volume: &Volume) -> bool {
     super::volume::sources(volume).next().is_some()
 }

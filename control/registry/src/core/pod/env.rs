@@ -1,6 +1,7 @@
-//! What is wrong with environment variables and with references to a pod's own fields.
+//! Validates environment variables and downward API references.
 //!
-//! Follows `ValidateEnv`, `ValidateEnvFrom` and the downward API of `pkg/apis/core/{validation,pods}`.
+//! Follows `ValidateEnv`, `ValidateEnvFrom` and the downward API of
+//! `pkg/apis/core/{validation,pods}`.
 
 use k8s_openapi::api::core::v1::{
     EnvFromSource, EnvVar, ObjectFieldSelector, ResourceFieldSelector,
@@ -203,7 +204,7 @@ pub fn resource_ref(
     else {
         return;
     };
-    let (allowed, said, what): (&[&str], &str, &str) = match resource {
+    let (allowed, allowed_text, what): (&[&str], &str, &str) = match resource {
         "limits.cpu" | "requests.cpu" => (&["1m", "1"], "1m and 1", "cpu"),
         "limits.memory" | "requests.memory" => (
             BYTES,
@@ -226,7 +227,7 @@ pub fn resource_ref(
         errors.invalid(
             &at.child("divisor"),
             resource,
-            format!("only divisor's values {said} are supported with the {what} resource"),
+            format!("only divisor's values {allowed_text} are supported with the {what} resource"),
         );
     }
 }
@@ -321,9 +322,9 @@ mod tests {
             ),
         ] {
             let vars: Vec<EnvVar> = serde_json::from_value(json!([given])).unwrap();
-            let mut found = ErrorList::new();
-            validate(&mut found, &vars, &At::Root.child("e"));
-            let message = found.into_errors().message();
+            let mut errors = ErrorList::new();
+            validate(&mut errors, &vars, &At::Root.child("e"));
+            let message = errors.into_errors().message();
             assert!(message.contains(want), "{given}: {message}");
         }
     }

@@ -6,10 +6,10 @@ use caravel_api::FieldErrors;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::core::v1::Pod;
 
-use super::{spec_of, whole};
+use super::{spec_of, validate_pod};
 use crate::validation::error_list::{At, ErrorList};
 
-/// Makes `new` the old pod with the new list.
+/// Resets `new` to the old pod, except for its ephemeral containers.
 pub fn prepare(new: &mut Pod, old: &Pod) {
     let list = new.spec.take().and_then(|spec| spec.ephemeral_containers);
     new.clone_from(old);
@@ -26,7 +26,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
     if annotation(&old.metadata, "kubernetes.io/config.mirror").is_some() {
         errors.forbidden(&at, "static pods do not support ephemeral containers");
     }
-    whole(&mut errors, new);
+    validate_pod(&mut errors, new);
     for before in spec_of(old).ephemeral_containers.iter().flatten() {
         let mut all = spec_of(new).ephemeral_containers.iter().flatten();
         let what = match all.find(|now| now.name == before.name) {

@@ -1,8 +1,8 @@
-//! The tag of an image reference, as far as defaults need it.
+//! Inspects an image's tag, for the default `imagePullPolicy`.
 //!
 //! Follows `pkg/util/parsers`: no tag and no digest means `latest`.
 
-/// Is this reference the moving `latest` (said or implied)?
+/// Whether the reference has no digest, and its tag is `latest` or absent.
 pub fn is_latest(image: &str) -> bool {
     if image.contains('@') {
         return false;

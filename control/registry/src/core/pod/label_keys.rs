@@ -1,6 +1,7 @@
-//! `matchLabelKeys` and `mismatchLabelKeys` of pod affinity and spread constraints: the values that a new pod's own labels have under these keys become part
-//! of each term's selector, so that whoever reads it need not know of them.
+//! Merges `matchLabelKeys` and `mismatchLabelKeys` into the selectors of a new pod's affinity terms
+//! and spread constraints, so that the scheduler need only read the selectors.
 //!
+//! For a pod labelled `app=web`, `matchLabelKeys: [app]` adds the requirement `app in (web)`.
 //! Follows `applyMatchLabelKeysAndMismatchLabelKeys` of `pkg/registry/core/pod/strategy.go`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, LabelSelecto
 
 const MAX_LABEL_VALUE: usize = 63;
 
-/// Puts them into the selectors of a new pod.
+/// Merges the label keys into the selectors of a new pod.
 pub fn apply(pod: &mut Pod) {
     let labels = pod.metadata.labels.clone().unwrap_or_default();
     let Some(spec) = &mut pod.spec else { return };
@@ -85,7 +86,7 @@ fn merge(
 ) {
     // Without a selector no pod matches, whatever the keys.
     let Some(selector) = selector else { return };
-    // An exported pod has the requirements already.
+    // A manifest that was exported from a cluster has the merged requirements already.
     let is_merged = |rule: &&LabelSelectorRequirement| {
         rule.operator == operator && rule.values.iter().flatten().eq(labels.get(&rule.key))
     };
@@ -94,7 +95,8 @@ fn merge(
         .iter()
         .flatten()
         .filter(is_merged);
-    // Validation comes later. Until then a repeated key or an overlong value must not multiply the pod.
+    // Validation runs later, so repeated keys and overlong values are skipped here. They could
+    // otherwise inflate the pod's size.
     let mut seen = BTreeSet::from_iter(merged.map(|rule| rule.key.clone()));
     for key in keys
         .iter()

@@ -1,7 +1,9 @@
-//! One way to write a pod: what upstream omits is absent, quantities are canonical, twin fields agree. Makes `==` on
-//! templates upstream's semantic equality, so that a template never rolls by itself.
+//! Normalises pods and templates: zero values that Go omits are removed, quantities are canonical,
+//! and aliased fields such as `serviceAccount` agree. `==` on templates then matches upstream's
+//! semantic equality, so an unchanged template causes no rollout.
 //!
-//! Follows `omitempty` on value fields of `k8s.io/api/core/v1` and the conversions of `pkg/apis/core/v1`.
+//! Follows `omitempty` on value fields of `k8s.io/api/core/v1` and the conversions of
+//! `pkg/apis/core/v1`.
 
 use k8s_openapi::api::core::v1::{
     Container, EnvFromSource, EnvVar, EphemeralContainer, HTTPGetAction, Lifecycle,
@@ -88,7 +90,7 @@ fn spec(spec: &mut PodSpec) {
     }
 }
 
-/// Every quantity of a specification that people write.
+/// Returns the quantities in a pod spec, so that the decoder can check their syntax.
 pub fn amounts(spec: &PodSpec) -> Vec<&Amount> {
     let containers = spec
         .containers
@@ -291,7 +293,7 @@ fn volume(volume: &mut Volume) {
     }
 }
 
-/// `podIP` and the first of `podIPs` are one: whoever writes only one of them means both.
+/// Normalises a status. `podIP` must equal the first of `podIPs`, so either one sets the other.
 fn status(status: &mut PodStatus) {
     for member in [
         &mut status.phase,
@@ -304,7 +306,8 @@ fn status(status: &mut PodStatus) {
     ] {
         drop_zero(member);
     }
-    // Structs that upstream always writes: clients in dynamic languages look into them without asking.
+    // Upstream always writes these structs, and dynamically typed clients index them without
+    // checking.
     for container in [
         &mut status.container_statuses,
         &mut status.init_container_statuses,

@@ -1,4 +1,4 @@
-//! What is wrong with where a pod wants to run: affinity, tolerations, spreading, scheduling gates.
+//! Validates scheduling constraints: affinity, tolerations, topology spread and scheduling gates.
 //!
 //! Follows `validateAffinity`, `ValidateTolerations`, `validateTopologySpreadConstraints` of
 //! `pkg/apis/core/validation`.
@@ -309,7 +309,7 @@ pub fn validate_spread(errors: &mut ErrorList, constraints: &[TopologySpreadCons
     const POLICIES: &[&str] = &["Honor", "Ignore"];
     let keyed = constraints.iter().enumerate();
     let last: BTreeMap<_, _> = keyed
-        .map(|(index, it)| ((&it.topology_key, &it.when_unsatisfiable), index))
+        .map(|(index, spread)| ((&spread.topology_key, &spread.when_unsatisfiable), index))
         .collect();
     for (index, constraint) in constraints.iter().enumerate() {
         let at = at.index(index);

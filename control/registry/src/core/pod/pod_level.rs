@@ -1,13 +1,19 @@
-//! Defaults the requests in a pod's own `resources`, once that has limits: to what its containers request, or else to the limit.
+//! Defaults the pod-level requests (`spec.resources`) of a pod that has pod-level limits. A request
+//! defaults to the sum of the containers' requests, or else to the limit.
 
 use caravel_pod::resources::{self, ResourceList};
 use k8s_openapi::api::core::v1::PodSpec;
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity;
 use std::collections::BTreeMap;
 
-/// Of the resources that the pod limits. The containers' sum is capped, since a request above the limit would be refused.
+/// Defaults the requests of the resources that have a pod-level limit. The containers' sum is
+/// capped, since a request above the limit would be refused.
 pub(super) fn requests_of_limited(spec: &mut PodSpec) {
-    let Some(limits) = spec.resources.as_ref().and_then(|it| it.limits.clone()) else {
+    let Some(limits) = spec
+        .resources
+        .as_ref()
+        .and_then(|pod_level| pod_level.limits.clone())
+    else {
         return;
     };
     let (mut smaller, parsed) = (of_containers(spec), resources::read(Some(&limits)));
@@ -17,14 +23,16 @@ pub(super) fn requests_of_limited(spec: &mut PodSpec) {
     fill(spec, defaults);
 }
 
-/// Of the others. Only a new pod gets these: an update must not add a field to the spec of a pod of an earlier release.
+/// Defaults the requests of the resources without a pod-level limit. This runs only on create,
+/// because an update must not add a field to the spec of a pod from an earlier release.
 pub(super) fn requests_of_unlimited(spec: &mut PodSpec) {
     if !resources::limited(spec.resources.as_ref()).is_empty() {
         fill(spec, resources::written(&of_containers(spec)));
     }
 }
 
-/// Huge pages are left out, since their request must equal the limit.
+/// Sums the containers' CPU and memory requests. Huge pages are omitted, since their request must
+/// equal the limit.
 fn of_containers(spec: &PodSpec) -> ResourceList {
     let mut sums = resources::requests(&PodSpec {
         containers: spec.containers.clone(),

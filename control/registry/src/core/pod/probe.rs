@@ -1,6 +1,7 @@
-//! What is wrong with probes, life-cycle hooks and what both run.
+//! Validates probes, lifecycle hooks and their handlers.
 //!
-//! Follows `validateProbe`, `validateHandler` and `validateLifecycle` of `pkg/apis/core/validation`.
+//! Follows `validateProbe`, `validateHandler` and `validateLifecycle` of
+//! `pkg/apis/core/validation`.
 
 use k8s_openapi::api::core::v1::{
     ExecAction, HTTPGetAction, Lifecycle, Probe, SleepAction, TCPSocketAction,
@@ -80,7 +81,7 @@ pub fn validate_lifecycle(
     }
 }
 
-/// What is run, by a probe or by a hook.
+/// The action of a probe or a lifecycle hook.
 struct Handler<'a> {
     exec: Option<&'a ExecAction>,
     http_get: Option<&'a HTTPGetAction>,
@@ -99,7 +100,7 @@ impl Handler<'_> {
             ("sleep", self.sleep.is_some()),
         ]
         .into_iter()
-        .filter_map(|(name, there)| there.then_some(name));
+        .filter_map(|(name, is_set)| is_set.then_some(name));
         match named.next() {
             None => errors.required(at, "must specify a handler type"),
             Some("exec") => {
@@ -133,10 +134,10 @@ impl Handler<'_> {
                 if let Some(grace) = grace
                     && !(0..=grace).contains(&seconds)
                 {
-                    let said = format!(
+                    let detail = format!(
                         "must be non-negative and less than terminationGracePeriodSeconds ({grace})"
                     );
-                    errors.invalid(&at.child("sleep"), seconds, said);
+                    errors.invalid(&at.child("sleep"), seconds, detail);
                 }
             }
         }
@@ -168,7 +169,7 @@ fn http_get(errors: &mut ErrorList, action: &HTTPGetAction, at: &At) {
     }
 }
 
-/// A port by number or by name.
+/// Validates a port number or port name.
 pub fn port(errors: &mut ErrorList, port: &IntOrString, at: &At) {
     match port {
         IntOrString::Int(number) => {
@@ -233,9 +234,9 @@ mod tests {
             ),
         ] {
             let probe: Probe = serde_json::from_value(given.clone()).unwrap();
-            let mut found = ErrorList::new();
-            validate(&mut found, &probe, which, Some(30), &At::Root.child("p"));
-            assert_eq!(found.into_errors().message(), want, "{given}");
+            let mut errors = ErrorList::new();
+            validate(&mut errors, &probe, which, Some(30), &At::Root.child("p"));
+            assert_eq!(errors.into_errors().message(), want, "{given}");
         }
     }
 }

@@ -1,4 +1,5 @@
-//! Checks for new pods only: earlier releases stored pods and templates that fail them, and those must stay writable.
+//! Validates `fileKeyRef` volumes and `bindMountOptions`, on create only. Earlier releases stored
+//! pods and templates that fail these checks, and those must stay writable.
 
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use k8s_openapi::api::core::v1::{Container, PodSpec};
@@ -16,16 +17,22 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
 
 fn of_container(errors: &mut ErrorList, spec: &PodSpec, container: &Container, at: &At) {
     for (index, variable) in container.env.iter().flatten().enumerate() {
-        let Some(file) = (variable.value_from.as_ref()).and_then(|it| it.file_key_ref.as_ref())
+        let Some(file) =
+            (variable.value_from.as_ref()).and_then(|source| source.file_key_ref.as_ref())
         else {
             continue;
         };
         let (env, name) = (at.child("env"), file.volume_name.as_str());
         let variable = env.index(index);
         let at = variable.child("valueFrom.fileKeyRef.volumeName");
-        match spec.volumes.iter().flatten().find(|it| it.name == name) {
+        match spec
+            .volumes
+            .iter()
+            .flatten()
+            .find(|volume| volume.name == name)
+        {
             None => errors.not_found(&at, name),
-            Some(it) if it.empty_dir.is_none() => {
+            Some(volume) if volume.empty_dir.is_none() => {
                 errors.invalid(&at, name, "referenced volume must be of type emptyDir")
             }
             Some(_) => {}

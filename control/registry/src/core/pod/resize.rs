@@ -10,7 +10,7 @@ use caravel_pod::resources::{limited, requested};
 use caravel_pod::spec::{containers, containers_mut, is_sidecar};
 use k8s_openapi::api::core::v1::{Container, Pod, PodSpec, ResourceRequirements};
 
-use super::{spec_of, whole};
+use super::{spec_of, validate_pod};
 use crate::validation::error_list::{At, ErrorList};
 
 fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
@@ -18,13 +18,14 @@ fn lists(spec: &PodSpec) -> [(&'static str, &[Container]); 2] {
     [("containers", &spec.containers), ("initContainers", init)]
 }
 
-/// Makes `new` the old pod with the new resources. Other lists of containers are kept, for `validate` to refuse.
+/// Resets `new` to the old pod, except for its resources and resize policies. If containers were
+/// added, removed or reordered, the new lists are kept so that `validate` rejects them.
 pub fn prepare(new: &mut Pod, old: &Pod) {
     let wanted = new.spec.take().unwrap_or_default();
     new.clone_from(old);
     let spec = new.spec.get_or_insert_default();
     let mut errors = ErrorList::new();
-    order(&mut errors, &wanted, spec);
+    validate_container_order(&mut errors, &wanted, spec);
     if errors.is_empty() {
         for (container, wanted) in containers_mut(spec).zip(containers(&wanted)) {
             container.resources.clone_from(&wanted.resources);
@@ -47,18 +48,18 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
     } else if before.os.as_ref().is_some_and(|os| os.name == "windows") {
         errors.forbidden(&at, "windows pods cannot be resized");
     }
-    order(&mut errors, after, before);
+    validate_container_order(&mut errors, after, before);
     if !errors.is_empty() {
         return errors.into_errors();
     }
-    whole(&mut errors, new);
+    validate_pod(&mut errors, new);
     if qos::class(after) != qos::class(before) {
         let why = "Pod QOS Class may not change as a result of resizing";
         errors.invalid(&at, qos::class(before), why);
     }
     let (now, was) = (after.resources.as_ref(), before.resources.as_ref());
     removals(&mut errors, now, was, "pod-level resource", &at);
-    if fixed(now) != fixed(was) {
+    if non_resizable(now) != non_resizable(was) {
         errors.forbidden(
             &at,
             "only cpu and memory resources are mutable at pod-level",
@@ -74,7 +75,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
             );
             removals(&mut errors, now, was, "resource", &one);
             match is_init {
-                _ if fixed(now) == fixed(was) => {}
+                _ if non_resizable(now) == non_resizable(was) => {}
                 true => errors.forbidden(
                     &one,
                     "only cpu and memory resources for init or sidecar containers are mutable",
@@ -82,7 +83,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
                 false => errors.forbidden(&at, "only cpu and memory resources are mutable"),
             }
             let mut policies = new.resize_policy.iter().flatten();
-            let restarts = policies.any(|it| it.restart_policy == "RestartContainer");
+            let restarts = policies.any(|policy| policy.restart_policy == "RestartContainer");
             if is_init && !is_sidecar(new) && restarts && new != old {
                 let why = "non-sidecar init containers with a resize policy of RestartContainer cannot be resized";
                 errors.forbidden(&one, why);
@@ -92,7 +93,7 @@ pub fn validate(new: &Pod, old: &Pod) -> FieldErrors {
     errors.into_errors()
 }
 
-fn order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec) {
+fn validate_container_order(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec) {
     let spec = At::Root.child("spec");
     for ((list, new), (_, old)) in lists(new).into_iter().zip(lists(old)) {
         let at = spec.child(list);
@@ -121,13 +122,16 @@ fn removals(errors: &mut ErrorList, new: Resources<'_>, old: Resources<'_>, what
     }
 }
 
-/// What a resize may not change.
-fn fixed(resources: Resources<'_>) -> impl PartialEq {
+/// Returns the resources that a resize may not change, for comparison.
+fn non_resizable(resources: Resources<'_>) -> impl PartialEq {
     let lists = [requested(resources), limited(resources)].map(|mut list| {
         list.retain(|name, _| !RESIZABLE.contains(&name.as_str()));
         list
     });
-    (lists, resources.and_then(|it| it.claims.clone()))
+    (
+        lists,
+        resources.and_then(|resources| resources.claims.clone()),
+    )
 }
 
 #[cfg(test)]

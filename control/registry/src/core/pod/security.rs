@@ -1,6 +1,7 @@
-//! What is wrong with the security contexts of pods and containers.
+//! Validates the security contexts of pods and containers.
 //!
-//! Follows `ValidateSecurityContext` and `validatePodSpecSecurityContext` of `pkg/apis/core/validation`.
+//! Follows `ValidateSecurityContext` and `validatePodSpecSecurityContext` of
+//! `pkg/apis/core/validation`.
 
 use k8s_openapi::api::core::v1::{AppArmorProfile, PodSpec, SeccompProfile, SecurityContext};
 use serde_json::json;
@@ -104,7 +105,8 @@ pub fn validate_pod(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
-/// Host namespaces make no sense for a pod with users of its own.
+/// A pod with a user namespace (`hostUsers: false`) may not use the host's network, PID or IPC
+/// namespace.
 pub fn validate_host_users(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     if spec.host_users != Some(false) {
         return;
@@ -120,7 +122,7 @@ pub fn validate_host_users(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     }
 }
 
-/// Only a pod that declares Linux may not have Windows options. Upstream: `validateLinux`.
+/// Rejects Windows options in a pod whose `spec.os` is Linux. Upstream: `validateLinux`.
 pub fn validate_linux(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let mut refuse = |at: &At| {
         let context = at.child("securityContext");

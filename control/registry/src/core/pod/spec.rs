@@ -1,4 +1,4 @@
-//! What is wrong with a pod specification, wherever it stands: in a pod or in a template.
+//! Validates a `PodSpec`, in a pod or in a template.
 //!
 //! Follows `ValidatePodSpec`, `ValidatePodTemplateSpec` and `ValidatePodSpecificAnnotations` of
 //! `pkg/apis/core/validation`.
@@ -23,14 +23,14 @@ pub const RESTART_POLICIES: &[&str] = &["Always", "Never", "OnFailure"];
 const DELETION_COST: &str = "controller.kubernetes.io/pod-deletion-cost";
 const MIRROR: &str = "kubernetes.io/config.mirror";
 
-/// Where a specification stands.
+/// The type of object that contains a `PodSpec`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Holder {
     Pod,
     Template,
 }
 
-/// What is wrong with a template.
+/// Validates a pod template's metadata and spec.
 pub fn validate_template(errors: &mut ErrorList, template: &PodTemplateSpec, at: &At) {
     static NO_SPEC: std::sync::LazyLock<PodSpec> = std::sync::LazyLock::new(PodSpec::default);
     let spec = template.spec.as_ref().unwrap_or(&NO_SPEC);
@@ -58,7 +58,7 @@ pub fn validate_template(errors: &mut ErrorList, template: &PodTemplateSpec, at:
     }
 }
 
-/// Annotations that mean something to pods.
+/// Validates the mirror pod and deletion cost annotations.
 pub fn validate_annotations(
     errors: &mut ErrorList,
     annotations: &BTreeMap<String, String>,
@@ -88,7 +88,7 @@ pub fn validate_annotations(
     }
 }
 
-/// What is wrong with a specification.
+/// Validates the spec of a pod or a template.
 pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
     if spec.termination_grace_period_seconds.is_none() {
         errors.required(&at.child("terminationGracePeriodSeconds"), "");
@@ -279,7 +279,7 @@ fn resource_claims<'a>(
     seen
 }
 
-/// On the node's network a container's port is the node's.
+/// With `hostNetwork`, `hostPort` must equal `containerPort`. A template may omit it.
 fn host_network(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) {
     if spec.host_network != Some(true) {
         return;
@@ -302,16 +302,21 @@ fn host_network(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
     }
 }
 
-fn dns_config(errors: &mut ErrorList, config: Option<&PodDNSConfig>, alone: bool, at: &At) {
+fn dns_config(
+    errors: &mut ErrorList,
+    config: Option<&PodDNSConfig>,
+    is_policy_none: bool,
+    at: &At,
+) {
     let Some(config) = config else {
-        if alone {
+        if is_policy_none {
             errors.required(at, "must provide `dnsConfig` when `dnsPolicy` is None");
         }
         return;
     };
     let servers = config.nameservers.as_deref().unwrap_or_default();
     let servers_at = at.child("nameservers");
-    if alone && servers.is_empty() {
+    if is_policy_none && servers.is_empty() {
         return errors.required(
             &servers_at,
             "must provide at least one DNS nameserver when `dnsPolicy` is None",

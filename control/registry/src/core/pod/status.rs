@@ -1,4 +1,4 @@
-//! What a node (or anyone) may write into a pod's status.
+//! Validates updates of a pod's status.
 //!
 //! Follows `ValidatePodStatusUpdate` of `pkg/apis/core/validation`.
 
@@ -13,7 +13,8 @@ use serde_json::json;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
-/// Bounds the time that a status with very many conditions takes.
+/// The number of old conditions that are searched for each new one. It bounds the cost of a status
+/// with very many.
 const MAX_SEARCHED: usize = 100;
 
 /// A writer that does not know `observedGeneration` must not clear it, in the status or in a condition.
@@ -124,7 +125,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     addresses(errors, &hosts, &at.child("hostIPs"));
 }
 
-/// What has ended for good does not run again.
+/// Checks that a terminated container leaves that state only if it may restart.
 fn transitions(
     errors: &mut ErrorList,
     new: &[ContainerStatus],
@@ -140,20 +141,21 @@ fn transitions(
     });
     let running: BTreeSet<&String> = running.map(|status| &status.name).collect();
     let spec = super::spec_of(pod);
-    let by_name: BTreeMap<&String, &Container> =
-        containers(spec).map(|it| (&it.name, it)).collect();
+    let by_name: BTreeMap<&String, &Container> = containers(spec)
+        .map(|container| (&container.name, container))
+        .collect();
     if may_restart_all(spec) {
         return;
     }
     let may_restart = |container: &Container, code: i32| {
         let mut policies = container.resize_policy.iter().flatten();
         should_restart(spec, container, code)
-            || may_be_resized(pod) && policies.any(|it| it.restart_policy == "RestartContainer")
-            // After a reboot, whatever a container's own policy.
-            || spec.restart_policy.as_deref().is_none_or(|it| it == "Always" || it == "OnFailure" && code != 0)
+            || may_be_resized(pod) && policies.any(|policy| policy.restart_policy == "RestartContainer")
+            // After a node reboots, the pod's policy applies regardless of the container's.
+            || spec.restart_policy.as_deref().is_none_or(|policy| policy == "Always" || policy == "OnFailure" && code != 0)
     };
     for (index, before) in old.iter().enumerate() {
-        let Some(ended) = before
+        let Some(termination) = before
             .state
             .as_ref()
             .and_then(|state| state.terminated.as_ref())
@@ -162,7 +164,7 @@ fn transitions(
         };
         if by_name
             .get(&before.name)
-            .is_some_and(|it| may_restart(it, ended.exit_code))
+            .is_some_and(|container| may_restart(container, termination.exit_code))
         {
             continue;
         }
@@ -183,8 +185,8 @@ fn addresses(errors: &mut ErrorList, ips: &[&str], at: &At) {
             errors.duplicate(&at.index(index), json!({"ip": ip}));
         }
     }
-    let six = ips.iter().filter(|ip| ip.contains(':')).count();
-    if six > 1 || ips.len() - six > 1 {
+    let ipv6_count = ips.iter().filter(|ip| ip.contains(':')).count();
+    if ipv6_count > 1 || ips.len() - ipv6_count > 1 {
         let values: Vec<_> = ips.iter().map(|ip| json!({"ip": ip})).collect();
         errors.invalid(
             at,
@@ -216,12 +218,12 @@ mod tests {
                 let status = json!({"containerStatuses": [{"name": "c", "state": state}]});
                 serde_json::from_value(json!({"spec": spec, "status": status})).unwrap()
             };
-            let (mut found, old) = (
+            let (mut errors, old) = (
                 ErrorList::new(),
                 pod(json!({"terminated": {"exitCode": code}})),
             );
-            validate(&mut found, &pod(json!({"running": {}})), &old);
-            assert_eq!(found.is_empty(), allowed, "{own:?} {code}");
+            validate(&mut errors, &pod(json!({"running": {}})), &old);
+            assert_eq!(errors.is_empty(), allowed, "{own:?} {code}");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Tables of pods: what is refused, with which words.
+//! Table tests of pod validation and its messages.
 
 use k8s_openapi::api::core::v1::Pod;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use crate::{Object, Resource, Typed};
 
 const PODS: Typed<Pod> = Typed::NEW;
 
-/// A pod as it lies in the store, changed by a JSON merge patch.
+/// Returns a stored pod with a JSON merge patch applied.
 fn pod(patch: Value) -> Box<dyn Object> {
     let mut value = json!({
         "metadata": {"name": "p", "namespace": "n"},
@@ -235,7 +235,7 @@ fn changed_pods() {
 }
 
 #[test]
-fn what_the_server_says_of_a_new_pod() {
+fn the_server_sets_the_status_of_a_new_pod() {
     let object = pod(json!({"status": {"phase": "Running", "podIP": "1.2.3.4"}}));
     let pod = object.typed::<Pod>().unwrap();
     assert_eq!(
@@ -257,7 +257,7 @@ fn what_the_server_says_of_a_new_pod() {
 }
 
 #[test]
-fn generation_counts_what_the_user_wants() {
+fn generation_counts_spec_changes() {
     let old = pod(json!({}));
     for (patch, want) in [
         (json!({"metadata": {"labels": {"a": "b"}}}), 1),

@@ -1,4 +1,5 @@
-//! What may change in a pod once it exists: images, a shorter deadline, more tolerations, little else.
+//! Validates updates of a pod's spec. Little may change besides images, a shorter deadline and
+//! additional tolerations.
 //!
 //! Follows `ValidatePodUpdate` of `pkg/apis/core/validation`.
 
@@ -89,7 +90,7 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     }
 }
 
-/// An update may change annotations, but not those that say what the pod is or how it is confined.
+/// Rejects changes of the mirror pod and AppArmor annotations.
 pub(super) fn annotations(errors: &mut ErrorList, new: &Pod, old: &Pod) {
     mirror(errors, new, old);
     fn profiles(pod: &Pod) -> impl Iterator<Item = (&String, &String)> {
@@ -112,18 +113,18 @@ fn mirror(errors: &mut ErrorList, new: &Pod, old: &Pod) {
             .and_then(|set| set.get(MIRROR))
             .cloned()
     };
-    let said = match (value(new), value(old)) {
+    let detail = match (value(new), value(old)) {
         (new, old) if new == old => return,
         (_, None) => "may not add mirror pod annotation",
         _ => "may not remove or update mirror pod annotation",
     };
     errors.forbidden(
         &At::Root.child("metadata").child("annotations").key(MIRROR),
-        said,
+        detail,
     );
 }
 
-/// False: they cannot even be compared one by one.
+/// Returns `false` if the number of containers changed, so that they cannot be compared in pairs.
 fn containers(errors: &mut ErrorList, new: &[Container], old: &[Container], at: &At) -> bool {
     if new.len() != old.len() {
         errors.forbidden(at, "pod updates may not add or remove containers");
@@ -162,8 +163,15 @@ fn deadline(errors: &mut ErrorList, new: Option<i64>, old: Option<i64>, at: &At)
 fn tolerations(errors: &mut ErrorList, new: &[Toleration], old: &[Toleration], at: &At) {
     let untimed = |list: &[Toleration]| {
         let list = list.iter().cloned();
-        list.map(|it| (it.key, it.operator, it.value, it.effect))
-            .collect::<BTreeSet<_>>()
+        list.map(|toleration| {
+            (
+                toleration.key,
+                toleration.operator,
+                toleration.value,
+                toleration.effect,
+            )
+        })
+        .collect::<BTreeSet<_>>()
     };
     if !untimed(old).is_subset(&untimed(new)) {
         return errors.forbidden(
@@ -183,16 +191,17 @@ fn gates(errors: &mut ErrorList, new: &PodSpec, old: &PodSpec, at: &At) {
         .collect();
     for (index, gate) in new.scheduling_gates.iter().flatten().enumerate() {
         if !before.contains(&gate.name) {
-            let said = format!(
+            let detail = format!(
                 "only deletion is allowed, but found new scheduling gate '{}'",
                 gate.name
             );
-            errors.forbidden(&at.index(index).child("name"), said);
+            errors.forbidden(&at.index(index).child("name"), detail);
         }
     }
 }
 
-/// What is not scheduled yet may still be narrowed.
+/// A pod with scheduling gates may narrow its node selector and node affinity. This validates those
+/// changes, and reverts them in `munged`, the copy that is then compared with `old`.
 fn gated(errors: &mut ErrorList, munged: &mut PodSpec, old: &PodSpec, at: &At) {
     if munged.node_selector != old.node_selector {
         let kept = |(key, value): (&String, &String)| {
@@ -232,23 +241,23 @@ fn gated(errors: &mut ErrorList, munged: &mut PodSpec, old: &PodSpec, at: &At) {
             .map(|after| after.node_selector_terms)
             .unwrap_or_default();
         if terms.len() != before.node_selector_terms.len() {
-            let said = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
-            errors.push(caravel_api::FieldError::invalid(&at, json!(terms), said));
+            let detail = "no additions/deletions to non-empty NodeSelectorTerms list are allowed";
+            errors.push(caravel_api::FieldError::invalid(&at, json!(terms), detail));
         } else {
             for (index, (new, old)) in terms.iter().zip(&before.node_selector_terms).enumerate() {
                 let rules = |list: &Option<Vec<NodeSelectorRequirement>>| {
                     let list = list.iter().flatten().cloned();
-                    list.map(|it| (it.key, it.operator, it.values))
+                    list.map(|rule| (rule.key, rule.operator, rule.values))
                         .collect::<BTreeSet<_>>()
                 };
                 let kept = rules(&old.match_expressions).is_subset(&rules(&new.match_expressions))
                     && rules(&old.match_fields).is_subset(&rules(&new.match_fields));
                 if !kept {
-                    let said = "only additions are allowed (no mutations or deletions)";
+                    let detail = "only additions are allowed (no mutations or deletions)";
                     errors.push(caravel_api::FieldError::invalid(
                         &at.index(index),
                         json!(new),
-                        said,
+                        detail,
                     ));
                 }
             }

@@ -1,7 +1,7 @@
-//! What is wrong with a pod's volumes.
+//! Validates a pod's volumes.
 //!
-//! Follows `ValidateVolumes` of `pkg/apis/core/validation`. Sources that only name a disk of some provider are checked
-//! for being the only source.
+//! Provider-specific sources are only checked for being the volume's sole source. Follows
+//! `ValidateVolumes` of `pkg/apis/core/validation`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,7 +30,7 @@ const HOST_PATH_TYPES: &[&str] = &[
 ];
 const MODE: &str = "must be a number between 0 and 0777 (octal), both inclusive";
 
-/// The sources a volume has (one, where it is valid), by their names.
+/// Returns the names of the sources that are set. A valid volume has exactly one.
 pub fn sources(volume: &Volume) -> impl Iterator<Item = &'static str> {
     [
         ("emptyDir", volume.empty_dir.is_some()),
@@ -74,10 +74,10 @@ pub fn sources(volume: &Volume) -> impl Iterator<Item = &'static str> {
         ("image", volume.image.is_some()),
     ]
     .into_iter()
-    .filter_map(|(name, there)| there.then_some(name))
+    .filter_map(|(name, is_set)| is_set.then_some(name))
 }
 
-/// Checks all volumes; the valid ones, by name, are what mounts may name.
+/// Validates all volumes, and returns the valid ones by name, for checking mounts.
 pub fn validate<'a>(
     errors: &mut ErrorList,
     volumes: &'a [Volume],
@@ -195,7 +195,8 @@ fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
     }
 }
 
-/// A claim that comes and goes with its pod: named by the cluster, described by its writer.
+/// Validates the claim template of an ephemeral volume. Its metadata may have only labels and
+/// annotations.
 fn claim_template(errors: &mut ErrorList, template: &PersistentVolumeClaimTemplate, at: &At) {
     let meta_at = at.child("metadata");
     let meta = template.metadata.clone().unwrap_or_default();
@@ -395,7 +396,7 @@ fn projection<'a>(
     }
 }
 
-/// A path that stays below where it is put.
+/// Requires a relative path without `..` components.
 pub fn local_descending(errors: &mut ErrorList, path: &str, at: &At) {
     if path.starts_with('/') {
         errors.invalid(at, path, "must be a relative path");
@@ -403,7 +404,8 @@ pub fn local_descending(errors: &mut ErrorList, path: &str, at: &At) {
     no_backsteps(errors, path, at);
 }
 
-/// As [`local_descending`], and not one of the names that the node keeps for itself.
+/// Like [`local_descending`], but also rejects names that start with `..`, which the node uses for
+/// atomic updates.
 fn local_not_reserved(errors: &mut ErrorList, path: &str, at: &At) {
     local_descending(errors, path, at);
     if path.starts_with("..") && !path.starts_with("../") {
@@ -472,9 +474,9 @@ mod tests {
             ),
         ] {
             let volumes: Vec<Volume> = serde_json::from_value(given.clone()).unwrap();
-            let mut found = ErrorList::new();
-            validate(&mut found, &volumes, &At::Root.child("v"));
-            let message = found.into_errors().message();
+            let mut errors = ErrorList::new();
+            validate(&mut errors, &volumes, &At::Root.child("v"));
+            let message = errors.into_errors().message();
             assert!(message.contains(want), "{given}: {message}");
         }
     }

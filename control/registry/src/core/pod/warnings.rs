@@ -1,4 +1,4 @@
-//! What the writer of a pod (or of a template) should know although it is allowed.
+//! Warnings about valid but questionable fields of a pod or template.
 //!
 //! Follows `pkg/api/pod/warnings.go`.
 
@@ -129,7 +129,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn what_is_worth_a_word() {
+    fn questionable_fields_cause_warnings() {
         for (spec, want) in [
             (json!({"containers": [{"name": "a"}]}), None),
             (

@@ -1,6 +1,8 @@
-//! A Service's addresses and their families: `clusterIP` and the first of `clusterIPs` are one, and stay.
+//! Normalises and validates a Service's cluster IPs and IP families. `clusterIP` must equal the
+//! first of `clusterIPs`, and is immutable.
 //!
-//! Follows `NormalizeClusterIPs` of `pkg/registry/core/service/storage` and `ValidateServiceClusterIPsRelatedFields`.
+//! Follows `NormalizeClusterIPs` of `pkg/registry/core/service/storage` and
+//! `ValidateServiceClusterIPsRelatedFields`.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,7 +25,7 @@ fn list(spec: &ServiceSpec) -> &[String] {
     spec.cluster_ips.as_deref().unwrap_or_default()
 }
 
-/// A writer may give either form.
+/// Sets `clusterIP` from `clusterIPs`, or the reverse, if only one is given.
 pub fn pair(spec: &mut ServiceSpec) {
     match (text(&spec.cluster_ip), list(spec)) {
         (Some(ip), []) => spec.cluster_ips = Some(vec![ip.to_owned()]),
@@ -32,7 +34,8 @@ pub fn pair(spec: &mut ServiceSpec) {
     }
 }
 
-/// A writer who says nothing keeps what was; one who changes one form means both.
+/// Prepares an update. Omitted addresses and families keep their old values, and a change of
+/// `clusterIP` alone also changes `clusterIPs`.
 pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.type_.as_deref() == Some("ExternalName") {
         if list(new) == list(old) {
@@ -67,7 +70,7 @@ pub fn carry(new: &mut ServiceSpec, old: &ServiceSpec) {
     if new.ip_family_policy.is_none() {
         new.ip_family_policy.clone_from(&old.ip_family_policy);
     }
-    // The policy alone releases the secondary family.
+    // Switching to `SingleStack` releases the secondary family, even if the lists were not changed.
     if new.ip_family_policy.as_deref() == Some("SingleStack")
         && new.ip_family_policy != old.ip_family_policy
     {
@@ -138,11 +141,11 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     if errors.len() > before {
         return;
     }
-    let six: Vec<bool> = ips
+    let is_ipv6: Vec<bool> = ips
         .iter()
         .map(|ip| ip.parse::<IpAddr>().is_ok_and(|ip| ip.is_ipv6()))
         .collect();
-    if six.len() > 1 && six[0] == six[1] {
+    if is_ipv6.len() > 1 && is_ipv6[0] == is_ipv6[1] {
         errors.invalid(
             &ips_at,
             json!(ips),
@@ -151,7 +154,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     }
     if !is_headless(spec) {
         for (index, (ip, family)) in ips.iter().zip(families).enumerate() {
-            if (family == "IPv6") != six[index] {
+            if (family == "IPv6") != is_ipv6[index] {
                 errors.invalid(
                     &ips_at.index(index),
                     ip.as_str(),
@@ -162,7 +165,7 @@ pub fn validate(errors: &mut ErrorList, spec: &ServiceSpec, at: &At) {
     }
 }
 
-/// The first address and family stay; a second may come and go.
+/// The primary address and family are immutable. A secondary one may be added or removed.
 pub fn validate_change(errors: &mut ErrorList, new: &ServiceSpec, old: &ServiceSpec, at: &At) {
     let external = |spec: &ServiceSpec| spec.type_.as_deref() == Some("ExternalName");
     if external(new) || external(old) {

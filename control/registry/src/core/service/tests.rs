@@ -1,4 +1,4 @@
-//! Tables of Services: defaults, what is refused, what may change.
+//! Table tests of the defaults, validation and updates of Services.
 
 use k8s_openapi::api::core::v1::Service;
 use serde_json::{Value, json};

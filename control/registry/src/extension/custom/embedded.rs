@@ -1,4 +1,5 @@
-//! Objects inside of objects (`x-kubernetes-embedded-resource`) say what they are, and have metadata like any other.
+//! Validates the `apiVersion`, `kind` and `metadata` of embedded objects
+//! (`x-kubernetes-embedded-resource`).
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/objectmeta/validation.go`.
 
@@ -13,25 +14,25 @@ pub(super) fn validate(
     schema: &Structural,
     value: &Value,
     path: &Path,
-    found: &mut Vec<FieldError>,
+    errors: &mut Vec<FieldError>,
 ) {
     match value {
         Value::Object(members) => {
             if schema.embedded {
-                object(value, path, found);
+                object(value, path, errors);
             }
             for (key, value) in members {
                 if let Some(property) = schema.properties.get(key.as_str()) {
-                    validate(property, value, &path.child(key), found);
+                    validate(property, value, &path.child(key), errors);
                 } else if let Some(below) = schema.child(key) {
-                    validate(below, value, &path.key(key), found);
+                    validate(below, value, &path.key(key), errors);
                 }
             }
         }
         Value::Array(items) => {
             if let Some(below) = &schema.items {
                 for (index, item) in items.iter().enumerate() {
-                    validate(below, item, &path.index(index), found);
+                    validate(below, item, &path.index(index), errors);
                 }
             }
         }
@@ -39,30 +40,30 @@ pub(super) fn validate(
     }
 }
 
-fn object(value: &Value, path: &Path, found: &mut Vec<FieldError>) {
+fn object(value: &Value, path: &Path, errors: &mut Vec<FieldError>) {
     for name in ["apiVersion", "kind"] {
         let path = path.child(name);
         match &value[name] {
-            Value::Null => found.push(FieldError::required(&path, "")),
+            Value::Null => errors.push(FieldError::required(&path, "")),
             Value::String(text) if text.is_empty() => {
-                found.push(FieldError::invalid(&path, "", "must not be empty"));
+                errors.push(FieldError::invalid(&path, "", "must not be empty"));
             }
             Value::String(text) if name == "apiVersion" && text.matches('/').count() > 1 => {
-                let said = format!("unexpected GroupVersion string: {text}");
-                found.push(FieldError::invalid(&path, text.as_str(), said));
+                let detail = format!("unexpected GroupVersion string: {text}");
+                errors.push(FieldError::invalid(&path, text.as_str(), detail));
             }
             Value::String(text) if name == "kind" => {
                 let problems = names::dns_1035_label(&text.to_lowercase());
                 if !problems.is_empty() {
-                    let said = format!(
+                    let detail = format!(
                         "may have mixed case, but should otherwise match: {}",
                         problems.join(",")
                     );
-                    found.push(FieldError::invalid(&path, text.as_str(), said));
+                    errors.push(FieldError::invalid(&path, text.as_str(), detail));
                 }
             }
             Value::String(_) => {}
-            other => found.push(FieldError::invalid(
+            other => errors.push(FieldError::invalid(
                 &path,
                 other.clone(),
                 "must be a string",
@@ -76,14 +77,14 @@ fn object(value: &Value, path: &Path, found: &mut Vec<FieldError>) {
     match caravel_codec::from_value::<ObjectMeta>(&crate::decoding::lenient::metadata(
         given.clone(),
     )) {
-        Err(why) => found.push(FieldError::invalid(&path, given.clone(), why.to_string())),
+        Err(why) => errors.push(FieldError::invalid(&path, given.clone(), why.to_string())),
         Ok(mut given) => {
             given.name.get_or_insert_with(|| "fakename".to_owned());
             let namespaced = given.namespace.is_some();
             for mut error in meta::validate(&given, NameRule::PathSegment, namespaced).0 {
                 let rest = error.path.strip_prefix("metadata").unwrap_or_default();
                 error.path = format!("{path}{rest}");
-                found.push(error);
+                errors.push(error);
             }
         }
     }

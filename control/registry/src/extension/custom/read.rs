@@ -1,6 +1,7 @@
-//! From bytes to a custom resource: pruned, without nulls that may not be, and in the version that is asked for.
+//! Decodes, prunes and defaults custom resources.
 //!
-//! Follows `unstructuredSchemaCoercer` of `apiextensions-apiserver/pkg/apiserver/customresource_handler.go`.
+//! Follows `unstructuredSchemaCoercer` of
+//! `apiextensions-apiserver/pkg/apiserver/customresource_handler.go`.
 
 use caravel_schema::Structural;
 use caravel_schema::structural::MAX_DEFAULTED;
@@ -10,7 +11,7 @@ use serde_json::{Map, Value, json};
 use super::Custom;
 use crate::decoding::decode::DecodeError;
 
-/// Who an object must say that it is.
+/// The kind and API version that an object is decoded as.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Identity {
     pub kind: String,
@@ -27,7 +28,7 @@ impl Identity {
         }
     }
 
-    /// A body or a patch's result, as it was sent.
+    /// Decodes a request body or the result of a patch, without pruning it.
     pub(super) fn read(&self, value: Value) -> Result<Custom, DecodeError> {
         let Value::Object(mut members) = value else {
             return Err(self.refuse(format!(
@@ -35,14 +36,14 @@ impl Identity {
                 kind_of(&value)
             )));
         };
-        for (name, upstreams) in [("kind", "Kind"), ("apiVersion", "apiVersion")] {
+        for (name, upstream_name) in [("kind", "Kind"), ("apiVersion", "apiVersion")] {
             match members.get(name) {
                 Some(Value::String(text)) if !text.is_empty() => {}
                 Some(Value::String(_) | Value::Null) | None => {
                     let shown = Value::Object(members);
                     return Err(DecodeError::Syntax {
                         kind: self.kind.clone(),
-                        cause: format!("Object '{upstreams}' is missing in '{shown}'"),
+                        cause: format!("Object '{upstream_name}' is missing in '{shown}'"),
                     });
                 }
                 Some(_) => return Err(self.refuse(format!("{name} must be a string"))),
@@ -66,11 +67,12 @@ impl Identity {
         Ok(Custom {
             meta,
             members,
-            overfull: false,
+            defaults_too_large: false,
         })
     }
 
-    /// A stored object, labelled with this version. Its fields stay as they are.
+    /// Decodes a stored object and sets its `apiVersion` and `kind` to this identity's. Other
+    /// fields are not converted.
     pub(super) fn read_stored(&self, json: &[u8]) -> Result<Custom, DecodeError> {
         let mut object = self.read_verbatim(json)?;
         for (name, value) in [("apiVersion", &self.api_version), ("kind", &self.kind)] {
@@ -81,7 +83,8 @@ impl Identity {
         Ok(object)
     }
 
-    /// What is stored, in whichever version it was written: what is wrong in its metadata is left out.
+    /// Decodes a stored object in the version that it was written in. Invalid metadata fields are
+    /// dropped.
     pub(super) fn read_verbatim(&self, json: &[u8]) -> Result<Custom, DecodeError> {
         let wrong = |cause: String| DecodeError::Stored {
             kind: self.kind.clone(),
@@ -94,21 +97,21 @@ impl Identity {
             .map_or(json!({}), crate::decoding::lenient::metadata);
         let mut meta = match caravel_codec::from_value::<ObjectMeta>(&meta) {
             Ok(meta) => meta,
-            Err(_) => salvaged(meta),
+            Err(_) => salvage_metadata(meta),
         };
-        // Upstream counts from one, also what was stored before it counted.
+        // As upstream does, an object that was stored without a generation gets 1.
         meta.generation.get_or_insert(1);
         members.values_mut().for_each(normalise_numbers);
         Ok(Custom {
             meta,
             members,
-            overfull: false,
+            defaults_too_large: false,
         })
     }
 }
 
 impl Custom {
-    /// Takes out what the schema does not know.
+    /// Removes unknown fields, and the nulls that the schema does not allow.
     pub(super) fn prune(&mut self, schema: &Structural) {
         let mut value = Value::Object(std::mem::take(&mut self.members));
         schema.prune(&mut value);
@@ -120,10 +123,11 @@ impl Custom {
 
     pub(super) fn fill(&mut self, schema: &Structural) {
         let mut value = Value::Object(std::mem::take(&mut self.members));
-        let mut room = MAX_DEFAULTED;
-        self.overfull = self.overfull || schema.fill(&mut value, &mut room).is_err();
+        let mut remaining_bytes = MAX_DEFAULTED;
+        self.defaults_too_large =
+            self.defaults_too_large || schema.fill(&mut value, &mut remaining_bytes).is_err();
         if let Value::Object(mut members) = value {
-            // No schema says what metadata is if it is missing.
+            // The metadata is held in `meta`, so a schema's default for it is discarded.
             members.remove("metadata");
             self.members = members;
         }
@@ -149,8 +153,8 @@ fn normalise_numbers(value: &mut Value) {
     }
 }
 
-/// Every member of the metadata that is good by itself.
-fn salvaged(meta: Value) -> ObjectMeta {
+/// Decodes metadata, keeping each field that is valid on its own.
+fn salvage_metadata(meta: Value) -> ObjectMeta {
     let Value::Object(members) = meta else {
         return ObjectMeta::default();
     };

@@ -1,6 +1,8 @@
-//! The rules of one kind that a definition made, in one version, behind the interface that built-in kinds have.
+//! The strategy of one version of a custom resource. It implements the same `Resource` trait as
+//! built-in kinds do.
 //!
-//! Follows `apiextensions-apiserver/pkg/registry/customresource` (`strategy.go`, `status_strategy.go`, `validator.go`).
+//! Follows `apiextensions-apiserver/pkg/registry/customresource` (`strategy.go`,
+//! `status_strategy.go`, `validator.go`).
 
 use caravel_api::definition::CustomResourceInfo;
 use caravel_api::jsonpath::JsonPath;
@@ -27,16 +29,16 @@ use crate::resource::Resource;
 use crate::strategy::Grace;
 use crate::validation::error_list::ErrorList;
 
-/// What a definition's version says, ready for use.
+/// The parsed schema, subresources and selectable fields of one version of a CRD.
 pub struct Rules {
     identity: Identity,
     namespaced: bool,
     has_status: bool,
-    /// `preserveUnknownFields`, from before there were structural schemas.
-    anything: bool,
+    /// The CRD's legacy `spec.preserveUnknownFields`, which disables pruning.
+    preserves_unknown: bool,
     schema: Structural,
     shapes: Schema,
-    /// Of the version that objects are stored in, where that is another.
+    /// The `apiVersion` and schema of the storage version, if that is not this version.
     stored: Option<(String, Structural)>,
     fields: Vec<(String, JsonPath)>,
     replicas: Option<Replicas>,
@@ -50,7 +52,7 @@ impl Rules {
         let schema = custom
             .map(|custom| schema_of(custom, custom.version))
             .unwrap_or_default();
-        let anything = custom
+        let preserves_unknown = custom
             .is_some_and(|custom| custom.definition.spec.preserve_unknown_fields == Some(true));
         let stored = custom
             .filter(|_| !resource_type.is_storage_version())
@@ -73,8 +75,8 @@ impl Rules {
             },
             namespaced: resource_type.is_namespaced(),
             has_status: resource_type.subresource("status").is_some(),
-            anything,
-            shapes: schema.shapes(anything),
+            preserves_unknown,
+            shapes: schema.shapes(preserves_unknown),
             schema,
             stored,
             fields: fields.collect(),
@@ -106,13 +108,14 @@ impl Rules {
 
     /// The CEL type of whole objects; `dyn` if the schema does not list their fields.
     pub(crate) fn cel_type(&self) -> caravel_cel::Type {
-        match self.anything || self.schema.preserve {
+        match self.preserves_unknown || self.schema.preserve {
             true => caravel_cel::Type::DYN,
             false => self.schema.cel_type(true),
         }
     }
 
-    /// What a strict decoder would refuse: keys given twice, then unknown fields, each sorted.
+    /// Returns the violations of strict decoding: first the duplicate fields, then the unknown
+    /// ones.
     pub fn unknown(&self, json: &[u8]) -> Vec<Violation> {
         let mut found = unknown_fields(json, self.types());
         found.sort_by_key(|violation| matches!(violation, Violation::Unknown(_)));
@@ -126,14 +129,14 @@ impl Rules {
         kept != *object
     }
 
-    /// A stored object as this version shows it.
+    /// Returns a stored object's JSON in this version, pruned and defaulted.
     pub fn shown(&self, json: &[u8]) -> Result<Vec<u8>, DecodeError> {
         Ok(self.read_stored(json)?.to_vec())
     }
 
     fn read_stored(&self, json: &[u8]) -> Result<Custom, DecodeError> {
         let mut object = self.identity.read_stored(json)?;
-        if !self.anything {
+        if !self.preserves_unknown {
             object.prune(&self.schema);
         }
         object.fill(&self.schema);
@@ -142,30 +145,31 @@ impl Rules {
 
     fn read(&self, value: Value) -> Result<Custom, DecodeError> {
         let mut object = self.identity.read(value)?;
-        if !self.anything {
+        if !self.preserves_unknown {
             object.prune(&self.schema);
         }
         Ok(object)
     }
 
-    /// Everything that is wrong with the fields of an object, `part` of it if not all.
+    /// Validates an object against its schema and CEL rules. If `status` is set, the schema is
+    /// checked only for the status.
     fn judge(&self, new: &Custom, old: Option<&Custom>, status: bool) -> FieldErrors {
-        if new.overfull {
+        if new.defaults_too_large {
             return FieldErrors(vec![FieldError::forbidden(
                 &Path::root(),
                 TooManyDefaults.to_string(),
             )]);
         }
         let (value, before) = (new.value(), old.map(Custom::value));
-        let mut found = ErrorList::new();
+        let mut error_list = ErrorList::new();
         if new.text("kind") != self.identity.kind {
-            let said = format!("must be {}", self.identity.kind);
-            found.push(FieldError::invalid(
+            let detail = format!("must be {}", self.identity.kind);
+            error_list.push(FieldError::invalid(
                 &Path::new("kind"),
                 new.text("kind"),
-                said,
+                detail,
             ));
-            return found.into_errors();
+            return error_list.into_errors();
         }
         let mut errors = if status {
             let part = self.schema.properties.get("status");
@@ -179,21 +183,24 @@ impl Rules {
         };
         if let Some(replicas) = &self.replicas {
             if !status {
-                replicas.validate_spec(&mut found, &value);
+                replicas.validate_spec(&mut error_list, &value);
             }
-            replicas.validate_status(&mut found, &value);
+            replicas.validate_status(&mut error_list, &value);
         }
-        errors.extend(found.into_errors().0);
+        errors.extend(error_list.into_errors().0);
         if !status {
             embedded::validate(&self.schema, &value, &Path::root(), &mut errors);
         }
-        let twice = |value: &Value| self.schema.duplicates(value, &Path::root());
-        if before.as_ref().is_none_or(|old| twice(old).is_empty()) {
-            errors.extend(twice(&value));
+        let find_duplicates = |value: &Value| self.schema.duplicates(value, &Path::root());
+        if before
+            .as_ref()
+            .is_none_or(|old| find_duplicates(old).is_empty())
+        {
+            errors.extend(find_duplicates(&value));
         }
         if self.schema.has_rules && errors.iter().any(blocks_rules) {
-            let said = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
-            errors.push(FieldError::invalid(&Path::root(), Value::Null, said));
+            let detail = "some validation rules were not checked because the object was invalid; correct the existing errors to complete validation";
+            errors.push(FieldError::invalid(&Path::root(), Value::Null, detail));
         } else if self.schema.has_rules {
             let (value, before) = (for_rules(value), before.map(for_rules));
             errors.extend(blocking(|| {
@@ -209,7 +216,8 @@ impl Rules {
     }
 }
 
-/// Rules rely on the types, sizes and required fields of their schema.
+/// Whether this error prevents CEL rules from running. They rely on the schema's types, sizes and
+/// required fields.
 fn blocks_rules(error: &FieldError) -> bool {
     use caravel_api::field::FieldErrorKind::*;
     matches!(
@@ -218,7 +226,7 @@ fn blocks_rules(error: &FieldError) -> bool {
     )
 }
 
-/// Of an object's metadata, rules see only its names.
+/// Reduces the metadata to `name` and `generateName`, which is all that CEL rules may read.
 fn for_rules(mut object: Value) -> Value {
     if let Some(Value::Object(meta)) = object.get_mut("metadata") {
         meta.retain(|key, _| matches!(key.as_str(), "name" | "generateName"));
@@ -244,7 +252,7 @@ fn webhook_of(custom: &CustomResourceInfo) -> Option<WebhookConversion> {
         .filter(|_| conversion.strategy == "Webhook")
 }
 
-/// The schema of one version, out of the stored definition.
+/// Reads the schema of one version from the stored CRD.
 fn schema_of(custom: &CustomResourceInfo, version: usize) -> Structural {
     #[derive(Deserialize)]
     struct Stored {
@@ -265,7 +273,7 @@ fn schema_of(custom: &CustomResourceInfo, version: usize) -> Structural {
             caravel_codec::from_slice(schema.get().as_bytes()).ok()?;
         Structural::read(schema.open_api_v3_schema.as_ref()?).ok()
     };
-    // Without a schema everything is kept: what nobody can judge is not to be lost.
+    // If the schema is missing or unreadable, all fields are preserved so that no data is lost.
     with_stack(read).unwrap_or(Structural {
         preserve: true,
         ..Structural::default()
@@ -314,7 +322,7 @@ impl Resource for Rules {
         object
             .members
             .insert("apiVersion".to_owned(), api_version.as_str().into());
-        if !self.anything {
+        if !self.preserves_unknown {
             object.prune(schema);
         }
         object.to_vec()
@@ -354,7 +362,7 @@ impl Resource for Rules {
         let status = new.members.remove("status");
         let uid = new.meta.uid.take().filter(|uid| !uid.is_empty());
         *new = Custom {
-            overfull: new.overfull,
+            defaults_too_large: new.defaults_too_large,
             ..old.clone()
         };
         // Validation refuses another UID: the status was meant for an earlier object of this name.
@@ -396,7 +404,7 @@ impl Resource for Rules {
         let mut added = names(new);
         added.retain(|name| !known.contains(name));
         added.sort();
-        let told = |name: String| {
+        let warning = |name: String| {
             let with = if name.contains('.') {
                 " including a path (/)"
             } else {
@@ -407,7 +415,7 @@ impl Resource for Rules {
                 format!("metadata.finalizers: {name:?}: prefer a domain-qualified finalizer name{with} to avoid accidental conflicts with other finalizer writers")
             })
         };
-        added.into_iter().filter_map(told).collect()
+        added.into_iter().filter_map(warning).collect()
     }
 
     fn grace(&self, _: &dyn Object, _: Option<i64>) -> Grace {

@@ -1,4 +1,4 @@
-//! Where a custom resource keeps its replicas, and what is wrong with them.
+//! Reads, sets and validates the fields behind a custom resource's `scale` subresource.
 //!
 //! Follows `apiextensions-apiserver/pkg/registry/customresource` (`etcd.go`, `validator.go`).
 
@@ -7,7 +7,7 @@ use serde_json::{Map, Value};
 
 use crate::validation::error_list::{At, ErrorList};
 
-/// The paths of the scale subresource, read once.
+/// The parsed field paths of the `scale` subresource.
 #[derive(Clone, Debug)]
 pub struct Replicas {
     spec: FieldPath,
@@ -30,14 +30,14 @@ impl FieldPath {
         }
     }
 
-    /// The value there; an error where something on the way is no object.
+    /// Returns the value at this path. It fails if an intermediate value is not an object.
     fn get<'v>(&self, object: &'v Value) -> Result<Option<&'v Value>, String> {
         let mut value = object;
         for (depth, name) in self.names.iter().enumerate() {
             let Value::Object(members) = value else {
-                let way = self.names[..depth].join(".");
+                let prefix = self.names[..depth].join(".");
                 return Err(format!(
-                    ".{way} accessor error: {value} is of the wrong type, expected map[string]interface{{}}"
+                    ".{prefix} accessor error: {value} is of the wrong type, expected map[string]interface{{}}"
                 ));
             };
             match members.get(name) {
@@ -49,14 +49,14 @@ impl FieldPath {
     }
 
     fn number(&self, object: &Value) -> Result<Option<i64>, String> {
-        let found = self.get(object)?;
+        let errors = self.get(object)?;
         let wrong = |value: &Value| {
             format!(
                 "{} accessor error: {value} is of the wrong type, expected int64",
                 self.text
             )
         };
-        found
+        errors
             .map(|value| value.as_i64().ok_or_else(|| wrong(value)))
             .transpose()
     }
@@ -72,17 +72,17 @@ impl Replicas {
         }
     }
 
-    /// The path of the replicas that are wanted, for messages.
+    /// Returns `specReplicasPath`, for messages.
     pub fn path(&self) -> &str {
         &self.spec.text
     }
 
-    /// How many are wanted; nothing where the object does not say.
+    /// Returns the desired number of replicas, if the object has one.
     pub fn wanted(&self, object: &Value) -> Result<Option<i64>, String> {
         self.spec.number(object)
     }
 
-    /// How many there are, and the selector of their pods.
+    /// Returns the observed number of replicas, and the label selector of their pods.
     pub fn found(&self, object: &Value) -> Result<(i64, String), String> {
         let selector = match &self.selector {
             None => None,
@@ -92,7 +92,7 @@ impl Replicas {
         Ok((replicas, selector.unwrap_or_default().to_owned()))
     }
 
-    /// Says how many are wanted.
+    /// Sets the desired number of replicas.
     pub fn set(&self, object: &mut Value, replicas: i64) {
         let mut value = object;
         for name in &self.spec.names {
@@ -104,34 +104,34 @@ impl Replicas {
         *value = replicas.into();
     }
 
-    pub(super) fn validate_spec(&self, found: &mut ErrorList, object: &Value) {
-        number(found, &self.spec, object);
+    pub(super) fn validate_spec(&self, errors: &mut ErrorList, object: &Value) {
+        number(errors, &self.spec, object);
     }
 
-    pub(super) fn validate_status(&self, found: &mut ErrorList, object: &Value) {
-        number(found, &self.status, object);
+    pub(super) fn validate_status(&self, errors: &mut ErrorList, object: &Value) {
+        number(errors, &self.status, object);
         if let Some(place) = &self.selector {
             let is_text = |value: Option<&Value>| value.is_none_or(Value::is_string);
             let at = At::Root.child(&place.text);
             match place.get(object) {
                 Ok(value) if is_text(value) => {}
-                Ok(_) => found.invalid(&at, "", "must be a string"),
-                Err(why) => found.invalid(&at, "", why),
+                Ok(_) => errors.invalid(&at, "", "must be a string"),
+                Err(why) => errors.invalid(&at, "", why),
             }
         }
     }
 }
 
-fn number(found: &mut ErrorList, place: &FieldPath, object: &Value) {
+fn number(errors: &mut ErrorList, place: &FieldPath, object: &Value) {
     let at = At::Root.child(&place.text);
     match place.number(object) {
-        Err(why) => found.invalid(&at, 0, why),
+        Err(why) => errors.invalid(&at, 0, why),
         Ok(Some(number)) if number < 0 => {
-            found.invalid(&at, number, "should be a non-negative integer");
+            errors.invalid(&at, number, "should be a non-negative integer");
         }
         Ok(Some(number)) if number > i64::from(i32::MAX) => {
-            let said = format!("should be less than or equal to {}", i32::MAX);
-            found.invalid(&at, number, said);
+            let detail = format!("should be less than or equal to {}", i32::MAX);
+            errors.invalid(&at, number, detail);
         }
         Ok(_) => {}
     }

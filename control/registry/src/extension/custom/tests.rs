@@ -1,4 +1,4 @@
-//! A custom resource from request to store, as the schema of a definition has it.
+//! Tests of a custom resource's pruning, defaulting, validation and storage.
 
 use caravel_api::catalog::{Catalog, Stored};
 use caravel_api::{ResourceTypeRef, Revision};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::{Resource, resource};
 
-/// The rows of a definition with two versions, of which the first is stored.
+/// Returns a catalog with a CRD of two versions. The first is the storage version.
 fn resource_types() -> Catalog {
     let spec = json!({"type": "object", "required": ["size"], "properties": {
         "size": {"type": "integer", "minimum": 1}, "color": {"type": "string", "default": "red"}}});
@@ -41,7 +41,7 @@ fn object(version: &str, spec: Value) -> Value {
 }
 
 #[test]
-fn objects_are_pruned_defaulted_and_judged() {
+fn objects_are_pruned_defaulted_and_validated() {
     let resource_type = resource_type(&resource_types(), "v1");
     let rules = resource(&resource_type);
     for (spec, expected, faults) in [
@@ -72,7 +72,7 @@ fn objects_are_pruned_defaulted_and_judged() {
 }
 
 #[test]
-fn every_version_shows_what_one_stores() {
+fn every_version_serves_the_stored_object() {
     let catalog = resource_types();
     let (first, second) = (resource_type(&catalog, "v1"), resource_type(&catalog, "v2"));
     let written = resource(&second)
@@ -90,7 +90,7 @@ fn every_version_shows_what_one_stores() {
 }
 
 #[test]
-fn status_and_specification_are_written_apart() {
+fn status_and_spec_are_written_separately() {
     let resource_type = resource_type(&resource_types(), "v1");
     let rules: &dyn Resource = resource(&resource_type);
     let read = |spec: Value, replicas: i64| {

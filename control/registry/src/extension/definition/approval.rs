@@ -1,4 +1,4 @@
-//! Refuses definitions in the community's groups that do not say who approved them.
+//! Requires the approval annotation on CRDs in the protected `k8s.io` and `kubernetes.io` groups.
 
 use caravel_api::approval::{ANNOTATION, Approval, is_protected};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
@@ -12,7 +12,8 @@ pub(super) fn validate(
 ) {
     let state = |definition| Approval::read(annotation(definition));
     let now = state(new);
-    // What was let in before may be written again by who knows nothing of this.
+    // An update that leaves the approval state unchanged is accepted, so that existing CRDs stay
+    // writable.
     if !is_protected(&new.spec.group) || old.is_some_and(|old| state(old) == now) {
         return;
     }

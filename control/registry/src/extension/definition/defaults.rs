@@ -1,4 +1,4 @@
-//! Defaults must be what the schema would take from a user.
+//! Validates the defaults in a CRD's schema. Each must be a valid value of its field.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema/defaulting/validation.go`.
 
@@ -8,25 +8,27 @@ use caravel_schema::structural::{MAX_DEFAULTED, META_FIELDS};
 
 use crate::validation::error_list::{At, ErrorList};
 
-/// What all defaults of a schema share. Each is gone after its first error.
+/// The size limit and the CEL cost budget that all defaults of a schema share. Each becomes `None`
+/// after its first error, which skips further checks of that type.
 struct Allowance {
-    room: Option<usize>,
+    remaining_bytes: Option<usize>,
     budget: Option<Budget>,
 }
 
-/// `compiled`: the schema's rules can be run.
-pub(super) fn validate(found: &mut ErrorList, schema: &Structural, compiled: bool, at: &At) {
-    let left = &mut Allowance {
-        room: Some(MAX_DEFAULTED),
+/// Validates all defaults. CEL rules are evaluated on them only if the rules `compiled`.
+pub(super) fn validate(errors: &mut ErrorList, schema: &Structural, compiled: bool, at: &At) {
+    let allowance = &mut Allowance {
+        remaining_bytes: Some(MAX_DEFAULTED),
         budget: compiled.then(Budget::default),
     };
-    walk(found, left, schema, true, false, at);
+    walk(errors, allowance, schema, true, false, at);
 }
 
-/// `object`: this is a whole object, which has metadata; `in_meta`: what stands here belongs to it.
+/// `object` is true if `schema` describes a whole object. `in_meta` is true within such an object's
+/// `apiVersion`, `kind` or `metadata`.
 fn walk(
-    found: &mut ErrorList,
-    left: &mut Allowance,
+    error_list: &mut ErrorList,
+    allowance: &mut Allowance,
     schema: &Structural,
     object: bool,
     in_meta: bool,
@@ -36,32 +38,32 @@ fn walk(
         let at = at.child("default");
         let mut pruned = default.clone();
         if !in_meta && !schema.prune_part(&mut pruned).is_empty() {
-            found.invalid(&at, default.clone(), "must not have unknown fields");
+            error_list.invalid(&at, default.clone(), "must not have unknown fields");
         }
         let path = at.path();
         let mut errors = schema.judge(default, None, &path);
-        if let Some(room) = &mut left.room
-            && let Err(why) = schema.fill(&mut pruned, room)
+        if let Some(remaining_bytes) = &mut allowance.remaining_bytes
+            && let Err(why) = schema.fill(&mut pruned, remaining_bytes)
         {
-            found.forbidden(&at, why.to_string());
-            left.room = None;
+            error_list.forbidden(&at, why.to_string());
+            allowance.remaining_bytes = None;
         }
         if errors.is_empty()
-            && left.room.is_some()
-            && let Some(budget) = &mut left.budget
+            && allowance.remaining_bytes.is_some()
+            && let Some(budget) = &mut allowance.budget
         {
             errors = schema.broken_rules(&pruned, None, &path, budget);
-            left.budget.take_if(|_| !errors.is_empty());
+            allowance.budget.take_if(|_| !errors.is_empty());
         }
-        errors.into_iter().for_each(|error| found.push(error));
+        errors.into_iter().for_each(|error| error_list.push(error));
         for error in schema.duplicates(default, &path) {
-            found.push(error);
+            error_list.push(error);
         }
     }
     if let Some(items) = &schema.items {
         walk(
-            found,
-            left,
+            error_list,
+            allowance,
             items,
             items.embedded,
             in_meta,
@@ -72,8 +74,8 @@ fn walk(
     for (name, property) in &schema.properties {
         let in_meta = in_meta || (object && META_FIELDS.contains(&&**name));
         walk(
-            found,
-            left,
+            error_list,
+            allowance,
             property,
             property.embedded,
             in_meta,

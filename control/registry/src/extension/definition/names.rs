@@ -1,4 +1,4 @@
-//! What a definition's names may be.
+//! Validates the names of a CRD: plural, singular, kind, list kind, short names and categories.
 
 use caravel_api::names::Problems;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinitionNames;
@@ -6,7 +6,7 @@ use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomRe
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::names;
 
-/// Names that are there must be good; which must be there is said elsewhere.
+/// Validates the names that are set. The caller checks for required ones.
 pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionNames, at: &At) {
     let joined = |problems: Problems| problems.join(",");
     let mut label = |at: &At, name: &str, mixed: bool| {
@@ -18,11 +18,11 @@ pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionN
         if name.is_empty() || problems.is_empty() {
             return;
         }
-        let mut said = joined(problems);
+        let mut detail = joined(problems);
         if mixed {
-            said = format!("may have mixed case, but should otherwise match: {said}");
+            detail = format!("may have mixed case, but should otherwise match: {detail}");
         }
-        errors.invalid(at, name, said);
+        errors.invalid(at, name, detail);
     };
     let list_kind = text(&given.list_kind).unwrap_or_default();
     label(&at.child("plural"), &given.plural, false);
@@ -43,7 +43,7 @@ pub(super) fn validate(errors: &mut ErrorList, given: &CustomResourceDefinitionN
         }
     }
     if !given.kind.is_empty() && given.kind == list_kind {
-        let said = "kind and listKind may not be the same";
-        errors.invalid(&at.child("listKind"), list_kind, said);
+        let detail = "kind and listKind may not be the same";
+        errors.invalid(&at.child("listKind"), list_kind, detail);
     }
 }

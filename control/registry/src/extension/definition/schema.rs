@@ -1,6 +1,8 @@
-//! What is wrong with the schema of a version: parts that no definition may use, lists and maps that do not say what they are.
+//! Validates the schema of a CRD version. This module checks unsupported features and list and map
+//! types, and calls `structure`, `validations` and `defaults` for the rest.
 //!
-//! Follows `ValidateCustomResourceDefinitionOpenAPISchema` of `pkg/apis/apiextensions/validation/validation.go`.
+//! Follows `ValidateCustomResourceDefinitionOpenAPISchema` of
+//! `pkg/apis/apiextensions/validation/validation.go`.
 
 use caravel_cel::Patterns;
 use caravel_schema::Structural;
@@ -22,7 +24,8 @@ const REASONS: &[&str] = &[
     "FieldValueInvalid",
     "FieldValueRequired",
 ];
-/// Without these the schema of the status could not stand alone.
+/// The only keywords that the root may have with the status subresource. Others would prevent
+/// validating the status on its own.
 const AT_THE_ROOT: &str = "[Description Type Format Title Maximum ExclusiveMaximum Minimum ExclusiveMinimum MaxLength MinLength Pattern MaxItems MinItems UniqueItems MultipleOf Required Items Properties ExternalDocs Example XPreserveUnknownFields XValidations]";
 
 pub(super) fn validate(
@@ -33,7 +36,7 @@ pub(super) fn validate(
     at: &At,
 ) {
     let at = at.child("openAPIV3Schema");
-    // Only their size matters here: `structure` names those that are wrong.
+    // This checks only the total size of the patterns. `structure` reports invalid ones.
     each(schema, &mut |node| {
         if let Some(pattern) = text(&node.pattern) {
             let _ = patterns.add(pattern);
@@ -66,7 +69,7 @@ pub(super) fn validate(
         root: true,
     };
     walk(errors, schema, &place, &at);
-    // What makes a schema unreadable was most likely named already.
+    // The checks above usually report why a schema cannot be read. This is the fallback.
     if let Err(why) = tree
         && errors.len() == before
     {
@@ -76,8 +79,8 @@ pub(super) fn validate(
 
 fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
     if schema.type_.as_deref().is_some_and(|kind| kind != "object") {
-        let said = r#"only "object" is allowed as the type at the root of the schema if the status subresource is enabled"#;
-        return errors.invalid(&at.child("type"), schema.type_.clone(), said);
+        let detail = r#"only "object" is allowed as the type at the root of the schema if the status subresource is enabled"#;
+        return errors.invalid(&at.child("type"), schema.type_.clone(), detail);
     }
     let allowed = Schema {
         description: schema.description.clone(),
@@ -102,23 +105,23 @@ fn root(errors: &mut ErrorList, schema: &Schema, at: &At) {
         example: schema.example.clone(),
         x_kubernetes_preserve_unknown_fields: schema.x_kubernetes_preserve_unknown_fields,
         x_kubernetes_validations: schema.x_kubernetes_validations.clone(),
-        // Said of the root elsewhere, or the same as not said.
+        // `nullable: true` is reported separately, and `false` is the default.
         nullable: schema.nullable,
         ..Schema::default()
     };
     if allowed != *schema {
-        let said = format!(
+        let detail = format!(
             "only {AT_THE_ROOT} fields are allowed at the root of the schema if the status subresource is enabled"
         );
-        errors.invalid(at, "", said);
+        errors.invalid(at, "", detail);
     }
 }
 
 /// The position of a schema within its CRD's root schema.
 struct SchemaContext {
-    /// Why there may be no default.
+    /// An error holds the reason why defaults are forbidden here.
     defaults: Result<(), String>,
-    /// Inside of what is the same for every object.
+    /// Whether the schema is within an object's `apiVersion`, `kind` or `metadata`.
     in_meta: bool,
     root: bool,
 }
@@ -194,8 +197,8 @@ fn walk(errors: &mut ErrorList, schema: &Schema, above: &SchemaContext, at: &At)
 fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &SchemaContext, at: &At) {
     if let Some(kind) = text(&schema.type_) {
         if kind == "null" {
-            let said = "type cannot be set to null, use nullable as an alternative";
-            errors.forbidden(&at.child("type"), said);
+            let detail = "type cannot be set to null, use nullable as an alternative";
+            errors.forbidden(&at.child("type"), detail);
         } else if !TYPES.contains(&kind) {
             errors.not_supported(&at.child("type"), kind, TYPES);
         }
@@ -219,17 +222,17 @@ fn unsupported(errors: &mut ErrorList, schema: &Schema, place: &SchemaContext, a
         }
     }
     if matches!(&schema.items, Some(JSONSchemaPropsOrArray::Schemas(_))) {
-        let said = "items must be a schema object and not an array";
-        errors.forbidden(&at.child("items"), said);
+        let detail = "items must be a schema object and not an array";
+        errors.forbidden(&at.child("items"), detail);
     }
     if place.in_meta && schema.x_kubernetes_embedded_resource == Some(true) {
-        let said = "must not be used inside of resource meta";
-        errors.forbidden(&at.child("x-kubernetes-embedded-resource"), said);
+        let detail = "must not be used inside of resource meta";
+        errors.forbidden(&at.child("x-kubernetes-embedded-resource"), detail);
     }
     if schema.unique_items == Some(true) {
-        let said =
+        let detail =
             "uniqueItems cannot be set to true since the runtime complexity becomes quadratic";
-        errors.forbidden(&at.child("uniqueItems"), said);
+        errors.forbidden(&at.child("uniqueItems"), detail);
     }
     if schema.x_kubernetes_preserve_unknown_fields == Some(false) {
         let at = at.child("x-kubernetes-preserve-unknown-fields");
@@ -244,16 +247,16 @@ pub(super) fn items(schema: &Schema) -> Option<&Schema> {
     }
 }
 
-/// List and map types.
+/// Validates `x-kubernetes-list-type`, its map keys, and `x-kubernetes-map-type`.
 fn topology(errors: &mut ErrorList, schema: &Schema, at: &At) {
     let kind = text(&schema.type_);
     let type_at = at.child("type");
     let must_be = |wanted: &str, because: &str, errors: &mut ErrorList| {
-        let said = format!("must be {wanted} if {because} is specified");
+        let detail = format!("must be {wanted} if {because} is specified");
         match kind {
             Some(kind) if kind == wanted => {}
-            Some(kind) => errors.invalid(&type_at, kind, said),
-            None => errors.required(&type_at, said),
+            Some(kind) => errors.invalid(&type_at, kind, detail),
+            None => errors.required(&type_at, detail),
         }
     };
     if let Some(map) = schema.x_kubernetes_map_type.as_deref() {
@@ -274,17 +277,17 @@ fn topology(errors: &mut ErrorList, schema: &Schema, at: &At) {
         }
     }
     if let (Some("set"), Some(item)) = (list, item) {
-        let said = "must be atomic as item of a list with x-kubernetes-list-type=set";
+        let detail = "must be atomic as item of a list with x-kubernetes-list-type=set";
         let (lists, maps) = (
             item.x_kubernetes_list_type.as_deref(),
             item.x_kubernetes_map_type.as_deref(),
         );
         match item.type_.as_deref() {
             Some("array") if lists.is_some_and(|list| list != "atomic") => {
-                errors.invalid(&items_at.child("x-kubernetes-list-type"), lists, said);
+                errors.invalid(&items_at.child("x-kubernetes-list-type"), lists, detail);
             }
             Some("object") if maps != Some("atomic") => {
-                errors.invalid(&items_at.child("x-kubernetes-map-type"), maps, said);
+                errors.invalid(&items_at.child("x-kubernetes-map-type"), maps, detail);
             }
             _ => {}
         }
@@ -292,31 +295,31 @@ fn topology(errors: &mut ErrorList, schema: &Schema, at: &At) {
     let keys = schema.x_kubernetes_list_map_keys.as_deref();
     let keys = keys.unwrap_or_default();
     if !keys.is_empty() {
-        let said = "must be map if x-kubernetes-list-map-keys is non-empty";
+        let detail = "must be map if x-kubernetes-list-map-keys is non-empty";
         match list {
-            None => errors.required(&list_at, said),
+            None => errors.required(&list_at, detail),
             Some("map") => {}
-            Some(other) => errors.invalid(&list_at, other, said),
+            Some(other) => errors.invalid(&list_at, other, detail),
         }
     }
     if list == Some("map") {
         let keys_at = at.child("x-kubernetes-list-map-keys");
         if keys.is_empty() {
-            let said = "must not be empty if x-kubernetes-list-type is map";
-            errors.required(&keys_at, said);
+            let detail = "must not be empty if x-kubernetes-list-type is map";
+            errors.required(&keys_at, detail);
         }
         match item {
             None if schema.items.is_none() => {
-                let said = "must have a schema if x-kubernetes-list-type is map";
-                errors.required(&items_at, said);
+                let detail = "must have a schema if x-kubernetes-list-type is map";
+                errors.required(&items_at, detail);
             }
             None => {
-                let said = "must only have a single schema if x-kubernetes-list-type is map";
-                errors.invalid(&items_at, "", said);
+                let detail = "must only have a single schema if x-kubernetes-list-type is map";
+                errors.invalid(&items_at, "", detail);
             }
             Some(item) if item.type_.as_deref() != Some("object") => {
-                let said = "must be object if parent array's x-kubernetes-list-type is map";
-                errors.invalid(&items_at.child("type"), item.type_.clone(), said);
+                let detail = "must be object if parent array's x-kubernetes-list-type is map";
+                errors.invalid(&items_at.child("type"), item.type_.clone(), detail);
             }
             Some(item) => map_keys(errors, keys, item, &items_at, &keys_at),
         }
@@ -324,8 +327,8 @@ fn topology(errors: &mut ErrorList, schema: &Schema, at: &At) {
     if let (Some(list @ ("set" | "map")), Some(item)) = (list, item)
         && item.nullable == Some(true)
     {
-        let said = format!("cannot be nullable when x-kubernetes-list-type is {list}");
-        errors.forbidden(&items_at.child("nullable"), said);
+        let detail = format!("cannot be nullable when x-kubernetes-list-type is {list}");
+        errors.forbidden(&items_at.child("nullable"), detail);
     }
 }
 
@@ -337,27 +340,27 @@ fn map_keys(errors: &mut ErrorList, keys: &[String], item: &Schema, items_at: &A
         }
         let properties = item.properties.as_ref();
         let Some(property) = properties.and_then(|properties| properties.get(key)) else {
-            let said = "entries must all be names of item properties";
-            errors.invalid(keys_at, json!(keys), said);
+            let detail = "entries must all be names of item properties";
+            errors.invalid(keys_at, json!(keys), detail);
             continue;
         };
         let at = list.key(key);
         if matches!(property.type_.as_deref(), Some("array" | "object")) {
-            let said = "must be a scalar type if parent array's x-kubernetes-list-type is map";
-            errors.invalid(&at.child("type"), item.type_.clone(), said);
+            let detail = "must be a scalar type if parent array's x-kubernetes-list-type is map";
+            errors.invalid(&at.child("type"), item.type_.clone(), detail);
         }
         if !item.required.iter().flatten().any(|name| name == key) && property.default.is_none() {
-            let said = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
-            errors.required(&at.child("default"), said);
+            let detail = "this property is in x-kubernetes-list-map-keys, so it must have a default or be a required property";
+            errors.required(&at.child("default"), detail);
         }
         if property.nullable == Some(true) {
-            let said = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
-            errors.forbidden(&at.child("nullable"), said);
+            let detail = "this property is in x-kubernetes-list-map-keys, so it cannot be nullable";
+            errors.forbidden(&at.child("nullable"), detail);
         }
     }
 }
 
-/// The words around a rule; the rule itself is compiled elsewhere.
+/// Validates a CEL rule's message, reason and field path. `validations` compiles the expression.
 fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
     let broken = |text: &str| text.contains(['\n', '\r']);
     let message = rule.message.as_deref().unwrap_or_default();
@@ -369,12 +372,12 @@ fn rule(errors: &mut ErrorList, rule: &ValidationRule, at: &At) {
     } else if broken(message.trim()) {
         errors.invalid(&message_at, message, "must not contain line breaks");
     } else if broken(rule.rule.trim()) && message.is_empty() {
-        let said = "message must be specified if rule contains line breaks";
-        errors.required(&message_at, said);
+        let detail = "message must be specified if rule contains line breaks";
+        errors.required(&message_at, detail);
     }
     if text(&rule.message_expression).is_some_and(|text| text.trim().is_empty()) {
-        let said = "messageExpression must be non-empty if specified";
-        errors.required(&at.child("messageExpression"), said);
+        let detail = "messageExpression must be non-empty if specified";
+        errors.required(&at.child("messageExpression"), detail);
     }
     if let Some(reason) = rule
         .reason

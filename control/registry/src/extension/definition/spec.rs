@@ -1,7 +1,8 @@
-//! What is wrong with a definition's specification, but for what its schemas say.
+//! Validates a CRD's spec. The schemas are validated in `schema`.
 //!
-//! Follows `pkg/apis/apiextensions/validation/validation.go`. Upstream lifts what all versions share out of them before it looks, so a
-//! fault in the schema of a definition's only version lies at `spec.validation`; messages here say the same.
+//! Upstream moves the fields that all versions share to the top level before it validates them, so
+//! an error in the schema of a single-version CRD has the path `spec.validation`. The errors here
+//! have the same paths. Follows `pkg/apis/apiextensions/validation/validation.go`.
 
 use caravel_api::Path;
 use caravel_cel::Patterns;
@@ -30,7 +31,7 @@ const COLUMN_FORMATS: &[&str] = &[
     "int64",
     "password",
 ];
-/// Fields that one version may be selected by.
+/// The maximum number of selectable fields in one version.
 const MAX_SELECTABLE: usize = 8;
 
 type Spec = CustomResourceDefinitionSpec;
@@ -47,8 +48,8 @@ pub(super) fn validate(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>) 
     if spec.preserve_unknown_fields == Some(true)
         && old.is_none_or(|old| old.preserve_unknown_fields != Some(true))
     {
-        let said = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
-        errors.invalid(&at.child("preserveUnknownFields"), true, said);
+        let detail = "cannot set to true, set x-kubernetes-preserve-unknown-fields to true in spec.versions[*].schema instead";
+        errors.invalid(&at.child("preserveUnknownFields"), true, detail);
     }
     blocking(|| versions(errors, spec, old, &at));
     let names_at = at.child("names");
@@ -79,7 +80,7 @@ fn group(errors: &mut ErrorList, group: &str, at: &At) {
     }
 }
 
-/// Do all versions say the same here? Then upstream's messages put it beside them.
+/// Whether all versions have the same value for `part`. Its errors then have a top-level path.
 fn shared<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> bool {
     versions
         .split_first()
@@ -89,10 +90,10 @@ fn shared<T: PartialEq>(versions: &[Version], part: impl Fn(&Version) -> &T) -> 
 fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
     let (all, list) = (&spec.versions, at.child("versions"));
     let mut patterns = Patterns::default();
-    let one_schema = shared(all, |version| &version.schema);
-    let one_set_of_parts = shared(all, |version| &version.subresources);
-    let one_table = shared(all, |version| &version.additional_printer_columns);
-    let one_choice = shared(all, |version| &version.selectable_fields);
+    let shares_schema = shared(all, |version| &version.schema);
+    let shares_subresources = shared(all, |version| &version.subresources);
+    let shares_columns = shared(all, |version| &version.additional_printer_columns);
+    let shares_selectable = shared(all, |version| &version.selectable_fields);
     for (index, version) in all.iter().enumerate() {
         let here = list.index(index);
         let first = index == 0;
@@ -109,54 +110,54 @@ fn versions(errors: &mut ErrorList, spec: &Spec, old: Option<&Spec>, at: &At) {
         let given = given.and_then(|given| given.open_api_v3_schema.as_ref());
         let before = old.and_then(|old| old.versions.iter().find(|one| one.name == version.name));
         let (own, top) = (here.child("schema"), at.child("validation"));
-        let schema_at = if one_schema { &top } else { &own };
+        let schema_at = if shares_schema { &top } else { &own };
         let Some(given) = given else {
             errors.required(&own.child("openAPIV3Schema"), "");
             continue;
         };
-        // What was good before stays good, whatever is checked since.
+        // An unchanged schema is not validated again, so that newer checks do not block updates.
         let same = before.is_some_and(|before| before.schema == version.schema);
-        if !same && (first || !one_schema) {
+        if !same && (first || !shares_schema) {
             let status = version.subresources.as_ref();
             let status = status.is_some_and(|parts| parts.status.is_some());
             schema::validate(errors, given, status, &mut patterns, schema_at);
         }
         let (own, top) = (here.child("subresources"), at.child("subresources"));
-        if first || !one_set_of_parts {
-            let parts_at = if one_set_of_parts { &top } else { &own };
+        if first || !shares_subresources {
+            let parts_at = if shares_subresources { &top } else { &own };
             subresources(errors, version.subresources.as_ref(), parts_at);
         }
         let name = "additionalPrinterColumns";
         let (own, top) = (here.child(name), at.child(name));
-        if first || !one_table {
-            let columns_at = if one_table { &top } else { &own };
+        if first || !shares_columns {
+            let columns_at = if shares_columns { &top } else { &own };
             let columns = version.additional_printer_columns.iter().flatten();
             for (index, one) in columns.enumerate() {
                 column(errors, one, &columns_at.index(index));
             }
         }
         let (own, top) = (here.child("selectableFields"), at.child("selectableFields"));
-        if (first || !one_choice)
+        if (first || !shares_selectable)
             && let Some(fields) = &version.selectable_fields
             && let Ok(tree) = Structural::read(given)
         {
-            let fields_at = if one_choice { &top } else { &own };
+            let fields_at = if shares_selectable { &top } else { &own };
             selectable(errors, fields, &tree, fields_at);
         }
     }
     let shown = || json!(all.iter().map(|version| &version.name).collect::<Vec<_>>());
-    let twice = |version: &Version| {
+    let is_duplicate = |version: &Version| {
         all.iter()
             .filter(|other| other.name == version.name)
             .count()
             > 1
     };
-    if all.iter().any(twice) {
+    if all.iter().any(is_duplicate) {
         errors.invalid(&list, shown(), "must contain unique version names");
     }
     if all.iter().filter(|version| version.storage).count() != 1 {
-        let said = "must have exactly one version marked as storage version";
-        errors.invalid(&list, shown(), said);
+        let detail = "must have exactly one version marked as storage version";
+        errors.invalid(&list, shown(), detail);
     }
 }
 
@@ -174,14 +175,14 @@ fn deprecation(errors: &mut ErrorList, version: &Version, at: &At) {
         errors.invalid(at, warning, "must not be an empty string");
     }
     if let Some((place, _)) = warning.char_indices().find(|(_, one)| one.is_control()) {
-        let said = format!(
+        let detail = format!(
             "must only contain printable UTF-8 characters; non-printable character found at index {place}"
         );
-        errors.invalid(at, warning, said);
+        errors.invalid(at, warning, detail);
     }
 }
 
-/// A path in dots, as deep as is looked at here.
+/// Checks only that a JSON path starts with a dot, and returns whether it does.
 fn simple_path(errors: &mut ErrorList, path: &str, at: &At) -> bool {
     let good = path.starts_with('.');
     if !good {
@@ -211,8 +212,8 @@ fn subresources(errors: &mut ErrorList, parts: Option<&CustomResourceSubresource
             errors.required(&at, "");
         } else if simple_path(errors, path, &at) && !path.starts_with(below) {
             let below = below.trim_end_matches('.');
-            let said = format!("should be a json path under {below}");
-            errors.invalid(&at, path.as_str(), said);
+            let detail = format!("should be a json path under {below}");
+            errors.invalid(&at, path.as_str(), detail);
         }
     }
     if let Some(path) = text(&scale.label_selector_path) {
@@ -233,15 +234,15 @@ fn column(errors: &mut ErrorList, column: &CustomResourceColumnDefinition, at: &
         errors.required(&at.child("name"), "");
     }
     let kind_at = at.child("type");
-    let said = format!("must be one of {COLUMN_TYPES}");
+    let detail = format!("must be one of {COLUMN_TYPES}");
     if column.type_.is_empty() {
-        errors.required(&kind_at, said);
+        errors.required(&kind_at, detail);
     } else if !COLUMN_TYPES.split(',').any(|kind| kind == column.type_) {
-        errors.invalid(&kind_at, column.type_.as_str(), said);
+        errors.invalid(&kind_at, column.type_.as_str(), detail);
     }
     if let Some(format) = text(&column.format).filter(|format| !COLUMN_FORMATS.contains(format)) {
-        let said = format!("must be one of {}", COLUMN_FORMATS.join(","));
-        errors.invalid(&at.child("format"), format, said);
+        let detail = format!("must be one of {}", COLUMN_FORMATS.join(","));
+        errors.invalid(&at.child("format"), format, detail);
     }
     let path_at = at.child("JSONPath");
     if column.json_path.is_empty() {
@@ -272,8 +273,8 @@ fn selectable(errors: &mut ErrorList, fields: &[SelectableField], schema: &Struc
             errors.invalid(&here, path, "must not point to fields in metadata");
         }
         if !matches!(node.kind, Type::String | Type::Boolean | Type::Integer) {
-            let said = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
-            errors.invalid(&here, path, said);
+            let detail = "must point to a field of type string, boolean or integer. Enum string fields and strings with formats are allowed.";
+            errors.invalid(&here, path, detail);
         }
         if seen.contains(&path) {
             errors.duplicate(&here, path);
@@ -306,7 +307,7 @@ fn conversion(errors: &mut ErrorList, wanted: &CustomResourceConversion, at: &At
         other => errors.one_of(&strategy_at, Some(other), &["None", "Webhook"]),
     }
     if wanted.webhook.is_some() && wanted.strategy == "None" {
-        let said = "should not be set when strategy is not set to Webhook";
-        errors.forbidden(&at.child("webhookClientConfig"), said);
+        let detail = "should not be set when strategy is not set to Webhook";
+        errors.forbidden(&at.child("webhookClientConfig"), detail);
     }
 }

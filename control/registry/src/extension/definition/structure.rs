@@ -1,4 +1,5 @@
-//! Is a schema structural: does every value have a type, said once and outside of `allOf`, `anyOf`, `oneOf` and `not`?
+//! Checks that a schema is structural: every field has a type, which is declared outside of
+//! `allOf`, `anyOf`, `oneOf` and `not`.
 //!
 //! Follows `apiextensions-apiserver/pkg/apiserver/schema` (`validation.go`, `complete.go`).
 
@@ -20,17 +21,17 @@ enum Level {
     Field,
 }
 
-/// What keeps a schema from being structural, in the order of the messages.
-pub(super) fn validate(found: &mut ErrorList, schema: &Schema, at: &At) {
+/// Reports why a schema is not structural. The errors are sorted by their text.
+pub(super) fn validate(error_list: &mut ErrorList, schema: &Schema, at: &At) {
     let mut own = ErrorList::new();
     invariants(&mut own, schema, Level::Root, at);
     complete(&mut own, schema, Some(schema), at, at);
     let FieldErrors(mut errors) = own.into_errors();
     errors.sort_by_key(ToString::to_string);
-    errors.into_iter().for_each(|error| found.push(error));
+    errors.into_iter().for_each(|error| error_list.push(error));
 }
 
-fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
+fn invariants(errors: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     let kind = text(&schema.type_);
     let embedded = schema.x_kubernetes_embedded_resource == Some(true);
     let preserve = schema.x_kubernetes_preserve_unknown_fields == Some(true);
@@ -38,24 +39,24 @@ fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     let properties = schema.properties.as_ref();
     let (type_at, list) = (at.child("type"), at.child("properties"));
     match items(schema) {
-        Some(item) => invariants(found, item, Level::Item, &at.child("items")),
-        None if kind == Some("array") => found.required(&at.child("items"), "must be specified"),
+        Some(item) => invariants(errors, item, Level::Item, &at.child("items")),
+        None if kind == Some("array") => errors.required(&at.child("items"), "must be specified"),
         None => {}
     }
     for (name, property) in properties.into_iter().flatten() {
-        invariants(found, property, Level::Field, &list.key(name));
+        invariants(errors, property, Level::Field, &list.key(name));
     }
     if let Some(additional) = &schema.additional_properties {
         let at = at.child("additionalProperties");
         if level == Level::Root {
-            found.forbidden(&at, "must not be used at the root");
+            errors.forbidden(&at, "must not be used at the root");
         }
         if let JSONSchemaPropsOrBool::Schema(values) = additional {
-            invariants(found, values, Level::Field, &at);
+            invariants(errors, values, Level::Field, &at);
         }
         if embedded {
-            let said = "must not be used if x-kubernetes-embedded-resource is set";
-            found.forbidden(&at, said);
+            let detail = "must not be used if x-kubernetes-embedded-resource is set";
+            errors.forbidden(&at, detail);
         }
     }
     for (set, name) in [
@@ -63,8 +64,8 @@ fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
         (embedded, "x-kubernetes-embedded-resource"),
     ] {
         if int_or_string && set {
-            let said = "must be false if x-kubernetes-int-or-string is true";
-            found.invalid(&at.child(name), true, said);
+            let detail = "must be false if x-kubernetes-int-or-string is true";
+            errors.invalid(&at.child(name), true, detail);
         }
     }
     let first = schema.all_of.iter().flatten().next();
@@ -72,17 +73,17 @@ fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
         any_of: either_type(schema),
         first_all_of: first.is_some_and(either_type),
     };
-    values(found, schema, skip, level, at);
+    values(errors, schema, skip, level, at);
     match kind {
         None if embedded => {
-            let said = "must be object if x-kubernetes-embedded-resource is true";
-            found.required(&type_at, said);
+            let detail = "must be object if x-kubernetes-embedded-resource is true";
+            errors.required(&type_at, detail);
         }
         Some(kind) if embedded && kind != "object" => {
-            let said = "must be object if x-kubernetes-embedded-resource is true";
-            found.invalid(&type_at, kind, said);
+            let detail = "must be object if x-kubernetes-embedded-resource is true";
+            errors.invalid(&type_at, kind, detail);
         }
-        None if !int_or_string && !preserve => found.required(
+        None if !int_or_string && !preserve => errors.required(
             &type_at,
             match level {
                 Level::Root => "must not be empty at the root",
@@ -91,7 +92,7 @@ fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
             },
         ),
         Some(kind) if level == Level::Root && kind != "object" => {
-            found.invalid(&type_at, kind, "must be object at the root");
+            errors.invalid(&type_at, kind, "must be object at the root");
         }
         _ => {}
     }
@@ -100,23 +101,23 @@ fn invariants(found: &mut ErrorList, schema: &Schema, level: Level, at: &At) {
     for name in ["kind", "apiVersion"] {
         let kind = property(name).map(|property| text(&property.type_).unwrap_or_default());
         if let Some(kind) = kind.filter(|kind| object && *kind != "string") {
-            found.invalid(&list.key(name).child("type"), kind, "must be string");
+            errors.invalid(&list.key(name).child("type"), kind, "must be string");
         }
     }
     if let Some(metadata) = property("metadata") {
         let at = list.key("metadata");
         let kind = text(&metadata.type_).unwrap_or_default();
         if object && kind != "object" {
-            found.invalid(&at.child("type"), kind, "must be object");
+            errors.invalid(&at.child("type"), kind, "must be object");
         }
         if level == Level::Root && !only_names(metadata) {
-            let said = "must not specify anything other than name and generateName, but metadata is implicitly specified";
-            found.forbidden(&at, said);
+            let detail = "must not specify anything other than name and generateName, but metadata is implicitly specified";
+            errors.forbidden(&at, detail);
         }
     }
     if embedded && !preserve && properties.is_none_or(|properties| properties.is_empty()) {
-        let said = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
-        found.required(&list, said);
+        let detail = "must not be empty if x-kubernetes-embedded-resource is true without x-kubernetes-preserve-unknown-fields";
+        errors.required(&list, detail);
     }
 }
 
@@ -136,7 +137,8 @@ fn only_names(metadata: &Schema) -> bool {
     named && bare == *metadata
 }
 
-/// `anyOf: [{type: integer}, {type: string}]`, which is allowed to name types.
+/// Whether the schema has `anyOf: [{type: integer}, {type: string}]`, the only nested form that may
+/// declare types.
 fn either_type(schema: &Schema) -> bool {
     let only = |schema: &Schema, kind: &str| {
         let plain = Schema {
@@ -151,18 +153,18 @@ fn either_type(schema: &Schema) -> bool {
     }
 }
 
-/// Where types may stand although they are nested.
+/// The positions that hold the int-or-string form, and so are exempt from the nested checks.
 #[derive(Clone, Copy, Default)]
 struct Skip {
     any_of: bool,
     first_all_of: bool,
 }
 
-fn values(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
+fn values(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
     if !skip.any_of {
         for (index, one) in schema.any_of.iter().flatten().enumerate() {
             nested(
-                found,
+                errors,
                 one,
                 Skip::default(),
                 level,
@@ -175,11 +177,11 @@ fn values(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: 
             any_of: skip.first_all_of && index == 0,
             first_all_of: false,
         };
-        nested(found, one, skip, level, &at.child("allOf").index(index));
+        nested(errors, one, skip, level, &at.child("allOf").index(index));
     }
     for (index, one) in schema.one_of.iter().flatten().enumerate() {
         nested(
-            found,
+            errors,
             one,
             Skip::default(),
             level,
@@ -187,37 +189,38 @@ fn values(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: 
         );
     }
     if let Some(not) = &schema.not {
-        nested(found, not, Skip::default(), level, &at.child("not"));
+        nested(errors, not, Skip::default(), level, &at.child("not"));
     }
     if let Some(pattern) = text(&schema.pattern)
         && let Err(why) = Pattern::check(pattern)
     {
-        let said = format!("must be a valid regular expression, but isn't: {why}");
-        found.invalid(&at.child("pattern"), pattern, said);
+        let detail = format!("must be a valid regular expression, but isn't: {why}");
+        errors.invalid(&at.child("pattern"), pattern, detail);
     }
 }
 
-/// A schema inside of another's conditions: it judges values and says nothing of what they are.
-fn nested(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
-    values(found, schema, skip, level, at);
+/// Validates a schema within `allOf`, `anyOf`, `oneOf` or `not`. It may constrain values, but may
+/// not declare types, defaults or extensions.
+fn nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: &At) {
+    values(errors, schema, skip, level, at);
     if let Some(item) = items(schema) {
-        nested(found, item, Skip::default(), level, &at.child("items"));
+        nested(errors, item, Skip::default(), level, &at.child("items"));
     }
     let list = at.child("properties");
     for (name, property) in schema.properties.iter().flatten() {
         nested(
-            found,
+            errors,
             property,
             Skip::default(),
             Level::Field,
             &list.key(name),
         );
         if name == "metadata" {
-            let said = "must not be specified in a nested context";
-            found.forbidden(&list.key(name), said);
+            let detail = "must not be specified in a nested context";
+            errors.forbidden(&list.key(name), detail);
         }
     }
-    for (used, name, said) in [
+    for (used, name, detail) in [
         (
             text(&schema.type_).is_some(),
             "type",
@@ -301,24 +304,25 @@ fn nested(found: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at: 
         ),
     ] {
         if used {
-            found.forbidden(&at.child(name), said);
+            errors.forbidden(&at.child(name), detail);
         }
     }
 }
 
-/// What conditions speak of must be there outside of them too.
+/// Checks that every field that `allOf`, `anyOf`, `oneOf` or `not` mentions is also declared
+/// outside of them.
 fn complete(
-    found: &mut ErrorList,
+    errors: &mut ErrorList,
     conditions: &Schema,
     schema: Option<&Schema>,
     at: &At,
     defined: &At,
 ) {
     let Some(schema) = schema else {
-        return missing(found, at, defined);
+        return missing(errors, at, defined);
     };
     if let Some(not) = &conditions.not {
-        complete_nested(found, not, Some(schema), at, &defined.child("not"));
+        complete_nested(errors, not, Some(schema), at, &defined.child("not"));
     }
     for (name, list) in [
         ("allOf", &conditions.all_of),
@@ -327,35 +331,35 @@ fn complete(
     ] {
         for (index, one) in list.iter().flatten().enumerate() {
             let defined = defined.child(name);
-            complete_nested(found, one, Some(schema), at, &defined.index(index));
+            complete_nested(errors, one, Some(schema), at, &defined.index(index));
         }
     }
 }
 
 fn complete_nested(
-    found: &mut ErrorList,
+    errors: &mut ErrorList,
     conditions: &Schema,
     schema: Option<&Schema>,
     at: &At,
     defined: &At,
 ) {
     let Some(schema) = schema else {
-        return missing(found, at, defined);
+        return missing(errors, at, defined);
     };
-    complete(found, conditions, Some(schema), at, defined);
+    complete(errors, conditions, Some(schema), at, defined);
     if let Some(item) = items(conditions) {
         let (at, defined) = (at.child("items"), defined.child("items"));
-        complete_nested(found, item, items(schema), &at, &defined);
+        complete_nested(errors, item, items(schema), &at, &defined);
     }
     let (list, defined) = (at.child("properties"), defined.child("properties"));
     for (name, property) in conditions.properties.iter().flatten() {
         let known = schema.properties.as_ref();
         let known = known.and_then(|properties| properties.get(name));
-        complete_nested(found, property, known, &list.key(name), &defined.key(name));
+        complete_nested(errors, property, known, &list.key(name), &defined.key(name));
     }
 }
 
-fn missing(found: &mut ErrorList, at: &At, defined: &At) {
-    let said = format!("because it is defined in {}", defined.path());
-    found.required(at, said);
+fn missing(errors: &mut ErrorList, at: &At, defined: &At) {
+    let detail = format!("because it is defined in {}", defined.path());
+    errors.required(at, detail);
 }

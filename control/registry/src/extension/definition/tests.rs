@@ -1,4 +1,4 @@
-//! What definitions are refused for, in upstream's words.
+//! Tests of CRD validation, with upstream's messages.
 
 use caravel_api::Kind;
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;

@@ -13,13 +13,13 @@ const MAX_RULE_COST: u64 = 10_000_000;
 const MAX_SCHEMA_COST: u64 = 100_000_000;
 
 pub(super) fn validate(
-    found: &mut ErrorList,
+    errors: &mut ErrorList,
     schema: &Structural,
     patterns: &mut Patterns,
     at: &At,
 ) {
     let mut compiler = Compiler {
-        found,
+        errors,
         patterns,
         total: 0,
     };
@@ -39,14 +39,15 @@ pub(super) fn validate(
 #[derive(Clone, Copy)]
 struct Position<'a> {
     root: bool,
-    /// How often the node can occur in one object, where the schema bounds that.
+    /// The maximum number of times that the node can occur in one object, if the schema bounds it.
     times: Option<u64>,
-    /// The outermost list above whose items cannot be matched with old ones.
+    /// The outermost enclosing list whose items cannot be correlated with old ones. Rules below it
+    /// may not use `oldSelf`.
     uncorrelated: Option<&'a At<'a>>,
 }
 
 struct Compiler<'a> {
-    found: &'a mut ErrorList,
+    errors: &'a mut ErrorList,
     patterns: &'a mut Patterns,
     total: u64,
 }
@@ -63,7 +64,7 @@ impl Compiler<'_> {
                 if let Some(path) = text(&rule.source.field_path)
                     && schema.field(path, true, &Path::root()).is_err()
                 {
-                    self.found
+                    self.errors
                         .invalid(&at.child("fieldPath"), path, "must be a valid path");
                 }
             }
@@ -89,7 +90,7 @@ impl Compiler<'_> {
 
     fn rule(&mut self, rule: &Rule, own: &Type, times: u64, uncorrelated: Option<&At>, at: &At) {
         let (source, parsed) = (&rule.source, rule.parsed());
-        // An empty rule is reported with the words around it.
+        // `schema::rule` reports an empty rule.
         if source.rule.trim().is_empty() {
             return;
         }
@@ -107,26 +108,26 @@ impl Compiler<'_> {
                 cost.max(1).saturating_mul(times),
                 &here,
             ),
-            Ok(None) => self.found.invalid(
+            Ok(None) => self.errors.invalid(
                 &here,
                 source.rule.as_str(),
                 "cel expression must evaluate to a bool",
             ),
-            Err(why) => return self.found.invalid(&here, source.rule.as_str(), why),
+            Err(why) => return self.errors.invalid(&here, source.rule.as_str(), why),
         }
         if parsed.transition
             && let Some(list) = uncorrelated
         {
-            let said = format!(
+            let detail = format!(
                 "oldSelf cannot be used on the uncorrelatable portion of the schema within {}",
                 list.path()
             );
-            self.found.invalid(&here, source.rule.as_str(), said);
+            self.errors.invalid(&here, source.rule.as_str(), detail);
         }
         if !parsed.transition
             && let Some(set) = source.optional_old_self
         {
-            self.found.invalid(
+            self.errors.invalid(
                 &at.child("optionalOldSelf"),
                 set,
                 "may not be set if oldSelf is not used in rule",
@@ -140,17 +141,17 @@ impl Compiler<'_> {
             match self.cost(message, &variables, "string") {
                 Ok(Some(cost)) => self.count("estimated messageExpression cost", cost, &here),
                 Ok(None) => {
-                    self.found
+                    self.errors
                         .invalid(&here, shown, "messageExpression must evaluate to a string")
                 }
                 Err(why) => self
-                    .found
+                    .errors
                     .invalid(&here, shown, format!("messageExpression {why}")),
             }
         }
     }
 
-    /// The cost of an expression; none if its type is not the `wanted` one.
+    /// Returns the estimated cost of an expression, or `None` if its type is not the `wanted` one.
     fn cost(
         &mut self,
         program: &Result<Program, String>,
@@ -160,7 +161,7 @@ impl Compiler<'_> {
         let checked = program
             .as_ref()
             .map_err(String::clone)
-            .and_then(|it| it.check(variables, self.patterns));
+            .and_then(|program| program.check(variables, self.patterns));
         let checked = checked.map_err(|why| format!("compilation failed: ERROR: {why}"))?;
         Ok(checked.result.may_be(wanted).then_some(checked.cost))
     }
@@ -177,9 +178,9 @@ impl Compiler<'_> {
             factor if factor < 1.5 => format!("{factor:.6}"),
             factor => format!("{factor:.1}"),
         };
-        let said = format!(
+        let detail = format!(
             "{what} exceeds budget by factor of {factor}x (try simplifying the rule, or adding maxItems, maxProperties, and maxLength where arrays, maps, and strings are declared)"
         );
-        self.found.forbidden(at, said);
+        self.errors.forbidden(at, detail);
     }
 }

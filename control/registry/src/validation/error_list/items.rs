@@ -6,7 +6,8 @@ use super::{At, ErrorList};
 use crate::validation::names::{self, Problems};
 
 impl ErrorList {
-    /// Checks each item of a list. A list of more than `max` is refused unread.
+    /// Checks each item of a list. A list with more than `max` items is rejected without checking
+    /// them.
     pub fn bounded<T>(
         &mut self,
         at: &At,
@@ -41,7 +42,7 @@ impl ErrorList {
         }
     }
 
-    /// The name of a CSI or DRA driver.
+    /// Validates the name of a CSI or DRA driver.
     pub fn driver_name(&mut self, at: &At, name: &str) {
         self.at_most_bytes(at, name, 63);
         self.required_name(at, name, |name| names::dns_subdomain(&name.to_lowercase()));
