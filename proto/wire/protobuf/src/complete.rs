@@ -1,6 +1,8 @@
-//! Adds the keys that Go writes even when they are unset: fields without `omitempty`, and structs, which `omitempty` never drops.
+//! Adds the keys that Go writes even when they are unset: fields without `omitempty`, and structs,
+//! which `omitempty` never drops. Clients that index raw JSON rely on them.
 //!
-//! Clients that index raw JSON rely on them. A complete document begins with `kind`, as Go's do, and an incomplete one with
+//! A document with all these keys is *complete*. For example, a container without `resources` gets
+//! `"resources":{}`. A complete document begins with `kind`, as Go's do, and an incomplete one with
 //! `apiVersion`, so a read can tell them apart without parsing. See `docs/adr/037-*`.
 
 use std::fmt;
@@ -17,13 +19,15 @@ pub fn is_complete(json: &[u8]) -> bool {
     json.starts_with(br#"{"kind":"#)
 }
 
-/// The document with every key that Go would write. `None` unless it is a built-in kind.
+/// Returns the document with every key that Go would write, or `None` if it is not of a built-in
+/// kind.
 pub fn complete(json: &[u8]) -> Option<Vec<u8>> {
     Output::of(json).map(|output| output.json)
 }
 
-/// The complete document if it lacked only nulls, which no decoder can tell from absent keys. Otherwise the document as it is:
-/// a stored `{}` or `""` would make an object differ from the one that was written.
+/// Completes the document if it lacks only nulls, which decode like absent keys. Otherwise it is
+/// returned unchanged, because a stored `{}` or `""` would make the object differ from the one that
+/// was written.
 pub fn complete_for_storage(json: Vec<u8>) -> Vec<u8> {
     match Output::of(&json) {
         Some(output) if !output.added_zero => output.json,
@@ -136,7 +140,7 @@ impl Output {
 enum Shape {
     /// The top level, whose `kind` and `apiVersion` are written already.
     Document,
-    /// A message, or a list of them.
+    /// A message, or a list of messages.
     Message,
     Map,
 }

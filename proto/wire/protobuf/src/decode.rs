@@ -1,4 +1,5 @@
-//! Protobuf to JSON, written straight into bytes. Unknown fields are skipped; depth and output are bounded.
+//! Transcodes protobuf to JSON bytes, without building a tree. Unknown fields are skipped, and the
+//! depth and output size are limited.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -19,7 +20,7 @@ pub(crate) struct Decoder {
 }
 
 impl Decoder {
-    /// Fails once its JSON is longer than `limit`.
+    /// Creates a decoder that fails once its JSON exceeds `limit` bytes.
     pub(crate) fn new(limit: usize) -> Self {
         Self {
             json: Vec::new(),
@@ -32,7 +33,7 @@ impl Decoder {
         Ok(serde_json::to_writer(&mut self.json, value)?)
     }
 
-    /// Begins a member or an item.
+    /// Checks the size limit, and writes the comma before a member or item if one is needed.
     fn separate(&mut self) -> Result<(), Error> {
         if self.json.len() > self.limit {
             return Err(Error::TooLarge);
@@ -56,7 +57,8 @@ impl Decoder {
             return Err(Error::TooDeep);
         }
         self.depth += 1;
-        // A repeated field's items may lie anywhere in the message; JSON needs them together.
+        // A repeated field's items may be scattered through the message, so the fields are grouped
+        // first.
         let (fields, mut reader, mut found) = (message.fields(), Reader(bytes), Vec::new());
         while let Some((number, value)) = reader.next()? {
             if let Ok(at) = fields.binary_search_by_key(&number, |field| field.number) {
@@ -125,9 +127,10 @@ impl Decoder {
         Ok(())
     }
 
-    /// The list that field `number` of a wrapper message holds.
+    /// Writes the repeated field `number` of a wrapper message as a JSON list.
     fn wrapped_list(&mut self, ty: Type, wrapper: Wire<'_>, number: u32) -> Result<(), Error> {
-        // The caller has checked the framing by looking for a field.
+        // Errors can be ignored here, because the caller's field lookup has parsed the whole
+        // wrapper.
         let mut reader = Reader(wrapper.bytes()?);
         let fields = std::iter::from_fn(|| reader.next().ok().flatten());
         self.list(
@@ -186,7 +189,7 @@ impl Decoder {
     }
 }
 
-/// Whether JSON leaves out a single field that has this value.
+/// Whether JSON omits a non-repeated field with this value.
 pub(crate) fn is_omitted(field: &Field, value: Wire<'_>) -> bool {
     match value {
         Wire::Number(0) | Wire::Bytes([]) if field.form == Form::OmitEmpty => true,
@@ -196,7 +199,7 @@ pub(crate) fn is_omitted(field: &Field, value: Wire<'_>) -> bool {
     }
 }
 
-/// The value of a map entry that has none.
+/// Returns the default value, for a map entry that omits its value.
 pub(crate) fn zero(ty: Type) -> Wire<'static> {
     match ty {
         Type::Bool | Type::Integer | Type::Double => Wire::Number(0),

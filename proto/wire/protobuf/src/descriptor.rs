@@ -1,9 +1,16 @@
-//! Message descriptors, parsed from `messages.tsv` at first use.
+//! Message descriptors, parsed from `messages.tsv` on first use. `tests/round_trip.rs` fails if a
+//! served kind has a field that is missing there.
 //!
-//! A line `@API_VERSION<tab>PACKAGE` names the package of a group version. A line `PACKAGE.Message<tab>FIELD;FIELD` describes a
-//! message. A field is `NUMBER JSON_NAME` and two letters: its [`Form`] and its [`Type`]. After `m` comes the message's name;
-//! a leading dot means the same package. A last word says what Go writes in JSON if the field is [`Unset`].
-//! `tests/round_trip.rs` fails when a served kind has a field that is missing here.
+//! A line `@API_VERSION<tab>PACKAGE` names the package of a group version. A line
+//! `PACKAGE.Message<tab>FIELD;FIELD` describes a message. A field is `NUMBER JSON_NAME` and two
+//! characters: its [`Form`] and its [`Type`], whose variants document their characters. The type
+//! `m` is followed by a message's name, in which a leading dot means the same package. An optional
+//! last word says what Go writes in JSON if the field is [`Unset`]. For example:
+//!
+//! ```text
+//! 3 restartPolicy ?s               a string that JSON omits if it is empty
+//! 2 containers *m.Container null   a list of messages that is null if unset
+//! ```
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -163,7 +170,8 @@ fn parse(text: &'static str, package: &str, names: &HashMap<&str, Message>) -> O
 }
 
 impl Message {
-    /// The message of a kind. Those of `meta.k8s.io`, such as Status and DeleteOptions, belong to every built-in group.
+    /// Returns the message of a kind. The kinds of `meta.k8s.io`, such as Status and DeleteOptions,
+    /// exist in every built-in group.
     pub(crate) fn of(api_version: &str, kind: &str) -> Option<Message> {
         let named = |package: &str| TABLE.names.get(&*format!("{package}.{kind}")).copied();
         match TABLE.packages.get(api_version) {
@@ -178,7 +186,7 @@ impl Message {
         TABLE.names.get(&definition[dot + 1..]).copied()
     }
 
-    /// The schema of a CRD.
+    /// Returns `JSONSchemaProps`, the message of a CRD's schema.
     pub(crate) fn schema() -> Message {
         *SCHEMA
     }
@@ -187,7 +195,7 @@ impl Message {
         &TABLE.fields[self.0]
     }
 
-    /// The field that holds a JSON member: its own, or the inline field that leads to it.
+    /// Returns the field with this JSON name, or the inline field whose message contains it.
     pub(crate) fn member(self, name: &str) -> Option<&'static Field> {
         self.fields()
             .iter()

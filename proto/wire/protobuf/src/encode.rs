@@ -1,6 +1,7 @@
-//! JSON to protobuf in one pass, without a tree in between.
+//! Transcodes JSON to protobuf in one pass, without building a tree.
 //!
-//! Nulls and members that the message lacks are skipped, as a Go client that read the JSON would skip them.
+//! Nulls and members that the message lacks are skipped, as a Go client that read the JSON would
+//! skip them.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -27,7 +28,7 @@ pub(crate) fn message(
     Ok(slot.deserialize(&mut serde_json::Deserializer::from_str(json))?)
 }
 
-/// Where the next JSON value goes.
+/// The protobuf field to which the next JSON value is written.
 struct Slot<'a> {
     out: &'a mut Writer,
     number: u32,
@@ -64,7 +65,8 @@ fn members<'de, A: MapAccess<'de>>(
     Ok(())
 }
 
-/// A member of an inline message gets a wrapper of its own; readers merge the wrappers.
+/// Encodes one JSON member. Each member of an inline message is wrapped in its own copy of that
+/// message, and decoders merge the copies.
 fn member<'de, A: MapAccess<'de>>(
     out: &mut Writer,
     message: Message,

@@ -1,4 +1,6 @@
-//! Whole documents: a magic number, then a `runtime.Unknown` that names the kind (field 1) and holds its message (field 2).
+//! Encodes and decodes whole objects, lists and watch events. An object's envelope is a magic
+//! number and a `runtime.Unknown`, which has the kind in field 1 and the object's message in field
+//! 2.
 
 use caravel_codec::passes::{self, Pass};
 use caravel_codec::source::Source;
@@ -41,7 +43,8 @@ fn open(document: &[u8]) -> Result<Envelope<'_>, Error> {
     })
 }
 
-/// The tokens of what [`to_json`] would give. They fail for some unusual documents that `to_json` accepts.
+/// Returns the JSON tokens of a document without transcoding it. Reading them fails for some
+/// unusual documents that [`to_json`] accepts.
 pub fn tokens(document: &[u8]) -> Result<impl Source<'_>, Error> {
     let Envelope {
         type_meta,
@@ -51,7 +54,7 @@ pub fn tokens(document: &[u8]) -> Result<impl Source<'_>, Error> {
     Ok(ProtobufSource::new(type_meta, message, bytes))
 }
 
-/// A protobuf document as JSON of at most about `limit` bytes.
+/// Transcodes a protobuf document to JSON. It fails if that exceeds about `limit` bytes.
 pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
     passes::count(Pass::Transcode);
     let envelope = open(document)?;
@@ -66,7 +69,7 @@ pub fn to_json(document: &[u8], limit: usize) -> Result<Vec<u8>, Error> {
     Ok(decoder.json)
 }
 
-/// A JSON document as protobuf, by its own `apiVersion` and `kind`.
+/// Transcodes a JSON document to protobuf. Its `apiVersion` and `kind` select the message.
 pub fn from_json(json: &[u8]) -> Result<Vec<u8>, Error> {
     let mut out = Writer(Vec::with_capacity(json.len()));
     document(&mut out, json)?;
@@ -94,12 +97,13 @@ fn begin(out: &mut Writer, api_version: &str, kind: &str) {
     });
 }
 
-/// One frame of a watch: a big-endian length, then a `WatchEvent` whose object is a whole document.
+/// Encodes a watch frame: a big-endian length, then a `WatchEvent` whose object is a whole
+/// document.
 pub fn watch_frame(event: &str, object: &[u8]) -> Result<Vec<u8>, Error> {
     watch_frame_of(event, &from_json(object)?)
 }
 
-/// As [`watch_frame`], around a protobuf document.
+/// Like [`watch_frame`], for an object that is already protobuf.
 pub fn watch_frame_of(event: &str, document: &[u8]) -> Result<Vec<u8>, Error> {
     let mut out = Writer(Vec::with_capacity(document.len() + 32));
     out.0.extend([0; 4]);
@@ -118,7 +122,7 @@ pub struct List<'a> {
 }
 
 impl<'a> List<'a> {
-    /// A list of the items of `kind`.
+    /// Creates an encoder for a list whose items are of `kind`.
     pub fn new(api_version: &'a str, kind: &'a str) -> Result<Self, Error> {
         let item = message_of(api_version, kind)?;
         Ok(Self {
@@ -128,7 +132,8 @@ impl<'a> List<'a> {
         })
     }
 
-    /// The end of a document from [`from_json`], which is what [`List::push`] would append for the same object.
+    /// Extracts a list item from a document that [`from_json`] returned. It equals what
+    /// [`List::push`] would append for the same object.
     pub fn item_of(document: &[u8]) -> Result<&[u8], Error> {
         let mut fields = Reader(document.strip_prefix(MAGIC).ok_or(Error::Magic)?);
         fields.next()?;
@@ -144,7 +149,8 @@ impl<'a> List<'a> {
         result
     }
 
-    /// What precedes `items` bytes of items. `metadata` is the JSON of the list's metadata.
+    /// Encodes the bytes that precede the items. `items` is their total length, and `metadata` is
+    /// the list's metadata as JSON.
     pub fn head(&self, metadata: &[u8], items: usize) -> Result<Vec<u8>, Error> {
         let (mut out, mut meta) = (Writer::default(), Writer::default());
         encode::message(&mut meta, 1, message_of("v1", "ListMeta")?, metadata)?;

@@ -1,5 +1,6 @@
-//! Kubernetes' protobuf encoding, transcoded to and from JSON by descriptors. No Rust type is involved, so a kind costs no code.
-//! The same descriptors complete JSON with the keys that Go always writes.
+//! Transcodes between Kubernetes' protobuf encoding and JSON, driven by a table of message
+//! descriptors. No Rust API type is involved, so a new kind needs no code. The same descriptors are
+//! used to add the JSON keys that Go always writes.
 //!
 //! Upstream: apimachinery/pkg/runtime/serializer/protobuf. See `docs/adr/017-*`.
 

@@ -1,11 +1,13 @@
-//! Copies indexed JSON and adds the nulls that Go writes, with the result of `complete_for_storage` but without parsing.
+//! Copies JSON that is already indexed, and adds the nulls that Go writes for unset fields. The
+//! result equals that of `complete_for_storage`, without parsing the JSON again.
 
 use caravel_codec::tape::{Node, begin_member, separate};
 
 use crate::complete::field;
 use crate::descriptor::{Form, Message, Type, Unset};
 
-/// Writes the members of one message. Each method returns `None`, and leaves `out` unusable, if more than nulls is missing.
+/// Writes the members of one message. If a missing field needs a zero value instead of a null, a
+/// method returns `None` and leaves `out` unusable.
 #[derive(Clone, Copy)]
 pub struct NullWriter(Message);
 

@@ -1,7 +1,9 @@
-//! Reads a protobuf message as the tokens of its JSON, so that it is decoded without being transcoded.
+//! Presents a protobuf message as a stream of JSON tokens, so that it can be decoded without being
+//! transcoded.
 //!
-//! It fails on what Go's encoder never writes, such as a field in two places, and on the types of CRDs and reviews. The caller
-//! then transcodes, which also explains errors. Depth and size are the caller's to limit.
+//! It fails on input that Go's encoder never writes, such as a repeated field whose items are not
+//! adjacent, and on the special types of CRDs and reviews. The caller then falls back to
+//! transcoding, which gives better errors. The caller must limit the depth and size.
 
 use std::borrow::Cow;
 
@@ -16,7 +18,7 @@ use crate::descriptor::{Field, Form, Message, Type};
 use crate::wire::{Reader, Wire};
 
 pub(crate) struct ProtobufSource<'a> {
-    /// The members that come from the envelope.
+    /// The `apiVersion` and `kind` from the envelope, which are emitted first.
     type_meta: std::array::IntoIter<(&'static str, &'a str), 2>,
     open: Vec<(Container, Reader<'a>)>,
     /// `None` while `raw` has the next value.
@@ -142,9 +144,11 @@ impl<'a> ProtobufSource<'a> {
                     continue;
                 }
                 (Form::Repeated, ty) => {
-                    self.next = Some(Next::List(ty, run(from, reader, number)?))
+                    self.next = Some(Next::List(ty, adjacent_values(from, reader, number)?))
                 }
-                (Form::Map, ty) => self.next = Some(Next::Map(ty, run(from, reader, number)?)),
+                (Form::Map, ty) => {
+                    self.next = Some(Next::Map(ty, adjacent_values(from, reader, number)?))
+                }
                 _ if is_omitted(field, value) => continue,
                 (_, ty) => self.set_next(ty, value)?,
             }
@@ -164,8 +168,13 @@ impl<'a> ProtobufSource<'a> {
     }
 }
 
-/// The adjacent occurrences of a field at the start of `from`. `reader` has read the first, and moves past the last.
-fn run<'a>(from: &'a [u8], reader: &mut Reader<'a>, number: u32) -> Result<Reader<'a>, Error> {
+/// Returns a reader over the adjacent occurrences of a field at the start of `from`. `reader` has
+/// consumed the first one, and is advanced past the last.
+fn adjacent_values<'a>(
+    from: &'a [u8],
+    reader: &mut Reader<'a>,
+    number: u32,
+) -> Result<Reader<'a>, Error> {
     let mut ahead = Reader(reader.0);
     while ahead.next()?.is_some_and(|(next, _)| next == number) {
         reader.0 = ahead.0;

@@ -1,4 +1,4 @@
-//! Exact bytes, written by hand from the protobuf definitions, and broken input.
+//! Tests of exact bytes, derived from the protobuf definitions, and of malformed input.
 
 use caravel_protobuf::{Error, from_json, to_json, watch_frame};
 use serde_json::{Value, json};
