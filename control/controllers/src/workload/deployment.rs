@@ -1,7 +1,11 @@
-//! Brings a Deployment's pods to its template, by scaling one ReplicaSet per template it has had.
+//! The Deployment controller. It keeps one ReplicaSet for each template that a Deployment has had,
+//! and scales them. It never writes pods.
 //!
-//! Follows `pkg/controller/deployment`: RollingUpdate and Recreate, pause, proportional scaling, revisions, clean-up,
-//! conditions. Never touches pods; its sets do.
+//! The *new* ReplicaSet has the current template, and all others are *old*. A reconcile edits
+//! copies of them in a [`Rollout`], and turns the changed ones into a plan.
+//!
+//! Follows `pkg/controller/deployment`: RollingUpdate and Recreate, pause, proportional scaling,
+//! revisions, clean-up and conditions.
 
 use std::sync::Arc;
 
@@ -34,7 +38,7 @@ pub const CONTROLLER: Controller = Controller {
         on::<Deployment>(itself),
         namespaces::on_activity::<Deployment>(),
         on::<ReplicaSet>(controller_or_adopters::<Deployment>),
-        on::<Pod>(of_ended_pod),
+        on::<Pod>(of_terminated_pod),
         on::<Node>(of_unreachable_node),
     ],
     reconcile,
@@ -42,11 +46,12 @@ pub const CONTROLLER: Controller = Controller {
 
 const IDENTITY: &str = "deployment-controller";
 
-/// Recreate waits until the last old pod is gone.
-fn of_ended_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
-    let has_ended =
+/// Enqueues the Deployment of a pod that terminated or was deleted, because Recreate waits for the
+/// last old pod.
+fn of_terminated_pod(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let has_terminated =
         || changed.deleted || PodSummary::of(changed.entry).is_some_and(|pod| pod.is_terminal);
-    if set_of(changed.meta()).is_none() || !has_ended() {
+    if set_of(changed.meta()).is_none() || !has_terminated() {
         return Vec::new();
     }
     Vec::from_iter(deployment_of(changed.cluster, changed.meta()))
@@ -71,16 +76,17 @@ fn deployment_of(cluster: &Cluster, pod: &Meta) -> Option<ObjectName> {
     ))
 }
 
-/// One of the Deployment's sets, as the plan would have it.
+/// One of the Deployment's ReplicaSets, with the changes that this reconcile has decided.
 pub struct Set {
-    /// Of an old set, only the outline.
+    /// For an old ReplicaSet this is only an outline, which lacks large fields and is never
+    /// written.
     pub object: ReplicaSet,
     stored: Outline<ReplicaSet>,
     changed: bool,
 }
 
 impl Set {
-    /// Writes the fields that a Deployment changes.
+    /// Returns an action that updates the annotations, `replicas` and `minReadySeconds`.
     fn update(&self) -> Action {
         let annotations = self.object.metadata.annotations.clone().unwrap_or_default();
         let replicas = self.object.spec.replicas;
@@ -96,11 +102,11 @@ impl Set {
     }
 }
 
-/// A Deployment, its sets and what is decided so far.
+/// The working state of one reconcile: a Deployment, its ReplicaSets and the pending changes.
 pub struct Rollout<'a> {
     pub deployment: &'a Deployment,
     pub sets: Vec<Set>,
-    /// Which of `sets` has the present template.
+    /// The index in `sets` of the ReplicaSet with the current template.
     pub new: Option<usize>,
     /// The status with the conditions decided so far.
     pub status: DeploymentStatus,
@@ -136,7 +142,7 @@ impl<'a> Rollout<'a> {
         }
     }
 
-    /// Pods that all sets ask for.
+    /// Returns the sum of `spec.replicas` over all ReplicaSets.
     pub fn total(&self) -> i32 {
         self.sets
             .iter()
@@ -148,7 +154,7 @@ impl<'a> Rollout<'a> {
         self.new.map(|at| &self.sets[at].object)
     }
 
-    /// All sets but the new one, oldest first.
+    /// Returns the indexes of the old ReplicaSets, oldest first.
     pub fn old_by_age(&self) -> Vec<usize> {
         let mut old: Vec<usize> = (0..self.sets.len())
             .filter(|at| Some(*at) != self.new)
@@ -166,12 +172,13 @@ impl<'a> Rollout<'a> {
         self.old_by_age().pop()
     }
 
-    /// Has the set ask for `target` pods. Says whether that changed anything.
+    /// Scales the ReplicaSet at this index to `target`, and returns whether its size changed.
     pub fn scale(&mut self, at: usize, target: i32) -> bool {
         scaling::replicas(&self.sets[at].object) != target && self.rescale(at, target)
     }
 
-    /// As [`Rollout::scale`], and has the set remember the sizes even if its own stays.
+    /// Like [`Rollout::scale`], but updates the desired and maximum replica annotations even if the
+    /// size is unchanged.
     pub fn rescale(&mut self, at: usize, target: i32) -> bool {
         let wanted = scaling::wanted(self.deployment);
         let set = &mut self.sets[at];
@@ -198,7 +205,7 @@ impl<'a> Rollout<'a> {
         true
     }
 
-    /// The changed sets and what there is to tell about them.
+    /// Adds the updates of the changed ReplicaSets, and their Events, to the plan.
     fn into_plan(mut self, plan: &mut Plan) -> Self {
         for set in &mut self.sets {
             if std::mem::take(&mut set.changed) {
@@ -209,7 +216,8 @@ impl<'a> Rollout<'a> {
         self
     }
 
-    /// Gives the new set its annotations, and the Deployment its revision. A plan means: do this first.
+    /// Updates the new ReplicaSet's annotations and `minReadySeconds`, and the Deployment's
+    /// revision. A returned plan must be applied before the rollout continues.
     fn sync_revision(&mut self) -> Option<Plan> {
         let newest = self
             .old_by_age()
@@ -236,13 +244,14 @@ impl<'a> Rollout<'a> {
                 .annotations
                 .get_or_insert_default()
                 .insert(history::REVISION.to_owned(), revision);
-            // As upstream, with the status: a change of annotations by an update of the object would count a generation.
+            // As upstream does, write it through the status, because an ordinary update of
+            // annotations would increment the generation.
             first.push(Action::update_status(&deployment));
         }
         Some(first).filter(|first| !first.actions.is_empty())
     }
 
-    /// Asks for a set with the present template. Upstream's `getNewReplicaSet` where there is none.
+    /// Plans the creation of a ReplicaSet for the current template. Upstream: `getNewReplicaSet`.
     fn create_new(&mut self, cluster: &Cluster, context: &ReconcileContext<'_>) -> Plan {
         if !is_active(cluster, self.deployment.metadata.namespace()) {
             return Plan::nothing();
@@ -267,7 +276,8 @@ impl<'a> Rollout<'a> {
             .entry(&ReplicaSet::resource_type().key(&name.namespace, &name.name))
             .is_some()
         {
-            // The name is taken by another template (or owner): hash differently.
+            // A ReplicaSet with another template or owner has this name. A higher collision count
+            // changes the hash.
             self.status.collision_count = Some(self.status.collision_count.unwrap_or(0) + 1);
             return progress::write(self);
         }
@@ -387,7 +397,8 @@ fn reconcile(
     let mut rollout = rollout.into_plan(&mut plan);
     let refusal = context.last.refusal_of::<ReplicaSet>(Verb::Update);
     if refusal.is_some_and(|error| !error.is_conflict()) {
-        // The status must go on, so that the rollout can exceed its deadline.
+        // The failing updates are isolated so that the status is still written, and can report an
+        // exceeded progress deadline.
         let scaling = std::mem::take(&mut plan.actions);
         plan.isolate(scaling);
     }
@@ -395,7 +406,7 @@ fn reconcile(
     Ok(plan)
 }
 
-/// Has `spec.replicas` changed since the sets were last scaled?
+/// Whether `spec.replicas` has changed since the ReplicaSets were last scaled.
 fn is_scaling(rollout: &Rollout<'_>) -> bool {
     let active = rollout
         .sets
@@ -407,8 +418,9 @@ fn is_scaling(rollout: &Rollout<'_>) -> bool {
         .any(|desired| desired != scaling::wanted(rollout.deployment))
 }
 
-/// An old pod on an unreachable node, while others still run. Recreate must wait for that pod, so stopping the others
-/// now, as upstream does, would leave the Deployment without any until the node returns.
+/// Finds an old pod on an unreachable node, while other old pods still run. Recreate must wait for
+/// that pod, so stopping the others now, as upstream does, would leave the Deployment without any
+/// until the node returns.
 fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry>> {
     let old = Vec::from_iter(
         rollout
@@ -432,7 +444,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
             .as_ref()
             .is_some_and(|node| is_unreachable(cluster, node))
     });
-    // With no pod to keep, a held set would only start new ones of the old template.
+    // If no reachable pod remains, delaying the scale-down would only start new pods of the old
+    // template.
     if reachable.iter().all(|pod| pod.meta.is_terminating()) {
         return None;
     }
@@ -444,7 +457,8 @@ fn unstoppable_pod(cluster: &Cluster, rollout: &Rollout<'_>) -> Option<Arc<Entry
         .cloned()
 }
 
-/// Such a pod stays on a failed node, or its replacement may be scheduled there, until its set is scaled down.
+/// Whether the pod tolerates a failed node. It then stays there, or its replacement may be
+/// scheduled there, until its ReplicaSet is scaled down.
 fn tolerates_failure(pod: &Pod) -> bool {
     let tolerations = pod
         .spec
@@ -464,7 +478,8 @@ fn tolerates_failure(pod: &Pod) -> bool {
     })
 }
 
-/// A pod that cannot be decoded may still run, and a set that has not observed its scale-down may still create one.
+/// Whether any old pod may still run. That includes a pod that cannot be decoded, and one that a
+/// ReplicaSet may create before it observes its scale-down.
 fn old_pods_run(cluster: &Cluster, rollout: &Rollout<'_>) -> bool {
     rollout.old_by_age().into_iter().any(|at| {
         let set = &rollout.sets[at].object;

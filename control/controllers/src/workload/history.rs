@@ -1,6 +1,8 @@
-//! A Deployment's past: which set is the new one, revisions, what annotations a set carries, which old sets may go.
+//! A Deployment's revision history: finds or builds its new ReplicaSet, maintains the revision
+//! annotations, and selects the old ReplicaSets to delete.
 //!
-//! Follows `pkg/controller/deployment/util/deployment_util.go`. Templates are compared; a hash is only ever a name.
+//! ReplicaSets are matched by comparing templates. The hash is used only for names and labels.
+//! Follows `pkg/controller/deployment/util/deployment_util.go`.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +19,7 @@ use crate::workload::adoption;
 
 pub const HISTORY: &str = "deployment.kubernetes.io/revision-history";
 pub const HASH: &str = "pod-template-hash";
-/// Annotations that a set does not take over from its Deployment.
+/// The annotations that are not copied from a Deployment to its ReplicaSet.
 const NOT_COPIED: [&str; 7] = [
     caravel_registry::AUTOSCALED_TO_ZERO,
     "kubectl.kubernetes.io/last-applied-configuration",
@@ -52,13 +54,14 @@ pub fn created(set: &ReplicaSet) -> Timestamp {
         .map_or(Timestamp::MAX, |created| created.0)
 }
 
-/// Whether both ask for the same pods, apart from the hash label.
+/// Whether two templates are semantically equal, apart from the hash label.
 pub fn same_template(one: &PodTemplateSpec, other: &PodTemplateSpec) -> bool {
-    bare(one) == bare(other) && template::same_spec(one, other)
+    comparable_metadata(one) == comparable_metadata(other) && template::same_spec(one, other)
 }
 
-/// A template's metadata as it counts: without the hash, empty maps absent.
-fn bare(template: &PodTemplateSpec) -> ObjectMeta {
+/// Returns a template's metadata for comparison: without the hash label, empty maps or creation
+/// timestamp.
+fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
     let mut metadata = template.metadata.clone().unwrap_or_default();
     if let Some(labels) = &mut metadata.labels {
         labels.remove(HASH);
@@ -71,15 +74,18 @@ fn bare(template: &PodTemplateSpec) -> ObjectMeta {
     metadata
 }
 
-/// Ranks the ReplicaSets that have the Deployment's template. The lowest is its new one, and `None` has another template.
+/// Ranks a ReplicaSet as a candidate for the Deployment's new one. The lowest rank wins, and `None`
+/// means that its template differs.
 ///
-/// The same spelling comes first: releases up to 0.5.0 made a ReplicaSet for each spelling, and an upgrade must not return to an older one.
+/// An identically written template ranks before one that is only equivalent, such as `1Gi` and
+/// `1024Mi`, and then the oldest wins. Releases up to 0.5.0 created a ReplicaSet for each spelling,
+/// and an upgrade must not return to an older one.
 pub fn rank(set: &ReplicaSet, deployment: &Deployment) -> Option<(bool, Timestamp)> {
     let (own, wanted) = (set.spec.template.as_ref()?, &deployment.spec.template);
     same_template(own, wanted).then(|| (own.spec != wanted.spec, created(set)))
 }
 
-/// The hash that names a new set: of the template and how often a name was taken.
+/// Hashes the template and the collision count, for the name of a new ReplicaSet.
 pub fn template_hash(template: &PodTemplateSpec, collisions: i32) -> String {
     let bytes = caravel_codec::to_vec(template).into_iter().chain(
         collisions
@@ -94,7 +100,7 @@ pub fn template_hash(template: &PodTemplateSpec, collisions: i32) -> String {
     generate::safe_encode(&hash.to_string())
 }
 
-/// A set for the Deployment's present template.
+/// Builds a ReplicaSet for the Deployment's current template.
 pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
     let collisions = deployment
         .status
@@ -133,7 +139,9 @@ pub fn new_set(deployment: &Deployment, replicas: i32) -> ReplicaSet {
     set
 }
 
-/// Annotations of the new set: the Deployment's own (change-cause), the revision and, when it rose, the past ones.
+/// Copies the Deployment's annotations, such as the change cause, to the new ReplicaSet, and raises
+/// its revision to `revision`. A replaced revision is added to its history. Returns whether
+/// anything changed.
 pub fn annotate(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) -> bool {
     let mut changed = false;
     let annotations = set.metadata.annotations.get_or_insert_default();
@@ -147,14 +155,14 @@ pub fn annotate(set: &mut ReplicaSet, deployment: &Deployment, revision: i64) ->
     if old.as_deref().and_then(|old| old.parse().ok()).unwrap_or(0) < revision {
         annotations.insert(REVISION.to_owned(), revision.to_string());
         if let Some(old) = old {
-            remember(annotations, old);
+            append_to_history(annotations, old);
         }
         changed = true;
     }
     changed
 }
 
-fn remember(annotations: &mut BTreeMap<String, String>, revision: String) {
+fn append_to_history(annotations: &mut BTreeMap<String, String>, revision: String) {
     let past = annotations.get(HISTORY).cloned().unwrap_or_default();
     let mut all: Vec<&str> = past.split(',').filter(|past| !past.is_empty()).collect();
     all.push(&revision);
@@ -168,7 +176,8 @@ fn remember(annotations: &mut BTreeMap<String, String>, revision: String) {
     annotations.insert(HISTORY.to_owned(), all.join(","));
 }
 
-/// What the set must know to share in a later scaling.
+/// Records the Deployment's desired and maximum replicas on a ReplicaSet, for proportional scaling.
+/// Returns whether they changed.
 pub fn annotate_replicas(set: &mut ReplicaSet, desired: i32, max: i32) -> bool {
     let annotations = set.metadata.annotations.get_or_insert_default();
     let (desired, max) = (desired.to_string(), max.to_string());
