@@ -159,3 +159,34 @@ async fn a_refused_patch_quotes_the_object_only_to_its_readers() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
+    let api = prepared(server(authority(), None).await).await;
+    let (form, path) = ("apply-patch+yaml", format!("{SETS}/one"));
+    let mut set = replica_set();
+    set["spec"]["replica"] = 5.into();
+    let (_, warnings, _) = patch(&api, admin(), (form, &path), &set).await;
+    assert!(warnings.contains("spec.replica"), "{warnings}");
+
+    let path = format!("{path}/scale");
+    let scale = |spec| json!({"apiVersion": "autoscaling/v1", "kind": "Scale", "spec": spec});
+    let partly = scale(json!({"replicas": 3, "replica": 5}));
+    let (status, warnings, _) = patch(&api, admin(), (form, &path), &partly).await;
+    assert!(
+        status == 200 && warnings.contains("unknown field"),
+        "{warnings}"
+    );
+    let misspelt = scale(json!({"replica": 5}));
+    for (method, form, validation, body) in [
+        ("PATCH", "apply:", "Ignore", &misspelt),
+        ("PATCH", "apply:", "Ignore", &replica_set()),
+        ("PATCH", "apply:", "Strict", &partly),
+        ("PUT", "", "Strict", &misspelt),
+    ] {
+        let path = format!("{form}{path}?fieldManager=m&fieldValidation={validation}");
+        let (status, _) = ask(&api, method, &path, &body.to_string()).await;
+        assert_eq!(status, 400, "{path} {body}");
+    }
+    assert_eq!(ask(&api, "GET", &path, "").await.1["spec"]["replicas"], 3);
+}

@@ -15,6 +15,7 @@ use crate::endpoints::verbs::patch::{self, Form, Patch};
 use crate::endpoints::verbs::{read, writer};
 use crate::request::context::RequestContext;
 use crate::request::negotiate::Shape;
+use crate::request::options::Validation;
 use crate::write::{Current, Origin, Pipeline, Request, Target, Writer, autoscaled, check_uid};
 
 const API_VERSION: &str = "autoscaling/v1";
@@ -42,6 +43,7 @@ pub(crate) async fn scale(
             patch::check_options(&writer.options, patch.form)?;
             if patch.form == Form::Apply {
                 check_applied(target, &patch.value)?;
+                check_fields(context, &writer, target, &patch.value, true)?;
             }
             (writer, Change::Patch(patch))
         }
@@ -49,6 +51,7 @@ pub(crate) async fn scale(
             let writer = writer(pipeline, context, "UpdateOptions")?;
             let scale = untyped(context, body, "Scale", "").await?;
             same_value(target, "Scale", &scale)?;
+            check_fields(context, &writer, target, &scale, false)?;
             (writer, Change::Replace(scale))
         }
     };
@@ -194,6 +197,32 @@ fn check_applied(target: &Target, scale: &Value) -> Result<(), ApiError> {
     Err(ApiError::bad_request(
         "an applied scale must be of the kind Scale",
     ))
+}
+
+/// Warns of unknown fields. An apply without replicas may scale to zero, so it must be a Scale in which nothing is misspelt.
+fn check_fields(
+    context: &RequestContext,
+    writer: &Writer<'_>,
+    target: &Target,
+    sent: &Value,
+    is_apply: bool,
+) -> Result<(), ApiError> {
+    let needs_care = is_apply && sent["spec"]["replicas"].is_null();
+    let json = sent.to_string().into_bytes();
+    let unknown = match sent["kind"] == target.resource_type.kind.as_str() {
+        true if needs_care => return Err(ApiError::bad_request("spec.replicas is required")),
+        true => caravel_registry::strict_violations(&target.version, &json),
+        false => caravel_schema::unknown_fields(&json, scale_type()),
+    };
+    let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
+    if !unknown.is_empty() && (needs_care || writer.options.validation == Validation::Strict) {
+        let why = format!("strict decoding error: {}", unknown.join(", "));
+        return Err(ApiError::bad_request(why));
+    }
+    for text in &unknown {
+        context.annotations.warn(text);
+    }
+    Ok(())
 }
 
 fn respond_with_scale(context: &RequestContext, scale: &Value) -> Result<Response<Body>, ApiError> {
