@@ -133,6 +133,14 @@ pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
     }
 }
 
+/// Returns the texts that [`warn`] has added. It quotes them as JSON does.
+pub(crate) fn warnings(response: &Response<Body>) -> Vec<String> {
+    let values = response.headers().get_all(header::WARNING).iter();
+    values
+        .filter_map(|value| serde_json::from_slice(value.as_bytes().strip_prefix(b"299 - ")?).ok())
+        .collect()
+}
+
 /// Compresses a response if it is large.
 pub(crate) fn gzip(response: Response<Body>) -> Response<Body> {
     let mut footprint: Footprint = response.extensions().get().copied().unwrap_or_default();

@@ -11,7 +11,7 @@ use super::call::{
 use super::{pod_logs, scale, usage};
 use crate::connection::body::Body;
 use crate::encoding::list::{GRPC, with_type};
-use crate::encoding::respond::status_message;
+use crate::encoding::respond::{self, status_message};
 use bytes::{Buf as _, Bytes, BytesMut};
 use caravel_rpc::cluster::v1::objects_server::Objects;
 use caravel_rpc::cluster::v1::{
@@ -344,12 +344,18 @@ async fn apply(
         &[
             ("fieldManager", &message.field_manager),
             ("force", flag(message.force)),
+            (
+                "fieldValidation",
+                if message.strict { "Strict" } else { "" },
+            ),
             dry_run(message.dry_run),
         ],
     );
     let content = ("application/apply-patch+yaml", message.object);
-    let object = call.bytes(Method::PATCH, uri, Some(content)).await?.into();
-    Ok(Response::new(ApplyObjectResponse { object }))
+    let response = call.send(Method::PATCH, uri, Some(content)).await?;
+    let warnings = respond::warnings(&response);
+    let object = whole(response.into_body()).await?.into();
+    Ok(Response::new(ApplyObjectResponse { object, warnings }))
 }
 
 #[cfg(test)]
