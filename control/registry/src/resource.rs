@@ -75,10 +75,16 @@ pub trait Resource: Send + Sync {
     }
     /// Prepares an update of any subresource, or of the object itself if `subresource` is empty.
     fn prepare_update_of(&self, subresource: &str, new: &mut dyn Object, old: &dyn Object) {
+        // Another UID must reach validation, because the write was meant for an earlier object of this name.
+        let is_other = |uid: &mut String| !uid.is_empty() && Some(&*uid) != old.meta().uid.as_ref();
+        let other_uid = new.meta_mut().uid.take_if(is_other);
         match self.subresource(subresource) {
             Some(strategy) => strategy.prepare(new, old),
             None if writes_status(subresource) => self.prepare_status(new, old),
             None => self.prepare_update(new, old),
+        }
+        if other_uid.is_some() {
+            new.meta_mut().uid = other_uid;
         }
     }
     fn validate_update_of(
@@ -88,6 +94,7 @@ pub trait Resource: Send + Sync {
         old: &dyn Object,
     ) -> FieldErrors {
         match self.subresource(subresource) {
+            _ if new.meta().uid != old.meta().uid => self.validate_meta_update(new, old),
             Some(strategy) => strategy.validate(new, old),
             None if writes_status(subresource) => self.validate_status(new, old),
             None => self.validate_update(new, old),

@@ -190,3 +190,19 @@ async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
     }
     assert_eq!(ask(&api, "GET", &path, "").await.1["spec"]["replicas"], 3);
 }
+
+#[tokio::test]
+async fn no_subresource_of_a_pod_accepts_another_uid() {
+    let api = prepared(server(authority(), None).await).await;
+    let pods = "/api/v1/namespaces/default/pods";
+    let spec = json!({"containers": [{"name": "a", "image": "b"}]});
+    create(&api, pods, json!({"spec": spec})).await;
+    for subresource in ["status", "resize", "ephemeralcontainers"] {
+        let path = format!("strategic:{pods}/one/{subresource}");
+        let (status, body) = ask(&api, "PATCH", &path, r#"{"metadata":{"uid":"other"}}"#).await;
+        assert!(
+            status == 422 && body.to_string().contains("metadata.uid"),
+            "{subresource}: {body}"
+        );
+    }
+}

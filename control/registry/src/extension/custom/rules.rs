@@ -360,13 +360,10 @@ impl Resource for Rules {
     fn prepare_status(&self, new: &mut dyn Object, old: &dyn Object) {
         let (new, old) = (of_mut(new), of(old));
         let status = new.members.remove("status");
-        let uid = new.meta.uid.take().filter(|uid| !uid.is_empty());
         *new = Custom {
             defaults_too_large: new.defaults_too_large,
             ..old.clone()
         };
-        // Validation refuses another UID: the status was meant for an earlier object of this name.
-        new.meta.uid = uid.or_else(|| old.meta.uid.clone());
         match status {
             Some(status) => new.members.insert("status".to_owned(), status),
             None => new.members.remove("status"),
