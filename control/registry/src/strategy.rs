@@ -53,6 +53,9 @@ pub trait Strategy: Kind {
     /// Whether a PUT creates the object if it does not exist.
     const ALLOW_CREATE_ON_UPDATE: bool = false;
 
+    /// Whether the object grants access. A PUT with the UID of a deleted one then does not create it again.
+    const GRANTS_ACCESS: bool = false;
+
     /// Whether a PUT may omit the resourceVersion, and so replace any version.
     const ALLOW_UNCONDITIONAL_UPDATE: bool = true;
     /// Whether finalizers may lack a domain prefix, as upstream allows for CRDs.

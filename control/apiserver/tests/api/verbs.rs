@@ -206,3 +206,15 @@ async fn no_subresource_of_a_pod_accepts_another_uid() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_stale_put_does_not_bring_back_a_deleted_role() {
+    let api = prepared(server(authority(), None).await).await;
+    let roles = "/apis/rbac.authorization.k8s.io/v1/namespaces/default/roles";
+    let role = create(&api, roles, json!({})).await.to_string();
+    let path = format!("{roles}/one");
+    ask(&api, "DELETE", &path, "").await;
+    assert_eq!(ask(&api, "PUT", &path, &role).await.0, 409);
+    let without_uid = r#"{"metadata":{"name":"one"}}"#;
+    assert_eq!(ask(&api, "PUT", &path, without_uid).await.0, 201);
+}

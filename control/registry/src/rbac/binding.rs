@@ -16,6 +16,7 @@ const GROUP: &str = "rbac.authorization.k8s.io";
 impl Strategy for RoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
+    const GRANTS_ACCESS: bool = true;
 
     fn apply_defaults(&mut self) {
         defaults(&mut self.role_ref, self.subjects.as_deref_mut());
@@ -38,6 +39,7 @@ impl Strategy for RoleBinding {
 impl Strategy for ClusterRoleBinding {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
+    const GRANTS_ACCESS: bool = true;
 
     fn apply_defaults(&mut self) {
         defaults(&mut self.role_ref, self.subjects.as_deref_mut());

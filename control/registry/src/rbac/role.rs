@@ -14,6 +14,7 @@ use crate::validation::labels;
 impl Strategy for Role {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
+    const GRANTS_ACCESS: bool = true;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();
@@ -25,6 +26,7 @@ impl Strategy for Role {
 impl Strategy for ClusterRole {
     const NAME: NameRule = NameRule::PathSegment;
     const ALLOW_CREATE_ON_UPDATE: bool = true;
+    const GRANTS_ACCESS: bool = true;
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

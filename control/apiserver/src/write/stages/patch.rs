@@ -23,6 +23,9 @@ impl Write<'_> {
             self.has_stray_version = given(&meta.resource_version).is_some();
         } else if self.stored.is_none() {
             take_name(meta, &self.target)?;
+            if origin == Origin::Client && self.target.resource().grants_access() {
+                check_uid(&self.target, meta.uid.as_deref(), "")?;
+            }
         }
         if !matches!(verb, Verb::Create) && origin != Origin::Server {
             self.warnings = self.tolerated(meta);
