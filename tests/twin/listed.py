@@ -136,7 +136,6 @@ WRITES = [
     Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
-    Rule("empty-reclaim-policy", r'StorageClass \S+ (answer-)?object reclaimPolicy: "Delete" <> ""'),
     Rule("empty-parameters", r"StorageClass \S+ verdict parameters: 200 <> 422 .*"),
     Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?(object|ownership) status.*"),
     Rule("headless-families", r"Service \S+ (answer-)?object spec.ipFamilies\[order\]: .*"),
@@ -148,7 +147,7 @@ WRITES = [
 ]
 # After these, the servers have different objects, so the sequence ends.
 ENDING = {
-    "created-deleted", "deletion-finalizer", "empty-pod-resources", "empty-reclaim-policy", "finalize-metadata", "headless-families", "null-in-list",
+    "created-deleted", "deletion-finalizer", "empty-pod-resources", "finalize-metadata", "headless-families", "null-in-list",
     "populated-claim", "service-cidr-status",
 }  # fmt: skip
 

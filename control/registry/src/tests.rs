@@ -108,3 +108,12 @@ fn an_event_with_an_event_time_may_be_about_another_namespace() {
         (Create, json!({}), "does not match event.namespace"),
     ]);
 }
+
+#[test]
+#[rustfmt::skip]
+fn an_empty_reclaim_policy_is_stored_and_cannot_change() {
+    let class = |policy| json!({"metadata": {"name": "a"}, "provisioner": "p", "reclaimPolicy": policy});
+    assert_stored("StorageClass", &class(""), &[(Create, json!({}), "/reclaimPolicy", json!("")), (Update, class("Delete"), "/reclaimPolicy", json!(""))]);
+    assert_stored("StorageClass", &class("Delete"), &[(Update, class(""), "/reclaimPolicy", json!("Delete"))]);
+    assert_errors("StorageClass", &class(""), &[(Create, json!({}), ""), (Update, class("Retain"), "immutable")]);
+}

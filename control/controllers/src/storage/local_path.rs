@@ -283,7 +283,7 @@ fn volume(claim: &PersistentVolumeClaim, class: &StorageClass, node: &Node) -> P
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     let on = text(&node.metadata.name);
     let spec = claim_spec(claim);
-    let deletes = class.reclaim_policy.as_deref() != Some("Retain");
+    let deletes = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
     let mut metadata = ObjectMeta {
         name: Some(name.clone()),
         finalizers: deletes.then(|| vec![FINALIZER.to_owned()]),

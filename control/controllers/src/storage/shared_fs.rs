@@ -64,7 +64,7 @@ pub fn provision(
         spec: Some(spec.clone()),
         ..PersistentVolume::default()
     };
-    let deletes = class.reclaim_policy.as_deref() != Some("Retain");
+    let deletes = !matches!(class.reclaim_policy.as_deref(), Some("Retain" | ""));
     volume.metadata.name = Some(name);
     volume.metadata.finalizers = deletes.then(|| vec![FINALIZER.to_owned()]);
     annotate(&mut volume.metadata, PROVISIONED_BY, PROVISIONER);

@@ -23,8 +23,19 @@ impl Strategy for StorageClass {
     const RETURN_DELETED_OBJECT: bool = true;
 
     fn apply_defaults(&mut self) {
-        default_text(&mut self.reclaim_policy, "Delete");
+        // An empty policy is stored. The class's volumes then get their own default, which is `Retain`.
+        self.reclaim_policy
+            .get_or_insert_with(|| "Delete".to_owned());
         default_text(&mut self.volume_binding_mode, "Immediate");
+    }
+
+    /// Releases up to 0.5.0 stored an empty policy as `Delete`, so an update may send one for the other.
+    fn prepare_update(&mut self, old: &Self) {
+        let is_default =
+            |class: &Self| matches!(class.reclaim_policy.as_deref(), Some("" | "Delete"));
+        if is_default(self) && is_default(old) {
+            self.reclaim_policy.clone_from(&old.reclaim_policy);
+        }
     }
 
     fn warnings(&self, _: Option<&Self>) -> Vec<String> {
@@ -52,11 +63,13 @@ impl Strategy for StorageClass {
             &At::Root.child("provisioner"),
         );
         parameters(&mut errors, self.parameters.as_ref());
-        errors.one_of(
-            &At::Root.child("reclaimPolicy"),
-            self.reclaim_policy.as_deref(),
-            POLICIES,
-        );
+        if self.reclaim_policy.as_deref() != Some("") {
+            errors.one_of(
+                &At::Root.child("reclaimPolicy"),
+                self.reclaim_policy.as_deref(),
+                POLICIES,
+            );
+        }
         errors.one_of(
             &At::Root.child("volumeBindingMode"),
             self.volume_binding_mode.as_deref(),

@@ -121,11 +121,11 @@ pub(super) fn class(errors: &mut ErrorList, new: &StorageClass, old: Option<&Sto
         &At::Root.child("volumeBindingMode"),
         &new.volume_binding_mode,
     );
-    if old.is_some() {
-        not_empty(
-            errors,
+    let is_empty = |class: &StorageClass| class.reclaim_policy.as_deref() == Some("");
+    if old.is_some_and(|old| is_empty(old) != is_empty(new)) {
+        errors.forbidden(
             &At::Root.child("reclaimPolicy"),
-            &new.reclaim_policy,
+            "a change to or from the empty string is ignored",
         );
     }
 }
