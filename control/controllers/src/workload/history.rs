@@ -71,6 +71,8 @@ fn comparable_metadata(template: &PodTemplateSpec) -> ObjectMeta {
         .annotations
         .filter(|annotations| !annotations.is_empty());
     metadata.creation_timestamp = None;
+    // Releases up to 0.5.0 stored this zero, which a new ReplicaSet does not get.
+    metadata.generation.take_if(|generation| *generation == 0);
     metadata
 }
 
@@ -229,6 +231,15 @@ mod tests {
             });
         assert!(same.unwrap() < older.unwrap());
         assert_eq!(other, None);
+    }
+
+    #[test]
+    fn a_generation_of_zero_equals_none() {
+        let template = |metadata| serde_json::from_value(json!({"metadata": metadata})).unwrap();
+        assert!(same_template(
+            &template(json!({"generation": 0})),
+            &template(json!({}))
+        ));
     }
 
     #[test]

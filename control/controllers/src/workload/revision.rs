@@ -67,7 +67,8 @@ pub fn sync<O: Kind>(cluster: &Cluster, owner: &O, wanted: &RevisionSpec<'_>) ->
         .rposition(|revision| revision.whole().data.0 == patch);
     // Another release may have encoded the same template differently.
     let is_equivalent = |revision: &Outline<ControllerRevision>| {
-        template(&revision.whole()).as_ref() == Some(wanted.template)
+        template(&revision.whole())
+            .is_some_and(|stored| history::same_template(&stored, wanted.template))
     };
     let current = current.or_else(|| all.iter().rposition(is_equivalent));
     let current = current.map(|at| all.remove(at));
@@ -196,7 +197,9 @@ mod tests {
         };
         let (one, two) = (revision("v1", 1), revision("v2", 2));
         let orphan = one.replace("\"controller\":true", "\"controller\":false");
+        let with_zero = one.replace("\"image\":", "\"workingDir\":\"\",\"image\":");
         for (story, image, revisions, expected) in [
+            ("another spelling", "v1", vec![with_zero], "ready 1"),
             ("none yet", "v1", vec![], "create 1"),
             ("a new template", "v2", vec![one.clone()], "create 2"),
             ("as it is", "v2", vec![one.clone(), two.clone()], "ready 2"),
