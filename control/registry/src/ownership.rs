@@ -130,7 +130,10 @@ const SERVER_SET: &[ServerSet] = &[
             "f:spec f:ipFamilies",
             "f:spec f:ipFamilyPolicy",
         ],
-        others: &["f:spec f:healthCheckNodePort"],
+        others: &[
+            "f:spec f:healthCheckNodePort",
+            "f:spec f:ports * f:nodePort",
+        ],
     },
 ];
 
