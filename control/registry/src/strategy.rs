@@ -58,7 +58,7 @@ pub trait Strategy: Kind {
 
     /// Whether a PUT may omit the resourceVersion, and so replace any version.
     const ALLOW_UNCONDITIONAL_UPDATE: bool = true;
-    /// Whether finalizers may lack a domain prefix, as upstream allows for CRDs.
+    /// Whether finalizers may lack a domain prefix, as upstream allows for a few kinds.
     const ANY_FINALIZER: bool = false;
 
     /// Whether decoding keeps empty lists and maps, because the kind embeds JSON in which they are

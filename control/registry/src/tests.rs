@@ -117,3 +117,23 @@ fn an_empty_reclaim_policy_is_stored_and_cannot_change() {
     assert_stored("StorageClass", &class("Delete"), &[(Update, class(""), "/reclaimPolicy", json!("Delete"))]);
     assert_errors("StorageClass", &class(""), &[(Create, json!({}), ""), (Update, class("Retain"), "immutable")]);
 }
+
+#[test]
+#[rustfmt::skip]
+fn rare_updates_that_kubernetes_accepts() {
+    assert_errors("PodDisruptionBudget", &namespaced(json!({})), &[(Update, json!({"metadata": {"finalizers": ["cleanup"]}}), "")]);
+    let claim = namespaced(json!({"spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1"}}}}));
+    assert_errors("PersistentVolumeClaim", &claim, &[(Update, json!({"metadata": {"annotations": {"volume.beta.kubernetes.io/storage-class": ""}}}), "")]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn a_suspended_job_that_never_started_may_be_placed_elsewhere() {
+    let labels = json!({"a": "b"});
+    let pod = json!({"restartPolicy": "Never", "containers": [{"name": "c", "image": "i"}]});
+    let spec = json!({"suspend": true, "manualSelector": true, "selector": {"matchLabels": labels}, "template": {"metadata": {"labels": labels}, "spec": pod}});
+    let job = |status: Value| namespaced(json!({"spec": spec, "status": status}));
+    let placed = || json!({"spec": {"template": {"spec": {"nodeSelector": labels}}}});
+    assert_errors("Job", &job(json!({"active": 1})), &[(Update, placed(), "")]);
+    assert_errors("Job", &job(json!({"active": 1, "startTime": "2020-01-01T00:00:00Z"})), &[(Update, placed(), "immutable")]);
+}

@@ -292,12 +292,12 @@ fn validate_changes(errors: &mut ErrorList, job: &Job, old: &Job) {
     );
 }
 
-/// The template is immutable, except while the Job is suspended and has no active pods. A queue
+/// The template is immutable, except while the Job is suspended and idle or unstarted. A queue
 /// controller may then change the scheduling constraints and the resources.
 fn validate_template_changes(errors: &mut ErrorList, new: &PodTemplateSpec, old: &Job, at: &At) {
     let status = old.status.clone().unwrap_or_default();
-    let idle = status.active.unwrap_or(0) == 0
-        && (status.start_time.is_none() || job_status::is(&status, "Suspended"));
+    let idle = status.start_time.is_none()
+        || (status.active.unwrap_or(0) == 0 && job_status::is(&status, "Suspended"));
     let old = spec_of(old);
     if !(old.suspend == Some(true) && idle) {
         return errors.immutable(at, new, &old.template);

@@ -14,6 +14,7 @@ const NOTE_MAX: usize = 1024;
 
 impl Strategy for Event {
     const ALLOW_CREATE_ON_UPDATE: bool = true;
+    const ANY_FINALIZER: bool = true;
     const FIELDS: &'static [&'static str] = &[
         "action",
         "involvedObject.apiVersion",

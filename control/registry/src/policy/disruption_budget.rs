@@ -10,6 +10,7 @@ use crate::validation::labels;
 
 impl Strategy for PodDisruptionBudget {
     const GENERATION: bool = true;
+    const ANY_FINALIZER: bool = true;
     const ALLOW_UNCONDITIONAL_UPDATE: bool = false;
 
     fn prepare_create(&mut self) {

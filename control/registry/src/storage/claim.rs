@@ -344,7 +344,9 @@ fn validate_change(
     let is_moved_to_field = annotation(&new.metadata, OLD_CLASS).is_none()
         && before.storage_class_name.is_none()
         && wanted.storage_class_name.as_deref() == class;
-    if annotation(&new.metadata, OLD_CLASS) != class && !is_moved_to_field {
+    if annotation(&new.metadata, OLD_CLASS).unwrap_or_default() != class.unwrap_or_default()
+        && !is_moved_to_field
+    {
         errors.invalid(
             &At::Root
                 .child("metadata")
