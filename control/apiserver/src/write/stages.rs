@@ -1,4 +1,4 @@
-//! The stages of a create, an update, a patch and an apply. Each stage has a file in `stages/`.
+//! The stages of a create, an update, a patch and an apply. [`Writer::attempt`] lists them, and `stages/` has their code.
 //!
 //! Upstream has the first half in `endpoints/handlers/{create,update,patch}.go`, and the second in `registry/generic/registry/store.go`.
 
@@ -57,6 +57,7 @@ struct Write<'a> {
 struct Shared<'a> {
     review: Option<(Operation, Option<Box<Review<'a>>>)>,
     identity: prepare::Identity,
+    collisions: usize,
 }
 
 impl<'w> Writer<'w> {
@@ -67,22 +68,13 @@ impl<'w> Writer<'w> {
         edit: &mut Edit<'_>,
     ) -> Result<Written, ApiError> {
         let mut shared = Shared::default();
-        let mut collisions = 0;
         let mut retry = Retry::new(self, request.target);
         loop {
             let outcome = match self
                 .attempt(request, edit, &mut shared, &retry.snapshot)
                 .await
             {
-                // The next attempt generates another name, or updates the object that has just appeared.
-                Err(error)
-                    if error.is_already_exists()
-                        && matches!(shared.review, Some((Operation::Create, _)))
-                        && collisions < MAX_COLLISIONS
-                        && (shared.identity.forget_generated_name()
-                            || !matches!(request.verb, Verb::Create)) =>
-                {
-                    collisions += 1;
+                Err(error) if error.is_already_exists() && shared.survives_collision(request) => {
                     Ok(Outcome::Overtaken(Revision(0)))
                 }
                 Err(error) if error.is_already_exists() => return Err(error),
@@ -103,8 +95,10 @@ impl<'w> Writer<'w> {
         snapshot: &Snapshot,
     ) -> Result<Outcome, ApiError> {
         let mut write = Write::load(self, request, &mut shared.review, snapshot).await?;
+        // In a create or a PUT, the edit returns the request's object. Upstream: `UpdatedObject`.
         let mut new = write.patch(request.verb, edit)?;
         write.default(&mut *new);
+        // This also gives equal values one spelling in both objects, so that the later stages can compare with `==`.
         write.track_fields(&mut new)?;
         write.mutate(&mut new, &mut shared.identity).await?;
         write.prepare(&mut *new, &mut shared.identity);
@@ -127,6 +121,16 @@ impl<'w> Writer<'w> {
                 commit::Step::Again(new) => unallocated.unwrap_or(new),
             };
         }
+    }
+}
+
+impl Shared<'_> {
+    /// Whether a create whose name is taken is tried again: with another generated name, or as an update of the object that has appeared.
+    fn survives_collision(&mut self, request: Request<'_>) -> bool {
+        self.collisions += 1;
+        matches!(self.review, Some((Operation::Create, _)))
+            && self.collisions <= MAX_COLLISIONS
+            && (self.identity.forget_generated_name() || !matches!(request.verb, Verb::Create))
     }
 }
 
