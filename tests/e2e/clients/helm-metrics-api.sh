@@ -18,6 +18,7 @@ metadata: {name: v1beta1.$group, labels: {test: $NS}}
 spec: {group: $group, version: v1beta1, groupPriorityMinimum: 200, versionPriority: 50, insecureSkipTLSVerify: true, service: {namespace: $NS, name: adapter}}
 END
   eventually 60 shows Local kubectl get apiservice "v1beta1.$group"
+  shows created kubectl create --dry-run=server -f "$work/chart/templates/api.yaml"
   "${helm[@]}" install adapter "$work/chart"
   has "$(kubectl get apiservice "v1beta1.$group")" "$NS/adapter"
   shows ServiceUnavailable kubectl get --raw "/apis/$group/v1beta1"
