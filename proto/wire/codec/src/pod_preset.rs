@@ -3,7 +3,8 @@
 use k8s_openapi::api::core::v1::{EnvFromSource, EnvVar, Volume, VolumeMount};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{LabelSelector, ObjectMeta};
 use k8s_openapi::{Metadata, NamespaceResourceScope, Resource};
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct as _;
+use serde::{Deserialize, Serialize, Serializer};
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -15,19 +16,36 @@ pub struct PodPreset {
 }
 
 /// What is added to the new pods that `selector` chooses.
-#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+/// The order of the fields must stay, because earlier releases accepted them as a list.
+#[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct PodPresetSpec {
-    // The fields are sorted by their JSON names, as in every generated type, because field ownership relies on that.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub env: Vec<EnvVar>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub env_from: Vec<EnvFromSource>,
     pub selector: LabelSelector,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub volume_mounts: Vec<VolumeMount>,
-    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub env: Vec<EnvVar>,
+    pub env_from: Vec<EnvFromSource>,
     pub volumes: Vec<Volume>,
+    pub volume_mounts: Vec<VolumeMount>,
+}
+
+/// The keys are sorted, as in every generated type, because field ownership relies on that.
+impl Serialize for PodPresetSpec {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serializer.serialize_struct("PodPresetSpec", 5)?;
+        if !self.env.is_empty() {
+            fields.serialize_field("env", &self.env)?;
+        }
+        if !self.env_from.is_empty() {
+            fields.serialize_field("envFrom", &self.env_from)?;
+        }
+        fields.serialize_field("selector", &self.selector)?;
+        if !self.volume_mounts.is_empty() {
+            fields.serialize_field("volumeMounts", &self.volume_mounts)?;
+        }
+        if !self.volumes.is_empty() {
+            fields.serialize_field("volumes", &self.volumes)?;
+        }
+        fields.end()
+    }
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
