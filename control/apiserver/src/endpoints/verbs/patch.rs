@@ -171,7 +171,7 @@ pub(crate) async fn patch(
     // An error quotes the patched object only to a user who may get it. Authorization lets a node patch the status of any pod,
     // but read only its own pods.
     let quote = |result: &Value| match authorization::also(&pipeline.store, context, "get") {
-        Ok(()) => result.to_string(),
+        Ok(()) => without_managed_fields(result.clone()).to_string(),
         Err(_) => patch.value.to_string(),
     };
     let edit = |current: &Current<'_>| {
@@ -225,6 +225,13 @@ fn patched(
         )),
         Err(error) => Err(invalid_patch(quote(&apply()?), error.to_string())),
     }
+}
+
+fn without_managed_fields(mut object: Value) -> Value {
+    if let Some(Value::Object(metadata)) = object.get_mut("metadata") {
+        metadata.remove("managedFields");
+    }
+    object
 }
 
 fn invalid_patch(text: String, why: impl Into<String>) -> ApiError {
