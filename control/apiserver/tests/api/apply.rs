@@ -51,7 +51,7 @@ async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
     let version = &created["metadata"]["resourceVersion"];
     for (field, value, expected) in [
         ("resourceVersion", json!("1"), 409),
-        ("uid", json!("another"), 409),
+        ("uid", json!("another"), 422),
         ("resourceVersion", version.clone(), 200),
         ("uid", created["metadata"]["uid"].clone(), 200),
         ("generation", json!(7), 200),

@@ -1,3 +1,5 @@
+//! Tests of semantic equality, and of giving equal values one spelling.
+
 use serde_json::{Value, json};
 
 use super::*;

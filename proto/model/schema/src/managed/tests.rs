@@ -151,7 +151,8 @@ fn status_belongs_to_who_writes_the_subresource() {
     assert_eq!(entry["subresource"], "status");
     assert_eq!(
         entry["fieldsV1"]["f:status"]["f:conditions"],
-        json!({".": {}, "k:{\"type\":\"Available\"}": {".": {}, "f:status": {}, "f:type": {}}})
+        json!({".": {}, "k:{\"type\":\"Available\"}": {".": {}, "f:lastTransitionTime": {}, "f:lastUpdateTime": {}, "f:status": {}, "f:type": {}}}),
+        "Go writes the unset times as null, so the writer owns them"
     );
 }
 
