@@ -9,7 +9,7 @@ use crate::conversion;
 use crate::encoding::cost::encoding_cost;
 use crate::encoding::list::{Item, List};
 use crate::encoding::shape::Include;
-use crate::endpoints::verbs::read::Reader;
+use crate::endpoints::verbs::read::{Reader, parse_version};
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::negotiate::Shape;
@@ -283,7 +283,7 @@ async fn start(
         None => freshness::current(&reader.store).await?,
         Some("0") => reader.store.snapshot(),
         Some(text) => {
-            let revision: Revision = parse(text)?;
+            let revision: Revision = parse_version(text)?;
             let exact = version_match == Some("Exact")
                 || (version_match.is_none()
                     && query.number("limit").ok().flatten().unwrap_or(0) > 0);
@@ -303,15 +303,6 @@ async fn start(
         snapshot,
         range: whole.clone(),
         remaining: None,
-    })
-}
-
-/// Parses a `resourceVersion`.
-pub(crate) fn parse(text: &str) -> Result<Revision, ApiError> {
-    text.parse().map_err(|_| {
-        ApiError::bad_request(format!(
-            "Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
-        ))
     })
 }
 

@@ -17,7 +17,7 @@ use crate::request::freshness;
 use crate::request::negotiate::{Encoding, Shape};
 use crate::request::offload;
 use crate::request::target::Target;
-use caravel_api::ApiError;
+use caravel_api::{ApiError, Revision};
 use caravel_store::{Snapshot, Store};
 use http::{Response, StatusCode};
 use std::sync::Arc;
@@ -69,6 +69,15 @@ pub(crate) async fn snapshot(
     match context.query.text("resourceVersion") {
         None => freshness::current(store).await,
         Some("0") => Ok(store.snapshot()),
-        Some(text) => freshness::at_least(store, super::list::parse(text)?).await,
+        Some(text) => freshness::at_least(store, parse_version(text)?).await,
     }
+}
+
+/// Parses a `resourceVersion`.
+pub(crate) fn parse_version(text: &str) -> Result<Revision, ApiError> {
+    text.parse().map_err(|_| {
+        ApiError::bad_request(format!(
+            "Invalid value: {text:?}: strconv.ParseUint: parsing {text:?}: invalid syntax"
+        ))
+    })
 }

@@ -11,7 +11,6 @@ use crate::connection::outbox::Pace;
 use crate::connection::rare::rare;
 use crate::conversion::Converter;
 use crate::encoding::{frame, respond};
-use crate::endpoints::verbs::list;
 use crate::request::context::RequestContext;
 use crate::request::freshness;
 use crate::request::offload;
@@ -212,7 +211,10 @@ async fn start(watches: &Watches, query: &Query, bookmarks: bool) -> Result<Star
         _ => {}
     }
     refuse("ListOptions", errors)?;
-    let revision = version.map(list::parse).transpose()?.unwrap_or_default();
+    let revision = version
+        .map(super::read::parse_version)
+        .transpose()?
+        .unwrap_or_default();
     let mark_end = send == Some(true) && bookmarks;
     if send == Some(false) {
         let after = if revision == Revision(0) {

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use super::entries::{self, Entry};
 use super::set::Set;
-use super::walk::field_key;
+use super::set::field_key;
 
 const SCALE_VERSION: &str = "autoscaling/v1";
 /// Where a Scale and every built-in workload have their replicas.

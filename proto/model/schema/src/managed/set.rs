@@ -9,7 +9,6 @@ use caravel_api::field::abbreviated;
 use serde_json::{Map, Value};
 
 use super::scope::{Position, SERVERS_OWN, Scope, TYPE_META};
-use super::walk::field_key;
 
 /// Conflicts that are named for one manager.
 const MAX_PATHS: usize = 1000;
@@ -181,6 +180,14 @@ fn readable(key: &str) -> String {
         },
         _ => format!(".{key}"),
     }
+}
+
+/// The FieldsV1 key of a member.
+pub(crate) fn field_key(name: &str) -> String {
+    let mut key = String::with_capacity(name.len() + 2);
+    key.push_str("f:");
+    key.push_str(name);
+    key
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::{Map, Value};
 
-use super::set::Set;
+use super::set::{Set, field_key};
 use crate::tree::{ListKind, Shape, TypeRef};
 
 /// What a value is to ownership.
@@ -43,13 +43,6 @@ fn form<'v>(value: &'v Value, ty: TypeRef<'_>) -> Form<'v> {
 
 fn is_named(ty: TypeRef<'_>, key: &str) -> bool {
     ty.field(key).is_some()
-}
-
-pub(crate) fn field_key(name: &str) -> String {
-    let mut key = String::with_capacity(name.len() + 2);
-    key.push_str("f:");
-    key.push_str(name);
-    key
 }
 
 /// The FieldsV1 key of a list's item: its keys for a list of maps, itself for a set, else its place.
