@@ -16,6 +16,8 @@ use crate::facts::Facts;
 pub struct Schema {
     nodes: Vec<Shape>,
     by_definition: HashMap<Box<str>, u32>,
+    /// The copies of atomic structs that a field declares granular, each with its original.
+    granular: Vec<(u32, u32)>,
 }
 
 /// One type in a [`Schema`]. Cheap to copy.
@@ -87,7 +89,7 @@ pub struct ListKey {
 }
 
 /// One field of a struct, with how strategic merge patch treats it.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Field {
     pub name: Box<str>,
     pub required: bool,
@@ -138,6 +140,7 @@ impl Default for Builder {
         Builder(Schema {
             nodes,
             by_definition: HashMap::new(),
+            granular: Vec::new(),
         })
     }
 }
@@ -241,6 +244,7 @@ impl Schema {
                 Shape::Scalar(Scalar::String),
             ],
             by_definition: HashMap::with_capacity(definitions.len()),
+            granular: Vec::new(),
         };
         for name in definitions.keys() {
             let id = schema.push(Shape::Scalar(Scalar::String));
@@ -250,6 +254,16 @@ impl Schema {
             let shape = schema.definition(name, definition, facts);
             let id = schema.by_definition[name.as_str()] as usize;
             schema.nodes[id] = shape;
+        }
+        for &(copy, original) in &schema.granular {
+            if let Shape::Struct { fields, .. } = &schema.nodes[original as usize] {
+                let fields = fields.clone();
+                schema.nodes[copy as usize] = Shape::Struct {
+                    fields,
+                    atomic: false,
+                    open: false,
+                };
+            }
         }
         schema.nodes.shrink_to_fit();
         schema
@@ -314,11 +328,15 @@ impl Schema {
         let fact = facts.of(definition, field);
         if let Some(name) = reference(property) {
             let id = self.by_definition.get(name).copied().unwrap_or(UNTYPED);
-            // A field may be atomic although its type is not.
-            return if fact.map_type == "atomic" {
-                ATOMIC
-            } else {
-                id
+            // A field may override its type's atomicity.
+            return match fact.map_type {
+                "atomic" => ATOMIC,
+                "granular" => {
+                    let copy = self.push(Shape::Untyped { atomic: false });
+                    self.granular.push((copy, id));
+                    copy
+                }
+                _ => id,
             };
         }
         match property.get("type").and_then(Value::as_str) {
@@ -380,7 +398,13 @@ impl<'a> TypeRef<'a> {
 
     /// The type's index among those of `k8s-openapi`, if it is one of them.
     pub(crate) fn built_in_index(self) -> Option<usize> {
-        std::ptr::eq(self.schema, Schema::get()).then_some(self.id as usize)
+        let copy = self
+            .schema
+            .granular
+            .iter()
+            .find(|(copy, _)| *copy == self.id);
+        let id = copy.map_or(self.id, |(_, original)| *original);
+        std::ptr::eq(self.schema, Schema::get()).then_some(id as usize)
     }
 
     /// The type at an index found inside a [`Shape`].

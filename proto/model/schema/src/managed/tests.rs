@@ -495,3 +495,18 @@ fn a_repeated_item_is_found_inside_an_atomic_list() {
         assert_eq!(ambiguous_list(&slice, ty).as_deref(), expected);
     }
 }
+
+#[test]
+fn the_binder_owns_only_what_it_adds_to_a_volumes_claim_reference() {
+    let definition = "io.k8s.api.core.v1.PersistentVolume";
+    let volume = json!({"metadata": {}, "spec": {"claimRef": {"name": "c"}}});
+    let created = tracked(None, volume, definition, &writer("user"));
+    let mut bound = created.clone();
+    bound["spec"]["claimRef"]["uid"] = "u".into();
+    let bound = tracked(Some(&created), bound, definition, &writer("binder"));
+    let binder = json!(["binder", "Update", {"f:spec": {"f:claimRef": {"f:uid": {}}}}]);
+    assert!(
+        owners(&bound).as_array().unwrap().contains(&binder),
+        "{bound}"
+    );
+}
