@@ -291,10 +291,11 @@ pub(crate) async fn finalize_to(
             Origin::Client,
             |current: &Current<'_>| {
                 let mut object = current.copy();
-                object
-                    .meta_mut()
-                    .resource_version
+                // Both are preconditions.
+                let meta = object.meta_mut();
+                meta.resource_version
                     .clone_from(&wanted.metadata.resource_version);
+                meta.uid.clone_from(&wanted.metadata.uid);
                 let namespace = object.typed_mut::<Namespace>().ok_or_else(|| {
                     ApiError::internal("the object to finalize is not a Namespace")
                 })?;

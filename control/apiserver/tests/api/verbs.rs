@@ -218,3 +218,11 @@ async fn a_stale_put_does_not_bring_back_a_deleted_role() {
     let without_uid = r#"{"metadata":{"name":"one"}}"#;
     assert_eq!(ask(&api, "PUT", &path, without_uid).await.0, 201);
 }
+
+#[tokio::test]
+async fn a_namespace_keeps_the_finalizers_that_were_cleared_for_another_uid() {
+    let api = prepared(server(authority(), None).await).await;
+    let path = "/api/v1/namespaces/default/finalize";
+    let body = r#"{"metadata":{"name":"default","uid":"other"}}"#;
+    assert_eq!(ask(&api, "PUT", path, body).await.0, 409);
+}
