@@ -1,7 +1,7 @@
 //! The rules of field ownership that depend on the kind. The general ones are in `caravel_schema::managed`.
 
 use caravel_api::ResourceType;
-use caravel_schema::managed::Scope;
+use caravel_schema::managed::{BEFORE_FIRST_APPLY, Scope};
 use serde_json::Value;
 
 use crate::aggregation;
@@ -149,6 +149,10 @@ pub fn before_apply(resource_type: &ResourceType, live: &mut Value, applied: &Va
     };
     let entries = live.pointer_mut("/metadata/managedFields");
     for entry in entries.and_then(Value::as_array_mut).into_iter().flatten() {
+        // That manager owns everything on Kubernetes too.
+        if entry["manager"] == BEFORE_FIRST_APPLY {
+            continue;
+        }
         let Some(fields) = entry.get_mut("fieldsV1") else {
             continue;
         };

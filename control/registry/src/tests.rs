@@ -137,3 +137,16 @@ fn a_suspended_job_that_never_started_may_be_placed_elsewhere() {
     assert_errors("Job", &job(json!({"active": 1})), &[(Update, placed(), "")]);
     assert_errors("Job", &job(json!({"active": 1, "startTime": "2020-01-01T00:00:00Z"})), &[(Update, placed(), "immutable")]);
 }
+
+#[test]
+#[rustfmt::skip]
+fn a_status_keeps_or_defaults_the_metadata_of_some_kinds() {
+    let labelled = || json!({"metadata": {"labels": {"a": "b"}}});
+    assert_stored("ValidatingAdmissionPolicy", &json!({"metadata": {"name": "a"}}), &[(Status, labelled(), "/metadata/labels", NONE)]);
+    assert_stored("FlowSchema", &json!({"metadata": {"name": "a"}}), &[(Status, json!({"metadata": {"generateName": "a"}}), "/metadata/generateName", NONE)]);
+    for kind in ["Job", "ReplicationController"] {
+        let manual = if kind == "Job" { json!({"manualSelector": true}) } else { json!({}) };
+        let workload = namespaced(json!({"spec": patched(&manual, &json!({"template": labelled()}))}));
+        assert_stored(kind, &workload, &[(Status, json!({"spec": null}), "/metadata/labels/a", json!("b"))]);
+    }
+}

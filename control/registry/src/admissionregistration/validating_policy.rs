@@ -38,12 +38,12 @@ impl Strategy for ValidatingAdmissionPolicy {
             .for_each(matching::apply_defaults);
     }
 
-    spec_and_status!(
-        prepare_create,
-        prepare_update,
-        prepare_status,
-        desired_changed
-    );
+    spec_and_status!(prepare_create, prepare_update, desired_changed);
+
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+    }
 
     fn validate(&self) -> FieldErrors {
         let name = self.metadata.name();

@@ -83,7 +83,14 @@ impl Strategy for Job {
         }
     }
 
-    spec_and_status!(prepare_update, prepare_status, desired_changed);
+    spec_and_status!(prepare_update, desired_changed);
+
+    fn prepare_status(&mut self, old: &Self) {
+        if self.spec != old.spec {
+            self.spec.clone_from(&old.spec);
+            default_labels(&mut self.metadata, spec_of(old));
+        }
+    }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

@@ -73,12 +73,15 @@ impl Strategy for ReplicationController {
         }
     }
 
-    spec_and_status!(
-        prepare_create,
-        prepare_update,
-        prepare_status,
-        desired_changed
-    );
+    spec_and_status!(prepare_create, prepare_update, desired_changed);
+
+    /// The labels default to those of the stored template.
+    fn prepare_status(&mut self, old: &Self) {
+        self.spec.clone_from(&old.spec);
+        if self.metadata.labels.is_none() {
+            self.metadata.labels = spec_of(old).template.as_ref().and_then(labels_of).cloned();
+        }
+    }
 
     fn validate(&self) -> FieldErrors {
         let mut errors = ErrorList::new();

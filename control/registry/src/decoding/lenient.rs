@@ -101,7 +101,7 @@ fn is(ty: TypeRef<'_>, definition: &str) -> bool {
 /// Rewrites the metadata of a custom resource, which is decoded on its own.
 pub(crate) fn metadata(mut meta: Value) -> Value {
     if let Value::Object(members) = &mut meta {
-        members.retain(|_, value| !value.is_null());
+        members.retain(|name, value| !value.is_null() && (name != "generateName" || *value != ""));
     }
     let ty = Schema::get().of(OBJECT_META);
     fill(&mut meta, ty);

@@ -103,7 +103,10 @@ fn validate_endpoint(errors: &mut ErrorList, endpoint: &Endpoint, family: &str, 
                 errors.invalid(&at, address.as_str(), "must be a valid IPv6 address");
             }
             "IPv4" | "IPv6" => non_special_ip(errors, address, &at),
-            _ => errors.faults(&at, address, names::dns_subdomain(address)),
+            _ => {
+                let name = address.strip_suffix('.').unwrap_or(address);
+                errors.faults(&at, address, names::dns_subdomain(name));
+            }
         }
     }
     if let Some(node) = &endpoint.node_name {

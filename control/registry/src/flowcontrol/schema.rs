@@ -41,7 +41,7 @@ impl Strategy for FlowSchema {
 
     fn prepare_status(&mut self, old: &Self) {
         self.spec.clone_from(&old.spec);
-        crate::meta::keep_for_status(&mut self.metadata, &old.metadata);
+        self.metadata.clone_from(&old.metadata);
     }
 
     fn validate(&self) -> FieldErrors {

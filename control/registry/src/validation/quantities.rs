@@ -234,7 +234,7 @@ fn validate_huge_page(errors: &mut ErrorList, resource: &str, amount: &Amount, a
     };
     let unit = Quantity::parse(size).map_or(0, |size| size.nanos());
     let wanted = parsed(amount).nanos();
-    if unit <= 0 || wanted <= 0 || wanted % unit != 0 {
+    if unit <= 0 || wanted < 0 || wanted % unit != 0 {
         errors.invalid(
             at,
             amount.0.as_str(),

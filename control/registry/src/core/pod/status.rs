@@ -91,6 +91,10 @@ pub fn validate(errors: &mut ErrorList, new: &Pod, old: &Pod) {
             &before.ephemeral_container_statuses,
         ),
     ] {
+        let policy = super::spec_of(old).restart_policy.as_deref();
+        if policy == Some("Always") && name == "initContainerStatuses" {
+            continue;
+        }
         let statuses = statuses.as_deref().unwrap_or_default();
         transitions(
             errors,
