@@ -97,6 +97,9 @@ fn every_template_is_checked() {
     for (kind, object) in cases {
         assert_warnings(kind, &object, &[("create", json!({}), "template.spec.runtimeClassName")]);
     }
+    let source = json!({"fileKeyRef": {"volumeName": "absent", "path": "a", "key": "a"}});
+    let template = container(json!({"env": [{"name": "a", "valueFrom": source}]}));
+    assert_warnings("PodTemplate", &json!({"template": template}), &[("create", json!({}), "volumeName: Not found")]);
 }
 
 #[test]

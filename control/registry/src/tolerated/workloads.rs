@@ -18,6 +18,7 @@ const TERMINATING: At = At::Member(&STATUS, "terminatingReplicas");
 fn template(errors: &mut ErrorList, template: Option<&PodTemplateSpec>, at: &At) {
     if let Some(spec) = template.and_then(|template| template.spec.as_ref()) {
         pod_spec::check(errors, spec, &at.child("spec"));
+        crate::core::pod::references::validate(errors, spec, &at.child("spec"));
     }
 }
 

@@ -6,7 +6,7 @@ use k8s_openapi::api::core::v1::{Container, PodSpec};
 
 use crate::validation::error_list::{At, ErrorList};
 
-pub(super) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+pub(crate) fn validate(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     let inits = spec.init_containers.as_deref().unwrap_or_default();
     for (list, containers) in [("initContainers", inits), ("containers", &spec.containers)] {
         for (index, container) in containers.iter().enumerate() {
