@@ -226,3 +226,22 @@ async fn a_namespace_keeps_the_finalizers_that_were_cleared_for_another_uid() {
     let body = r#"{"metadata":{"name":"default","uid":"other"}}"#;
     assert_eq!(ask(&api, "PUT", path, body).await.0, 409);
 }
+
+#[tokio::test]
+async fn a_table_does_not_show_an_empty_reclaim_policy_as_delete() {
+    let api = prepared(server(authority(), None).await).await;
+    let classes = "/apis/storage.k8s.io/v1/storageclasses";
+    create(
+        &api,
+        classes,
+        json!({"provisioner": "p", "reclaimPolicy": ""}),
+    )
+    .await;
+    let request = Request::get(classes)
+        .header("accept", "application/json;as=Table;g=meta.k8s.io;v=v1")
+        .extension(admin())
+        .body(full_body(""));
+    let body = api.handle(request.unwrap()).await.into_body();
+    let table = read(&body.collect().await.unwrap().to_bytes());
+    assert_eq!(table["rows"][0]["cells"][2], "");
+}

@@ -162,7 +162,10 @@ fn class(object: &Value, now: Timestamp) -> Vec<Value> {
     vec![
         named.into(),
         text(object, "provisioner").into(),
-        or("reclaimPolicy", "Delete"),
+        at(object, "reclaimPolicy")
+            .as_str()
+            .unwrap_or("Delete")
+            .into(),
         or("volumeBindingMode", "Immediate"),
         at(object, "allowVolumeExpansion")
             .as_bool()
