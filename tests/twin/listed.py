@@ -109,6 +109,10 @@ ACCEPTED = [
 
 # Results of writes. The pattern is for the whole of `Kind verb aspect field: caravel <> kubernetes`.
 ONLY_ANNOTATION = r' \S+ (answer-)?object metadata.annotations(: {"|\.)NAME(":"[^"]*"}|: "[^"]*") <> -'
+UNSUPPORTED_VOLUMES = "|".join([
+    "awsElasticBlockStore", "azureDisk", "azureFile", "cephfs", "cinder", "fc", "flexVolume", "flocker", "gcePersistentDisk", "gitRepo", "glusterfs",
+    "iscsi", "photonPersistentDisk", "portworxVolume", "quobyte", "rbd", "scaleIO", "storageos", "vsphereVolume",
+])  # fmt: skip
 WRITES = [
     Rule("external-ips-since", "Service" + ONLY_ANNOTATION.replace("NAME", "network.caravel.io/external-ips-since")),
     Rule("ingress-claims", "Ingress" + ONLY_ANNOTATION.replace("NAME", "caravel.io/ingress-claims")),
@@ -136,19 +140,32 @@ WRITES = [
     Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
-    Rule("empty-parameters", r"StorageClass \S+ verdict parameters: 200 <> 422 .*"),
+    Rule("empty-collection", r"(StorageClass|ConfigMap|Secret) \S+ verdict (parameters|data|binaryData): 200 <> 422 .*"),
+    Rule("empty-collection", r"CustomResourceDefinition \S+ verdict \S+\.(dependencies|definitions|patternProperties): 20\d <> 422 .*Forbidden.*"),
+    Rule("server-error", r"\S+ \S+ verdict \S+: [24]\d\d.* <> 500 .*"),
+    Rule("unused-prefix", r"(APIService|CustomResourceDefinition|IPAddress) \S+ verdict metadata.generateName: 20\d <> 422 .*"),
+    Rule("unsupported-volume", rf"\S+ \S+ verdict (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\b\S*: 20\d <> 422 .*"),
+    Rule("unused-limits", r"LimitRange \S+ verdict \S+: 20\d <> 422 .*must be a standard resource type or fully qualified.*"),
+    Rule("unused-limits", r"ResourceQuota \S+ verdict spec.scope\S+: 20\d <> 422 .*unsupported scope applied to resource.*"),
+    Rule("refusal-order", r"\S+ replace verdict metadata.resourceVersion: 422 .* <> 409 .*Precondition failed.*"),
+    Rule("refusal-order", r"\S+ \w+/scale verdict spec.replicas: 422 .* <> 400 .*"),
+    Rule("second-deletion", r'(Namespace|Pod) (delete|create/eviction) (answer-)?object metadata.finalizers\S*: .*"(orphan|foregroundDeletion)".*'),
+    Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ verdict \S+: 4\d\d .*autoscaling.alpha.kubernetes.io/.* <> 20\d"),
+    Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \w+/status (answer-)?object status.currentCPUUtilizationPercentage: \d+ <> \d+"),
+    Rule("ingress-claims", r"Ingress \S+ (answer-)?ownership metadata.annotations: .*"),
+    Rule("json-spelling", r'CertificateSigningRequest \w+/status (answer-)?object status.conditions\S+: "" <> -'),
     Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?(object|ownership) status.*"),
     Rule("headless-families", r"Service \S+ (answer-)?object spec.ipFamilies\[order\]: .*"),
     Rule("headless-families", r"Service \S+ verdict spec.ipFamil\S+: 200 <> 422 .*not configured.*"),
     Rule("empty-pod-resources", r'Pod \S+ (answer-)?object status.qosClass: "\w+" <> "BestEffort"'),
-    Rule("overhead-refusal", r"Pod \S+ verdict spec.overhead\S+: 403 .* <> 422 .*"),
+    Rule("refusal-order", r"Pod \S+ verdict spec.overhead\S+: 403 .* <> 422 .*"),
     Rule("later-resize", r"Pod \w+/resize verdict \S+: 200 <> 422 .*(non-sidecar init containers|pods with pod-level resources).*"),
     Rule("slice-counters", r"ResourceSlice \S+ verdict \S+: (422 .*only one of `sharedCounters`.* <> 20\d|20\d <> 422 .*must reference a counter.*)"),
 ]
 # After these, the servers have different objects, so the sequence ends.
 ENDING = {
     "created-deleted", "deletion-finalizer", "empty-pod-resources", "finalize-metadata", "headless-families", "null-in-list",
-    "populated-claim", "service-cidr-status",
+    "emptied-object", "keyless-item", "populated-claim", "second-deletion", "service-cidr-status",
 }  # fmt: skip
 
 

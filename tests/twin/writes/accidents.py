@@ -16,6 +16,12 @@ from .kinds import Kind
 from .side import Outcome
 from .write import Write
 
+# The fields that a write to each subresource can change.
+REACHABLE = {
+    "": r"(?!status)", "status": "status", "scale": r"spec\.replicas", "ephemeralcontainers": r"spec\.ephemeralContainers",
+    "resize": r"spec\.(resources|\w+\[.*\]\.(resources|resizePolicy))",
+}  # fmt: skip
+
 
 @dataclass(frozen=True)
 class Step:
@@ -60,28 +66,34 @@ def value_at(value: Any, keys: Keys) -> Any:
     return value
 
 
+def is_compared_by_form(value: Any) -> bool:
+    """An atomic list or map, or a zero that Go omits from the live object."""
+    return isinstance(value, list | dict) or not value
+
+
 def is_equal_write(step: Step, difference: Difference) -> bool:
     """Kubernetes counts a generation, or changes the owner of an atomic value, although the value is what it was."""
     if difference.aspect.endswith("generation"):
         old, new = ({key: value for key, value in (each or {}).items() if key not in ("metadata", "status", "apiVersion")} for each in (step.old, step.new(step.theirs)))
         return old == new and int(difference.ours.replace("-", "0")) < int(difference.theirs.replace("-", "0"))
     if difference.aspect.endswith("ownership"):
-        is_atomic = isinstance(step.value(step.old, difference.path), list | dict)
-        return is_atomic and step.is_unchanged(difference.path) and re.fullmatch(rf"{step.write.manager}/[^,]*", difference.theirs) is not None
+        return is_compared_by_form(step.value(step.old, difference.path)) and step.is_unchanged(difference.path) and re.fullmatch(rf"{step.write.manager}/[^,]*", difference.theirs) is not None
     values = [(step.value(step.old, field), step.value(step.new(step.ours), field)) for field in step.conflicts]
-    return bool(values) and step.ours.code != 409 and all(old == new and isinstance(old, list | dict) for old, new in values)
+    return bool(values) and step.ours.code != 409 and all(old == new and is_compared_by_form(old) for old, new in values)
 
 
 def is_reset_field(step: Step, difference: Difference) -> bool:
     """Kubernetes tracks a field that the strategy then resets."""
 
     def is_reset(path: str) -> bool:
-        reachable = {"": r"(?!status)", "status": "status", "scale": r"spec\.replicas"}.get(step.write.subresource, "$")
-        return not re.match(reachable, path)
+        return not re.match(REACHABLE.get(step.write.subresource, "$"), path)
 
     if difference.aspect.endswith("ownership"):
+        if difference.path.startswith("metadata.deletion"):
+            return True
         before = owners(step.kind, step.old).get(difference.path, "-")
-        return is_reset(difference.path) and step.is_unchanged(difference.path) and difference.ours == before
+        is_kept = step.is_unchanged(difference.path) or difference.path == "metadata.generateName"
+        return is_reset(difference.path) and (is_kept or step.write.subresource in ("resize", "ephemeralcontainers")) and difference.ours == before
     return bool(step.conflicts) and all(map(is_reset, step.conflicts))
 
 
@@ -106,6 +118,11 @@ def has_repeated_manager(document: Json | None) -> bool:
     return len(set(managers)) < len(managers)
 
 
+def awaits_collector(kind: Kind, document: Json | None) -> bool:
+    """For the kinds that need Caravel's controllers, its garbage collector runs too, so the sequence cannot go on."""
+    return bool(kind.is_reconciled and {"orphan", "foregroundDeletion"} & set(at(document, ("metadata", "finalizers")) or []))
+
+
 def is_storage_version(step: Step, difference: Difference) -> bool:
     """Caravel records owners under the storage version, and with its names for the fields."""
     is_about_owners = difference.aspect.endswith("ownership") or "Apply failed with" in difference.ours + difference.theirs
@@ -114,8 +131,24 @@ def is_storage_version(step: Step, difference: Difference) -> bool:
 
 
 def is_null_in_list(step: Step, difference: Difference) -> bool:
-    is_zero = difference.aspect.endswith("object") and (difference.ours, difference.theirs) in [("-", '""'), ("-", '"0"')]
-    return step.write.verb == "strategic" and is_zero and "[" in difference.path and ":null" in compact(step.write.body)
+    is_zero = difference.aspect.endswith("object") and difference.ours == "-" and re.fullmatch(r'({"[^"]*":)?"0?"}?', difference.theirs)
+    is_refused = difference.aspect == "verdict" and step.ours.code < 400 and step.theirs.code == 422
+    nulls = re.findall(r'"([^"]+)":null', compact(step.write.body))
+    is_named = any(difference.path.endswith((f".{key}", f"[{key}]")) or f'"{key}"' in difference.theirs for key in nulls)
+    return step.write.verb == "strategic" and is_named and bool(is_zero or is_refused)
+
+
+def has_keyless_item(step: Step, difference: Difference) -> bool:
+    """An item of a merged list lacks its key, so Caravel names it by its index."""
+    keys = (key for entry in entries(step.new(step.ours)) for path in paths(entry.get("fieldsV1") or {}) for key in path)
+    is_about_items = difference.aspect.endswith("ownership") or difference.path.endswith("[order]")
+    return is_about_items and any(key.startswith("i:") or key.endswith(':""}') for key in keys)
+
+
+def is_emptied_object(step: Step, difference: Difference) -> bool:
+    """An apply has null for an empty object that another manager owns."""
+    is_kept = difference.aspect.endswith("object") and (difference.ours, difference.theirs) == ("{}", "-")
+    return step.write.verb == "apply" and is_kept and f'"{difference.path.rpartition(".")[2]}":null' in compact(step.write.body)
 
 
 RULES: dict[str, Callable[[Step, Difference], bool]] = {
@@ -124,6 +157,8 @@ RULES: dict[str, Callable[[Step, Difference], bool]] = {
     "lost-owners": has_lost_owners,
     "storage-version": is_storage_version,
     "null-in-list": is_null_in_list,
+    "keyless-item": has_keyless_item,
+    "emptied-object": is_emptied_object,
 }
 
 

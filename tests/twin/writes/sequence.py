@@ -58,7 +58,7 @@ class Sequence:
                 self.outcomes.append(step.theirs)
                 found = compare.of_write(self.kind, step.ours, step.theirs)
                 unlisted, has_diverged = self.report(step, [each for each in found if (each.aspect.removeprefix("answer-"), each.path) not in known])
-                if has_diverged or accidents.has_repeated_manager(theirs.stored):
+                if has_diverged or accidents.has_repeated_manager(theirs.stored) or accidents.awaits_collector(self.kind, theirs.stored):
                     break
                 if found and found[0].aspect == "verdict":
                     if min(step.ours.code, step.theirs.code) < 400 and not write.is_dry_run:
