@@ -119,10 +119,10 @@ WRITES = [
     Rule("autoscaler-generation", r"HorizontalPodAutoscaler \S+ (answer-)?generation metadata.generation: \d+ <> .*"),
     Rule("csi-node-status", r"CSINode \S+ (answer-)?object status: {} <> -"),
     Rule("ingress-claims", r"Ingress \S+ version metadata.resourceVersion: changed <> kept"),
-    Rule("job-label-owner", r"Job \S+ (answer-)?ownership metadata.labels(\.\S+)?: - <> \w+/Update"),
+    Rule("job-label-owner", r"Job \S+ (answer-)?ownership metadata.labels(\.\S+)?: - <> [\w-]+/Update"),
     Rule("suspended-job-template", r"Job \w+ verdict spec.template: 200 <> 422 .*", when=lambda job: bool(job["spec"]["suspend"])),
     Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ (answer-)?object metadata.annotations.autoscaling.alpha.kubernetes.io/\S+: \".* <> \".*"),
-    Rule("ordinary-deletion", r"CustomResourceDefinition delete answer-(object metadata.(deletionGracePeriodSeconds|finalizers\S*)|generation \S+): .*"),
+    Rule("ordinary-deletion", r"CustomResourceDefinition delete (answer-)?(object metadata.(deletionGracePeriodSeconds|finalizers\S*)|generation \S+): .*"),
     Rule("deletion-finalizer", r'(CustomResourceDefinition|Event) delete (answer-)?object \S+: .*"(orphan|foregroundDeletion)".* <> .*'),
     Rule("json-spelling", r"\S+ \S+ (answer-)?object \S+\.(drivers|limits|rules|devices): (\[\]|-) <> null"),
     Rule("tolerated", r"\S+ \S+ verdict \S+: 20\d warned <> [45]\d\d .*"),
@@ -145,6 +145,9 @@ WRITES = [
     Rule("server-error", r"\S+ \S+ verdict \S+: [24]\d\d.* <> 500 .*"),
     Rule("unused-prefix", r"(APIService|CustomResourceDefinition|IPAddress) \S+ verdict metadata.generateName: 20\d <> 422 .*"),
     Rule("unsupported-volume", rf"\S+ \S+ verdict (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\b\S*: 20\d <> 422 .*"),
+    Rule("unsupported-volume", rf"\S+ \S+ (answer-)?object (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\.\S+: .*"),
+    Rule("empty-collection", r"ResourceSlice \S+ (answer-)?ownership spec.devices: - <> \w+/Update", when=lambda stored: not stored["spec"].get("devices")),
+    Rule("exported-manifest", r'PersistentVolume(Claim)? apply\S* (answer-)?ownership metadata.finalizers\["kubernetes.io/pvc?-protection"\]: - <> .*'),
     Rule("unused-limits", r"LimitRange \S+ verdict \S+: 20\d <> 422 .*must be a standard resource type or fully qualified.*"),
     Rule("unused-limits", r"ResourceQuota \S+ verdict spec.scope\S+: 20\d <> 422 .*unsupported scope applied to resource.*"),
     Rule("refusal-order", r"\S+ replace verdict metadata.resourceVersion: 422 .* <> 409 .*Precondition failed.*"),
@@ -165,7 +168,7 @@ WRITES = [
 # After these, the servers have different objects, so the sequence ends.
 ENDING = {
     "created-deleted", "deletion-finalizer", "empty-pod-resources", "finalize-metadata", "headless-families", "null-in-list",
-    "emptied-object", "keyless-item", "populated-claim", "second-deletion", "service-cidr-status",
+    "emptied-object", "exported-manifest", "keyless-item", "unsupported-volume", "populated-claim", "second-deletion", "service-cidr-status",
 }  # fmt: skip
 
 

@@ -134,7 +134,7 @@ def is_null_in_list(step: Step, difference: Difference) -> bool:
     is_zero = difference.aspect.endswith("object") and difference.ours == "-" and re.fullmatch(r'({"[^"]*":)?"0?"}?', difference.theirs)
     is_refused = difference.aspect == "verdict" and step.ours.code < 400 and step.theirs.code == 422
     nulls = re.findall(r'"([^"]+)":null', compact(step.write.body))
-    is_named = any(difference.path.endswith((f".{key}", f"[{key}]")) or f'"{key}"' in difference.theirs for key in nulls)
+    is_named = any(difference.path.endswith(f".{key}") or f"[{key}]" in difference.path or f'"{key}"' in difference.theirs for key in nulls)
     return step.write.verb == "strategic" and is_named and bool(is_zero or is_refused)
 
 
