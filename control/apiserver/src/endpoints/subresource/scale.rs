@@ -208,12 +208,15 @@ fn check_fields(
     is_apply: bool,
 ) -> Result<(), ApiError> {
     let needs_care = is_apply && sent["spec"]["replicas"].is_null();
-    let json = sent.to_string().into_bytes();
-    let unknown = match sent["kind"] == target.resource_type.kind.as_str() {
-        true if needs_care => return Err(ApiError::bad_request("spec.replicas is required")),
-        true => caravel_registry::strict_violations(&target.version, &json),
-        false => caravel_schema::unknown_fields(&json, scale_type()),
-    };
+    // kubectl sends the parent's kind. Only `spec.replicas` is read then, even if that kind has no such field.
+    if sent["kind"] == target.resource_type.kind.as_str() {
+        let why = "an applied scale of the parent's kind must have spec.replicas";
+        return match needs_care {
+            true => Err(ApiError::bad_request(why)),
+            false => Ok(()),
+        };
+    }
+    let unknown = caravel_schema::unknown_fields(sent.to_string().as_bytes(), scale_type());
     let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
     if !unknown.is_empty() && (needs_care || writer.options.validation == Validation::Strict) {
         let why = format!("strict decoding error: {}", unknown.join(", "));
