@@ -85,7 +85,7 @@ is "$(k get ship nina --subresource scale | xargs | cut -d' ' -f1-3,5-7)" 'NAME 
 apply_scale() { # REPLICAS [FLAG]
   k apply --server-side --subresource scale --field-manager pilot "${@:2}" -f - <<< "{\"apiVersion\": \"$group/v1\", \"kind\": \"Ship\", \"metadata\": {\"name\": \"nina\"}, \"spec\": {\"replicas\": $1}}"
 }
-refused '.spec.crew' apply_scale 2
+refused 'conflict with "kubectl" with subresource "scale" using autoscaling/v1: .spec.replicas' apply_scale 2
 apply_scale 2 --force-conflicts > /dev/null
 is "$(k get ship nina -o jsonpath='{.spec.crew} {.spec.port}')" '2 Palos'
 refused 'have spec.replicas' apply_scale null
