@@ -142,7 +142,7 @@ WRITES = [
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
     Rule("empty-collection", r"(StorageClass|ConfigMap|Secret) \S+ verdict (parameters|data|binaryData): 200 <> 422 .*"),
     Rule("empty-collection", r"CustomResourceDefinition \S+ verdict \S+\.(dependencies|definitions|patternProperties): 20\d <> 422 .*Forbidden.*"),
-    Rule("server-error", r"\S+ \S+ verdict \S+: [24]\d\d.* <> 500 .*"),
+    Rule("server-error", r"\S+ \S+ verdict \S+: [24]\d\d.* <> 500 .*(failed to convert (live|new) object|resource name may not be empty).*"),
     Rule("unused-prefix", r"(APIService|CustomResourceDefinition|IPAddress) \S+ verdict metadata.generateName: 20\d <> 422 .*"),
     Rule("unsupported-volume", rf"\S+ \S+ verdict (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\b\S*: 20\d <> 422 .*"),
     Rule("unsupported-volume", rf"\S+ \S+ (answer-)?object (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\.\S+: .*"),

@@ -89,7 +89,7 @@ def is_reset_field(step: Step, difference: Difference) -> bool:
         return not re.match(REACHABLE.get(step.write.subresource, "$"), path)
 
     if difference.aspect.endswith("ownership"):
-        if difference.path.startswith("metadata.deletion"):
+        if difference.path.startswith("metadata.deletion") and "before-first-apply" in difference.ours + difference.theirs:
             return True
         before = owners(step.kind, step.old).get(difference.path, "-")
         is_kept = step.is_unchanged(difference.path) or difference.path == "metadata.generateName"
