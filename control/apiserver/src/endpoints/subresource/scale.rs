@@ -207,18 +207,19 @@ fn check_fields(
     sent: &Value,
     is_apply: bool,
 ) -> Result<(), ApiError> {
-    let needs_care = is_apply && sent["spec"]["replicas"].is_null();
+    let may_scale_to_zero = is_apply && sent["spec"]["replicas"].is_null();
     // kubectl sends the parent's kind. Only `spec.replicas` is read then, even if that kind has no such field.
     if sent["kind"] == target.resource_type.kind.as_str() {
         let why = "an applied scale of the parent's kind must have spec.replicas";
-        return match needs_care {
+        return match may_scale_to_zero {
             true => Err(ApiError::bad_request(why)),
             false => Ok(()),
         };
     }
     let unknown = caravel_schema::unknown_fields(sent.to_string().as_bytes(), scale_type());
     let unknown: Vec<String> = unknown.iter().map(ToString::to_string).collect();
-    if !unknown.is_empty() && (needs_care || writer.options.validation == Validation::Strict) {
+    if !unknown.is_empty() && (may_scale_to_zero || writer.options.validation == Validation::Strict)
+    {
         let why = format!("strict decoding error: {}", unknown.join(", "));
         return Err(ApiError::bad_request(why));
     }
