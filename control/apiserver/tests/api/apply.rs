@@ -64,3 +64,32 @@ async fn an_apply_that_changes_nothing_still_checks_its_preconditions() {
         assert_eq!(stored["metadata"]["resourceVersion"], *version, "{field}");
     }
 }
+
+#[tokio::test]
+async fn a_struct_that_another_manager_owns_outlives_its_last_member() {
+    let api = server(authority(), None).await;
+    let path = "apply:/apis/storage.k8s.io/v1/volumeattachments/a";
+    let spec = json!({"attacher": "a", "nodeName": "a", "source": {"persistentVolumeName": "a"}});
+    let mut stored = Value::Null;
+    for (query, status) in [
+        ("?fieldManager=a", json!({})),
+        (
+            "/status?fieldManager=a",
+            json!({"attachError": {"message": "a"}}),
+        ),
+        ("/status?fieldManager=b", json!({"attachError": {}})),
+        ("/status?fieldManager=a", json!({})),
+    ] {
+        let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "VolumeAttachment", "spec": spec, "status": status});
+        stored = ask(
+            &api,
+            "PATCH",
+            &format!("{path}{query}"),
+            &object.to_string(),
+        )
+        .await
+        .1;
+    }
+    let error = &stored["status"]["attachError"];
+    assert!(error.is_object() && error["message"].is_null(), "{stored}");
+}

@@ -53,7 +53,8 @@ static ZEROS: LazyLock<Vec<Zeros>> = LazyLock::new(|| {
     Schema::get().definitions().into_iter().map(zeros).collect()
 });
 
-fn zero_value(ty: TypeRef<'_>) -> Option<Node<'static>> {
+/// The members that Go writes for an empty struct of this type, if there are any.
+pub(crate) fn zero_value(ty: TypeRef<'_>) -> Option<Node<'static>> {
     let zeros = ZEROS.get(ty.built_in_index()?)?;
     zeros.written.as_ref().map(Tape::root)
 }

@@ -128,10 +128,12 @@ fn prune(merged: Value, last: &Set, mine: &Set, others: &[Entry], ty: TypeRef<'_
     let without = |gone: &Set| walk::remove(&merged, gone, ty).unwrap_or_else(|| json!({}));
 
     let merged_fields = fields(&merged);
-    let last = named(last);
-    // The metadata itself has no recorded owner, but it must stay, with the finalizers and annotations that nobody owns.
-    let mut owned = Set::decode(&json!({"f:metadata": {}}));
-    owned.union(mine);
+    let mut last = named(last);
+    // The metadata itself has no recorded owner, but it must stay, with the preconditions and the finalizers that nobody owns.
+    if let Some(metadata) = last.children.get_mut("f:metadata") {
+        metadata.member = false;
+    }
+    let mut owned = mine.clone();
     for other in others {
         owned.union(&other.fields);
     }

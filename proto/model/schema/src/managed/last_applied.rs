@@ -49,7 +49,7 @@ pub(super) fn renew(object: &mut Value, applied: &Value, writer: &Writer<'_>) {
         return;
     }
     let mut applied = applied.clone();
-    if let Some(annotations) = applied["metadata"]["annotations"].as_object_mut() {
+    if let Some(Value::Object(annotations)) = applied.pointer_mut("/metadata/annotations") {
         annotations.remove(ANNOTATION);
     }
     let Some(annotations) = object["metadata"]["annotations"].as_object_mut() else {

@@ -18,18 +18,25 @@ pub fn to_subresource(parent: &Value, path: &str, scale: &mut Value) {
     entries::put(scale, entries::encode(owners));
 }
 
-/// Makes the managers that own the replicas of `scale` the only owners of the field at `path` in `parent`.
+/// Makes the managers that own the replicas of `scale` own the field at `path` in `parent`. An earlier owner loses it only if it owns
+/// nothing in `scale`.
 pub fn to_parent(scale: &Value, path: &str, parent: &mut Value) {
     let api_version = parent["apiVersion"].as_str().unwrap_or_default();
     let mut owners = owners(scale, &field(REPLICAS), path, api_version);
     let (mut all, replicas) = (managers(parent), field(path));
+    let remaining = managers(scale);
     for entry in all.iter_mut().filter(|entry| owns(entry, &replicas)) {
+        // Earlier updates of the scale move to the version of this request.
+        let moves =
+            !entry.apply && entry.subresource == "scale" && entry.api_version != api_version;
         let is_same = |owner: &Entry| {
-            (&owner.manager, owner.apply, &owner.subresource)
-                == (&entry.manager, entry.apply, &entry.subresource)
+            !moves
+                && (&owner.manager, owner.apply, &owner.subresource)
+                    == (&entry.manager, entry.apply, &entry.subresource)
         };
         match owners.iter().position(is_same) {
             Some(index) => entry.time = owners.swap_remove(index).time,
+            None if remaining.iter().any(is_same) => {}
             None => entry.fields.subtract(&replicas),
         }
     }

@@ -362,7 +362,7 @@ fn client_side_apply_and_kubectls_server_side_apply_share_an_object() {
     // What client-side apply set is kubectl's own; another manager has to force it.
     let ours = applied(Some(&live), wanted.clone(), "kubectl", false).unwrap();
     assert_eq!(ours["data"], json!({"a": "2", "b": "1", "c": "3"}));
-    assert_eq!(last(&ours), json!({"a": "2", "c": "3"}));
+    assert_eq!(ours["metadata"]["annotations"][LAST], format!("{wanted}\n"));
     assert!(applied(Some(&live), wanted.clone(), "me", false).is_err());
     let mine = applied(Some(&live), wanted.clone(), "me", true).unwrap();
     assert_eq!(last(&mine), json!({"a": "1", "b": "1"}));
@@ -508,5 +508,34 @@ fn the_binder_owns_only_what_it_adds_to_a_volumes_claim_reference() {
     assert!(
         owners(&bound).as_array().unwrap().contains(&binder),
         "{bound}"
+    );
+}
+
+#[test]
+fn an_applied_empty_list_does_not_prune_the_metadata() {
+    let mut config = map(json!({"a": "1"}));
+    config["metadata"]["labels"] = json!({"a": "b"});
+    let mut live = applied(None, config, "me", false).unwrap();
+    live["metadata"]["finalizers"] = json!(["e.com/unowned"]);
+    let mut config = map(json!({"a": "1"}));
+    config["metadata"] = json!({"ownerReferences": [], "resourceVersion": "1"});
+    let metadata = &applied(Some(&live), config, "me", false).unwrap()["metadata"];
+    assert_eq!(metadata["finalizers"], live["metadata"]["finalizers"]);
+    assert_eq!(metadata["resourceVersion"], "1");
+    assert_eq!(metadata["labels"], Value::Null);
+}
+
+#[test]
+fn an_update_of_the_scale_is_recorded_under_the_version_of_its_request() {
+    let owned = |api_version: &str| {
+        let fields = json!({"f:spec": {"f:replicas": {}}});
+        let entry = json!({"manager": "m", "operation": "Update", "subresource": "scale", "apiVersion": api_version, "fieldsV1": fields});
+        json!({"apiVersion": "e.com/v2", "metadata": {"managedFields": [entry]}})
+    };
+    let mut parent = owned("e.com/v1");
+    scale::to_parent(&owned("autoscaling/v1"), scale::REPLICAS, &mut parent);
+    assert_eq!(
+        parent["metadata"]["managedFields"][0]["apiVersion"],
+        "e.com/v2"
     );
 }

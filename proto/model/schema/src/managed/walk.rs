@@ -6,9 +6,11 @@
 
 use std::collections::{HashMap, HashSet};
 
+use caravel_codec::tape::Node;
 use serde_json::{Map, Value};
 
 use super::set::{Set, field_key};
+use crate::equality::zero_value;
 use crate::tree::{ListKind, Shape, TypeRef};
 
 /// What a value is to ownership.
@@ -226,7 +228,10 @@ pub(crate) fn remove(value: &Value, gone: &Set, ty: TypeRef<'_>) -> Option<Value
                     }
                 }
             }
-            (!left.is_empty()).then_some(Value::Object(left))
+            // Upstream's object also has the zero values that Go writes, such as `time: null`.
+            let mut zeros = zero_value(ty).into_iter().flat_map(Node::members);
+            let has_content = !left.is_empty() || zeros.any(|(key, _)| !map.contains_key(key));
+            has_content.then_some(Value::Object(left))
         }
         Form::List(items) => {
             let mut left = Vec::new();
