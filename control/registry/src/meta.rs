@@ -4,9 +4,10 @@
 //! `k8s.io/apimachinery/pkg/api/validation/objectmeta.go` and
 //! `k8s.io/apiserver/pkg/registry/rest/update.go`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use caravel_api::FieldErrors;
+use caravel_api::field::abbreviated;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
 use serde_json::json;
 
@@ -155,6 +156,22 @@ pub fn carry(new: &mut ObjectMeta, old: &ObjectMeta) {
         new.deletion_timestamp = None;
         new.deletion_grace_period_seconds = None;
     }
+}
+
+/// Removes each owner reference that equals an earlier one, and returns a warning if there was any. Upstream: `dedupOwnerReferences`.
+pub fn dedup_owners(meta: &mut ObjectMeta) -> Option<String> {
+    let owners = meta.owner_references.as_mut()?;
+    if owners.len() < 2 {
+        return None;
+    }
+    let (mut seen, mut first) = (HashSet::new(), None);
+    for repeated in owners.extract_if(.., |owner| !seen.insert(json!(owner).to_string())) {
+        first.get_or_insert(repeated.uid);
+    }
+    Some(format!(
+        ".metadata.ownerReferences contains duplicate entries, which were removed; the first has the UID {}",
+        abbreviated(&first?)
+    ))
 }
 
 /// Restores the metadata that a writer of the status may not change. Upstream: `ResetObjectMetaForStatus`.

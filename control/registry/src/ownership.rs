@@ -184,3 +184,27 @@ fn disown(fields: &mut Value, path: &str) {
         !is_empty(child)
     });
 }
+
+#[cfg(test)]
+mod tests {
+    use caravel_api::Kind;
+    use k8s_openapi::api::core::v1::Service;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn only_a_creator_under_an_earlier_release_loses_a_services_allocations() {
+        let all = json!({"f:spec": {
+            "f:clusterIP": {}, "f:clusterIPs": {}, "f:ipFamilies": {}, "f:ipFamilyPolicy": {},
+            "f:ports": {"k:{}": {"f:port": {}, "f:nodePort": {}}},
+        }});
+        let sent = json!({"f:spec": {"f:ports": {"k:{}": {"f:port": {}}}}});
+        for (manager, expected) in [("creator", &sent), (BEFORE_FIRST_APPLY, &all)] {
+            let entry = json!({"manager": manager, "fieldsV1": all});
+            let mut live = json!({"metadata": {"managedFields": [entry]}});
+            before_apply(Service::resource_type(), &mut live, &json!({}));
+            assert_eq!(live["metadata"]["managedFields"][0]["fieldsV1"], *expected);
+        }
+    }
+}

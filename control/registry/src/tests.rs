@@ -4,7 +4,7 @@
 use serde_json::{Value, json};
 
 use crate::testing::Write::{Create, Status, Update};
-use crate::testing::{assert_errors, assert_stored, patched};
+use crate::testing::{assert_errors, assert_stored, decoded, patched};
 
 const NONE: Value = Value::Null;
 
@@ -148,5 +148,42 @@ fn a_status_keeps_or_defaults_the_metadata_of_some_kinds() {
         let manual = if kind == "Job" { json!({"manualSelector": true}) } else { json!({}) };
         let workload = namespaced(json!({"spec": patched(&manual, &json!({"template": labelled()}))}));
         assert_stored(kind, &workload, &[(Status, json!({"spec": null}), "/metadata/labels/a", json!("b"))]);
+    }
+    let job = namespaced(json!({"spec": {"template": labelled()}}));
+    assert_stored("Job", &job, &[(Status, json!({"spec": {"suspend": true}}), "/metadata/labels/a", json!("b"))]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn the_status_subresource_of_a_crd_has_no_fields() {
+    let crd = json!({"spec": {"versions": [{"subresources": {"status": {"a": 1}}}]}});
+    let decoded = decoded("CustomResourceDefinition", &crd).to_value();
+    assert_eq!(decoded["spec"]["versions"][0]["subresources"]["status"], json!({}));
+}
+
+#[test]
+#[rustfmt::skip]
+fn only_a_template_may_omit_the_reference_of_an_image_volume() {
+    let pod = json!({"spec": {"containers": [{"name": "c", "image": "i"}], "volumes": [{"name": "v", "image": {}}]}});
+    assert_errors("PodTemplate", &namespaced(json!({"template": pod})), &[(Create, json!({}), "")]);
+    assert_errors("Pod", &namespaced(pod), &[(Create, json!({}), "spec.volumes[0].image.reference: Required")]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn rare_values_that_kubernetes_accepts() {
+    let pod = |limits: Value| json!({"spec": {"containers": [{"name": "c", "image": "i", "resources": {"limits": limits}}]}});
+    assert_errors("Pod", &namespaced(json!({})), &[(Create, pod(json!({"cpu": "1", "hugepages-2Mi": "0"})), "")]);
+    let names = json!({"addressType": "FQDN", "endpoints": [{"addresses": ["a.e.com."]}]});
+    assert_errors("EndpointSlice", &namespaced(names), &[(Create, json!({}), "")]);
+}
+
+#[test]
+#[rustfmt::skip]
+fn any_init_container_may_run_again_in_a_pod_that_always_restarts() {
+    let status = |state: Value| json!({"status": {"initContainerStatuses": [{"name": "i", "state": state}]}});
+    for (policy, expected) in [("Always", ""), ("Never", "may not be transitioned")] {
+        let pod = patched(&status(json!({"terminated": {"exitCode": 0}})), &json!({"spec": {"restartPolicy": policy}}));
+        assert_errors("Pod", &namespaced(pod), &[(Status, status(json!({"running": {}})), expected)]);
     }
 }

@@ -55,6 +55,7 @@ pub fn warnings(new: &dyn Object, old: Option<&dyn Object>, subresource: &str) -
             network::endpoint_slice,
             network::ingress_class,
             network::service,
+            others::custom_resource_definition,
             others::event,
             others::limit_range,
             others::node,

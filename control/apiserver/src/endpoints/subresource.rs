@@ -19,6 +19,7 @@ use caravel_api::{
     ApiError, FieldError, FieldErrors, Kind, ObjectMetaExt, Path, ResourceType, time,
 };
 use caravel_codec::Codec;
+use caravel_registry::tolerated;
 use http::{Response, StatusCode};
 use k8s_openapi::api::core::v1::{Binding, Namespace, Pod, PodCondition};
 use serde_json::{Value, json};
@@ -240,6 +241,7 @@ pub(crate) async fn bind(
                     )));
                 }
                 spec.node_name = Some(node.clone());
+                warn_if_stale(writer, binding, pod);
                 if let Some(annotations) = &binding.metadata.annotations {
                     pod.metadata
                         .annotations
@@ -253,17 +255,35 @@ pub(crate) async fn bind(
         .await
 }
 
+/// Upstream treats a Binding's resourceVersion as a precondition. Earlier releases ignored it.
+fn warn_if_stale(writer: &Writer<'_>, binding: &Binding, pod: &Pod) {
+    let version = binding.metadata.resource_version.as_deref();
+    if let Some(annotations) = writer.annotations
+        && version.is_some_and(|version| !version.is_empty())
+        && version != pod.metadata.resource_version.as_deref()
+    {
+        let fault = "metadata.resourceVersion: ignored, although the pod has another";
+        annotations.warn(&tolerated::warning(fault));
+    }
+}
+
 fn set_scheduled_condition(pod: &mut Pod) {
     let status = pod.status.get_or_insert_default();
     status.nominated_node_name = None;
     let conditions = status.conditions.get_or_insert_default();
-    conditions.retain(|condition| condition.type_ != "PodScheduled");
-    conditions.push(PodCondition {
+    let scheduled = PodCondition {
         type_: "PodScheduled".to_owned(),
         status: "True".to_owned(),
         last_transition_time: Some(time::time(time::now())),
         ..PodCondition::default()
-    });
+    };
+    match conditions
+        .iter_mut()
+        .find(|old| old.type_ == scheduled.type_)
+    {
+        Some(old) => *old = scheduled,
+        None => conditions.push(scheduled),
+    }
 }
 
 /// Serves `namespaces/finalize`, which replaces `spec.finalizers`. A terminating namespace is deleted when none remain.

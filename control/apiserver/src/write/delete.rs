@@ -314,7 +314,6 @@ fn mark(object: &mut dyn Object, grace: Grace, held: bool) -> Disposition {
             if seconds < running {
                 meta.deletion_timestamp = Some(time::time(time::after(at.0, seconds - running)));
                 meta.deletion_grace_period_seconds = Some(seconds);
-                bump_generation(meta);
             }
             Disposition::Keep
         }
@@ -348,16 +347,17 @@ fn bump_generation(meta: &mut ObjectMeta) {
 
 /// Sets the finalizer that tells the garbage collector how to treat the dependents.
 fn set_propagation_finalizer(meta: &mut ObjectMeta, propagation: Option<Propagation>) {
-    let Some(propagation) = propagation else {
-        return;
+    let wanted = match propagation {
+        None => return,
+        Some(Propagation::Orphan) => Some(ORPHAN),
+        Some(Propagation::Foreground) => Some(FOREGROUND),
+        Some(Propagation::Background) => None,
     };
     let mut finalizers = meta.finalizers.take().unwrap_or_default();
-    finalizers.retain(|finalizer| finalizer != ORPHAN && finalizer != FOREGROUND);
-    match propagation {
-        Propagation::Orphan => finalizers.push(ORPHAN.to_owned()),
-        Propagation::Foreground => finalizers.push(FOREGROUND.to_owned()),
-        Propagation::Background => {}
-    }
+    finalizers
+        .retain(|name| wanted == Some(name.as_str()) || (name != ORPHAN && name != FOREGROUND));
+    let missing = wanted.filter(|wanted| finalizers.iter().all(|name| name != wanted));
+    finalizers.extend(missing.map(str::to_owned));
     meta.finalizers = (!finalizers.is_empty()).then_some(finalizers);
 }
 

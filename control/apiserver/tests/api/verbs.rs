@@ -12,6 +12,7 @@ use crate::ask::{ask, prepared, read};
 use crate::server::{authority, server};
 
 const MAPS: &str = "/api/v1/namespaces/default/configmaps";
+const PODS: &str = "/api/v1/namespaces/default/pods";
 const SETS: &str = "/apis/apps/v1/namespaces/default/replicasets";
 
 async fn create(api: &Arc<ApiServer>, collection: &str, mut object: Value) -> Value {
@@ -28,7 +29,17 @@ async fn patch(
     (form, path): (&str, &str),
     body: &Value,
 ) -> (u16, String, Value) {
-    let request = Request::patch(format!("{path}?fieldManager=m"))
+    let request = Request::patch(format!("{path}?fieldManager=m"));
+    send(api, user, (form, request), body).await
+}
+
+async fn send(
+    api: &Arc<ApiServer>,
+    user: UserInfo,
+    (form, request): (&str, http::request::Builder),
+    body: &Value,
+) -> (u16, String, Value) {
+    let request = request
         .header("content-type", format!("application/{form}"))
         .extension(user)
         .body(full_body(body.to_string()));
@@ -92,6 +103,12 @@ async fn what_only_kubernetes_refuses_gets_a_warning() {
             "{warnings}"
         );
     }
+    let target = ("merge-patch+json", &*format!("{MAPS}/one"));
+    let (status, warnings, _) = patch(&api, admin(), target, &map(json!({"name": null}))).await;
+    assert!(
+        status == 200 && warnings.contains("metadata.name"),
+        "{warnings}"
+    );
 }
 
 #[tokio::test]
@@ -110,6 +127,9 @@ async fn an_applied_scale_takes_replicas_that_nobody_owns_and_may_omit_them() {
         assert_eq!(scale["spec"]["replicas"], replicas, "{scale}");
         assert_eq!(warnings.contains("Kubernetes refuses"), has_warning);
     }
+    let (_, set) = ask(&api, "GET", &path, "").await;
+    let owners = set["metadata"]["managedFields"].to_string();
+    assert!(owners.contains("f:replicas"), "{owners}");
 }
 
 #[tokio::test]
@@ -147,11 +167,10 @@ async fn the_kind_decides_on_the_first_generation_and_on_the_response_to_a_delet
 #[tokio::test]
 async fn a_refused_patch_quotes_the_object_only_to_its_readers() {
     let api = prepared(server(authority(), None).await).await;
-    let pods = "/api/v1/namespaces/default/pods";
     let spec = json!({"nodeName": "other", "containers": [{"name": "a", "image": "private"}]});
-    create(&api, pods, json!({"spec": spec})).await;
+    create(&api, PODS, json!({"spec": spec})).await;
     for (user, is_quoted) in [(admin(), true), (UserInfo::node("n1"), false)] {
-        let target = ("merge-patch+json", &*format!("{pods}/one/status"));
+        let target = ("merge-patch+json", &*format!("{PODS}/one/status"));
         let (status, _, body) = patch(&api, user, target, &json!({"status": 5})).await;
         assert_eq!(
             (status, body.to_string().contains("private")),
@@ -194,11 +213,10 @@ async fn a_misspelt_field_is_reported_and_never_scales_to_zero() {
 #[tokio::test]
 async fn no_subresource_of_a_pod_accepts_another_uid() {
     let api = prepared(server(authority(), None).await).await;
-    let pods = "/api/v1/namespaces/default/pods";
     let spec = json!({"containers": [{"name": "a", "image": "b"}]});
-    create(&api, pods, json!({"spec": spec})).await;
+    create(&api, PODS, json!({"spec": spec})).await;
     for subresource in ["status", "resize", "ephemeralcontainers"] {
-        let path = format!("strategic:{pods}/one/{subresource}");
+        let path = format!("strategic:{PODS}/one/{subresource}");
         let (status, body) = ask(&api, "PATCH", &path, r#"{"metadata":{"uid":"other"}}"#).await;
         assert!(
             status == 422 && body.to_string().contains("metadata.uid"),
@@ -244,4 +262,113 @@ async fn a_table_does_not_show_an_empty_reclaim_policy_as_delete() {
     let body = api.handle(request.unwrap()).await.into_body();
     let table = read(&body.collect().await.unwrap().to_bytes());
     assert_eq!(table["rows"][0]["cells"][2], "");
+}
+
+#[tokio::test]
+async fn equal_owner_references_are_merged() {
+    let api = prepared(server(authority(), None).await).await;
+    let owner = |name| json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": "u"});
+    let owned =
+        |names: [&'static str; 3]| json!({"metadata": {"ownerReferences": names.map(owner)}});
+    let created = create(&api, MAPS, owned(["a", "a", "a"])).await;
+    assert_eq!(created["metadata"]["ownerReferences"], json!([owner("a")]));
+
+    let target = ("merge-patch+json", &*format!("{MAPS}/one"));
+    let (_, warnings, patched) = patch(&api, admin(), target, &owned(["a", "b", "a"])).await;
+    assert_eq!(
+        patched["metadata"]["ownerReferences"],
+        json!([owner("a"), owner("b")])
+    );
+    assert!(warnings.contains("duplicate entries"), "{warnings}");
+}
+
+#[tokio::test]
+async fn a_binding_with_a_stale_version_gets_a_warning() {
+    let api = prepared(server(authority(), None).await).await;
+    let spec = json!({"containers": [{"name": "a", "image": "b"}]});
+    let pod = create(&api, PODS, json!({"spec": spec})).await;
+    for (version, has_warning) in [
+        (&pod["metadata"]["resourceVersion"], false),
+        (&json!("1"), true),
+    ] {
+        let binding = json!({"metadata": {"name": "one", "resourceVersion": version}, "target": {"name": "n"}});
+        let request = Request::post(format!("{PODS}/one/binding?dryRun=All"));
+        let (status, warnings, _) = send(&api, admin(), ("json", request), &binding).await;
+        assert_eq!(
+            (status, warnings.contains("Kubernetes refuses")),
+            (201, has_warning)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_binding_keeps_the_order_of_conditions() {
+    let api = prepared(server(authority(), None).await).await;
+    create(
+        &api,
+        PODS,
+        json!({"spec": {"containers": [{"name": "a", "image": "b"}]}}),
+    )
+    .await;
+    let status = r#"{"status":{"conditions":[{"type":"PodScheduled","status":"False"},{"type":"A","status":"False"}]}}"#;
+    ask(&api, "PATCH", &format!("merge:{PODS}/one/status"), status).await;
+    create(
+        &api,
+        &format!("{PODS}/one/binding"),
+        json!({"target": {"name": "n"}}),
+    )
+    .await;
+    let (_, pod) = ask(&api, "GET", &format!("{PODS}/one"), "").await;
+    assert_eq!(pod["status"]["conditions"][0]["status"], "True", "{pod}");
+}
+
+#[tokio::test]
+async fn an_unchanged_service_without_a_status_keeps_its_version() {
+    let api = prepared(server(authority(), None).await).await;
+    let services = "/api/v1/namespaces/default/services";
+    create(&api, services, json!({"spec": {"ports": [{"port": 80}]}})).await;
+    let path = format!("merge:{services}/one");
+    let status = format!("{path}/status");
+    ask(
+        &api,
+        "PATCH",
+        &status,
+        r#"{"status":{"conditions":[{"type":"A"}]}}"#,
+    )
+    .await;
+    let (_, emptied) = ask(&api, "PATCH", &status, r#"{"status":null}"#).await;
+    assert_eq!(ask(&api, "PATCH", &path, "{}").await, (200, emptied));
+}
+
+#[tokio::test]
+async fn a_scale_with_a_malformed_status_gets_a_warning() {
+    let api = prepared(server(authority(), None).await).await;
+    create(&api, SETS, replica_set()).await;
+    let request = Request::put(format!("{SETS}/one/scale"));
+    let scale = json!({"spec": {"replicas": 2}, "status": "Failure"});
+    let (status, warnings, _) = send(&api, admin(), ("json", request), &scale).await;
+    assert!(
+        status == 200 && warnings.contains("Kubernetes refuses"),
+        "{warnings}"
+    );
+}
+
+#[tokio::test]
+async fn a_second_deletion_keeps_the_generation_and_the_order_of_finalizers() {
+    let api = prepared(server(authority(), None).await).await;
+    let finalizers = json!(["orphan", "e.com/a"]);
+    let spec = json!({"nodeName": "n", "containers": [{"name": "a", "image": "b"}]});
+    create(
+        &api,
+        PODS,
+        json!({"metadata": {"finalizers": finalizers}, "spec": spec}),
+    )
+    .await;
+    for seconds in [600, 300] {
+        let path = format!("{PODS}/one?propagationPolicy=Orphan&gracePeriodSeconds={seconds}");
+        let (_, pod) = ask(&api, "DELETE", &path, "").await;
+        assert_eq!(pod["metadata"]["deletionGracePeriodSeconds"], seconds);
+        assert_eq!(pod["metadata"]["generation"], 2);
+        assert_eq!(pod["metadata"]["finalizers"], finalizers);
+    }
 }

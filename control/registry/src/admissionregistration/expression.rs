@@ -82,7 +82,7 @@ impl Environment {
         }
     }
 
-    /// Compiles a variable and declares it for later expressions, so variables cannot form a cycle.
+    /// Compiles a variable and declares it for later expressions. It replaces an earlier one of that name.
     pub fn declare(&mut self, variable: &Variable) -> Result<Program, String> {
         let compiled = self.check(&variable.expression, Purpose::Variable);
         let result = compiled

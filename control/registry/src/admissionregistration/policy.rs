@@ -1,7 +1,5 @@
 //! The fields that validating and mutating admission policies share.
 
-use std::collections::BTreeSet;
-
 use caravel_api::kinds::split_api_version;
 use k8s_openapi::api::admissionregistration::v1::{
     MatchCondition, MatchResources, ParamKind, Variable,
@@ -52,8 +50,7 @@ impl Shared<'_> {
             }
         }
         matching::conditions(errors, self.conditions, self.param_kind.is_some(), spec);
-        let (mut environment, mut seen) =
-            (Environment::new(self.param_kind.is_some()), BTreeSet::new());
+        let mut environment = Environment::new(self.param_kind.is_some());
         let list = spec.child("variables");
         for (index, variable) in self.variables.iter().enumerate() {
             let (at, name) = (list.index(index), variable.name.as_str());
@@ -61,8 +58,6 @@ impl Shared<'_> {
                 errors.required(&at.child("name"), "name is not specified");
             } else if !is_identifier(name) {
                 errors.invalid(&at.child("name"), name, "must be a valid CEL identifier");
-            } else if !seen.insert(name) {
-                errors.duplicate(&at.child("name"), name);
             }
             if variable.expression.trim().is_empty() {
                 errors.required(&at.child("expression"), "expression is not specified");

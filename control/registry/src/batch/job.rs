@@ -87,6 +87,10 @@ impl Strategy for Job {
 
     fn prepare_status(&mut self, old: &Self) {
         if self.spec != old.spec {
+            // Upstream takes the labels from the template that was sent, before it resets the spec.
+            if self.metadata.labels.is_none() {
+                self.metadata.labels = labels_of(&spec_of(self).template).cloned();
+            }
             self.spec.clone_from(&old.spec);
             default_labels(&mut self.metadata, spec_of(old));
         }

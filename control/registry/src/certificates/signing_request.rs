@@ -55,7 +55,13 @@ impl Strategy for CertificateSigningRequest {
     const FIELDS: &'static [&'static str] = &["spec.signerName"];
 
     fn normalise(&mut self) {
-        drop_zero(&mut self.status.get_or_insert_default().certificate);
+        let status = self.status.get_or_insert_default();
+        drop_zero(&mut status.certificate);
+        // The write path drops empty strings only from fields that have owners.
+        for condition in status.conditions.iter_mut().flatten() {
+            drop_zero(&mut condition.reason);
+            drop_zero(&mut condition.message);
+        }
     }
 
     spec_and_status!(prepare_create);
@@ -207,6 +213,7 @@ mod tests {
         base["status"]["conditions"] = json!([{"type": "A", "status": "True", "lastTransitionTime": time}]);
         assert_stored("CertificateSigningRequest", &base, &[
             (Status, json!({"status": {"conditions": [{"type": "A", "status": "True"}]}}), "/status/conditions/0/lastTransitionTime", time),
+            (Status, json!({"status": {"conditions": [{"type": "A", "status": "True", "message": ""}]}}), "/status/conditions/0/message", json!(null)),
         ]);
     }
 }

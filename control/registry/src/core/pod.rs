@@ -234,6 +234,18 @@ fn validate_pod(errors: &mut ErrorList, pod: &Pod) {
     }
     let at = At::Root.child("spec");
     spec::validate(errors, spec, spec::Holder::Pod, &at);
+    for (index, volume) in spec.volumes.iter().flatten().enumerate() {
+        if volume
+            .image
+            .as_ref()
+            .is_some_and(|image| text(&image.reference).is_none())
+        {
+            errors.required(
+                &at.child("volumes").index(index).child("image.reference"),
+                "",
+            );
+        }
+    }
     if text(&spec.service_account_name).is_none() {
         for (index, volume) in spec.volumes.iter().flatten().enumerate() {
             let sources = volume

@@ -125,8 +125,11 @@ impl Strategy for Service {
             addresses::carry(new, old);
             drop_type_dependent_fields(new, old);
             drop_internal_policy(new);
-            if !is_balancer(new) {
-                self.status.get_or_insert_default().load_balancer = Some(Default::default());
+            if !is_balancer(new)
+                && let Some(status) = &mut self.status
+                && let Some(balancer) = &mut status.load_balancer
+            {
+                balancer.ingress = None;
             }
         }
     }

@@ -40,6 +40,11 @@ impl Strategy for CustomResourceDefinition {
             drop_zero(&mut version.deprecated);
             drop_zero(&mut version.additional_printer_columns);
             drop_zero(&mut version.selectable_fields);
+            // This type has no fields, but it is decoded as any JSON.
+            let subresources = version.subresources.iter_mut();
+            for status in subresources.filter_map(|all| all.status.as_mut()) {
+                status.0 = serde_json::json!({});
+            }
         }
         if let Some(status) = &mut self.status {
             drop_zero(&mut status.conditions);

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use k8s_openapi::api::core::v1::Service;
+use k8s_openapi::api::core::v1::{Service, ServiceSpec};
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::api::networking::v1::IngressClass;
 
@@ -37,15 +37,45 @@ pub(super) fn service(errors: &mut ErrorList, new: &Service, old: Option<&Servic
     } else if spec.cluster_ip.is_none() && spec.cluster_ips.is_some() && !had_address {
         errors.required(&SPEC.child("clusterIP"), "when `clusterIPs` is set");
     }
+    headless_families(errors, spec, old);
+}
+
+/// For a Service that is not headless, these are errors. Follows `initIPFamilies`.
+fn headless_families(errors: &mut ErrorList, spec: &ServiceSpec, old: Option<&ServiceSpec>) {
+    let policy = spec.ip_family_policy.as_ref();
+    let policy = policy.or_else(|| old?.ip_family_policy.as_ref());
+    let is_single = policy.is_some_and(|policy| policy == "SingleStack");
+    let (families, before) = (
+        spec.ip_families.as_ref(),
+        old.and_then(|old| old.ip_families.as_ref()),
+    );
+    let at = SPEC.child("ipFamilyPolicy");
+    match (families.map(Vec::len), before.map(Vec::len)) {
+        (Some(1), Some(2)) if !is_single => {
+            errors.forbidden(&at, "must be SingleStack to release the secondary family");
+        }
+        (Some(2), _) if is_single && families != before => {
+            errors.forbidden(&at, "may not be SingleStack with two families");
+        }
+        _ => {}
+    }
 }
 
 pub(super) fn service_status(errors: &mut ErrorList, new: &Service, _: Option<&Service>) {
+    let kind = new.spec.as_ref().and_then(|spec| text(&spec.type_));
     let balancer = new.status.iter().flat_map(|status| &status.load_balancer);
     let ingress = balancer.flat_map(|balancer| &balancer.ingress);
     each(&STATUS.child("loadBalancer.ingress"), ingress, |one, at| {
         not_empty(errors, &at.child("ipMode"), &one.ip_mode);
         if text(&one.ip_mode).is_some() && text(&one.ip).is_none() {
             errors.required(&at.child("ip"), "when `ipMode` is set");
+        }
+        // The default depends on the type that was sent, although the spec is then reset.
+        if one.ip_mode.is_none() && text(&one.ip).is_some() && kind != Some("LoadBalancer") {
+            errors.required(
+                &at.child("ipMode"),
+                "unless the request has the type LoadBalancer",
+            );
         }
         if let Some(name) = text(&one.hostname).filter(|name| name.parse::<IpAddr>().is_ok()) {
             let why = "must be a DNS name, not an IP address";

@@ -1,18 +1,46 @@
 //! Tolerated errors in the kinds that have only one or two checks. Kubernetes rejects them, and
 //! Caravel only warns.
 
+use std::collections::BTreeSet;
+
 use caravel_pod::resources::read;
 use k8s_openapi::api::core::v1::{LimitRange, LimitRangeItem, Namespace, Node, ResourceQuota};
 use k8s_openapi::api::events::v1::Event;
 use k8s_openapi::api::node::v1::RuntimeClass;
 use k8s_openapi::api::policy::v1::PodDisruptionBudget;
 use k8s_openapi::api::scheduling::v1::PriorityClass;
+use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::CustomResourceDefinition;
 
 use super::{SPEC, STATUS, each, not_empty, not_negative};
 use crate::Strategy;
 use crate::policy::resource_quota;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::{conditions, names, quantities};
+
+/// The default at a schema's root is a whole object.
+pub(super) fn custom_resource_definition(
+    errors: &mut ErrorList,
+    new: &CustomResourceDefinition,
+    _: Option<&CustomResourceDefinition>,
+) {
+    each(
+        &SPEC.child("versions"),
+        Some(&new.spec.versions),
+        |version, at| {
+            let schema = version.schema.as_ref();
+            let default =
+                schema.and_then(|schema| schema.open_api_v3_schema.as_ref()?.default.as_ref());
+            if default.is_some_and(|default| {
+                default.0["apiVersion"].is_null() || default.0["kind"].is_null()
+            }) {
+                errors.forbidden(
+                    &at.child("schema.openAPIV3Schema.default"),
+                    "lacks apiVersion or kind",
+                );
+            }
+        },
+    );
+}
 
 /// Follows `ValidateEventUpdate`.
 pub(super) fn event(errors: &mut ErrorList, new: &Event, old: Option<&Event>) {
@@ -139,6 +167,20 @@ pub(super) fn runtime_class(
     if old.is_some() && text(&new.metadata.resource_version).is_none() {
         errors.required(&At::Root.child("metadata.resourceVersion"), "in an update");
     }
+    let mut seen = BTreeSet::new();
+    let tolerations = new
+        .scheduling
+        .iter()
+        .flat_map(|scheduling| &scheduling.tolerations);
+    each(
+        &At::Root.child("scheduling.tolerations"),
+        tolerations,
+        |one, at| {
+            if !seen.insert([&one.key, &one.operator, &one.value, &one.effect].map(text)) {
+                errors.forbidden(at, "the toleration repeats another");
+            }
+        },
+    );
 }
 
 pub(super) fn quota_status(errors: &mut ErrorList, new: &ResourceQuota, _: Option<&ResourceQuota>) {

@@ -35,6 +35,11 @@ pub(super) fn check(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
         },
     );
     each(&at.child("volumes"), &spec.volumes, |volume, at| {
+        let csi = volume.csi.as_ref();
+        if let Some(secret) = csi.and_then(|csi| csi.node_publish_secret_ref.as_ref()) {
+            let at = at.child("csi.nodePublishSecretRef.name");
+            errors.required_name(&at, &secret.name, names::dns_subdomain);
+        }
         let source = volume.ephemeral.as_ref();
         if let Some(template) = source.and_then(|source| source.volume_claim_template.as_ref()) {
             let at = at.child("ephemeral.volumeClaimTemplate.spec.volumeMode");

@@ -1,10 +1,12 @@
 //! Tolerated errors in volumes, claims, StorageClasses and CSIDrivers: Kubernetes rejects them, and
 //! Caravel only warns.
 
+use std::collections::BTreeSet;
+
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use k8s_openapi::api::storage::v1::{CSIDriver, StorageClass};
 
-use super::{SPEC, STATUS, not_empty};
+use super::{SPEC, STATUS, each, not_empty};
 use crate::storage::claim::not_negative;
 use crate::validation::error_list::{At, ErrorList, text};
 use crate::validation::{names, quantities};
@@ -120,6 +122,20 @@ pub(super) fn class(errors: &mut ErrorList, new: &StorageClass, old: Option<&Sto
         errors,
         &At::Root.child("volumeBindingMode"),
         &new.volume_binding_mode,
+    );
+    let mut seen = BTreeSet::new();
+    each(
+        &At::Root.child("allowedTopologies"),
+        &new.allowed_topologies,
+        |term, at| {
+            let rules = term.match_label_expressions.iter().flatten();
+            let rules = BTreeSet::from_iter(
+                rules.map(|rule| (&rule.key, BTreeSet::from_iter(&rule.values))),
+            );
+            if rules.is_empty() || !seen.insert(rules) {
+                errors.forbidden(at, "the term is empty, or repeats another");
+            }
+        },
     );
     let is_empty = |class: &StorageClass| class.reclaim_policy.as_deref() == Some("");
     if old.is_some_and(|old| is_empty(old) != is_empty(new)) {

@@ -38,6 +38,7 @@ fn pod_specs() {
         ("create", json!({"spec": {"hostnameOverride": ""}}), "spec.hostnameOverride: Invalid value: \"\""),
         ("create", json!({"spec": {"hostnameOverride": "a", "hostNetwork": true}}), "spec.hostnameOverride: ignored"),
         ("create", json!({"spec": {"resourceClaims": [{"name": "a", "resourceClaimName": ""}]}}), "resourceClaimName: Required"),
+        ("create", json!({"spec": {"volumes": [{"csi": {"nodePublishSecretRef": {}}}]}}), "nodePublishSecretRef.name: Required"),
         ("create", json!({"spec": {"securityContext": {"windowsOptions": {"hostProcess": true}}}}), "spec.hostNetwork: Required"),
         ("create", json!({"spec": {"resources": {"requests": {"cpu": "2"}, "limits": {"cpu": "4"}}}}), ""),
         ("create", json!({"spec": {"resources": {"requests": {"cpu": "1"}}}}), "less than the containers' requests of 2"),
@@ -135,11 +136,23 @@ fn a_runtime_class_is_updated_with_its_version() {
 
 #[test]
 #[rustfmt::skip]
+fn a_headless_service_releases_a_family_by_its_policy() {
+    let service = json!({"spec": {"clusterIP": "None", "ipFamilyPolicy": "RequireDualStack", "ipFamilies": ["IPv4", "IPv6"]}});
+    assert_warnings("Service", &service, &[
+        ("update", json!({"spec": {"ipFamilyPolicy": "SingleStack"}}), ""),
+        ("update", json!({"spec": {"ipFamilyPolicy": "SingleStack", "ipFamilies": ["IPv4"]}}), ""),
+        ("update", json!({"spec": {"ipFamilies": ["IPv4"]}}), "release the secondary family"),
+    ]);
+}
+
+#[test]
+#[rustfmt::skip]
 fn single_fields() {
     let limit = |item: Value| json!({"spec": {"limits": [item]}});
     let ingress = json!({"status": {"loadBalancer": {"ingress": [{"ipMode": "VIP"}]}}});
     for (kind, write, patch, expected) in [
         ("CSIDriver", "create", json!({"spec": {"fsGroupPolicy": ""}}), "spec.fsGroupPolicy"),
+        ("CustomResourceDefinition", "create", json!({"spec": {"versions": [{"schema": {"openAPIV3Schema": {"default": {}}}}]}}), "lacks apiVersion"),
         ("DaemonSet", "status", json!({"status": {"collisionCount": -1}}), "status.collisionCount"),
         ("Deployment", "status", json!({"status": {"terminatingReplicas": -1}}), "status.terminatingReplicas"),
         ("EndpointSlice", "create", json!({"ports": [{"protocol": ""}]}), "ports[0].protocol"),
@@ -155,10 +168,14 @@ fn single_fields() {
         ("PriorityClass", "create", json!({"preemptionPolicy": ""}), "preemptionPolicy"),
         ("ReplicationController", "status", json!({"status": {"availableReplicas": 1}}), "status.availableReplicas"),
         ("ResourceQuota", "status", json!({"status": {"used": {"storage": "1"}}}), "status.used[storage]"),
+        ("RuntimeClass", "create", json!({"scheduling": {"tolerations": [{"key": "a"}, {"key": "a"}]}}), "tolerations[1]"),
         ("Service", "create", json!({"spec": {"clusterIPs": ["10.43.0.2"]}}), "spec.clusterIP: Required"),
         ("Service", "create", json!({"spec": {"type": "ExternalName", "ipFamilyPolicy": "SingleStack"}}), "ignored"),
+        ("Service", "create", json!({"spec": {"ipFamilyPolicy": "SingleStack", "ipFamilies": ["IPv4", "IPv6"]}}), "two families"),
+        ("Service", "status", json!({"status": {"loadBalancer": {"ingress": [{"ip": "10.0.0.1"}]}}}), "ipMode: Required"),
         ("Service", "status", ingress, "ingress[0].ip: Required"),
         ("StatefulSet", "create", json!({"spec": {"volumeClaimTemplates": [{}]}}), "metadata.name"),
+        ("StorageClass", "create", json!({"allowedTopologies": [{}]}), "allowedTopologies[0]"),
         ("StorageClass", "create", json!({"volumeBindingMode": ""}), "volumeBindingMode"),
         ("ValidatingAdmissionPolicy", "create", json!({"spec": {"matchConstraints": {"matchPolicy": ""}}}), "matchPolicy"),
         ("ValidatingWebhookConfiguration", "create", json!({"webhooks": [{"rules": [{"scope": ""}]}]}), "rules[0].scope"),

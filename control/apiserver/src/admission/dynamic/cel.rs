@@ -141,6 +141,11 @@ impl Host for Scope<'_> {
         let expression = self.variables.and_then(|variables| variables.get(name));
         let expression =
             expression.ok_or_else(|| Failure::Error(format!("no such key: {name}")))?;
+        // A variable that repeats the name of an earlier one can refer to itself.
+        let cycle = Failure::Error(format!("variable {name:?} refers to itself"));
+        self.computed
+            .borrow_mut()
+            .insert(name.to_owned(), Err(cycle));
         let result = self
             .raw(expression, budget)
             .map_err(|failure| match failure {

@@ -1,6 +1,7 @@
 //! Serves the `scale` subresource of workloads and custom resources. Upstream: pkg/registry/apps/deployment/storage.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, Path, ResourceType, table, time};
+use caravel_registry::tolerated;
 use caravel_schema::managed::{self, BEFORE_FIRST_APPLY};
 use caravel_schema::{Schema, TypeRef};
 use http::{Response, StatusCode};
@@ -225,6 +226,10 @@ fn check_fields(
     }
     for text in &unknown {
         context.annotations.warn(text);
+    }
+    if !matches!(sent["status"], Value::Null | Value::Object(_)) {
+        let fault = "status: ignored, because it is not an object";
+        context.annotations.warn(&tolerated::warning(fault));
     }
     Ok(())
 }

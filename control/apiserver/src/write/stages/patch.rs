@@ -1,6 +1,7 @@
 //! Produces the new object with the caller's edit, checks that it is the one that the request names, and gives it its defaults.
 
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, Path, Revision};
+use caravel_registry::meta::dedup_owners;
 use caravel_registry::{Object, tolerated};
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -34,6 +35,10 @@ impl Write<'_> {
             let warnings = tolerated::warnings(&*new, self.old(), self.target.subresource);
             self.warnings.extend(warnings);
         }
+        // Upstream tracks the fields of a patch with its repeated references. `prepare` removes those.
+        if origin == Origin::Client {
+            self.warnings.extend(dedup_owners(new.meta_mut()));
+        }
         self.identify(new.meta_mut())?;
         Ok(new)
     }
@@ -47,6 +52,7 @@ impl Write<'_> {
         #[rustfmt::skip]
         let cases = [
             (old.is_none() && given(&meta.uid).is_some(), "uid: ignored, because no object has it"),
+            (self.origin == Origin::Patch && given(&meta.name).is_none(), "name: the patch removes it"),
             (is_live && meta.deletion_timestamp.is_some(), "deletionTimestamp: ignored, because only a deletion sets it"),
             (is_live && meta.deletion_grace_period_seconds.is_some(), "deletionGracePeriodSeconds: ignored, because only a deletion sets it"),
             (needs_version && matches!(given(&meta.resource_version), None | Some("0")), "resourceVersion: the patch removes it"),

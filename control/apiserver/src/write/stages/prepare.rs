@@ -4,6 +4,7 @@
 
 use caravel_api::{ApiError, ObjectMetaExt, generate, time};
 use caravel_registry::Object;
+use caravel_registry::meta::dedup_owners;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 
 use super::Write;
@@ -47,6 +48,7 @@ impl Identity {
 
 impl Write<'_> {
     pub(super) fn prepare(&mut self, new: &mut dyn Object, identity: &mut Identity) {
+        self.warnings.extend(dedup_owners(new.meta_mut()));
         let Some(old) = self.old() else {
             identity.fill(new.meta_mut());
             new.meta().name().clone_into(&mut self.target.to_mut().name);

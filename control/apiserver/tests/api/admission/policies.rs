@@ -48,6 +48,10 @@ async fn validations() {
         {"name": "twice", "expression": "variables.a * 2"}],
         "validations": [{"expression": "variables.twice > 2", "messageExpression": "'got ' + string(variables.twice)", "reason": "Forbidden"}]});
     let costly = validation("lists.range(2000).all(a, lists.range(2000).all(b, a + b >= 0))");
+    let repeated = |last: &str| {
+        json!({"variables": [{"name": "a", "expression": "false"}, {"name": "a", "expression": last}],
+        "validations": [{"expression": "variables.a"}]})
+    };
     let none = || json!({});
     for (policy, binding, code, text) in [
         (
@@ -99,6 +103,8 @@ async fn validations() {
             "",
         ),
         (variables, none(), 403, "denied request: got 2"),
+        (repeated("true"), none(), 201, ""),
+        (repeated("!variables.a"), none(), 422, "refers to itself"),
         (costly, none(), 422, "cost limit exceeded"),
         (
             with_params.clone(),

@@ -4,7 +4,7 @@
 
 /// Whether the reference has no digest, and its tag is `latest` or absent.
 pub fn is_latest(image: &str) -> bool {
-    if image.contains('@') {
+    if image.is_empty() || image.contains('@') {
         return false;
     }
     // A colon before the last slash belongs to a registry's port.
@@ -19,6 +19,7 @@ mod tests {
     #[test]
     fn tags() {
         for (image, want) in [
+            ("", false),
             ("nginx", true),
             ("nginx:latest", true),
             ("nginx:1.9", false),

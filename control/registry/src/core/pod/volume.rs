@@ -184,9 +184,6 @@ fn validate_source(errors: &mut ErrorList, volume: &Volume, at: &At) {
     }
     if let Some(source) = &volume.image {
         let at = at.child("image");
-        if text(&source.reference).is_none() {
-            errors.required(&at.child("reference"), "");
-        }
         errors.one_of(
             &at.child("pullPolicy"),
             source.pull_policy.as_deref(),

@@ -116,3 +116,12 @@ fn status_and_spec_are_written_separately() {
     assert_eq!(parts(&*main), [2, 1, 2]);
     assert_eq!(parts(&*status), [1, 2, 1]);
 }
+
+#[test]
+fn an_empty_generate_name_is_not_stored() {
+    let resource_type = resource_type(&resource_types(), "v1");
+    let mut value = object("v1", json!({"size": 1}));
+    value["metadata"]["generateName"] = "".into();
+    let decoded = resource(&resource_type).from_value(value).unwrap();
+    assert_eq!(decoded.meta().generate_name, None);
+}
