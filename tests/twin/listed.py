@@ -21,7 +21,7 @@ class Rule:
     pattern: str  # For the whole of `Kind/name [state] field: caravel <> kubernetes`.
     applies: Callable[[Situation, str], bool] = lambda _situation, _name: True
     effects: str = ""  # For the start of each difference that follows from it.
-    when: Callable[[Json], bool] = lambda _stored: True  # For a write: it gets the object that Kubernetes has after it.
+    when: Callable[[Json], bool] = lambda _stored: True  # For a write: it gets the object that Kubernetes has after it, or would have after a dry run.
 
     def matches(self, difference: Difference, situation: Situation) -> bool:
         return bool(re.fullmatch(self.pattern, str(difference))) and self.applies(situation, difference.object_name)
@@ -107,12 +107,18 @@ ACCEPTED = [
     Rule("terminating-victim", DELETED + "- <> yes", situations.has_terminating_neighbour, "Pod/.*(exists: yes <>|DisruptionTarget)"),
 ]
 
+
+def is_alias(service: Json) -> bool:
+    return bool(service and service["spec"]["type"] == "ExternalName")
+
+
 # Results of writes. The pattern is for the whole of `Kind verb aspect field: caravel <> kubernetes`.
 ONLY_ANNOTATION = r' \S+ (answer-)?object metadata.annotations(: {"|\.)NAME(":"[^"]*"}|: "[^"]*") <> -'
 UNSUPPORTED_VOLUMES = "|".join([
     "awsElasticBlockStore", "azureDisk", "azureFile", "cephfs", "cinder", "fc", "flexVolume", "flocker", "gcePersistentDisk", "gitRepo", "glusterfs",
     "iscsi", "photonPersistentDisk", "portworxVolume", "quobyte", "rbd", "scaleIO", "storageos", "vsphereVolume",
 ])  # fmt: skip
+UNMERGEABLE = "data type is not struct|no elements in any of the given slices|does not contain declared merge key|unable to find api field"
 WRITES = [
     Rule("external-ips-since", "Service" + ONLY_ANNOTATION.replace("NAME", "network.caravel.io/external-ips-since")),
     Rule("ingress-claims", "Ingress" + ONLY_ANNOTATION.replace("NAME", "caravel.io/ingress-claims")),
@@ -122,8 +128,8 @@ WRITES = [
     Rule("job-label-owner", r"Job \S+ (answer-)?ownership metadata.labels(\.\S+)?: - <> [\w-]+/Update"),
     Rule("suspended-job-template", r"Job \w+ verdict spec.template: 200 <> 422 .*", when=lambda job: bool(job["spec"]["suspend"])),
     Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ (answer-)?object metadata.annotations.autoscaling.alpha.kubernetes.io/\S+: \".* <> \".*"),
-    Rule("ordinary-deletion", r"CustomResourceDefinition delete (answer-)?(object metadata.(deletionGracePeriodSeconds|finalizers\S*)|generation \S+): .*"),
     Rule("deletion-finalizer", r'(CustomResourceDefinition|Event) delete (answer-)?object \S+: .*"(orphan|foregroundDeletion)".* <> .*'),
+    Rule("ordinary-deletion", r"CustomResourceDefinition delete (answer-)?(object metadata.(deletionGracePeriodSeconds|finalizers\S*)|generation \S+): .*"),
     Rule("json-spelling", r"\S+ \S+ (answer-)?object \S+\.(drivers|limits|rules|devices): (\[\]|-) <> null"),
     Rule("tolerated", r"\S+ \S+ verdict \S+: 20\d warned <> [45]\d\d .*"),
     Rule("equal-write", r"\S+ \S+ version \S+: kept <> changed"),
@@ -136,13 +142,26 @@ WRITES = [
     Rule("json-spelling", r"CustomResourceDefinition \S+ (answer-)?object \S+: (?P<whole>-?\d+)\.0 <> (?P=whole)"),
     Rule("json-spelling", r"\S+ \w+/scale answer-object spec.replicas: 0 <> -"),
     Rule("finalize-metadata", r"Namespace \w+/finalize (answer-)?object metadata\..*"),
-    Rule("created-deleted", r"\S+ \S+ (answer-)?object metadata.deletion(GracePeriodSeconds|Timestamp): - <> .*"),
+    Rule("created-deleted", r"\S+ (apply|replace) (answer-)?object metadata.deletion(GracePeriodSeconds|Timestamp): - <> .*"),
+    Rule("deleted-pod", r"Pod delete answer-(object metadata.deletion(GracePeriodSeconds|Timestamp)|generation \S+): .*"),
+    Rule("finalized-namespace", r"Namespace delete object exists: null <> .*", when=lambda stored: not stored["spec"].get("finalizers")),
     Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
     Rule("empty-collection", r"(StorageClass|ConfigMap|Secret) \S+ verdict (parameters|data|binaryData): 200 <> 422 .*"),
     Rule("empty-collection", r"CustomResourceDefinition \S+ verdict \S+\.(dependencies|definitions|patternProperties): 20\d <> 422 .*Forbidden.*"),
     Rule("server-error", r"\S+ \S+ verdict \S+: [24]\d\d.* <> 500 .*(failed to convert (live|new) object|resource name may not be empty).*"),
+    Rule("server-error", rf"\S+ strategic\S* verdict \S+: [24]\d\d.* <> 500 .*({UNMERGEABLE}).*"),
+    Rule("server-error", r"\S+ strategic\S* verdict \S+: 400 .The order in patch list.* <> 500 .The order in patch list.*"),
+    Rule("server-error", r"Service \S+ verdict \S+: 422 .* <> 500 .*(duplicate nodePort|failed to allocate requested HealthCheck NodePort).*"),
+    Rule("false-conflict", r"\S+ (delete|create/eviction) verdict -: 20\d <> 409 .*ResourceVersion in precondition: , .*"),
+    Rule("refusal-order", r"Service create verdict \S+: 409 .*already exists. <> 422 .*already allocated.*"),
+    Rule("empty-collection", r"HorizontalPodAutoscaler \S+ verdict spec.behavior.\w+.policies: 20\d <> 422 .*must specify at least one Policy.*"),
+    Rule("empty-collection", r"Pod \S+ verdict -: 201 <> 403 .*Pod Overhead set without corresponding RuntimeClass.*"),
+    Rule("json-spelling", r'\S+ \S+ (answer-)?object \S+\.restartPolicyRules\S+\.(action|operator): "" <> -'),
+    Rule("hidden-traffic-policy", r'Service \w+/status answer-object spec.internalTrafficPolicy: - <> "\w+"', when=is_alias),
+    Rule("hidden-traffic-policy", r"Service \S+ (answer-)?ownership spec.internalTrafficPolicy: .*", when=is_alias),
+    Rule("pod-request-owner", r"Pod (create|replace) (answer-)?ownership spec.resources.requests.(cpu|memory): - <> \w+/Update"),
     Rule("unused-prefix", r"(APIService|CustomResourceDefinition|IPAddress) \S+ verdict metadata.generateName: 20\d <> 422 .*"),
     Rule("unsupported-volume", rf"\S+ \S+ verdict (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\b\S*: 20\d <> 422 .*"),
     Rule("unsupported-volume", rf"\S+ \S+ (answer-)?object (\S*volumes\[\d+\]|spec)\.({UNSUPPORTED_VOLUMES})\.\S+: .*"),
@@ -150,13 +169,12 @@ WRITES = [
     Rule("exported-manifest", r'PersistentVolume(Claim)? apply\S* (answer-)?ownership metadata.finalizers\["kubernetes.io/pvc?-protection"\]: - <> .*'),
     Rule("unused-limits", r"LimitRange \S+ verdict \S+: 20\d <> 422 .*must be a standard resource type or fully qualified.*"),
     Rule("unused-limits", r"ResourceQuota \S+ verdict spec.scope\S+: 20\d <> 422 .*unsupported scope applied to resource.*"),
-    Rule("refusal-order", r"\S+ replace verdict metadata.resourceVersion: 422 .* <> 409 .*Precondition failed.*"),
+    Rule("refusal-order", r"\S+ replace(/status)? verdict metadata.resourceVersion: 422 .* <> 409 .*Precondition failed.*"),
     Rule("refusal-order", r"\S+ \w+/scale verdict spec.replicas: 422 .* <> 400 .*"),
     Rule("second-deletion", r'(Namespace|Pod) (delete|create/eviction) (answer-)?object metadata.finalizers\S*: .*"(orphan|foregroundDeletion)".*'),
     Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ verdict \S+: 4\d\d .*autoscaling.alpha.kubernetes.io/.* <> 20\d"),
     Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \w+/status (answer-)?object status.currentCPUUtilizationPercentage: \d+ <> \d+"),
     Rule("ingress-claims", r"Ingress \S+ (answer-)?ownership metadata.annotations: .*"),
-    Rule("json-spelling", r'CertificateSigningRequest \w+/status (answer-)?object status.conditions\S+: "" <> -'),
     Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?(object|ownership) status.*"),
     Rule("headless-families", r"Service \S+ (answer-)?object spec.ipFamilies\[order\]: .*"),
     Rule("headless-families", r"Service \S+ verdict spec.ipFamil\S+: 200 <> 422 .*not configured.*"),
@@ -167,7 +185,7 @@ WRITES = [
 ]
 # After these, the servers have different objects, so the sequence ends.
 ENDING = {
-    "created-deleted", "deletion-finalizer", "empty-pod-resources", "finalize-metadata", "headless-families", "null-in-list",
+    "created-deleted", "deletion-finalizer", "empty-pod-resources", "finalize-metadata", "finalized-namespace", "headless-families", "null-in-list",
     "emptied-object", "exported-manifest", "keyless-item", "unsupported-volume", "populated-claim", "second-deletion", "service-cidr-status",
 }  # fmt: skip
 

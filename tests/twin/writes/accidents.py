@@ -78,7 +78,8 @@ def is_equal_write(step: Step, difference: Difference) -> bool:
         return old == new and int(difference.ours.replace("-", "0")) < int(difference.theirs.replace("-", "0"))
     if difference.aspect.endswith("ownership"):
         return is_compared_by_form(step.value(step.old, difference.path)) and step.is_unchanged(difference.path) and re.fullmatch(rf"{step.write.manager}/[^,]*", difference.theirs) is not None
-    values = [(step.value(step.old, field), step.value(step.new(step.ours), field)) for field in step.conflicts]
+    result = step.new(step.ours) if step.ours.code < 400 else step.ours.stored
+    values = [(step.value(step.old, field), step.value(result, field)) for field in step.conflicts]
     return bool(values) and step.ours.code != 409 and all(old == new and is_compared_by_form(old) for old, new in values)
 
 
@@ -104,12 +105,18 @@ def has_repeated_item(value: Any) -> bool:
 
 
 def has_lost_owners(step: Step, difference: Difference) -> bool:
-    """Kubernetes forgets owners after a write of a scale that changes nothing, or of a custom resource with a repeated item."""
+    """Kubernetes forgets owners after a write of a scale that changes nothing, or of an object with a repeated or keyless item."""
     if not difference.aspect.endswith("ownership"):
         return False
     if step.write.subresource == "scale":
         return step.is_unchanged("spec.replicas")
-    return step.kind.is_custom and not entries(step.new(step.theirs)) and has_repeated_item(step.new(step.theirs))
+    # An item in the status counts too, although the strategy then resets it.
+    is_in_status = not step.write.subresource and step.write.verb != "apply" and "conditions" in compact(step.write.body)
+    if entries(step.new(step.theirs)):
+        return False
+    if step.kind.is_custom:
+        return is_in_status or has_repeated_item(step.new(step.theirs))
+    return is_in_status and step.write.verb == "strategic" and '"type":null' in compact(step.write.body)
 
 
 def has_repeated_manager(document: Json | None) -> bool:
@@ -128,6 +135,13 @@ def is_storage_version(step: Step, difference: Difference) -> bool:
     is_about_owners = difference.aspect.endswith("ownership") or "Apply failed with" in difference.ours + difference.theirs
     is_atomic_in_v1 = step.write.verb == "apply" and difference.path.startswith("spec.scaleTargetRef")
     return step.kind.api_version == "autoscaling/v1" and (is_about_owners or is_atomic_in_v1)
+
+
+def is_overridden_utilization(step: Step, difference: Difference) -> bool:
+    """An annotation has overridden the utilization on Kubernetes, so only Caravel had something to store."""
+    ours, theirs = (at(each.stored, ("status", "currentCPUUtilizationPercentage")) for each in (step.ours, step.theirs))
+    is_sent = step.write.subresource == "status" and "currentCPUUtilizationPercentage" in compact(step.write.body)
+    return is_sent and ours != theirs and str(difference) == "version metadata.resourceVersion: changed <> kept"
 
 
 def is_null_in_list(step: Step, difference: Difference) -> bool:
@@ -151,14 +165,28 @@ def is_emptied_object(step: Step, difference: Difference) -> bool:
     return step.write.verb == "apply" and is_kept and f'"{difference.path.rpartition(".")[2]}":null' in compact(step.write.body)
 
 
+def is_empty_collection(step: Step, difference: Difference) -> bool:
+    """Kubernetes refuses the write only for empty lists or maps in fields that may not be set."""
+    body = compact(step.write.body)
+
+    def is_empty(cause: Json) -> bool:
+        key = re.escape(cause.get("field", "").rpartition(".")[2])
+        return cause.get("reason") == "FieldValueForbidden" and bool(re.search(rf'("{key}"|/{key}","value"):(\[\]|{{}})', body))
+
+    causes = at(step.theirs.answer, ("details", "causes"))
+    return difference.aspect == "verdict" and step.ours.code < 400 and bool(causes) and all(map(is_empty, causes))
+
+
 RULES: dict[str, Callable[[Step, Difference], bool]] = {
     "equal-write": is_equal_write,
     "reset-field": is_reset_field,
     "lost-owners": has_lost_owners,
     "storage-version": is_storage_version,
+    "autoscaler-annotations": is_overridden_utilization,
     "null-in-list": is_null_in_list,
     "keyless-item": has_keyless_item,
     "emptied-object": is_emptied_object,
+    "empty-collection": is_empty_collection,
 }
 
 

@@ -1,7 +1,7 @@
 """Plays a sequence of writes on both servers in lockstep."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from random import Random
 
 from .. import listed
@@ -54,6 +54,8 @@ class Sequence:
         try:
             for write in self.drawn() if writes is None else writes:
                 step = Step(self.kind, write, theirs.stored, ours.play(write), theirs.play(write))
+                if accidents.awaits_collector(self.kind, theirs.stored) and not ours.stored and step.ours.code < 400:
+                    step = replace(step, ours=replace(step.ours, stored=step.ours.answer))  # The collector was faster than the read.
                 self.writes.append(write)
                 self.outcomes.append(step.theirs)
                 found = compare.of_write(self.kind, step.ours, step.theirs)
@@ -75,7 +77,8 @@ class Sequence:
 
     def report(self, step: Step, differences: list[Difference]) -> tuple[list[Difference], bool]:
         """Returns those that are not listed, and whether a listed one would make later writes differ too."""
-        prefix, stored = f"{self.kind.name} {step.write.action}", step.theirs.stored or {}
+        prefix = f"{self.kind.name} {step.write.action}"
+        stored = (step.new(step.theirs) if step.theirs.code < 400 else step.theirs.stored) or {}
         rules = {each: listed.explain_write(f"{prefix} {each}", stored) or accidents.explain(step, each) for each in differences}
         self.rules.update(filter(None, rules.values()))
         if self.rules & listed.ENDING:

@@ -2,6 +2,7 @@
 
 from typing import Any
 
+from ..pod_samples import PLAIN
 from ..write import Write
 from .story import Story, cases
 
@@ -24,3 +25,9 @@ CHANGES = [
 STORIES: dict[str, Story] = {}
 for kind in ("configmap", "widget"):
     STORIES |= cases(f"metadata-{kind}", kind, CREATED, CHANGES) | cases(f"deleted-{kind}", kind, CREATED, CHANGES, (Write("delete", {}),))
+
+BOUND = {"metadata": {"finalizers": ["orphan", "twin.test/a"]}, "spec": PLAIN | {"nodeName": "a"}}
+AGAIN = [Write("delete", options) for options in ({"gracePeriodSeconds": 300}, {"gracePeriodSeconds": 0}, {"propagationPolicy": "Orphan"})]
+STORIES |= cases("deleted-pod", "pod", BOUND, AGAIN, (Write("delete", {"gracePeriodSeconds": 600}),))
+STORIES |= cases("unbound-pod", "pod", {"spec": PLAIN}, [Write("delete", {})])
+STORIES |= cases("finalized-namespace", "namespace", {}, [Write("delete", {})], (Write("replace", {"spec": {}}, "finalize"),))
