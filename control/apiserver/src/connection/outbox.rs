@@ -24,7 +24,8 @@ use http_body_util::BodyExt;
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
@@ -270,7 +271,7 @@ impl ResponseState {
         if short_timeout.is_none() && self.pace == Some(Pace::PassedOn) {
             return false;
         }
-        let stalled_for = match self.pending.load(Relaxed) {
+        let stalled_for = match self.pending.load(Acquire) {
             0 => 0,
             _ => self
                 .outbox
@@ -325,9 +326,11 @@ struct PendingData(Arc<ResponseState>);
 
 impl PendingData {
     fn new(state: &Arc<ResponseState>) -> Self {
-        if state.pending.fetch_add(1, Relaxed) == 0 {
+        // The time is stored first. A sweep that saw the count with an older time would abort a response that has only begun to wait.
+        if state.pending.load(Relaxed) == 0 {
             state.last_progress.store(state.outbox.now(), Relaxed);
         }
+        state.pending.fetch_add(1, Release);
         Self(state.clone())
     }
 }

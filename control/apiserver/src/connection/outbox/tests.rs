@@ -165,3 +165,26 @@ async fn a_full_outbox_refuses_and_ends_only_its_largest_holder() {
         assert!(outbox.admit(&other).is_ok() && !slow.0.is_cancelled());
     }
 }
+
+#[test]
+fn a_sweep_never_sees_a_waiting_response_without_the_start_of_its_wait() {
+    let mut outbox = Outbox::new();
+    Arc::get_mut(&mut outbox).unwrap().begun -= 2 * STALL_TIMEOUT;
+    let client = Client::new(CancellationToken::new());
+    let _sent = Vec::from_iter((0..50_000).map(|_| send(&outbox, &client, 1, None)));
+    let listed = outbox
+        .responses
+        .iter()
+        .flat_map(|shard| shard.lock().clone());
+    let states = Vec::from_iter(listed.filter_map(|state| state.upgrade()));
+    std::thread::scope(|scope| {
+        let sender = scope.spawn(|| Vec::from_iter(states.iter().map(PendingData::new)));
+        for state in &states {
+            while state.pending.load(Acquire) == 0 {
+                std::hint::spin_loop();
+            }
+            assert!(state.last_progress.load(Relaxed) > 0);
+        }
+        sender.join().unwrap();
+    });
+}
