@@ -15,7 +15,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
-use caravel_api::Key;
+use caravel_api::{Encoded, Key, Revision};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
@@ -25,7 +25,7 @@ use crate::entry::Entry;
 use crate::keys::{KeyError, KeyRing};
 use crate::replication::level::{Level, LevelError};
 use crate::replication::transfer::TransferError;
-use crate::state::Image;
+use crate::state::{Image, State};
 
 mod reader;
 mod restore;
@@ -180,6 +180,25 @@ impl<'a> Backup<'a> {
         }
     }
 
+    /// The objects of a cluster that was not Caravel's. They get the revisions after `revision`.
+    pub fn of_objects(objects: Vec<(Key, Encoded)>, mut revision: u64) -> Self {
+        let mut state = State::default();
+        for (key, object) in objects {
+            revision += 1;
+            state.load(Arc::new(Entry::new(key, Revision(revision), &object)));
+        }
+        state.set_revision(Revision(revision));
+        let head = BackupHead {
+            cluster: "0".repeat(32),
+            revision,
+            objects: state.count() as u64,
+            created: 0,
+            scheduled_by: None,
+        };
+        let source = Source::Memory(Image(Arc::new(state)), None);
+        Self::new(head, Level::FIRST, source)
+    }
+
     /// Returns the next batch of objects, or `None` once all were read and found intact.
     fn next_objects(&mut self) -> Result<Option<Vec<Arc<Entry>>>, BackupError> {
         let objects = match &mut self.source {
@@ -233,7 +252,23 @@ mod tests {
     use crate::store::Store;
     use crate::txn::{Change, Expect, Txn};
     use crate::watch::WatchError;
-    use caravel_api::{Encoded, KeyRange, Revision};
+    use caravel_api::KeyRange;
+
+    #[tokio::test]
+    async fn another_clusters_objects_become_a_datastore() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = StoreConfig::single(dir.path().join("data"), dir.path().join("keys"));
+        let key = Key::from("/registry/core/secrets/a/b");
+        let json = r#"{"metadata":{"name":"b","namespace":"a","uid":"u","resourceVersion":"7"}}"#;
+        let objects = vec![(key.clone(), Encoded::new(json).unwrap())];
+        restore(&config, Backup::of_objects(objects, 9), &[], &mut |_| ()).unwrap();
+        let snapshot = Store::open(config).await.unwrap().snapshot();
+        let entry = snapshot.entry(&key).unwrap();
+        assert_eq!(
+            (entry.meta.uid.as_str(), entry.revision),
+            ("u", Revision(10))
+        );
+    }
 
     async fn filled(dir: &Path) -> Store {
         let config = StoreConfig::single(dir.join("data"), dir.join("keys"));
