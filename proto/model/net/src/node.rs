@@ -28,6 +28,9 @@ pub const WIREGUARD_PORT: &str = "network.caravel.io/wireguard-port";
 /// On the ServiceCIDR `kubernetes`, which every node watches: `wireguard` or `none` (ADR 66).
 pub const POD_ENCRYPTION: &str = "network.caravel.io/pod-encryption";
 
+/// The addresses of a node that has a cloud provider, with a comma between them. The cloud controller checks them.
+pub const PROVIDED_NODE_IP: &str = "alpha.kubernetes.io/provided-node-ip";
+
 /// Set by admission if the node's pod CIDR overlapped others when it was assigned: one more than
 /// their highest rank (ADR 42).
 pub const POD_CIDR_RANK: &str = "network.caravel.io/pod-cidr-rank";
@@ -68,6 +71,18 @@ pub fn ports_in_use(node: &Node) -> BTreeSet<Port> {
 /// Whether the node opts out of load balancers.
 pub fn is_excluded(node: &Node) -> bool {
     (node.metadata.labels.as_ref()).is_some_and(|all| all.contains_key(EXCLUDED))
+}
+
+/// On a Node that `caravel migrate` has imported: the version of its old kubelet.
+pub const MIGRATED_KUBELET: &str = "caravel.io/migrated-kubelet";
+
+/// Whether the node's status is still that of its old kubelet. Its pods may then be running, although it sends no heartbeats.
+pub fn is_unmigrated(node: &Node) -> bool {
+    let annotations = node.metadata.annotations.as_ref();
+    let old = annotations.and_then(|all| all.get(MIGRATED_KUBELET));
+    let status = node.status.as_ref();
+    let info = status.and_then(|status| status.node_info.as_ref());
+    old.is_some_and(|old| info.is_none_or(|info| info.kubelet_version == *old))
 }
 
 pub fn is_ready(node: &Node) -> bool {
