@@ -169,18 +169,22 @@ while :; do
 done
 for flag; do
   case ${flag%%=*} in
-    --token) refuse '--token would show in the process list: set CARAVEL_TOKEN, pass --token-file, or leave it out to be asked' ;;
+    --token | -t) refuse '--token would show in the process list: set CARAVEL_TOKEN, pass --token-file, or leave it out to be asked' ;;
     --server-token) refuse '--server-token would show in the process list: set CARAVEL_SERVER_TOKEN' ;;
+    --agent-token) refuse '--agent-token would show in the process list: set CARAVEL_AGENT_TOKEN' ;;
     --from | --sha256 | --format) refuse "${flag%%=*} belongs before '$1'" ;;
     --token-file) has_token_file=1 ;;
-    --server | --join) joins=1 ;;
+    --server | -s | --join) joins=1 ;;
     --dry-run) dry_run=1 ;;
   esac
 done
 # Only Caravel gets the token: not curl, nor the package manager.
 token=${CARAVEL_TOKEN:-${CARAVEL_JOIN_TOKEN:-}}
 server_token=${CARAVEL_SERVER_TOKEN:-}
-unset CARAVEL_TOKEN CARAVEL_JOIN_TOKEN CARAVEL_SERVER_TOKEN
+agent_token=${CARAVEL_AGENT_TOKEN:-}
+k3s_token=${K3S_TOKEN:-}
+k3s_agent_token=${K3S_AGENT_TOKEN:-}
+unset CARAVEL_TOKEN CARAVEL_JOIN_TOKEN CARAVEL_SERVER_TOKEN CARAVEL_AGENT_TOKEN K3S_TOKEN K3S_AGENT_TOKEN
 
 detect_architecture
 [ -n "$format" ] || format=$(detect_format)
@@ -206,7 +210,7 @@ verify "$file" "$digest"
 say "verified $file"
 [ -z "$dry_run" ] || exit 0
 
-[ -z "$joins" ] || [ -n "$token$has_token_file${CARAVEL_TOKEN_FILE:-}${CARAVEL_JOIN_TOKEN_FILE:-}" ] || ask_token
+[ -z "$joins" ] || [ -n "$token$k3s_token$has_token_file${CARAVEL_TOKEN_FILE:-}${CARAVEL_JOIN_TOKEN_FILE:-}${K3S_TOKEN_FILE:-}" ] || ask_token
 if [ "$format" = program ]; then
   # `caravel install` checks the machine before it copies itself to /usr/local/bin.
   program=$work/$file
@@ -224,6 +228,9 @@ elif [ -n "$token" ]; then
   export CARAVEL_JOIN_TOKEN="$token"
 fi
 [ -z "$server_token" ] || export CARAVEL_SERVER_TOKEN="$server_token"
+[ -z "$agent_token" ] || export CARAVEL_AGENT_TOKEN="$agent_token"
+[ -z "$k3s_token" ] || export K3S_TOKEN="$k3s_token"
+[ -z "$k3s_agent_token" ] || export K3S_AGENT_TOKEN="$k3s_agent_token"
 "$program" install "$@" < /dev/null || {
   status=$?
   [ "$format" = program ] || say "the package $file stays installed"

@@ -30,6 +30,7 @@ pub(crate) mod metrics;
 mod mountable_secrets;
 mod namespace;
 mod node;
+mod node_addresses;
 mod pod;
 mod pod_preset;
 mod pod_ranges;

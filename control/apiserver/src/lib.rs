@@ -51,6 +51,7 @@ mod resource_quota;
 mod server;
 mod write;
 
+pub use admission::allocate::allocations;
 pub use admission::settings::AdmissionSettings;
 pub use aggregation::computed::{
     ApiResource, ComputedApi, ComputedRequest, ComputedResponse, Item,

@@ -20,6 +20,7 @@ use crate::encoding::respond;
 use crate::filters::audit;
 use caravel_auth::Authority;
 use caravel_host::DedicatedThread;
+use caravel_tls::pake::{Binding, Session};
 use futures::future::BoxFuture;
 use http_body_util::BodyExt;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -214,7 +215,8 @@ async fn connection(
         .peer_certificates()
         .map(<[_]>::to_vec)
         .unwrap_or_default();
-    let peer = Peer::new(Some(address), certificates);
+    let mut peer = Peer::new(Some(address), certificates);
+    peer.pake = Binding::of(stream.get_ref().1).map(|binding| Arc::new(Session::new(binding)));
     let revoked = server.authority.revoked(peer.certificates.clone());
     let identity = (server.authority.clone(), peer.clone());
     let requests = activity.clone();

@@ -116,6 +116,7 @@ impl Authenticator {
             match self
                 .verify(&*self.authority.client_verifier(), leaf, chain)
                 .and_then(|()| certificate_user(leaf))
+                .or_else(|error| self.inherited_user(leaf, chain).ok_or(error))
             {
                 Ok(user) => {
                     return Ok(Some(Authenticated {
@@ -216,6 +217,18 @@ impl Authenticator {
             Some(node) => check("node", node, view.node(&node.name)),
             None => Ok(()),
         }
+    }
+
+    /// The user of a certificate from before a migration, unless it is a node's or a component's.
+    fn inherited_user(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+    ) -> Option<UserInfo> {
+        let verifier = self.authority.cas().inherited_clients.clone()?;
+        self.verify(&*verifier, leaf, chain).ok()?;
+        let user = certificate_user(leaf).ok()?;
+        (!crate::inherited::is_component(&user)).then_some(user)
     }
 
     fn verify(

@@ -9,12 +9,14 @@
 mod lineage;
 
 use crate::certificate::{
-    Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile,
+    Approved, Ca, CertificateError, Issued, LEAF_VALIDITY, NotBefore, Profile, parse_pem,
 };
+use crate::inherited::Inherited;
 use crate::revocation::Machine;
-use crate::tls::TlsError;
+use crate::tls::{self, TlsError};
 use crate::token::{IssuerConfig, KeyRotation, TokenError, Tokens};
 use crate::{signing_time, user};
+use lineage::is_valid;
 pub use lineage::{Lineage, Predecessors};
 use rustls::pki_types::CertificateDer;
 use rustls::server::danger::ClientCertVerifier;
@@ -36,6 +38,10 @@ pub enum AuthorityError {
     Token(#[from] TokenError),
     #[error("cluster CA: {0}")]
     Tls(#[from] TlsError),
+    #[error(
+        "the old CA cannot sign another CA: its key does not match, or it limits the path length"
+    )]
+    CrossSigning,
 }
 
 /// The certificates and keys of an [`Authority`], as the datastore holds them (encrypted at rest).
@@ -52,6 +58,8 @@ pub struct AuthorityPem {
     pub cluster_predecessors: Predecessors,
     #[serde(default, skip_serializing_if = "Predecessors::is_empty")]
     pub front_proxy_predecessors: Predecessors,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inherited: Option<Inherited>,
 }
 
 impl AuthorityPem {
@@ -65,6 +73,7 @@ impl AuthorityPem {
     pub fn finished(mut self) -> Self {
         self.cluster_predecessors.trusted = None;
         self.front_proxy_predecessors.trusted = None;
+        self.inherited = None;
         self
     }
 }
@@ -80,6 +89,8 @@ pub struct Cas {
     pub cluster: Lineage,
     pub front_proxy: Lineage,
     pub tokens: Arc<Tokens>,
+    /// Verifies the certificates of the cluster that this one was migrated from.
+    pub(crate) inherited_clients: Option<Arc<dyn ClientCertVerifier>>,
 }
 
 impl Cas {
@@ -93,19 +104,29 @@ impl Cas {
         let mut tokens = Tokens::load(&pem.token_key, issuer)?;
         tokens.rotation.clone_from(&pem.token_rotation);
         tokens.config = config;
+        tokens.inherited.clone_from(&pem.inherited);
+        let verifier = |old: &Inherited| tls::chain_verifier(&parse_pem(&old.client_ca));
         Ok(Self {
+            inherited_clients: pem.inherited.as_ref().map(verifier).transpose()?,
             tokens: tokens.into(),
             cluster: Lineage::new(cluster.into(), pem.cluster_predecessors.clone())?,
             front_proxy: Lineage::new(front_proxy.into(), pem.front_proxy_predecessors.clone())?,
         })
     }
 
+    /// Whether a user's chain, leaf first, is valid now.
+    pub fn accepts_user(&self, chain: &[CertificateDer<'_>]) -> bool {
+        let inherited = self.inherited_clients.as_deref();
+        self.cluster.accepts(chain) || inherited.is_some_and(|old| is_valid(old, chain))
+    }
+
     fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
-        self.cluster.accepts(chain) || self.front_proxy.accepts(chain)
+        self.accepts_user(chain) || self.front_proxy.accepts(chain)
     }
 }
 
-const CLUSTER_CA: &str = "caravel-cluster-ca";
+/// The start of every cluster CA's common name.
+pub const CLUSTER_CA: &str = "caravel-cluster-ca";
 const FRONT_PROXY_CA: &str = "caravel-front-proxy-ca";
 
 /// The prefix of the common name of a peer certificate, with which servers authenticate to each other. The server's ID
@@ -141,10 +162,38 @@ impl Authority {
             cluster: first(CLUSTER_CA)?,
             front_proxy: first(FRONT_PROXY_CA)?,
             tokens: Tokens::create(issuer)?.into(),
+            inherited_clients: None,
         };
         Ok(Self {
             cas: watch::Sender::new(cas.into()),
         })
+    }
+
+    /// A new authority for a migrated cluster. The old server CA cross-signs its CA, and is not kept (ADR 103).
+    pub fn succeed(
+        old_cert: &str,
+        old_key: &str,
+        inherited: Inherited,
+    ) -> Result<Self, AuthorityError> {
+        let old_key = crate::encoding::pkcs8(old_key).unwrap_or_else(|| old_key.to_owned());
+        let old = Ca::load(old_cert, &old_key)?;
+        let (ca, cross_certificate) = old.successor(CLUSTER_CA, signing_time::now())?;
+        let pem = AuthorityPem {
+            cluster_cert: ca.cert_pem().to_owned(),
+            cluster_key: ca.key_pem().to_owned(),
+            cluster_predecessors: Predecessors {
+                trusted: None,
+                cross_certificates: vec![cross_certificate],
+            },
+            inherited: Some(inherited),
+            ..Self::create(DEFAULT_ISSUER)?.to_pem()
+        };
+        let authority = Self::load(&pem, DEFAULT_ISSUER)?;
+        let old_trust = tls::chain_verifier(&parse_pem(old_cert))?;
+        if !is_valid(&*old_trust, &parse_pem(&authority.issue_admin()?.cert_pem)) {
+            return Err(AuthorityError::CrossSigning);
+        }
+        Ok(authority)
     }
 
     pub fn load(pem: &AuthorityPem, issuer: &str) -> Result<Self, AuthorityError> {
@@ -164,6 +213,7 @@ impl Authority {
             token_rotation: cas.tokens.rotation.clone(),
             cluster_predecessors: cas.cluster.predecessors.clone(),
             front_proxy_predecessors: cas.front_proxy.predecessors.clone(),
+            inherited: cas.tokens.inherited.clone(),
         }
     }
 
@@ -181,6 +231,7 @@ impl Authority {
             token_rotation: cas.tokens.rotation.clone(),
             cluster_predecessors,
             front_proxy_predecessors,
+            inherited: cas.tokens.inherited.clone(),
         })
     }
 

@@ -2,6 +2,8 @@
 
 use base64::Engine as _;
 use rcgen::KeyPair;
+use rustls_pki_types::PrivateKeyDer;
+use rustls_pki_types::pem::PemObject as _;
 use x509_parser::asn1_rs::{
     Any, Class, FromDer as _, Header, Length, SerializeError, Tag, ToDer as _,
 };
@@ -45,6 +47,26 @@ pub(crate) fn ec_private_key(key: &KeyPair) -> Result<String, rcgen::Error> {
     ))
 }
 
+/// Converts a key as Go writes it, in PKCS #1 or RFC 5915, to PKCS #8. Returns `None` for any other key.
+pub(crate) fn pkcs8(key_pem: &str) -> Option<String> {
+    const VERSION: &[u8] = &[2, 1, 0];
+    /// The OID rsaEncryption, and no parameters.
+    const RSA: &[u8] = &[6, 9, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 1, 1, 1, 5, 0];
+    /// The OID id-ecPublicKey.
+    const EC: &[u8] = &[6, 7, 0x2a, 0x86, 0x48, 0xce, 0x3d, 2, 1];
+    let key = PrivateKeyDer::from_pem_slice(key_pem.as_bytes()).ok()?;
+    let algorithm = match &key {
+        PrivateKeyDer::Pkcs1(_) => der(Tag::Sequence, &[RSA]),
+        // The third member has the curve's OID.
+        PrivateKeyDer::Sec1(_) => der(Tag::Sequence, &[EC, member(key.secret_der(), 2)?]),
+        _ => return None,
+    };
+    let algorithm = algorithm.ok()?;
+    let wrapped = der(Tag::OctetString, &[key.secret_der()]).ok()?;
+    let whole = der(Tag::Sequence, &[VERSION, &algorithm, &wrapped]).ok()?;
+    Some(pem("PRIVATE KEY", &whole))
+}
+
 /// The content of one member of a DER sequence.
 fn member(sequence: &[u8], index: usize) -> Option<&[u8]> {
     let mut rest = Any::from_der(sequence).ok()?.1.data;
@@ -58,7 +80,6 @@ fn member(sequence: &[u8], index: usize) -> Option<&[u8]> {
 mod tests {
     use super::*;
     use crate::{Authority, certificate, tls, user_request};
-    use rustls::pki_types::{PrivateKeyDer, pem::PemObject as _};
     use rustls::sign::CertifiedKey;
     use x509_parser::asn1_rs::Oid;
 

@@ -3,6 +3,8 @@
 //! The format is `K10<SHA-256 of the cluster CA>::<id>:<secret>`, like k3s' secure token. The joining machine checks
 //! the CA against the hash before it sends the secret. The cluster stores only a salted hash of the secret, so a leaked
 //! database reveals no token.
+//!
+//! A *chosen secret* is any other text, which the administrator gives to all machines in advance (ADR 100).
 
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
@@ -14,6 +16,8 @@ use std::fmt;
 use std::str::FromStr;
 
 const PREFIX: &str = "K10";
+/// The ID under which a machine presents a chosen secret. No stored token has it, since it is not valid in a name.
+pub const CHOSEN_ID: &str = "(chosen)";
 /// Stored tokens are Secrets of this type in this namespace, so that `kubectl` can list and revoke them.
 pub const SECRET_TYPE: &str = "caravel.dev/join-token";
 pub const SECRET_NAMESPACE: &str = "kube-system";
@@ -30,17 +34,37 @@ pub fn secret_name(id: &str) -> String {
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "this is not a join token: expected K10<64 hex digits>::<id>:<secret>, as `caravel token create` prints it"
+    "this is not a join token: expected K10<64 hex digits>::<id>:<secret>, as `caravel token create` prints it, or a chosen secret that does not begin with K10"
 )]
 pub struct MalformedToken;
 
 /// A token in full, as the administrator copies it to the joining machine.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// SHA-256 of the cluster CA's certificate (DER), lower-case hex.
+    /// SHA-256 of the cluster CA's certificate (DER), lower-case hex. It is empty for a chosen secret, until a server has
+    /// proved that it knows the secret.
     pub ca_hash: String,
     pub id: String,
     pub secret: String,
+}
+
+impl JoinToken {
+    /// Parses the setting `token`, which is a full token or a chosen secret.
+    pub fn from_setting(text: &str) -> Result<Self, MalformedToken> {
+        let text = text.trim();
+        if text.is_empty() || text.starts_with(PREFIX) {
+            return text.parse();
+        }
+        Ok(Self {
+            ca_hash: String::new(),
+            id: CHOSEN_ID.to_owned(),
+            secret: text.to_owned(),
+        })
+    }
+
+    pub fn is_chosen(&self) -> bool {
+        self.id == CHOSEN_ID
+    }
 }
 
 impl fmt::Debug for JoinToken {
@@ -109,7 +133,7 @@ impl fmt::Display for Scope {
 pub struct StoredToken {
     pub id: String,
     /// `salt` and `hash` are in hex, and `hash` is SHA-256(salt || secret). The secret has 128 random bits, so one
-    /// round is enough.
+    /// round is enough. A chosen secret may be weak, so its hash is stored where the API does not serve it.
     pub salt: String,
     pub hash: String,
     /// Seconds since 1970; absent: does not expire.
@@ -221,6 +245,24 @@ mod tests {
         ] {
             let covers = (scope.covers(Scope::Node), scope.covers(Scope::Server));
             assert_eq!(covers, (node, server), "{scope:?}");
+        }
+    }
+
+    #[test]
+    fn a_setting_is_a_chosen_secret_unless_it_begins_like_a_token() {
+        let full = format!("K10{}::id:secret", "ab".repeat(32));
+        for (text, expected) in [
+            (" a b\n", Some((true, "a b"))),
+            ("id:secret", Some((true, "id:secret"))),
+            (full.as_str(), Some((false, "secret"))),
+            ("K10ab::id:secret", None),
+            ("\n", None),
+        ] {
+            let token = JoinToken::from_setting(text).ok();
+            let found = token
+                .as_ref()
+                .map(|token| (token.is_chosen(), token.secret.as_str()));
+            assert_eq!(found, expected, "{text}");
         }
     }
 

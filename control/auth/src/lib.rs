@@ -16,6 +16,7 @@ pub mod certificate;
 mod encoding;
 pub mod escalation;
 pub mod impersonation;
+pub mod inherited;
 pub mod join;
 pub mod node_authorizer;
 pub mod node_restriction;

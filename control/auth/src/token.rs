@@ -4,9 +4,11 @@
 //! exist with the same uid. Claims are upstream's (`pkg/serviceaccount/claims.go`), so any OIDC client can read them.
 
 mod es256;
+mod inherited;
 mod keys;
 mod verified;
 
+use crate::inherited::Inherited;
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 pub use keys::{KEY_ID, KeyRotation, PublicKey, key_id_of};
 use serde::{Deserialize, Serialize};
@@ -133,6 +135,7 @@ pub struct Tokens {
     pub(crate) config: IssuerConfig,
     public: PublicKey,
     pub(crate) rotation: Option<KeyRotation>,
+    pub(crate) inherited: Option<Inherited>,
     encoding: EncodingKey,
     decoding: DecodingKey,
     verified: Verified<Claims>,
@@ -166,6 +169,7 @@ impl Tokens {
             decoding: public.decoding()?,
             public,
             rotation: None,
+            inherited: None,
             verified: Verified::new(),
         })
     }
@@ -305,6 +309,12 @@ impl Tokens {
         let previous = self.previous().filter(is_named);
         let key_id = &previous.unwrap_or(&self.public).kid;
         let claims = self.verified.get(key_id, token, || {
+            let old = self.inherited.as_ref();
+            if let Some(claims) =
+                old.and_then(|old| inherited::claims(old, token, self.default_audiences()))
+            {
+                return Ok(claims);
+            }
             let mut rules = Validation::new(Algorithm::ES256);
             rules.validate_exp = false;
             rules.validate_aud = false;

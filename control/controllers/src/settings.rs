@@ -47,6 +47,8 @@ pub struct Settings {
     pub acme: bool,
     /// `None` with `--disable load-balancer`.
     pub load_balancer: Option<LoadBalancer>,
+    /// Whether the built-in local-path provisioner is enabled (no `--disable local-storage`).
+    pub local_storage: bool,
     /// The group versions that the API server serves without storing objects: the metrics APIs.
     pub answered: Vec<(&'static str, &'static str)>,
     /// The metrics of the work queues.
@@ -70,6 +72,8 @@ pub struct LoadBalancer {
 }
 
 impl Settings {
+    pub const TERMINATED_POD_THRESHOLD: usize = 12_500;
+
     /// How far back the leader must remember when it first saw each revision: the longest node timeout, plus a margin.
     pub(crate) fn observation_window(&self) -> Duration {
         let longest = self
@@ -90,13 +94,14 @@ impl Default for Settings {
             node_mask: 24,
             node_grace_seconds: 50,
             node_period_seconds: 5,
-            terminated_pod_threshold: 12_500,
+            terminated_pod_threshold: Self::TERMINATED_POD_THRESHOLD,
             event_ttl_seconds: 3600,
             api: None,
             ingress: false,
             ingress_nodes: Selector::everything(),
             acme: false,
             load_balancer: None,
+            local_storage: true,
             answered: Vec::new(),
             queues: QueueMetrics::default(),
             metrics: Arc::default(),

@@ -1,10 +1,9 @@
-//! Finds expiring certificates in TLS Secrets, and frontends (Ingresses and Gateways) whose certificate is invalid or
-//! cannot be issued.
+//! Finds expiring certificates in TLS Secrets, and frontends (Ingresses and Gateways) whose certificate cannot be
+//! issued.
 
 use crate::events;
-use crate::object::AnyObject;
 use crate::report::Finding;
-use crate::scan::{BRIEF, Certificate, Scan};
+use crate::scan::{Certificate, Scan};
 use caravel_api::time;
 use caravel_store::Entry;
 use jiff::Timestamp;
@@ -16,7 +15,7 @@ const LAST_PART: i64 = 5;
 /// Prefixes of the reasons of events about certificates.
 const REASONS: [&str; 5] = [
     "Certificate",
-    "InvalidCertificate",
+    "InvalidCertificateRequest",
     "AcmeNotConfigured",
     "HostNotOwned",
     "WildcardNotSupported",
@@ -70,7 +69,7 @@ fn of_secret(
     })
 }
 
-fn of_frontend<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
+fn of_frontend(scan: &Scan<'_>, entry: &Entry) -> Option<Finding> {
     let mut events = events::of(scan, entry).into_iter();
     let event = events
         .find(|event| {
@@ -80,30 +79,6 @@ fn of_frontend<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
         })
         .filter(events::Event::is_warning)?;
     let age = scan.age(event.last_seen());
-    if event.reason == "InvalidCertificate" {
-        // The controller repeats this event whenever the frontend or its Secret changes and the certificate is still invalid.
-        let name = event
-            .message
-            .strip_prefix("Secret ")
-            .and_then(|rest| rest.split(':').next());
-        let secret = name.and_then(|name| scan.get("secrets", &entry.meta.namespace, name));
-        let changed_since = |entry: &'a Entry| {
-            scan.parse::<AnyObject>(entry)
-                .is_some_and(|object| scan.age(object.metadata.changed()) + BRIEF < age)
-        };
-        let is_covered = secret.is_some_and(|secret| {
-            event.message.contains("does not exist")
-                || scan.is_reported(&scan.reference(secret))
-                || changed_since(secret)
-        });
-        if age > events::MAX_INTERVAL
-            || scan.age(entry.meta.created) <= BRIEF
-            || is_covered
-            || changed_since(entry)
-        {
-            return None;
-        }
-    }
     let extent = format!("reported {} ago", time::human(age));
     Some(Finding {
         extent,

@@ -31,6 +31,7 @@ const UNHEALTHY: &[(&str, &[&str], i64, Severity)] = &[
     ("Established", &["False"], GRACE, Problem),
     ("Accepted", &["False", "Unknown"], GRACE, Warning),
     ("ResolvedRefs", &["False"], GRACE, Warning),
+    ("Conflicted", &["True"], GRACE, Warning),
     ("Programmed", &["False"], STARTING, Warning),
     ("Ready", &["False", "Unknown"], STARTING, Warning),
     ("Available", &["False"], STARTING, Warning),
@@ -45,6 +46,8 @@ struct Status {
     conditions: Conditions,
     /// The status of each listener, if the object is a Gateway.
     listeners: Vec<AnyStatus>,
+    /// The status at each Gateway, if the object is a policy.
+    ancestors: Vec<AnyStatus>,
 }
 
 #[derive(Default, Deserialize)]
@@ -147,14 +150,12 @@ fn overdue_deletion<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
 
 fn unhealthy_condition<'a>(scan: &Scan<'a>, entry: &'a Entry) -> Option<Finding> {
     let status = scan.parse::<Object<IgnoredAny, Status>>(entry)?.status;
-    let of_listeners = status
-        .listeners
-        .iter()
-        .flat_map(|listener| listener.conditions.iter());
+    let parts = status.listeners.iter().chain(&status.ancestors);
+    let of_parts = parts.flat_map(|part| part.conditions.iter());
     status
         .conditions
         .iter()
-        .chain(of_listeners)
+        .chain(of_parts)
         .find_map(|condition| {
             let &(name, statuses, allowed, severity) = UNHEALTHY
                 .iter()

@@ -9,7 +9,9 @@ mod certificates;
 mod conditions;
 mod events;
 pub mod failure;
+mod ingresses;
 mod jobs;
+mod k3s;
 mod network;
 mod object;
 mod pods;
@@ -22,7 +24,7 @@ mod warnings;
 mod workloads;
 
 pub use report::{Finding, Fix, Reference, Report, Severity};
-pub use scan::{Certificate, Request};
+pub use scan::{BuiltIns, Certificate, Request};
 
 /// Blocks while it reads up to 256 MiB of JSON.
 pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Report {
@@ -35,8 +37,11 @@ pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Re
     jobs::check(&scan, &pods);
     pods.check(&scan);
     storage::check(&scan);
+    ingresses::check_refused(&scan);
     network::check(&scan, &pods, &idle_templates);
     certificates::check(&scan);
+    ingresses::check_degraded(&scan);
+    k3s::check(&scan);
     conditions::check_all_kinds(&scan);
     warnings::check(&scan, &pods.explained);
     scan.finish()

@@ -10,6 +10,7 @@
 
 use crate::report::{Finding, Reference, Report, truncated};
 use caravel_api::{Catalog, Kind, ObjectName, ResourceType, Selector};
+use caravel_controllers::Cluster;
 use caravel_store::{Entry, Snapshot};
 use jiff::Timestamp;
 use serde::de::DeserializeOwned;
@@ -29,6 +30,8 @@ const BUDGET: usize = 256 << 20;
 const NAMESPACE_BUDGET: usize = 32 << 20;
 /// The cost of visiting an object without parsing it.
 pub(crate) const VISIT: usize = 64;
+/// How many times faster it is to search JSON for a text than to parse it.
+const SEARCH_SPEEDUP: usize = 16;
 const MAX_FINDINGS: usize = 500;
 /// The most findings of one namespace in a cluster-wide report, so that one tenant's do not hide the others'.
 const MAX_OF_A_NAMESPACE: usize = 50;
@@ -47,6 +50,25 @@ pub struct Request<'a> {
     pub certificates: &'a [Certificate],
     /// The Services for which every proxied request of the last minute got a 5xx response.
     pub failing_services: &'a BTreeSet<ObjectName>,
+    pub built_ins: BuiltIns,
+}
+
+/// Which built-in components are enabled.
+#[derive(Clone, Copy)]
+pub struct BuiltIns {
+    pub dns: bool,
+    pub ingress: bool,
+    pub load_balancer: bool,
+    pub local_storage: bool,
+}
+
+impl BuiltIns {
+    pub const ALL: Self = Self {
+        dns: true,
+        ingress: true,
+        load_balancer: true,
+        local_storage: true,
+    };
 }
 
 /// The certificate of a TLS Secret. Times are seconds since 1970.
@@ -61,6 +83,8 @@ pub(crate) type Index = (&'static str, fn(&Arc<Entry>) -> Vec<String>);
 
 pub(crate) struct Scan<'a> {
     pub request: &'a Request<'a>,
+    /// The snapshot, for the controllers' functions. Their caller checks the viewer's permissions and charges the work.
+    pub cluster: Cluster,
     snapshot: &'a Snapshot,
     catalog: &'a Catalog,
     /// The kinds in scope by resource name, each with the cached result of `may_list`.
@@ -80,6 +104,7 @@ impl<'a> Scan<'a> {
         });
         Scan {
             request,
+            cluster: snapshot.clone().into(),
             snapshot,
             catalog,
             kinds: in_scope
@@ -145,6 +170,23 @@ impl<'a> Scan<'a> {
     ) -> impl Iterator<Item = (&'a Arc<Entry>, T)> {
         self.list(resource)
             .filter_map(|entry| Some((entry, self.parse(entry)?)))
+    }
+
+    /// As [`Self::objects`], but parses only those whose JSON contains a rare text.
+    pub fn mentioning<T: DeserializeOwned>(
+        &self,
+        resource: &str,
+        text: &str,
+    ) -> Vec<(&'a Arc<Entry>, T)> {
+        let mut found = Vec::new();
+        for entry in self.list(resource) {
+            if self.spend(entry, entry.json.len() / SEARCH_SPEEDUP)
+                && std::str::from_utf8(&entry.json).is_ok_and(|json| json.contains(text))
+            {
+                found.extend(self.parse(entry).map(|object| (entry, object)));
+            }
+        }
+        found
     }
 
     pub fn covers(&self, namespace: &str) -> bool {

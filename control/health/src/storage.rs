@@ -1,4 +1,4 @@
-//! Finds claims that are lost, unbound or not expanded, volumes that could not be reclaimed or backed up, and wrong backup settings.
+//! Finds claims that are lost, unbound or not expanded, volumes that could not be reclaimed or backed up, and wrong StorageClasses.
 
 use crate::backups::{Destination, Fault, Reason, fault_of_class};
 use crate::events;
@@ -6,6 +6,7 @@ use crate::object::{Conditions, Labels, Object};
 use crate::report::{Finding, Fix, Reference};
 use crate::scan::{BRIEF, GRACE, STARTING, Scan};
 use caravel_api::Quantity;
+use caravel_api::storage::{LOCAL_PATH, default_class, is_default, local_path_parameters};
 use caravel_backup::Policy;
 use caravel_store::Entry;
 use k8s_openapi::api::core::v1::PersistentVolume;
@@ -73,26 +74,52 @@ pub(crate) fn check(scan: &Scan<'_>) {
     }
 }
 
-/// Reports wrong backup settings, and returns the destination of each StorageClass with valid ones. The volumes of
+/// Reports wrong settings, and returns the destination of each StorageClass with valid backups. The volumes of
 /// other classes are not checked, because nothing updates their backup records once backups are turned off.
 fn check_classes<'a>(scan: &Scan<'a>) -> BTreeMap<&'a str, Destination> {
     let mut destinations = BTreeMap::new();
-    for entry in scan.list("storageclasses.storage.k8s.io") {
-        let Some(class) = scan.decode::<StorageClass>(entry) else {
-            continue;
-        };
-        if let Some(fault) = fault_of_class(&class) {
-            let about = scan.reference(entry);
+    let entries = scan.list("storageclasses.storage.k8s.io");
+    let classes = Vec::from_iter(
+        entries.filter_map(|entry| Some((entry, scan.decode::<StorageClass>(entry)?))),
+    );
+    let default = default_class(classes.iter().map(|(_, class)| &**class));
+    for &(entry, ref class) in &classes {
+        let about = scan.reference(entry);
+        let found = fault_of_class(class)
+            .map(|fault| finding(&about, fault.reason, fault.cause))
+            .or_else(|| unused(scan, &about, class, default));
+        if let Some(found) = found {
             scan.add(Finding {
-                fix: Fix::Edit(about.clone()),
-                ..finding(&about, fault.reason, fault.cause)
+                fix: Fix::Edit(about),
+                ..found
             });
         }
-        if let Ok(Some(policy)) = Policy::of(&class) {
+        if let Ok(Some(policy)) = Policy::of(class) {
             destinations.insert(entry.meta.name.as_str(), Destination::read(scan, policy));
         }
     }
     destinations
+}
+
+/// Reports a class that gets no volumes, or that is marked as the default in vain.
+fn unused(
+    scan: &Scan<'_>,
+    about: &Reference,
+    class: &StorageClass,
+    default: Option<&StorageClass>,
+) -> Option<Finding> {
+    if scan.request.built_ins.local_storage
+        && class.provisioner == LOCAL_PATH
+        && let Err(why) = local_path_parameters(class)
+    {
+        let cause = format!("It gets no volumes: the {why}.");
+        return Some(Finding::warning(about, "InvalidParameters", cause));
+    }
+    let winner = default?.metadata.name.as_deref()?;
+    (is_default(&class.metadata) && winner != about.name).then(|| {
+        let cause = format!("It is marked as the default, but claims without a class get {winner}, which is marked too.");
+        Finding::warning(about, "SeveralDefaults", cause)
+    })
 }
 
 fn faulty_backup<'a>(

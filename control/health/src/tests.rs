@@ -1,7 +1,7 @@
 //! Runs the cases of `cases.txt`, and tests the rights and the limits of a diagnosis.
 
 use crate::failure::{Question, Voter, predict};
-use crate::{Certificate, Finding, Report, Request, diagnose};
+use crate::{BuiltIns, Certificate, Finding, Report, Request, diagnose};
 use caravel_api::{Encoded, KINDS, Key, ObjectName};
 use caravel_scheduler::cache::deadline::Deadline;
 use caravel_store::Snapshot;
@@ -70,6 +70,7 @@ fn report(
         is_overdue: &|| false,
         certificates,
         failing_services: &[ObjectName::new("ns", "failing")].into(),
+        built_ins: BuiltIns::ALL,
     };
     diagnose(snapshot, &request)
 }
@@ -178,6 +179,32 @@ fn a_report_does_not_depend_on_objects_that_the_viewer_may_not_list() {
 }
 
 #[test]
+fn nothing_is_reported_for_a_disabled_component() {
+    let cases = cases(CASES).into_iter();
+    let mut cases = cases
+        .filter(|(case, _)| case.starts_with("# Built in:"))
+        .peekable();
+    assert!(cases.peek().is_some());
+    for (case, snapshot) in cases {
+        let request = Request {
+            namespace: None,
+            now: Timestamp::from_second(NOW).unwrap(),
+            may_list: &|_| true,
+            is_overdue: &|| false,
+            certificates: &[],
+            failing_services: &[].into(),
+            built_ins: BuiltIns {
+                dns: false,
+                ingress: false,
+                load_balancer: false,
+                local_storage: false,
+            },
+        };
+        assert!(diagnose(&snapshot, &request).findings.is_empty(), "{case}");
+    }
+}
+
+#[test]
 fn one_namespace_cannot_hide_the_findings_of_others() {
     let failed = |name: String, bytes: usize| {
         object(&format!(
@@ -261,6 +288,7 @@ fn the_cost_of_a_failure_is_predicted() {
             is_overdue: &|| false,
             certificates: &[],
             failing_services: &[].into(),
+            built_ins: BuiltIns::ALL,
         };
         let question = Question {
             machine: None,

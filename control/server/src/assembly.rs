@@ -50,7 +50,7 @@ impl Assembly {
         dialer: Dialer,
         cluster: Option<ClusterService>,
     ) -> Result<Self> {
-        authority.set_issuer(&config.service_accounts)?;
+        authority.set_issuer(&config.cluster.service_accounts())?;
         let gathering = Gathering::new(store.clone(), &config.metrics)?;
         let registry = Registry::new();
         let refusals = Arc::new(Refusals::default());
@@ -60,14 +60,14 @@ impl Assembly {
         let api = ApiServer::new(Config {
             store: store.clone(),
             authority: authority.clone(),
-            service_cidr: config.service_cidr.to_string(),
-            node_ports: config.node_ports.clone(),
+            service_cidr: config.cluster.service_cidr.to_string(),
+            node_ports: config.cluster.service_node_port_range.clone(),
             extra_routes: vec![
                 node_feed.clone(),
                 Arc::new(PolicyFeed::new(store.clone())),
                 Arc::new(CertificateFeed::new(
                     store.clone(),
-                    config.ingress_nodes.clone(),
+                    config.cluster.ingress_node_selector.clone(),
                 )),
                 Arc::new(LogSearch::new(dialer.clone())),
             ],
@@ -77,11 +77,10 @@ impl Assembly {
             metrics: registry.clone(),
             advertise: SocketAddr::new(config.advertise, config.listen.port()).to_string(),
             audit: config.audit_log.clone(),
-            computed: gathering.apis(),
+            computed: gathering.apis(&config.cluster),
             admission: AdmissionSettings {
-                cluster_cidr: Some(config.cluster_cidr),
                 api_port: Some(config.listen.port()),
-                ..config.admission
+                ..config.cluster.admission()
             },
             authentication: config.authentication.clone(),
             ui: crate::ui::new(&config, store.clone(), &gathering),
@@ -100,7 +99,7 @@ impl Assembly {
             api: api.clone(),
         }));
         settings.busy_pods = gathering.signals().busy_pods.clone();
-        for group in gathering.apis() {
+        for group in gathering.apis(&config.cluster) {
             let versions = group.versions().iter();
             settings
                 .answered
@@ -161,8 +160,8 @@ pub(crate) async fn retry_temporary<F: Future<Output = Result<()>>>(
 }
 
 fn warn_of_weak_ingress_selector(config: &ServerConfig) {
-    if !config.ingress_nodes.is_empty() && node_restriction::can_match_itself(&config.ingress_nodes)
-    {
+    let selector = &config.cluster.ingress_node_selector;
+    if !selector.is_empty() && node_restriction::can_match_itself(selector) {
         Warning::notice(
             "any node can give itself labels that match ingress-node-selector, and then gets the TLS keys of all Ingresses",
             "require a label under node-role.kubernetes.io/ or node-restriction.kubernetes.io/",
@@ -179,22 +178,30 @@ fn join(
 ) -> JoinService {
     JoinService {
         refusals: refusals.clone(),
+        secrets: crate::join::secrets::configured(config),
+        attempts: Default::default(),
         store: store.clone(),
         authority: authority.clone(),
         cluster: ClusterConfig {
-            cluster_cidr: config.cluster_cidr.to_string(),
-            service_cidr: config.service_cidr.to_string(),
+            cluster_cidr: config.cluster.cluster_cidr.to_string(),
+            service_cidr: config.cluster.service_cidr.to_string(),
             dns_ip: config.dns_ip().to_string(),
-            domain: config.domain.clone(),
+            domain: config.cluster.cluster_domain.clone(),
             // Each join response fills in the current servers.
             servers: Vec::new(),
             authoritative: false,
+            network: None,
         },
         settings: config.settings.running.clone(),
         names: (config.tls_sans.iter().cloned())
-            .chain(config.api_address.map(|address| address.to_string()))
+            .chain(
+                config
+                    .cluster
+                    .api_address
+                    .map(|address| address.to_string()),
+            )
             .collect(),
-        api_address: config.api_address,
+        api_address: config.cluster.api_address,
     }
 }
 
@@ -228,22 +235,26 @@ fn controller_settings(
     };
     Settings {
         signer: Some(Signer(Arc::new(sign))),
-        cluster_cidr: config.cluster_cidr,
+        cluster_cidr: config.cluster.cluster_cidr,
         acme: config.acme.is_some(),
         api: Some(ApiService {
             ip: config.kubernetes_ip(),
             servers: Arc::new(move || crate::liveness::servers(&store)),
         }),
         node_grace_seconds: config
-            .admission
+            .cluster
+            .admission()
             .node_grace_seconds
             .unwrap_or(defaults.node_grace_seconds),
-        terminated_pod_threshold: config.terminated_pod_threshold,
-        ingress: config.ingress,
-        ingress_nodes: config.ingress_nodes.clone(),
-        load_balancer: config.load_balancer.clone().map(|pools| LoadBalancer {
-            pools,
-            api_address: config.api_address,
+        terminated_pod_threshold: config.cluster.terminated_pod_gc_threshold,
+        ingress: config.cluster.is_enabled(crate::config::Component::Ingress),
+        local_storage: config
+            .cluster
+            .is_enabled(crate::config::Component::LocalStorage),
+        ingress_nodes: config.cluster.ingress_node_selector.clone(),
+        load_balancer: config.cluster.load_balancer().map(|pools| LoadBalancer {
+            pools: pools.to_vec(),
+            api_address: config.cluster.api_address,
             // These are reserved even while nothing listens on them, because a program that restarts must find its port free.
             reserved_ports: vec![
                 (Port::tcp(22), "SSH"),
@@ -252,7 +263,7 @@ fn controller_settings(
                 (Port::tcp(10250), "the kubelet API"),
                 (Port::udp(8472), "VXLAN"),
             ],
-            node_ports: config.node_ports.clone(),
+            node_ports: config.cluster.service_node_port_range.clone(),
         }),
         ..defaults
     }

@@ -47,6 +47,10 @@ fn encoded(pem: AuthorityPem) -> Result<Encoded> {
     Ok(Encoded::new(record.to_string())?)
 }
 
+pub(crate) fn record(pem: AuthorityPem) -> Result<(Key, Encoded)> {
+    Ok((Key::from(KEY), encoded(pem)?))
+}
+
 pub(crate) fn revision(snapshot: &Snapshot) -> Option<Revision> {
     snapshot.entry(&Key::from(KEY)).map(|entry| entry.revision)
 }
@@ -112,7 +116,7 @@ pub(crate) fn serving(
     authority: &Arc<Authority>,
     config: &ServerConfig,
 ) -> Result<Arc<rustls::ServerConfig>> {
-    let domain = &config.domain;
+    let domain = &config.cluster.cluster_domain;
     let mut dns: Vec<String> = [
         "kubernetes",
         "kubernetes.default",
@@ -129,7 +133,7 @@ pub(crate) fn serving(
         config.advertise,
         config.kubernetes_ip(),
     ];
-    ips.extend(config.api_address);
+    ips.extend(config.cluster.api_address);
     if !config.listen.ip().is_unspecified() {
         ips.push(config.listen.ip());
     }

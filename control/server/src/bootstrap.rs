@@ -4,7 +4,9 @@
 //! It runs at every start and creates what is missing. Of existing objects it updates only the default RBAC policy, as
 //! upstream does, and the ServiceCIDR.
 
-use crate::config::ServerConfig;
+mod disabled;
+
+use crate::config::{Component, ServerConfig};
 use anyhow::{Context, Result};
 use caravel_api::storage::{LOCAL_PATH, is_default};
 use caravel_api::{ApiError, Kind, ObjectMetaExt, ObjectName, ResourceType};
@@ -15,7 +17,7 @@ use caravel_exporter::warnings::Warning;
 use caravel_host::PerHost;
 use caravel_store::{NoQuorum, Store};
 use k8s_openapi::api::certificates::v1::ClusterTrustBundle;
-use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
 use k8s_openapi::api::rbac::v1::{
     ClusterRole, ClusterRoleBinding, PolicyRule, Role, RoleBinding, Subject,
@@ -25,6 +27,8 @@ use serde_json::{Value, json};
 use std::sync::Arc;
 
 const NAMESPACES: &[&str] = &["default", "kube-system", "kube-public", "kube-node-lease"];
+const MANAGER: &str = "kube-apiserver";
+const LOCAL_PATH_CLASS: &str = "local-path";
 const AUTOUPDATE: &str = "rbac.authorization.kubernetes.io/autoupdate";
 
 /// Creates or reconciles all built-in objects.
@@ -33,9 +37,7 @@ pub(crate) async fn bootstrap(
     config: &ServerConfig,
     authority: &Authority,
 ) -> Result<()> {
-    let verbs = api
-        .internal(UserInfo::apiserver(), None)
-        .manager("kube-apiserver");
+    let verbs = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
     warn_of_overlap(config);
     for name in NAMESPACES {
         let object =
@@ -46,7 +48,12 @@ pub(crate) async fn bootstrap(
     service_cidr(&verbs, api.store(), config).await?;
     let (api_service, dns_service) = services(config);
     ensure(&verbs, "", "services", "default", api_service).await?;
-    ensure(&verbs, "", "services", "kube-system", dns_service).await?;
+    if config.cluster.is_enabled(Component::Dns) {
+        ensure(&verbs, "", "services", "kube-system", dns_service).await?;
+    } else {
+        let name = ObjectName::new("kube-system", "kube-dns");
+        disabled::delete::<Service>(&verbs, api.store(), &name).await?;
+    }
     dns_settings_reader(&verbs).await?;
     for (name, value) in caravel_registry::policy::priority_class::SYSTEM {
         let class = json!({ "metadata": { "name": name }, "value": value });
@@ -69,7 +76,13 @@ pub(crate) async fn bootstrap(
         bundle,
     )
     .await?;
-    local_path(&verbs, api.store()).await
+    if config.cluster.is_enabled(Component::LocalStorage) {
+        local_path(&verbs, api.store()).await?;
+    } else {
+        let name = ObjectName::cluster(LOCAL_PATH_CLASS);
+        disabled::delete::<StorageClass>(&verbs, api.store(), &name).await?;
+    }
+    class_reader(&verbs).await
 }
 
 const TRUST_BUNDLE: &str = "kubernetes.io:kube-apiserver-serving:";
@@ -83,9 +96,7 @@ fn trust_bundle(authority: &Authority) -> Value {
 
 /// Updates the published CAs after a step of a rotation. Nodes renew their certificates when the trust bundle changes.
 pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> Result<()> {
-    let verbs = api
-        .internal(UserInfo::apiserver(), None)
-        .manager("kube-apiserver");
+    let verbs = api.internal(UserInfo::apiserver(), None).manager(MANAGER);
     let snapshot = api.store().snapshot();
     let mut wanted: ConfigMap = caravel_codec::from_value(&extension_authentication(authority))?;
     wanted.metadata.namespace = Some("kube-system".to_owned());
@@ -135,7 +146,13 @@ pub(crate) async fn publish_cas(api: &Arc<ApiServer>, authority: &Authority) -> 
 /// Reconciles the default ServiceCIDR. A second IP family may be added, but the first cannot change. Its annotations
 /// carry cluster-wide settings to the nodes, such as pod encryption.
 async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) -> Result<()> {
-    let wanted = Vec::from_iter(config.service_cidr.iter().map(|range| range.to_string()));
+    let wanted = Vec::from_iter(
+        config
+            .cluster
+            .service_cidr
+            .iter()
+            .map(|range| range.to_string()),
+    );
     let stored = (store.snapshot()).get::<ServiceCIDR>(&ObjectName::cluster("kubernetes"))?;
     let has = stored
         .as_ref()
@@ -149,7 +166,7 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
         );
         let message = format!(
             "this server's service-cidr {} is not the cluster's, {}",
-            config.service_cidr,
+            config.cluster.service_cidr,
             has.join(",")
         );
         caravel_exporter::warnings::Warning::problem(
@@ -160,18 +177,18 @@ async fn service_cidr(verbs: &Internal, store: &Store, config: &ServerConfig) ->
     }
     let object = json!({"metadata": {"name": "kubernetes"}, "spec": {"cidrs": wanted}});
     let mut object: ServiceCIDR = caravel_codec::from_value(&object)?;
-    set_embedded_registry(&mut object, config.embedded_registry);
+    set_embedded_registry(&mut object, config.cluster.embedded_registry);
     let set_encryption = |object: &mut ServiceCIDR| {
-        config.pod_encryption.as_ref().is_some_and(|value| {
+        config.pod_encryption().is_some_and(|value| {
             let annotations = object.metadata.annotations.get_or_insert_default();
             let key = caravel_net::node::POD_ENCRYPTION.to_owned();
-            annotations.insert(key, value.clone()).as_ref() != Some(value)
+            annotations.insert(key, value.clone()) != Some(value)
         })
     };
     set_encryption(&mut object);
     set_node_settings(&mut object, store);
     create_or_update(verbs, &object, stored.as_deref(), |found| {
-        let has_changed = set_embedded_registry(found, config.embedded_registry);
+        let has_changed = set_embedded_registry(found, config.cluster.embedded_registry);
         let is_switched = set_encryption(found);
         let is_published = set_node_settings(found, store);
         let cidrs = found
@@ -194,7 +211,13 @@ fn set_node_settings(object: &mut ServiceCIDR, store: &Store) -> bool {
     let value =
         caravel_rpc::node_settings(&stored.cluster_cidr, &stored.service_cidr, &stored.domain);
     let annotations = object.metadata.annotations.get_or_insert_default();
-    annotations.insert(caravel_rpc::NODE_SETTINGS.into(), value.clone()) != Some(value)
+    let before = annotations.clone();
+    annotations.insert(caravel_rpc::NODE_SETTINGS.into(), value);
+    annotations.insert(
+        caravel_rpc::NODE_NETWORK.into(),
+        stored.network.unwrap_or_default(),
+    );
+    *annotations != before
 }
 
 /// Publishes the setting on the default ServiceCIDR, which every node watches. Returns whether that changed the object.
@@ -218,15 +241,17 @@ async fn local_path(verbs: &Internal, store: &Store) -> Result<()> {
     let class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass",
         "metadata": {
-            "name": "local-path",
+            "name": LOCAL_PATH_CLASS,
             "annotations": { "storageclass.kubernetes.io/is-default-class": default.to_string() },
         },
         "provisioner": LOCAL_PATH, "reclaimPolicy": "Delete", "volumeBindingMode": "WaitForFirstConsumer",
         "allowVolumeExpansion": true,
     });
-    ensure(verbs, "storage.k8s.io", "storageclasses", "", class).await?;
+    ensure(verbs, "storage.k8s.io", "storageclasses", "", class).await
+}
 
-    // Nodes report the free space of each class's directory.
+/// Lets nodes read the StorageClasses, to report the free space of each class's directory.
+async fn class_reader(verbs: &Internal) -> Result<()> {
     let (group, name) = ("rbac.authorization.k8s.io", "system:local-path-node");
     let rule = json!({"apiGroups": ["storage.k8s.io"], "resources": ["storageclasses"], "verbs": ["list", "watch"]});
     let role = json!({"metadata": {"name": name}, "rules": [rule]});
@@ -256,7 +281,11 @@ async fn dns_settings_reader(verbs: &Internal) -> Result<()> {
 /// Warns, until the next restart, if the server's own address is in the pod or Service range.
 fn warn_of_overlap(config: &ServerConfig) {
     static WARNED: PerHost<std::sync::Once> = PerHost::new(std::sync::Once::new);
-    let mut ranges = config.cluster_cidr.iter().chain(config.service_cidr.iter());
+    let mut ranges = config
+        .cluster
+        .cluster_cidr
+        .iter()
+        .chain(config.cluster.service_cidr.iter());
     let address = config.advertise;
     if let Some(range) = ranges.find(|range| range.contains(&address)) {
         let message = format!(

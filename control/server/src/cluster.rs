@@ -73,7 +73,7 @@ impl ClusterService {
             data_dir: config.data_dir.clone(),
             shared_flags: config.shared_flags(),
             shared_url: config.shared_url(),
-            server_token: crate::node_token::configured(config),
+            server_token: crate::join::server_token::configured(config),
             flushes: Arc::default(),
             watches: Arc::new(Semaphore::new(WATCHES)),
             stop,

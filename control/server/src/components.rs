@@ -67,7 +67,7 @@ pub(crate) fn in_memory(
                 store: store.clone(),
                 executor: executor.clone(),
                 api: executor.clone(),
-                tuning: config.autoscaler.clone(),
+                tuning: config.cluster.autoscaler(),
                 timelines: gathering.timelines(),
                 signals: gathering.signals(),
             },
@@ -188,7 +188,7 @@ pub(crate) fn with_io(
         ),
         Component::restarting("raft-level", membership.clone(), level::follow),
     ];
-    if config.api_address.is_some() {
+    if config.cluster.api_address.is_some() {
         list.push(Component::restarting(
             "quorum-contact",
             (store.clone(), config.quorum_contact.clone()),

@@ -1,17 +1,21 @@
 //! A server's configuration: plain data, which the program builds from its file, flags and environment.
 
+mod cluster;
+mod declare;
+pub mod duration;
+mod value;
+
+pub use cluster::{ClusterSettings, Component, DECLARATIONS, Overlay, PodNetwork};
+pub use declare::{Declaration, InvalidValue, Kind, Values};
+pub use value::{Form, Parser};
+
 use caravel_adapter::PrometheusConfig;
-use caravel_api::Selector;
-use caravel_apiserver::AdmissionSettings;
 use caravel_apiserver::AuditLog;
 use caravel_auth::token::IssuerConfig;
-use caravel_controllers::autoscaling::Tuning;
 use caravel_net::{Cidrs, Pool, nth};
 use caravel_store::Timing;
-use ipnet::{IpNet, Ipv4Net};
-use std::collections::BTreeMap;
+use ipnet::IpNet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -31,39 +35,29 @@ pub struct ServerConfig {
     /// The servers of a cluster to join, as `https://IP:6443`. `None` creates a new cluster. Only the first start uses
     /// it.
     pub join: Option<Vec<String>>,
-    /// The token to join with.
+    /// The token to join with. If it is the chosen secret of the cluster, it also admits other machines.
     pub join_token: Option<String>,
+    /// A chosen secret that admits only nodes.
+    pub agent_token: Option<String>,
     /// The time between scheduled snapshots; zero disables them. The next two fields say how many are kept, and where.
     pub snapshot_interval: std::time::Duration,
     pub snapshot_retention: usize,
     pub snapshot_dir: Option<PathBuf>,
-    /// Raft's heartbeat interval and minimum election timeout, in milliseconds. They are the same on all servers.
-    pub heartbeat_ms: u64,
-    pub election_ms: u64,
     /// The address at which nodes and pods reach this server. The default, loopback, is refused: the program finds the machine's own.
     pub advertise: IpAddr,
     /// This server's name.
     pub name: String,
     /// Further names and addresses of the serving certificate.
     pub tls_sans: Vec<String>,
-    /// The pod network.
-    pub cluster_cidr: Cidrs,
-    /// The range of Services' cluster IPs.
-    pub service_cidr: Cidrs,
-    /// The cluster's DNS domain.
-    pub domain: String,
-    /// The port range of NodePort Services.
-    pub node_ports: RangeInclusive<u16>,
-    /// A join token chosen by the administrator (`K10<hash>::<id>:<secret>`, or `<id>:<secret>`); one is made otherwise.
+    /// A join token chosen by the administrator (`K10<hash>::<id>:<secret>`, `<id>:<secret>` or a secret); one is made otherwise.
     pub token: Option<String>,
     /// Whether this machine also runs a node, which joins with the token in [`ServerConfig::node_token_path`].
     pub node_beside: bool,
     /// Where the administrator's kubeconfig is written; `<etc>/kubeconfig.yaml` by default.
     pub kubeconfig: Option<PathBuf>,
+    pub kubeconfig_access: FileAccess,
     /// The server's URL in that file; `https://127.0.0.1:<port>` by default where the server listens there.
     pub kubeconfig_server: Option<String>,
-    /// The settings of admission, including the grace period for failed nodes.
-    pub admission: AdmissionSettings,
     /// OIDC providers.
     pub authentication: caravel_apiserver::AuthenticationSettings,
     /// Where scheduled backups are uploaded.
@@ -75,40 +69,36 @@ pub struct ServerConfig {
     pub audit_log: Option<AuditLog>,
     /// Where custom and external metrics come from.
     pub metrics: MetricsConfig,
-    /// How pods are scaled by their metrics (`--horizontal-pod-autoscaler-*`).
-    pub autoscaler: Tuning,
-    /// The issuer of service account tokens.
-    pub service_accounts: IssuerConfig,
-    /// Terminated pods above this number are deleted; 0 keeps all.
-    pub terminated_pod_threshold: usize,
     /// Bytes of stored objects that this server can hold. `None` derives the quota from its memory.
     pub datastore_quota: Option<u64>,
-    /// Whether the built-in Ingress controller is enabled.
-    pub ingress: bool,
-    /// The nodes that serve Ingresses (`--ingress-node-selector`).
-    pub ingress_nodes: Selector,
     /// The CA for automatic certificates (`--acme-*`).
     pub acme: Option<caravel_acme::Config>,
-    /// The pools of the built-in load balancer; `None` if it is disabled.
-    pub load_balancer: Option<Vec<Pool>>,
-    /// Whether all nodes exchange images.
-    pub embedded_registry: bool,
-    /// A virtual IP for the API, which one server at a time holds (`--api-address`).
-    pub api_address: Option<IpAddr>,
-    /// `wireguard` or `none`. Without a value, the cluster keeps what it has.
-    pub pod_encryption: Option<String>,
     /// With `api_address`, the server reports here when a quorum last confirmed it.
     pub quorum_contact: watch::Sender<Option<crate::QuorumContact>>,
     /// The health of the components, including those that the caller runs beside the server.
     pub components: caravel_supervisor::Statuses,
     /// Profiles and extenders (`--scheduler-config`).
     pub scheduler: Arc<caravel_scheduler::Config>,
+    /// The cluster-wide settings that this server runs with.
+    pub cluster: ClusterSettings,
     /// Set by [`ServerConfig::inheriting`].
     pub settings: LocalSettings,
 }
 
-/// Values by flag name, written as on a command line. An empty value means "none".
-pub type Values = BTreeMap<String, String>;
+/// The permissions of a file that holds credentials.
+#[derive(Clone, Copy, Debug)]
+pub struct FileAccess {
+    pub mode: u32,
+    /// The ID of the file's group, if it is not the server's own.
+    pub group: Option<u32>,
+}
+
+impl FileAccess {
+    pub const PRIVATE: Self = Self {
+        mode: 0o600,
+        group: None,
+    };
+}
 
 /// One server's view of the cluster-wide settings.
 #[derive(Clone, Debug, Default)]
@@ -186,44 +176,30 @@ impl Default for ServerConfig {
             peer_port: 2380,
             join: None,
             join_token: None,
+            agent_token: None,
             snapshot_interval: std::time::Duration::from_secs(12 * 3600),
             snapshot_retention: 5,
             snapshot_dir: None,
-            heartbeat_ms: Timing::HEARTBEAT_MS,
-            election_ms: Timing::ELECTION_MS,
             advertise: IpAddr::V4(Ipv4Addr::LOCALHOST),
             name: "server".to_owned(),
             tls_sans: Vec::new(),
-            cluster_cidr: IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 42, 0, 0), 16)).into(),
-            service_cidr: IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 43, 0, 0), 16)).into(),
-            domain: "cluster.local".to_owned(),
-            node_ports: 30000..=32767,
             token: None,
             node_beside: false,
             kubeconfig: None,
+            kubeconfig_access: FileAccess::PRIVATE,
             kubeconfig_server: None,
-            admission: AdmissionSettings::default(),
             authentication: Default::default(),
             snapshot_s3: None,
             manifests_dir: None,
             ui: Default::default(),
             audit_log: None,
             metrics: MetricsConfig::default(),
-            autoscaler: Tuning::default(),
-            service_accounts: IssuerConfig::default(),
-            terminated_pod_threshold: caravel_controllers::Settings::default()
-                .terminated_pod_threshold,
             datastore_quota: None,
-            ingress: true,
-            ingress_nodes: Selector::everything(),
             acme: None,
-            embedded_registry: false,
-            load_balancer: Some(Vec::new()),
-            api_address: None,
-            pod_encryption: None,
             quorum_contact: watch::Sender::default(),
             components: Default::default(),
             scheduler: Arc::default(),
+            cluster: ClusterSettings::default(),
             settings: LocalSettings::default(),
         }
     }
@@ -238,10 +214,12 @@ impl ServerConfig {
         self.check_ranges()?;
         self.check_api_address()?;
         self.check_issuers()?;
-        if self.heartbeat_ms < 10 || self.election_ms < self.heartbeat_ms * 5 {
+        if self.cluster.heartbeat_interval < 10
+            || self.cluster.election_timeout < self.cluster.heartbeat_interval * 5
+        {
             return Err(ServerConfigError::Timing {
-                heartbeat: self.heartbeat_ms,
-                election: self.election_ms,
+                heartbeat: self.cluster.heartbeat_interval,
+                election: self.cluster.election_timeout,
             });
         }
         if self.advertise.is_unspecified() || self.advertise.is_loopback() {
@@ -251,7 +229,7 @@ impl ServerConfig {
     }
 
     fn check_ranges(&self) -> Result<(), ServerConfigError> {
-        let (pods, services) = (self.cluster_cidr, self.service_cidr);
+        let (pods, services) = (self.cluster.cluster_cidr, self.cluster.service_cidr);
         if !pods.families().eq(services.families()) {
             return Err(ServerConfigError::Families(
                 pods.to_string(),
@@ -272,7 +250,7 @@ impl ServerConfig {
             if cluster.prefix_len() >= node_bits {
                 return Err(ServerConfigError::ClusterSize(cluster, node_bits));
             }
-            for pool in self.load_balancer.iter().flatten() {
+            for pool in self.cluster.load_balancer().unwrap_or_default() {
                 if let Some(range) = [cluster, service]
                     .into_iter()
                     .find(|range| pool.overlaps(*range))
@@ -285,7 +263,7 @@ impl ServerConfig {
     }
 
     fn check_issuers(&self) -> Result<(), ServerConfigError> {
-        let IssuerConfig { issuers, jwks_uri } = &self.service_accounts;
+        let IssuerConfig { issuers, jwks_uri } = &self.cluster.service_accounts();
         for (index, issuer) in issuers.iter().enumerate() {
             let why = if issuer.is_empty() || issuer.contains(char::is_whitespace) {
                 "is empty or contains white space"
@@ -309,14 +287,16 @@ impl ServerConfig {
     }
 
     fn check_api_address(&self) -> Result<(), ServerConfigError> {
-        let Some(address) = self.api_address else {
+        let Some(address) = self.cluster.api_address else {
             return Ok(());
         };
         let why = if address == self.advertise {
             "is this server's own address: choose an unused one on the servers' network"
         } else if address.is_unspecified() || address.is_loopback() || address.is_multicast() {
             "cannot be announced on a network"
-        } else if self.cluster_cidr.contains(address) || self.service_cidr.contains(address) {
+        } else if self.cluster.cluster_cidr.contains(address)
+            || self.cluster.service_cidr.contains(address)
+        {
             "belongs to pods or Services: choose an unused one on the servers' network"
         } else if !self.listen.ip().is_unspecified() {
             "needs the API to listen on all addresses: remove bind-address"
@@ -329,20 +309,20 @@ impl ServerConfig {
     /// The URL of `api_address`.
     #[must_use]
     pub fn shared_url(&self) -> Option<String> {
-        let address = SocketAddr::new(self.api_address?, self.listen.port());
+        let address = SocketAddr::new(self.cluster.api_address?, self.listen.port());
         Some(format!("https://{address}"))
     }
 
     /// Cluster IP of the Service `default/kubernetes`.
     #[must_use]
     pub fn kubernetes_ip(&self) -> IpAddr {
-        nth(self.service_cidr.primary(), 1)
+        nth(self.cluster.service_cidr.primary(), 1)
     }
 
     /// Cluster IP of the Service `kube-system/kube-dns`.
     #[must_use]
     pub fn dns_ip(&self) -> IpAddr {
-        dns_ip(self.service_cidr)
+        dns_ip(self.cluster.service_cidr)
     }
 
     /// The administrator's kubeconfig.
@@ -390,7 +370,10 @@ impl ServerConfig {
     /// Raft's heartbeat interval and election timeout.
     #[must_use]
     pub fn timing(&self) -> Timing {
-        Timing::of(self.heartbeat_ms, self.election_ms)
+        Timing::of(
+            self.cluster.heartbeat_interval,
+            self.cluster.election_timeout,
+        )
     }
 
     /// The server's URL for nodes.
@@ -414,8 +397,11 @@ mod tests {
     #[test]
     fn networks_are_checked() {
         let with = |cluster: &str, service: &str| ServerConfig {
-            cluster_cidr: cluster.parse().unwrap(),
-            service_cidr: service.parse().unwrap(),
+            cluster: ClusterSettings {
+                cluster_cidr: cluster.parse().unwrap(),
+                service_cidr: service.parse().unwrap(),
+                ..ClusterSettings::default()
+            },
             advertise: IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)),
             ..ServerConfig::default()
         };
@@ -437,11 +423,9 @@ mod tests {
             ("192.0.2.64/26", "192.0.2.1", false),
             ("192.0.2.64/26", "10.43.0.9", false),
         ] {
-            let config = ServerConfig {
-                load_balancer: Some(vec![pool.parse().unwrap()]),
-                api_address: address.parse().ok(),
-                ..with("10.42.0.0/16", "10.43.0.0/16")
-            };
+            let mut config = with("10.42.0.0/16", "10.43.0.0/16");
+            config.cluster.load_balancer_pool = vec![pool.parse().unwrap()];
+            config.cluster.api_address = address.parse().ok();
             assert_eq!(config.check().is_ok(), is_valid, "{pool} {address}");
         }
         assert_eq!(

@@ -313,6 +313,7 @@ impl<'a> Datastore<'a> {
             admitted: true,
             peers: Vec::new(),
             token: None,
+            created_by: enrollment::creator(&self.config.etc_dir),
         };
         let etc = &self.config.etc_dir;
         self.step(|| enrollment::forget(etc))?;

@@ -26,6 +26,17 @@ pub(crate) struct Enrollment {
     /// The ID of the token that it joins with, until it is admitted. The ID is no secret.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token: Option<String>,
+    /// The release that first enrolled this server. Up to 0.5.0, none was recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
+}
+
+/// The `created_by` for an enrollment that replaces the one in `etc`, or that is the first.
+pub(crate) fn creator(etc: &Path) -> Option<String> {
+    match Enrollment::load(etc) {
+        Ok(Some(earlier)) => earlier.created_by,
+        _ => Some(env!("CARGO_PKG_VERSION").to_owned()),
+    }
 }
 
 impl Enrollment {
@@ -121,8 +132,11 @@ mod tests {
             admitted: true,
             peers: vec![(1, "192.0.2.1:2380".into())],
             token: None,
+            created_by: None,
         };
+        assert!(creator(etc.path()).is_some());
         place.save(etc.path()).unwrap();
+        assert_eq!(creator(etc.path()), None);
         assert_eq!(Enrollment::load(etc.path()).unwrap(), Some(place.clone()));
         assert_eq!(place.cluster().unwrap(), 5);
         let mode = fs::metadata(etc.path().join("peer/server.json")).unwrap();

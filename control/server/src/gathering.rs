@@ -5,7 +5,7 @@ mod inventory;
 mod monitoring;
 mod spawn;
 
-use crate::config::MetricsConfig;
+use crate::config::{ClusterSettings, Component, MetricsConfig};
 use anyhow::{Context, Result};
 use caravel_adapter::{Adapter, PodSeries, Prometheus, Rules, Source};
 use caravel_api::{Kind, Revision};
@@ -68,26 +68,30 @@ impl Gathering {
     }
 
     /// The API groups that are served from the scraped metrics.
-    pub(crate) fn apis(&self) -> Vec<Arc<dyn ComputedApi>> {
+    pub(crate) fn apis(&self, settings: &ClusterSettings) -> Vec<Arc<dyn ComputedApi>> {
         let custom = |group| CustomMetrics {
             group,
             store: self.store.clone(),
             adapter: self.adapter.clone(),
             progress: self.progress.clone(),
         };
-        vec![
-            Arc::new(ResourceMetrics {
+        let mut apis: Vec<Arc<dyn ComputedApi>> = Vec::new();
+        if settings.is_enabled(Component::MetricsServer) {
+            apis.push(Arc::new(ResourceMetrics {
                 store: self.store.clone(),
                 usages: self.usages.clone(),
                 progress: self.progress.clone(),
-            }),
-            Arc::new(custom(CustomMetrics::GROUP)),
-            Arc::new(custom(CustomMetrics::OLDER)),
-            Arc::new(ExternalMetrics {
+            }));
+        }
+        if settings.is_enabled(Component::CustomMetrics) {
+            apis.push(Arc::new(custom(CustomMetrics::GROUP)));
+            apis.push(Arc::new(custom(CustomMetrics::OLDER)));
+            apis.push(Arc::new(ExternalMetrics {
                 adapter: self.adapter.clone(),
                 progress: self.progress.clone(),
-            }),
-        ]
+            }));
+        }
+        apis
     }
 
     /// The metrics endpoints that every round scrapes on each node.

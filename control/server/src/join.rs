@@ -3,35 +3,44 @@
 //!
 //! The caller has no certificate yet, so the token is its only credential. The error for a bad token does not say what
 //! is wrong with it. Later, a node renews its certificates by presenting the current ones instead of a token.
+//! A machine with a chosen secret first learns the CA through `OfferSecrets` and `ProveSecret` (ADR 100).
 
+mod attempts;
 mod claims;
 mod in_use;
 pub(crate) mod issuer;
 pub(crate) mod refusals;
 mod renewal;
 pub(crate) mod revocation;
+mod secret_records;
+pub(crate) mod secrets;
+pub(crate) mod server_token;
 
 use crate::settings::{self, Record, Values, joining};
+use attempts::{Attempts, is_weak};
 use caravel_api::{ObjectName, names, time};
 use caravel_apiserver::Peer as Connection;
 use caravel_apiserver::revocation::{check as check_revocation, machine_uid};
 use caravel_auth::authn::certificate_user;
 use caravel_auth::certificate::NotBefore;
-use caravel_auth::join::{SECRET_NAMESPACE, Scope, StoredToken, secret_name};
+use caravel_auth::join::{CHOSEN_ID, Scope};
 use caravel_auth::revocation::Machine;
 use caravel_auth::validity::Validity;
 use caravel_auth::{Authority, UserInfo, user};
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::join_server::{Join, JoinServer};
 use caravel_rpc::cluster::v1::{
-    ClusterConfig, Peer, Settings, SignNodeRequest, SignNodeResponse, SignServerRequest,
-    SignServerResponse,
+    ClusterConfig, OfferSecretsRequest, OfferSecretsResponse, Peer, ProveSecretRequest,
+    ProveSecretResponse, SecretProof, Settings, SignNodeRequest, SignNodeResponse,
+    SignServerRequest, SignServerResponse,
 };
 use caravel_store::{Snapshot, Store};
+use caravel_tls::pake::{Reply, Session};
 use claims::{Claim, InUse, Refusal};
-use k8s_openapi::api::core::v1::{Node, Secret};
+use k8s_openapi::api::core::v1::Node;
 use refusals::Refusals;
 use renewal::{Denial, Holder};
+use secrets::{ChosenSecret, is_known_to_nodes, stored_token};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use tonic::{Request, Response, Status};
@@ -51,6 +60,8 @@ pub(crate) struct JoinService {
     /// The virtual address that one of the servers holds.
     pub api_address: Option<IpAddr>,
     pub refusals: Arc<Refusals>,
+    pub secrets: Vec<ChosenSecret>,
+    pub attempts: Attempts,
 }
 
 impl JoinService {
@@ -89,6 +100,7 @@ impl JoinService {
         &self,
         request: &SignNodeRequest,
         renewing: Option<UserInfo>,
+        from: Option<IpAddr>,
     ) -> Result<Machine, Status> {
         let node = request.node_name.clone();
         if let Some(user) = renewing {
@@ -99,7 +111,7 @@ impl JoinService {
             let uid = user.uid;
             return Ok(Machine { node, uid });
         }
-        let admitted = self.admit(&request.token_id, &request.token_secret, Scope::Node);
+        let admitted = self.admit(from, &request.token_id, &request.token_secret, Scope::Node);
         let Some(snapshot) = admitted.await? else {
             tracing::warn!(%node, token = %request.token_id, "a join was refused: the token is unknown, wrong or expired");
             return Err(Status::unauthenticated(
@@ -191,30 +203,66 @@ impl JoinService {
         }))
     }
 
+    /// Runs a check of a secret. One that `is_limited` does not run if too many have failed.
+    fn attempt<T>(
+        &self,
+        from: Option<IpAddr>,
+        is_limited: bool,
+        check: impl FnOnce() -> Option<T>,
+    ) -> Result<Option<T>, Status> {
+        if !is_limited {
+            return Ok(check());
+        }
+        let outcome = self.attempts.run(from, tokio::time::Instant::now(), check);
+        outcome.map_err(|error| Status::unavailable(error.to_string()))
+    }
+
     /// Checks a token, and returns an up-to-date snapshot in which it is valid. The local replica is not enough: a
     /// server that is cut off may have missed the token's deletion.
     async fn admit(
         &self,
+        from: Option<IpAddr>,
         id: &str,
         secret: &str,
         scope: Scope,
     ) -> Result<Option<Snapshot>, Status> {
-        let name = ObjectName::new(SECRET_NAMESPACE, secret_name(id));
         let now = time::now().as_second().unsigned_abs();
         let is_valid = |snapshot: &Snapshot| {
-            let found = snapshot.get::<Secret>(&name).ok().flatten();
-            found
-                .and_then(|kept| StoredToken::from_secret(&kept))
+            if id == CHOSEN_ID {
+                let mut secrets = self.secrets.iter();
+                return secrets.any(|chosen| chosen.admits(snapshot, secret, scope));
+            }
+            if scope == Scope::Server && is_known_to_nodes(snapshot, id, secret) {
+                return false;
+            }
+            stored_token(snapshot, id)
                 .is_some_and(|token| token.scope.covers(scope) && token.admits(secret, now))
         };
         // Check the local replica first, so that a wrong token causes no request to the leader.
-        if !is_valid(&self.store.snapshot()) {
+        let local = self.store.snapshot();
+        let check = || is_valid(&local).then_some(());
+        // Only `server-token` has both roles. Every other stored token is random, and cannot be guessed.
+        let is_chosen = id == CHOSEN_ID
+            || stored_token(&local, id).is_some_and(|token| token.scope == Scope::Any);
+        // A long guess can match only a long secret.
+        let is_limited = is_chosen && is_weak(secret);
+        if self.attempt(from, is_limited, check)?.is_none() {
             return Ok(None);
         }
         let snapshot = self.store.fresh_snapshot().await;
         let snapshot = snapshot.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Some(snapshot).filter(is_valid))
     }
+}
+
+fn source<T>(request: &Request<T>) -> Option<IpAddr> {
+    Some(request.extensions().get::<Connection>()?.address?.ip())
+}
+
+fn pake_session<T>(request: &Request<T>) -> Result<Arc<Session>, Status> {
+    let connection = request.extensions().get::<Connection>();
+    let session = connection.and_then(|connection| connection.pake.clone());
+    session.ok_or_else(|| Status::failed_precondition("a chosen secret needs TLS 1.3"))
 }
 
 fn refused(refusal: &Refusal) -> Status {
@@ -233,13 +281,57 @@ fn is_node(caller: &UserInfo, node: &str) -> bool {
 
 #[tonic::async_trait]
 impl Join for JoinService {
+    async fn offer_secrets(
+        &self,
+        request: Request<OfferSecretsRequest>,
+    ) -> Result<Response<OfferSecretsResponse>, Status> {
+        let snapshot = self.store.snapshot();
+        let in_effect =
+            |secret: &&ChosenSecret| secret.admits(&snapshot, secret.text(), Scope::Node);
+        let secrets = Vec::from_iter(
+            self.secrets
+                .iter()
+                .filter(in_effect)
+                .map(ChosenSecret::text),
+        );
+        if secrets.is_empty() {
+            return Err(Status::failed_precondition(
+                "this server accepts no chosen secret: set server-token or agent-token on it, or use a token from `caravel token create`",
+            ));
+        }
+        let offers = pake_session(&request)?.offer(&secrets);
+        let offers = offers
+            .ok_or_else(|| Status::failed_precondition("this connection has had its exchange"))?;
+        Ok(Response::new(OfferSecretsResponse { offers }))
+    }
+
+    async fn prove_secret(
+        &self,
+        request: Request<ProveSecretRequest>,
+    ) -> Result<Response<ProveSecretResponse>, Status> {
+        let from = source(&request);
+        let session = pake_session(&request)?;
+        let proofs = request.into_inner().proofs.into_iter();
+        let replies =
+            Vec::from_iter(proofs.map(|SecretProof { share, proof }| Reply { share, proof }));
+        let is_limited = self.secrets.iter().any(|secret| is_weak(secret.text()));
+        let Some(proof) = self.attempt(from, is_limited, || session.verify(&replies))? else {
+            tracing::warn!(?from, "a join was refused: the chosen secret is wrong");
+            return Err(Status::unauthenticated(
+                "the secret is wrong, or a proxy in between terminates TLS",
+            ));
+        };
+        let ca_hash = self.authority.ca_hash();
+        Ok(Response::new(ProveSecretResponse { proof, ca_hash }))
+    }
+
     async fn sign_node(
         &self,
         request: Request<SignNodeRequest>,
     ) -> Result<Response<SignNodeResponse>, Status> {
         let caller = request.extensions().get::<UserInfo>().cloned();
         let connection = request.extensions().get::<Connection>();
-        let from = connection.and_then(|c| c.address).map(|a| a.ip());
+        let from = source(&request);
         let name = &request.get_ref().node_name;
         let caller = caller.filter(|caller| is_node(caller, name));
         let is_valid = caller.is_some();
@@ -250,7 +342,7 @@ impl Join for JoinService {
         let request = request.into_inner();
         let renewing = caller.or(presented).filter(|_| request.token_id.is_empty());
         let renews = renewing.is_some();
-        let machine = self.machine(&request, renewing).await?;
+        let machine = self.machine(&request, renewing, from).await?;
         let node = &request.node_name;
         if let Some(fault) = names::dns_subdomain(node).into_iter().next() {
             return Err(Status::invalid_argument(format!(
@@ -333,8 +425,14 @@ impl Join for JoinService {
         &self,
         request: Request<SignServerRequest>,
     ) -> Result<Response<SignServerResponse>, Status> {
+        let from = source(&request);
         let request = request.into_inner();
-        let admitted = self.admit(&request.token_id, &request.token_secret, Scope::Server);
+        let admitted = self.admit(
+            from,
+            &request.token_id,
+            &request.token_secret,
+            Scope::Server,
+        );
         if admitted.await?.is_none() {
             tracing::warn!(server = %request.name, token = %request.token_id, "a server's join was refused: the token is unknown, wrong, expired or a node's");
             return Err(Status::unauthenticated(

@@ -1,7 +1,7 @@
-//! Writes the admin kubeconfig and keeps it current. Like the join token's file, it is written atomically with mode
-//! 0600.
+//! Writes the admin kubeconfig and keeps it current. Like the join token's file, it is written atomically, by default
+//! with mode 0600.
 
-use crate::config::ServerConfig;
+use crate::config::{FileAccess, ServerConfig};
 use anyhow::{Context, Result};
 use caravel_auth::{Authority, signing_time};
 use caravel_client::{Credential, Kubeconfig, describe};
@@ -9,6 +9,8 @@ use caravel_exporter::warnings::Warning;
 use caravel_peers::roster;
 use caravel_store::Store;
 use std::fs;
+use std::io::Write as _;
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -19,13 +21,14 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The administrator's kubeconfig, as this server wrote it.
 pub(crate) struct Written {
     path: PathBuf,
+    access: FileAccess,
     kubeconfig: Kubeconfig,
     /// This server's own URL, if the file's main server is the shared `api-address`.
     own: Option<String>,
     issued_at: SystemTime,
 }
 
-/// Writes the administrator's kubeconfig (0600), with a certificate of its own.
+/// Writes the administrator's kubeconfig, with a certificate of its own.
 pub(crate) fn write(
     authority: &Authority,
     config: &ServerConfig,
@@ -33,9 +36,10 @@ pub(crate) fn write(
 ) -> Result<Written> {
     let issued_at = signing_time::now();
     let issued = authority.issue_admin()?;
-    let own = config.api_address.map(|_| config.local_url());
+    let own = config.cluster.api_address.map(|_| config.local_url());
     let written = Written {
         path: config.kubeconfig_path(),
+        access: config.kubeconfig_access,
         kubeconfig: Kubeconfig {
             cluster: "caravel".to_owned(),
             user: "kubernetes-admin".to_owned(),
@@ -54,7 +58,7 @@ pub(crate) fn write(
     let Written {
         path, kubeconfig, ..
     } = &written;
-    private(path, &kubeconfig.to_yaml()?)
+    save(path, &kubeconfig.to_yaml()?, written.access)
         .with_context(|| format!("write the kubeconfig {}", path.display()))?;
     Ok(written)
 }
@@ -121,7 +125,7 @@ impl Written {
             },
             ..self.kubeconfig.clone()
         };
-        private(&self.path, &new.to_yaml()?)
+        save(&self.path, &new.to_yaml()?, self.access)
             .with_context(|| format!("write {}", self.path.display()))?;
         self.kubeconfig = new;
         self.issued_at = issued_at;
@@ -135,7 +139,7 @@ impl Written {
         };
         let before = self.kubeconfig.to_yaml()?;
         if fs::read_to_string(&self.path).is_ok_and(|text| text == before) {
-            private(&self.path, &new.to_yaml()?)
+            save(&self.path, &new.to_yaml()?, self.access)
                 .with_context(|| format!("write {}", self.path.display()))?;
         }
         self.kubeconfig = new;
@@ -145,10 +149,24 @@ impl Written {
 
 /// Writes a file atomically, readable only by its owner.
 pub(crate) fn private(path: &Path, text: &str) -> std::io::Result<()> {
+    save(path, text, FileAccess::PRIVATE)
+}
+
+fn save(path: &Path, text: &str, access: FileAccess) -> std::io::Result<()> {
     if let Some(parent) = path.parent() {
         fs::create_dir_all(parent)?;
     }
-    caravel_host::files::replace(path, text, 0o600)
+    let mut new = caravel_host::files::Replacement::new(path, FileAccess::PRIVATE.mode)?;
+    new.write_all(text.as_bytes())?;
+    // The group comes first, so that the mode never applies to another group.
+    if access.group.is_some() {
+        fchown(new.file(), None, access.group)?;
+    }
+    if access.mode != FileAccess::PRIVATE.mode {
+        new.file()
+            .set_permissions(fs::Permissions::from_mode(access.mode))?;
+    }
+    new.commit()
 }
 
 #[cfg(test)]
@@ -161,6 +179,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut written = Written {
             path: dir.path().join("kubeconfig.yaml"),
+            access: FileAccess {
+                mode: 0o664,
+                group: None,
+            },
             kubeconfig: Kubeconfig {
                 cluster: "caravel".into(),
                 user: "admin".into(),
@@ -180,6 +202,7 @@ mod tests {
             .change(vec!["https://192.0.2.2:6443".into()])
             .unwrap();
         assert!(read().contains("https://192.0.2.2:6443"));
+        assert_eq!(path.metadata().unwrap().mode() & 0o777, 0o664);
         fs::write(&path, "theirs").unwrap();
         written.change(Vec::new()).unwrap();
         written

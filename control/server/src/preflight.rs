@@ -3,7 +3,7 @@
 
 use crate::config::ServerConfig;
 use crate::enrollment::{self, Enrollment};
-use crate::node_token;
+use crate::join::server_token;
 use crate::quorum::{self, Disk, Start};
 use crate::settings::Values;
 use anyhow::{Context as _, Result, ensure};
@@ -101,6 +101,19 @@ pub fn has_datastore(data_dir: &Path) -> bool {
         .any(|name| caravel_store::is_begun(&data_dir.join(name)))
 }
 
+/// Whether the server with these directories has created or restored a cluster, instead of joining one.
+#[must_use]
+pub fn is_founder(data_dir: &Path, etc_dir: &Path) -> bool {
+    let enrollment = Enrollment::load(etc_dir).ok().flatten();
+    enrollment.map_or_else(|| has_datastore(data_dir), |enrollment| enrollment.founder)
+}
+
+/// Whether the server with this directory was first started by release 0.5.0 or an earlier one.
+#[must_use]
+pub fn is_from_early_release(etc_dir: &Path) -> bool {
+    enrollment::creator(etc_dir).is_none()
+}
+
 fn next_start(config: &ServerConfig) -> Result<Start> {
     let enrollment = Enrollment::load(&config.etc_dir)?;
     let disk = if has_datastore(&config.data_dir) {
@@ -125,8 +138,8 @@ pub fn check(config: &ServerConfig) -> Result<()> {
     let address = config.listen.ip();
     std::net::UdpSocket::bind((address, 0))
         .with_context(|| format!("cannot listen on bind-address {address}"))?;
-    if let Some(token) = &config.token {
-        node_token::chosen(token, &"0".repeat(64))?;
+    if let Some(token) = server_token::with_id(config) {
+        server_token::chosen(token, &"0".repeat(64))?;
     }
     if let Some(log) = &config.audit_log {
         let path = std::path::absolute(&log.path)?;
@@ -149,7 +162,7 @@ pub fn check(config: &ServerConfig) -> Result<()> {
             let token = config.join_token.as_deref();
             let token = token
                 .context("--join needs --token or CARAVEL_JOIN_TOKEN: `caravel member add` on a server prints one")?;
-            token.parse::<JoinToken>().context("--token")?;
+            JoinToken::from_setting(token).context("--token")?;
         }
         Start::Join(_) => drop(enrollment::load_tls(&config.etc_dir)?),
         Start::Return(_) => drop(KeyRing::open(&config.etc_dir.join("keys"), false)?),

@@ -25,7 +25,7 @@ use anyhow::{Context, Result, bail, ensure};
 use caravel_auth::Authority;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
-use caravel_client::{JoinTarget, join_server};
+use caravel_client::{JoinError, JoinTarget, join_server};
 use caravel_host::DedicatedThread;
 use caravel_peers::membership::Membership;
 use caravel_peers::{GrpcTransport, Member, PeerServer, PeerTls, PortCertificate, retired_keys};
@@ -162,7 +162,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
     let registration = Box::pin(registration::run(&store, &transport, &me, &peers, join));
     if let Err(error) = renewal.during(registration).await {
         let token = config.join.as_ref().and(config.join_token.as_deref());
-        let token = token.and_then(|token| token.parse::<JoinToken>().ok());
+        let token = token.and_then(|token| JoinToken::from_setting(token).ok());
         let has_new_token = place
             .zip(token)
             .is_some_and(|(place, token)| place.gives_way_to(&token.id));
@@ -190,6 +190,7 @@ pub(crate) async fn open(config: &ServerConfig, listener: TcpListener) -> Result
         admitted: true,
         peers: place.map(|place| place.peers).unwrap_or_default(),
         token: None,
+        created_by: enrollment::creator(etc),
     };
     place.save(etc)?;
     Ok(Quorum {
@@ -370,7 +371,14 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
     let token = config.join_token.as_deref().context(
         "joining needs --token: `caravel token create --role server` on a server prints one",
     )?;
-    let token: JoinToken = token.parse().context("--token")?;
+    let mut token = JoinToken::from_setting(token).context("--token")?;
+    let mut throttle = LogThrottle::new();
+    while token.ca_hash.is_empty() {
+        match caravel_client::join::ca_hash(&servers, &token.secret).await {
+            Ok(hash) => token.ca_hash = hash,
+            Err(error) => wait_to_retry(error, &mut throttle).await?,
+        }
+    }
     let (key, csr) = certificate::signing_request(&config.name)?;
     let target = JoinTarget {
         servers: servers.clone(),
@@ -386,17 +394,10 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
             values: config.settings.given.clone().into_iter().collect(),
         }),
     };
-    let mut throttle = LogThrottle::new();
     let answer = loop {
         match join_server(&target, request.clone()).await {
             Ok(answer) => break answer,
-            Err(error) if error.is_temporary() => {
-                throttle.now_and_then(|| {
-                    tracing::warn!("cannot join yet: {error}: {}", error.remedy())
-                });
-                sleep(RETRY).await;
-            }
-            Err(error) => return Err(error).context("join the cluster"),
+            Err(error) => wait_to_retry(error, &mut throttle).await?,
         }
     };
     let cluster: [u8; 16] = answer
@@ -409,6 +410,7 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
         id: answer.id,
         founder: false,
         admitted: false,
+        created_by: enrollment::creator(&config.etc_dir),
         peers: answer
             .peers
             .into_iter()
@@ -449,6 +451,16 @@ async fn request_id(config: &ServerConfig, transport: &GrpcTransport) -> Result<
     Ok(())
 }
 
+/// Waits after a temporary `error`, and returns any other.
+async fn wait_to_retry(error: JoinError, throttle: &mut LogThrottle) -> Result<()> {
+    if !error.is_temporary() {
+        return Err(error).context("join the cluster");
+    }
+    throttle.now_and_then(|| tracing::warn!("cannot join yet: {error}: {}", error.remedy()));
+    sleep(RETRY).await;
+    Ok(())
+}
+
 async fn copy_keys(transport: &GrpcTransport, peers: &[(u64, String)], dir: &Path) -> Result<()> {
     let mut refused = Vec::new();
     for (id, address) in peers {
@@ -486,6 +498,7 @@ mod tests {
             admitted,
             peers: Vec::new(),
             token: None,
+            created_by: None,
         };
         let is = |disk, place, join| decide(disk, place, join).ok();
         assert_eq!(is(Disk::Empty, None, false), Some(Start::Found));
@@ -521,6 +534,7 @@ mod tests {
             admitted: true,
             peers: Vec::new(),
             token: None,
+            created_by: None,
         };
         let joined = Enrollment {
             founder: false,

@@ -1,6 +1,6 @@
 //! Cluster-wide settings, which are stored once and inherited by every server (ADR 70).
 //!
-//! `table` lists them, `merge` decides what a starting server changes, and `drift` finds what `caravel doctor` reports.
+//! `config/cluster.rs` declares them, `merge` decides what a starting server changes, and `drift` finds what `caravel doctor` reports.
 
 pub(crate) mod cache;
 pub(crate) mod drift;
@@ -12,7 +12,10 @@ mod table;
 #[cfg(test)]
 mod tests;
 
-pub use crate::config::{LocalSettings, Values};
+pub use crate::config::{
+    ClusterSettings, Component, DECLARATIONS, Declaration, Form, InvalidValue, Kind, LocalSettings,
+    Overlay, PodNetwork, Values,
+};
 pub use joining::difference_prefix;
 pub(crate) use record::Record;
 
@@ -23,23 +26,17 @@ use caravel_client::describe;
 use caravel_rpc::cluster::v1::ClusterConfig;
 use caravel_store::{CommitError, NoQuorum, Snapshot, Store};
 use record::Report;
+use std::net::Ipv6Addr;
 use std::time::Duration;
-use table::{API_ADDRESS, Kind, POD_ENCRYPTION, SETTINGS};
+use table::{API_ADDRESS, POD_ENCRYPTION, SETTINGS};
 
 const CONTRADICTION: &str = "the edit contradicts the cluster's other settings";
 const RETRY: Duration = Duration::from_millis(500);
-/// The timing of `node-failure-profile: fast`.
-pub const FAST_GRACE_SECONDS: i64 = 10;
-pub const FAST_TOLERATION_SECONDS: i64 = 2;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum SettingsError {
-    #[error("{name} {value:?} is invalid: {reason}")]
-    Value {
-        name: &'static str,
-        value: String,
-        reason: String,
-    },
+    #[error(transparent)]
+    Value(#[from] InvalidValue),
     #[error(transparent)]
     Config(#[from] ServerConfigError),
 }
@@ -70,18 +67,20 @@ pub(crate) fn for_node(snapshot: &Snapshot, name: Option<&str>) -> Option<Cluste
 
 impl ServerConfig {
     /// Records the cluster-wide `flags` that were given, and takes the other settings from this server's copy of the cluster's.
-    #[must_use]
-    pub fn inheriting(mut self, flags: &Values) -> Self {
-        let given = SETTINGS.iter().filter_map(|setting| {
-            let value = (setting.read)(&self, flags.get(setting.name)?);
-            Some((setting.name.to_owned(), value))
-        });
-        let given: Values = given.collect();
-        let running = table::complete(&given);
-        self.settings = LocalSettings { given, running };
-        Cache::load(&self.data_dir)
-            .and_then(|cache| self.runnable(&cache.edited(&self.settings.given)).ok())
-            .unwrap_or(self)
+    pub fn inheriting(mut self, flags: &Values) -> Result<Self, InvalidValue> {
+        let given = table::canonical(flags)?;
+        self.apply(&given)?;
+        self.settings.given = given;
+        let cache = Cache::load(&self.data_dir);
+        let inherited =
+            cache.and_then(|cache| self.runnable(&cache.edited(&self.settings.given)).ok());
+        Ok(inherited.unwrap_or(self))
+    }
+
+    /// The value for the annotation of `pod-encryption`. Only a server that was given the setting writes it.
+    pub(crate) fn pod_encryption(&self) -> Option<String> {
+        let is_given = self.settings.given.contains_key(POD_ENCRYPTION);
+        is_given.then(|| self.cluster.encryption_annotation())
     }
 
     /// Fails if the next start would, because an edit contradicts the inherited settings.
@@ -117,17 +116,19 @@ impl ServerConfig {
         flags.collect()
     }
 
+    fn apply(&mut self, values: &Values) -> Result<(), InvalidValue> {
+        self.cluster = ClusterSettings::from_values(values)?;
+        self.settings.running = table::complete(values);
+        let needs_ipv6 = self.cluster.api_address.is_some_and(|ip| ip.is_ipv6());
+        if needs_ipv6 && self.listen.ip().is_unspecified() {
+            self.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
+        }
+        Ok(())
+    }
+
     fn with_values(&self, values: &Values) -> Result<Self, SettingsError> {
         let mut config = self.clone();
-        for setting in table::inherited() {
-            let (name, value) = (setting.name, setting.value(values));
-            (setting.write)(&mut config, &value).map_err(|reason| SettingsError::Value {
-                name,
-                value,
-                reason,
-            })?;
-        }
-        config.settings.running = table::complete(values);
+        config.apply(values)?;
         config.check()?;
         Ok(config)
     }
@@ -179,6 +180,7 @@ async fn try_reconcile(store: &Store, config: &ServerConfig) -> anyhow::Result<S
         name: config.name.clone(),
         incarnation: store.identity().incarnation,
         given: config.settings.given.clone(),
+        has_node_settings: true,
     };
     let usage = caravel_host::blocking(|| network::Usage::of(&snapshot));
     let mut merged = merge::merge(&before, own, &record::members(&snapshot)?, &usage);

@@ -6,6 +6,7 @@ use crate::assembly::{Assembly, retry_temporary};
 use crate::cluster::ClusterService;
 use crate::config::ServerConfig;
 use crate::executor::ApiExecutor;
+use crate::join::secrets;
 use crate::quorum::{self, Quorum};
 use crate::{authority, components, gathering, kubeconfig, node_token};
 use anyhow::{Context, Result};
@@ -77,6 +78,7 @@ async fn serve(
         Some(cluster),
     )?);
     let creating = async {
+        retry_temporary(|| secrets::record(&store, config).boxed_local()).await?;
         server.create_built_in_objects().await?;
         retry_temporary(|| node_token::keep(&server.api, config).boxed_local()).await
     };
@@ -111,7 +113,7 @@ async fn unless_removed<T, E: Into<anyhow::Error>>(
     }
 }
 
-fn directories(config: &ServerConfig) -> Result<()> {
+pub(crate) fn directories(config: &ServerConfig) -> Result<()> {
     for (dir, mode) in [
         (config.data_dir.clone(), 0o700),
         (config.etc_dir.clone(), 0o755),

@@ -5,7 +5,7 @@ mod problems;
 mod spawn;
 mod traffic;
 
-use crate::config::ServerConfig;
+use crate::config::{Component, ServerConfig};
 use crate::gathering::Gathering;
 use crate::{site_certificates, tls_secrets};
 use caravel_adapter::Adapter;
@@ -13,6 +13,7 @@ use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::{Report, Ui};
 use caravel_client::describe;
 use caravel_controllers::autoscaling::Timelines;
+use caravel_health::BuiltIns;
 use caravel_host::fair::FairSemaphore;
 use caravel_store::Store;
 use futures::FutureExt as _;
@@ -54,7 +55,12 @@ pub(crate) fn new(config: &ServerConfig, store: Store, gathering: &Gathering) ->
         doctor: Cached::default(),
         explaining: Arc::default(),
         querying: FairSemaphore::new(2),
-        problems: problems::Problems::new(),
+        problems: problems::Problems::new(BuiltIns {
+            dns: config.cluster.is_enabled(Component::Dns),
+            ingress: config.cluster.is_enabled(Component::Ingress),
+            load_balancer: config.cluster.is_enabled(Component::LoadBalancer),
+            local_storage: config.cluster.is_enabled(Component::LocalStorage),
+        }),
     });
     Ui {
         files: config.ui.files,

@@ -5,7 +5,7 @@ use crate::service_credentials::{Keys, ServiceCredentials};
 use anyhow::Context as _;
 use caravel_auth::certificate;
 use caravel_auth::join::JoinToken;
-use caravel_client::{JoinTarget, join};
+use caravel_client::{JoinError, JoinTarget, join};
 use caravel_rpc::cluster::v1::{ClusterConfig, SignNodeRequest};
 use serde::{Deserialize, Serialize};
 use std::fs;
@@ -31,11 +31,17 @@ pub struct Identity {
     pub service_cidr: String,
     pub dns_ip: String,
     pub domain: String,
+    /// The network settings that the node inherits, as `NAME=VALUE` with spaces between them.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub network: String,
     pub servers: Vec<String>,
     /// The credentials of the DNS server and the Ingress proxy. They are absent until every server
     /// runs a release that supports them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services: Option<ServiceCredentials>,
+    /// The release that joined. Up to 0.5.0, none was recorded.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub created_by: Option<String>,
 }
 
 /// The inputs of a node's first join.
@@ -103,7 +109,14 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         !joining.servers.is_empty(),
         "this node has not joined yet: pass --server https://ADDRESS:6443 and --token"
     );
-    let token = joining.token.context("this node has not joined yet: pass the --token that `caravel token create` prints on a server")?;
+    let mut token = joining.token.context("this node has not joined yet: pass the --token that `caravel token create` prints on a server")?;
+    let mut logged: Option<Instant> = None;
+    while token.ca_hash.is_empty() {
+        match caravel_client::join::ca_hash(joining.servers, &token.secret).await {
+            Ok(hash) => token.ca_hash = hash,
+            Err(error) => wait_to_retry(error, &mut logged).await?,
+        }
+    }
     let (client_key, client_csr) = certificate::signing_request(joining.node)?;
     let (server_key, server_csr) = certificate::signing_request(joining.node)?;
     let mut request = SignNodeRequest {
@@ -122,21 +135,13 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         fence: pinned_cluster::fence(dir, std::slice::from_ref(&token.ca_hash)),
         ca_hash: token.ca_hash,
     };
-    let mut logged: Option<Instant> = None;
     let response = loop {
         if let Some(address) = joining.addresses.first() {
             request.address_is_local = crate::address::is_local(*address).await;
         }
         match join(&target, request.clone()).await {
             Ok(response) => break response,
-            Err(error) if error.is_temporary() => {
-                if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
-                    logged = Some(Instant::now());
-                    tracing::warn!("cannot join yet: {error}: {}", error.remedy());
-                }
-                tokio::time::sleep(RETRY).await;
-            }
-            Err(error) => return Err(error).context("join the cluster"),
+            Err(error) => wait_to_retry(error, &mut logged).await?,
         }
     };
     pinned_cluster::pin(dir, &target.fence, &response.ca_certificates)
@@ -149,6 +154,7 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         service_cidr,
         dns_ip,
         domain,
+        network,
         servers,
         ..
     } = response
@@ -165,14 +171,37 @@ async fn first_join(dir: &Path, joining: Joining<'_>) -> anyhow::Result<Identity
         service_cidr,
         dns_ip,
         domain,
+        network: network.unwrap_or_default(),
         servers,
         services,
+        created_by: Some(env!("CARGO_PKG_VERSION").to_owned()),
     })
+}
+
+/// Waits after a temporary `error`, and returns any other. `logged` is when an error was last logged.
+async fn wait_to_retry(error: JoinError, logged: &mut Option<Instant>) -> anyhow::Result<()> {
+    if !error.is_temporary() {
+        return Err(error).context("join the cluster");
+    }
+    if logged.is_none_or(|at| at.elapsed() > LOG_PERIOD) {
+        *logged = Some(Instant::now());
+        tracing::warn!("cannot join yet: {error}: {}", error.remedy());
+    }
+    tokio::time::sleep(RETRY).await;
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_stored_identity_keeps_its_release_and_network_settings() {
+        let stored = include_str!("../../../tests/upgrade/node-identity/identity-created-by.json");
+        let json: serde_json::Value = serde_json::from_str(stored).unwrap();
+        let identity: Identity = serde_json::from_str(stored).unwrap();
+        assert_eq!(serde_json::to_value(&identity).unwrap(), json);
+    }
 
     #[test]
     fn stored_identities_open_with_and_without_service_credentials() {

@@ -271,14 +271,34 @@ async fn by_token(
 ) -> anyhow::Result<SignNodeResponse> {
     request.token_id.clone_from(&token.id);
     request.token_secret.clone_from(&token.secret);
-    let ca_hash = token.ca_hash.clone();
-    let response = caravel_client::join(&JoinTarget { ca_hash, ..target }, request).await?;
+    let mut response = None;
+    for ca_hash in trusted_with(token, &old.ca) {
+        let target = JoinTarget {
+            ca_hash,
+            ..target.clone()
+        };
+        response = Some(caravel_client::join(&target, request.clone()).await);
+        if !matches!(response, Some(Err(JoinError::WrongCluster(..)))) {
+            break;
+        }
+    }
+    let response = response.context("the cluster's CA cannot be read")??;
     let chain = certificate::parse_pem(&response.client_certificate);
     anyhow::ensure!(
         Validity::of_signed(&chain, &old.ca).is_some(),
         "it is for another cluster than the one that this node joined"
     );
     Ok(response)
+}
+
+/// The hashes of the CAs whose servers may get the token. A chosen secret does not replace the node's own `ca`: other
+/// nodes know that secret too, and could pose as a server with it.
+fn trusted_with(token: &JoinToken, ca: &str) -> Vec<String> {
+    if token.is_chosen() {
+        certificate::hashes(ca)
+    } else {
+        vec![token.ca_hash.clone()]
+    }
 }
 
 fn spread(identity: &Identity) -> Duration {
@@ -289,4 +309,21 @@ fn spread(identity: &Identity) -> Duration {
 fn boot_id() -> String {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id");
     text.unwrap_or_default().trim().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_chosen_secret_is_sent_only_to_the_nodes_own_cluster() {
+        let authority = caravel_auth::Authority::create("issuer").unwrap();
+        let (ca, own) = (authority.ca_pem(), authority.ca_hash());
+        let named = "ab".repeat(32);
+        let full = format!("K10{named}::id:secret");
+        for (setting, expected) in [("secret", own), (full.as_str(), named)] {
+            let token = JoinToken::from_setting(setting).unwrap();
+            assert_eq!(trusted_with(&token, &ca), [expected]);
+        }
+    }
 }

@@ -177,6 +177,16 @@ impl Resident {
         }
     }
 
+    /// Signals the process and its predecessor to close their ports, finish open requests and exit.
+    pub fn terminate(&self) {
+        let running = [NEWEST, PREDECESSOR].map(|name| Process::load(&self.file(name)));
+        for process in running.into_iter().flatten() {
+            if let Err(error) = process.send(Signal::SIGTERM) {
+                tracing::error!("terminate `caravel {}`: {}", self.command, describe(&error));
+            }
+        }
+    }
+
     fn last_error(&self) -> Option<String> {
         let error = self.directory().take(failures::ERROR)?;
         Some(String::from_utf8_lossy(&error).into_owned())

@@ -1,15 +1,12 @@
 //! Every command and flag. Help texts are documentation: they say units, defaults and what a flag is for.
 
 pub(crate) mod acme;
-pub(crate) mod admission;
 pub(crate) mod audit;
-pub(crate) mod autoscaler;
 mod certificate;
 pub(crate) mod cluster_wide;
 pub mod cni;
 mod datastore;
 mod doctor;
-pub(crate) mod duration;
 pub(crate) mod eviction;
 mod fencing;
 pub(crate) mod image_flags;
@@ -18,6 +15,7 @@ mod kubeconfig;
 mod lab;
 pub(crate) mod logs;
 pub(crate) mod metrics;
+mod migrate;
 mod node;
 mod quorum;
 mod resident;
@@ -27,13 +25,15 @@ mod ui;
 mod upgrade;
 mod volume;
 
+pub(crate) use caravel_server::duration;
 pub use certificate::CertificateCommand;
 pub use datastore::DatastoreCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};
 pub use kubeconfig::{AdminArgs, KubeconfigArgs};
 pub use lab::{IpFamily, LabCni, LabCommand, LabDir, LabImageCommand};
-pub use node::{NodeArgs, NodeSettings, Overlay};
+pub use migrate::{MigrateArgs, MigrateCommand};
+pub use node::{NodeArgs, NodeSettings};
 pub use quorum::{MemberCommand, SnapshotCommand, TokenCommand, TokenRole};
 pub use resident::{
     BalancerArgs, ConfinementArgs, DnsArgs, IngressArgs, MemoryLimitArgs, WireGuardArgs,
@@ -42,9 +42,7 @@ pub use ui::UiArgs;
 pub use upgrade::{ApplyArgs, UpgradeCommand};
 pub use volume::{ClaimArgs, RecoverArgs, VolumeCommand};
 
-use caravel_store::Timing;
-use clap::{ArgAction, Args, Parser, Subcommand, ValueEnum};
-use ipnet::IpNet;
+use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::net::IpAddr;
 use std::path::PathBuf;
 
@@ -69,7 +67,7 @@ pub struct Cli {
     /// and the cgroup's limit allow, at least 2, and at most 8 except in a server and the Ingress proxy.
     #[arg(long, global = true, env = "CARAVEL_WORKER_THREADS", value_name = "COUNT", value_parser = clap::value_parser!(u16).range(..=1024))]
     pub worker_threads: Option<u16>,
-    /// Configuration file. Its keys are flag names. Flags and environment variables take precedence over the file.
+    /// Configuration file. Its keys are flag names, and the YAML files in FILE.d override them. Flags and environment variables take precedence over the file.
     #[arg(
         long,
         global = true,
@@ -141,6 +139,9 @@ pub enum Command {
     Check(CheckArgs),
     /// Install a server, a node or both: write the configuration file and a systemd unit, and start it.
     Install(InstallArgs),
+    /// Move this machine's k3s or kubeadm cluster to Caravel. Begin on a server, which prints the command for the other machines.
+    /// k3s itself was never run in a test.
+    Migrate(MigrateArgs),
     /// Remove Caravel from this machine: processes, containers, mounts, network interfaces, firewall rules and files.
     Uninstall(UninstallArgs),
     /// Print a shell completion script.
@@ -191,62 +192,18 @@ pub struct ExplainPendingArgs {
     pub output: Output,
 }
 
-/// What all machines of a cluster must agree on; nodes learn it when they join.
-#[derive(Args, Debug, Clone)]
-pub struct ClusterArgs {
-    /// CIDR of pod IPs. Each node gets a /24 of it, or a /64. For dual stack, one CIDR of each IP family, the primary one first.
-    #[arg(long, env = "CARAVEL_CLUSTER_CIDR", default_value = "10.42.0.0/16", value_delimiter = ',', action = ArgAction::Set)]
-    pub cluster_cidr: Vec<IpNet>,
-    /// CIDR of Service cluster IPs, in the same IP families as --cluster-cidr.
-    #[arg(long, env = "CARAVEL_SERVICE_CIDR", default_value = "10.43.0.0/16", value_delimiter = ',', action = ArgAction::Set)]
-    pub service_cidr: Vec<IpNet>,
-    /// DNS domain of the cluster.
-    #[arg(long, env = "CARAVEL_CLUSTER_DOMAIN", default_value = "cluster.local")]
-    pub cluster_domain: String,
-    /// Port range of NodePort Services, as FIRST-LAST.
-    #[arg(
-        long,
-        env = "CARAVEL_SERVICE_NODE_PORT_RANGE",
-        default_value = "30000-32767"
-    )]
-    pub service_node_port_range: PortRange,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PortRange {
-    pub first: u16,
-    pub last: u16,
-}
-
-impl std::str::FromStr for PortRange {
-    type Err = String;
-    fn from_str(text: &str) -> Result<Self, String> {
-        let (first, last) = text
-            .split_once('-')
-            .ok_or("expected FIRST-LAST, as 30000-32767")?;
-        let port = |t: &str| {
-            t.trim()
-                .parse::<u16>()
-                .map_err(|_| format!("{t:?} is not a port"))
-        };
-        let range = Self {
-            first: port(first)?,
-            last: port(last)?,
-        };
-        if range.first == 0 || range.first > range.last {
-            Err(format!("{text:?} is not a port range"))
-        } else {
-            Ok(range)
-        }
-    }
-}
-
 #[derive(Args, Debug, Clone)]
 pub struct ServerArgs {
     #[command(flatten)]
-    pub given: cluster_wide::GivenFlags,
-    #[command(flatten)]
-    pub cluster: ClusterArgs,
+    pub cluster: cluster_wide::ClusterArgs,
+    /// Address of cluster DNS. It is only checked: the first one must be the tenth address of --service-cidr.
+    #[arg(
+        long,
+        env = "CARAVEL_CLUSTER_DNS",
+        value_delimiter = ',',
+        value_name = "IP"
+    )]
+    pub cluster_dns: Vec<IpAddr>,
     /// Name of this server. Default: the hostname.
     #[arg(long, env = "CARAVEL_NAME")]
     pub name: Option<String>,
@@ -259,24 +216,6 @@ pub struct ServerArgs {
     /// IP address at which other machines reach this server. Default: that of the interface with the default route.
     #[arg(long, env = "CARAVEL_ADVERTISE_ADDRESS")]
     pub advertise_address: Option<IpAddr>,
-    /// Let all nodes get image layers from each other before they pull from a registry.
-    #[arg(long, env = "CARAVEL_EMBEDDED_REGISTRY")]
-    pub embedded_registry: bool,
-    /// Virtual IP of the API: an unused address on the servers' network, held by one server with quorum, for kubeconfigs and joining.
-    #[arg(long, env = "CARAVEL_API_ADDRESS", value_name = "IP")]
-    pub api_address: Option<IpAddr>,
-    /// Encrypt pod traffic between nodes, which also connects nodes behind NAT.
-    #[arg(long, env = "CARAVEL_POD_ENCRYPTION", value_parser = ["wireguard", "none"])]
-    pub pod_encryption: Option<String>,
-    /// Unused addresses on the nodes' network for LoadBalancer Services, as CIDRs or FIRST-LAST.
-    /// Default: Services get the addresses of the nodes.
-    #[arg(
-        long,
-        env = "CARAVEL_LOAD_BALANCER_POOL",
-        value_delimiter = ',',
-        value_name = "RANGE"
-    )]
-    pub load_balancer_pool: Vec<caravel_net::Pool>,
     /// Additional hostnames and IP addresses (subject alternative names) for the API server's certificate.
     #[arg(long, env = "CARAVEL_TLS_SAN", value_delimiter = ',', value_parser = |name: &str| anyhow::Ok(name.trim().to_owned()))]
     pub tls_san: Vec<String>,
@@ -290,9 +229,15 @@ pub struct ServerArgs {
     /// Directory for the encryption keys (`keys/`), the admin kubeconfig and the `node-token` file.
     #[arg(long, env = "CARAVEL_ETC_DIR", default_value = "/etc/caravel")]
     pub etc_dir: PathBuf,
-    /// Path to write the admin kubeconfig to, readable by root only. Default: kubeconfig.yaml in --etc-dir.
+    /// Path to write the admin kubeconfig to. Default: kubeconfig.yaml in --etc-dir.
     #[arg(long, env = "CARAVEL_WRITE_KUBECONFIG", value_name = "FILE")]
     pub write_kubeconfig: Option<PathBuf>,
+    /// Permissions of the admin kubeconfig, in octal. Whoever can read it controls the cluster.
+    #[arg(long, env = "CARAVEL_WRITE_KUBECONFIG_MODE", value_name = "MODE", default_value = "0600", value_parser = kubeconfig::mode)]
+    pub write_kubeconfig_mode: u32,
+    /// Group of the admin kubeconfig, as a name in /etc/group or an ID. Its members also need --write-kubeconfig-mode=0640.
+    #[arg(long, env = "CARAVEL_WRITE_KUBECONFIG_GROUP", value_name = "GROUP", value_parser = kubeconfig::group)]
+    pub write_kubeconfig_group: Option<u32>,
     /// Create a new cluster. This is the default on the first start without --join.
     #[arg(long, env = "CARAVEL_CLUSTER_INIT", conflicts_with = "join")]
     pub cluster_init: bool,
@@ -304,7 +249,8 @@ pub struct ServerArgs {
     /// URL of a server whose cluster to join, as https://ADDRESS:6443. Several are tried in order. After the first start, used only to find servers whose addresses have changed.
     #[arg(long, env = "CARAVEL_JOIN", value_delimiter = ',', value_name = "URL")]
     pub join: Vec<String>,
-    /// Join token for a server, from `caravel member add` or `caravel token create --role server`.
+    /// Join token for a server, from `caravel member add` or `caravel token create --role server`. Or a secret of your choice:
+    /// a cluster that is created with it admits nodes and servers with it.
     #[arg(long = "token", env = "CARAVEL_JOIN_TOKEN", hide_env_values = true)]
     pub join_token: Option<String>,
     /// File containing the join token.
@@ -333,66 +279,31 @@ pub struct ServerArgs {
     /// Directory for automatic snapshots. Default: snapshots in --server-data-dir.
     #[arg(long, env = "CARAVEL_SNAPSHOT_DIR", value_name = "DIR")]
     pub snapshot_dir: Option<PathBuf>,
-    /// Interval of the Raft leader's heartbeats. A bare number is milliseconds.
-    #[arg(
-        long,
-        env = "CARAVEL_HEARTBEAT_INTERVAL",
-        default_value_t = Timing::HEARTBEAT_MS,
-        value_parser = crate::cli::duration::milliseconds,
-        value_name = "DURATION"
-    )]
-    pub heartbeat_interval: u64,
-    /// Base election timeout. A bare number is milliseconds. A follower starts an election after 2.5 to 3 times this without a heartbeat,
-    /// and up to 3 s later if the leader is distant.
-    #[arg(
-        long,
-        env = "CARAVEL_ELECTION_TIMEOUT",
-        default_value_t = Timing::ELECTION_MS,
-        value_parser = crate::cli::duration::milliseconds,
-        value_name = "DURATION"
-    )]
-    pub election_timeout: u64,
-    /// Static join token for nodes and servers, as ID:SECRET. It never expires. Default: the server that created the cluster
-    /// generates a node token, valid for 24 hours, when it starts. Either token is written to node-token in --etc-dir.
+    /// Secret that admits nodes and servers, in place of --token. It never expires. If it has the form ID:SECRET, it is written
+    /// to node-token in --etc-dir, instead of a generated token that is valid for 24 hours.
     #[arg(
         long = "server-token",
         env = "CARAVEL_SERVER_TOKEN",
         hide_env_values = true
     )]
     pub server_token: Option<String>,
-    #[command(flatten)]
-    pub admission: crate::cli::admission::AdmissionArgs,
+    /// Secret that admits only nodes. It never expires.
+    #[arg(long, env = "CARAVEL_AGENT_TOKEN", hide_env_values = true)]
+    pub agent_token: Option<String>,
+    /// File containing the secret that admits only nodes.
+    #[arg(
+        long,
+        env = "CARAVEL_AGENT_TOKEN_FILE",
+        value_name = "FILE",
+        conflicts_with = "agent_token"
+    )]
+    pub agent_token_file: Option<PathBuf>,
     /// KubeSchedulerConfiguration file with profiles, plugins and extenders. Use the same file on all servers.
     #[arg(long, env = "CARAVEL_SCHEDULER_CONFIG", value_name = "FILE")]
     pub scheduler_config: Option<PathBuf>,
-    /// Issuer (iss) of service account tokens. Further values are additional audiences of the API. Default: https://kubernetes.default.svc.cluster.local.
-    #[arg(
-        long,
-        env = "CARAVEL_SERVICE_ACCOUNT_ISSUER",
-        value_name = "URL",
-        value_delimiter = ','
-    )]
-    pub service_account_issuer: Vec<String>,
-    /// Public URL of the keys that verify service account tokens, for the OIDC discovery document. Default: /openid/v1/jwks below the issuer.
-    #[arg(long, env = "CARAVEL_SERVICE_ACCOUNT_JWKS_URI", value_name = "URL")]
-    pub service_account_jwks_uri: Option<String>,
-    /// Number of Succeeded and Failed pods to keep; any more are deleted. 0 keeps all.
-    #[arg(
-        long,
-        env = "CARAVEL_TERMINATED_POD_GC_THRESHOLD",
-        value_name = "PODS",
-        default_value_t = 12_500
-    )]
-    pub terminated_pod_gc_threshold: usize,
     /// Memory quota of stored objects, such as 2Gi. The smallest quota of all voters applies. Default: a quarter of this server's memory.
     #[arg(long, env = "CARAVEL_DATASTORE_QUOTA", value_name = "SIZE", value_parser = datastore::quota)]
     pub datastore_quota: Option<u64>,
-    /// Built-in components to turn off.
-    #[arg(long, env = "CARAVEL_DISABLE", value_delimiter = ',')]
-    pub disable: Vec<Component>,
-    /// Label selector for the nodes that serve Ingresses and get their TLS keys, such as node-role.kubernetes.io/ingress. Default: all nodes.
-    #[arg(long, env = "CARAVEL_INGRESS_NODE_SELECTOR", value_name = "SELECTOR", value_parser = caravel_api::Selector::parse)]
-    pub ingress_node_selector: Option<caravel_api::Selector>,
     /// Directory of manifests that this server applies at startup and whenever a file changes. Default: manifests in --server-data-dir.
     #[arg(long, env = "CARAVEL_MANIFESTS_DIR", value_name = "DIR")]
     pub manifests_dir: Option<PathBuf>,
@@ -406,8 +317,6 @@ pub struct ServerArgs {
     pub audit: crate::cli::audit::AuditArgs,
     #[command(flatten)]
     pub metrics: crate::cli::metrics::MetricsArgs,
-    #[command(flatten)]
-    pub autoscaler: crate::cli::autoscaler::AutoscalerArgs,
 }
 
 #[derive(Args, Debug, Clone)]
@@ -416,13 +325,6 @@ pub struct UpArgs {
     pub server: ServerArgs,
     #[command(flatten)]
     pub node: NodeSettings,
-}
-
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Component {
-    Ingress,
-    #[value(alias = "servicelb")]
-    LoadBalancer,
 }
 
 #[derive(Args, Debug, Clone)]

@@ -14,6 +14,7 @@ pub(crate) mod kubeconfig;
 pub(crate) mod lab;
 pub(crate) mod logs;
 pub(crate) mod member;
+pub(crate) mod migrate;
 pub(crate) mod progress;
 pub(crate) mod snapshot;
 pub(crate) mod token;

@@ -3,7 +3,7 @@
 //! Flags take precedence over the environment, and the environment over the file. All errors are
 //! reported at once, each with its line. A key that no daemon knows is an error; a key of another
 //! daemon is not, since a machine has one file. The file is read through a function that the caller
-//! passes.
+//! passes. k3s's keys, flags and variables are translated first.
 //!
 //! ```text
 //! node-label: [a=1, b=2]   becomes   --node-label=a=1 --node-label=b=2
@@ -11,17 +11,21 @@
 //! ```
 
 pub mod defaults;
+mod files;
 pub mod hazards;
 pub mod hint;
-mod k3s;
+pub mod k3s;
 #[cfg(test)]
 mod tests;
+mod upgraded;
 mod value;
 
 use caravel_server::settings::{default_of, difference_prefix};
-use clap::{Arg, Command};
+use clap::{Arg, ArgAction, Command};
+use files::load;
 use serde_json::Value;
 use std::ffi::OsString;
+use std::path::Path;
 
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
@@ -46,6 +50,7 @@ const DAEMONS: [&str; 3] = ["server", "node", "up"];
 const COMMAND_LINE_ONLY: [&str; 2] = ["config", "cluster-reset"];
 
 type Reader<'a> = &'a dyn Fn(&str) -> std::io::Result<String>;
+type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 
 /// A key of the file.
 #[derive(Debug)]
@@ -56,6 +61,31 @@ pub struct Setting {
     pub place: String,
     /// Whether it became a flag of the command.
     applies: bool,
+    /// Whether it stems from a key or flag of k3s. It then adds to other settings of its key, and is not their duplicate.
+    is_extra: bool,
+}
+
+impl Setting {
+    fn new(key: &str, value: Value, place: &str) -> Self {
+        Self {
+            key: key.to_owned(),
+            value,
+            place: place.to_owned(),
+            applies: false,
+            is_extra: false,
+        }
+    }
+
+    /// Makes the value a list, and adds `more` or its items.
+    pub fn append(&mut self, more: Value) {
+        let items = [self.value.take(), more]
+            .into_iter()
+            .flat_map(|value| match value {
+                Value::Array(items) => items,
+                single => vec![single],
+            });
+        self.value = items.collect();
+    }
 }
 
 #[derive(Debug)]
@@ -63,6 +93,8 @@ pub struct Merged {
     /// The command line, with the program's name first.
     pub args: Vec<OsString>,
     pub settings: Vec<Setting>,
+    /// The settings of k3s that have no effect, each as a message and its remedy.
+    pub notices: Vec<(String, String)>,
 }
 
 impl Merged {
@@ -119,37 +151,43 @@ pub fn merge(
     env: &dyn Fn(&str) -> bool,
     read: Reader<'_>,
 ) -> Result<Merged, FileError> {
-    let words: Vec<&str> = args
-        .iter()
-        .map(|arg| arg.to_str().unwrap_or_default())
-        .collect();
+    let k3s_flags = take_k3s_flags(&mut args, cli);
+    let words = words(&args);
     let Some((at, daemon)) = configured(&words, cli) else {
         return Ok(Merged {
             args,
             settings: Vec::new(),
+            notices: Vec::new(),
         });
     };
-    let mut settings = load(named_file(&words, env), read)?;
+    let is_daemon = DAEMONS.contains(&words[at]);
+    let (gathered, unread) = gather(&words, is_daemon, k3s_flags, env, read)?;
+    let k3s::Translated {
+        mut settings,
+        mut notices,
+        mut mistakes,
+    } = k3s::translate(gathered, daemon.get_name() == "node");
+    notices.extend(upgraded::notice(&unread));
+    let has_variable = |arg: &Arg| {
+        arg.get_env()
+            .and_then(|name| name.to_str())
+            .is_some_and(env)
+    };
     let is_given = |arg: &Arg| {
         let is_flag = |word: &&str| {
             word.strip_prefix("--")
                 .and_then(|rest| rest.split('=').next())
                 .is_some_and(|name| is_named(arg, name))
         };
-        words.iter().any(is_flag)
-            || arg
-                .get_env()
-                .and_then(|name| name.to_str())
-                .is_some_and(env)
+        words.iter().any(is_flag) || has_variable(arg)
     };
     let mut flags = Vec::new();
     let mut applied: Vec<&Arg> = Vec::new();
-    let mut mistakes = Vec::new();
     let mut seen = std::collections::HashSet::new();
     for setting in &mut settings {
         let Setting { key, place, .. } = &*setting;
         let long = flag(daemon, key).and_then(Arg::get_long);
-        if !seen.insert(long.unwrap_or(key).to_owned()) {
+        if !setting.is_extra && !seen.insert(long.unwrap_or(key).to_owned()) {
             mistakes.push(format!("{place}: duplicate key {key:?}"));
             continue;
         }
@@ -167,7 +205,9 @@ pub fn merge(
         // error.
         let replaces =
             |other: &&Arg| other.get_action().takes_values() && are_exclusive(daemon, other, arg);
-        if is_given(arg) || daemon.get_arguments().filter(replaces).any(is_given) {
+        let adds =
+            setting.is_extra && matches!(arg.get_action(), ArgAction::Append) && !has_variable(arg);
+        if (is_given(arg) && !adds) || daemon.get_arguments().filter(replaces).any(is_given) {
             continue;
         }
         match value::flags(arg, key, &setting.value) {
@@ -195,42 +235,114 @@ pub fn merge(
         return Err(FileError::Mistakes(mistakes));
     }
     args.splice(at + 1..at + 1, flags);
-    Ok(Merged { args, settings })
-}
-
-fn named_file(words: &[&str], env: &dyn Fn(&str) -> bool) -> Option<String> {
-    let named = words.iter().enumerate().find_map(|(at, word)| match *word {
-        "--config" => words.get(at + 1).copied(),
-        _ => word.strip_prefix("--config="),
-    });
-    named.map(str::to_owned).or_else(|| {
-        std::env::var("CARAVEL_CONFIG")
-            .ok()
-            .filter(|_| env("CARAVEL_CONFIG"))
+    Ok(Merged {
+        args,
+        settings,
+        notices,
     })
 }
 
-/// Reads the file `named`, or the default file. Only the default file may be absent.
-fn load(named: Option<String>, read: Reader<'_>) -> Result<Vec<Setting>, FileError> {
-    let path = named.clone().unwrap_or_else(|| DEFAULT.to_owned());
-    let text = match read(&path) {
-        Ok(text) => text,
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound && named.is_none() => {
-            return Ok(Vec::new());
+/// The command line of `caravel up` with only the file's `keys`, so that mistakes in other keys do not count. The file may be absent.
+pub fn up_with(keys: &[&str], path: &Path, cli: &Command) -> Result<Vec<String>, FileError> {
+    let read = |path: &str| match caravel_yaml::read_file(path) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(String::new()),
+        text => text,
+    };
+    let mut args = vec!["caravel".to_owned(), "up".to_owned()];
+    for Setting {
+        key, value, place, ..
+    } in load(Some(path.display().to_string()), &read, &|_| None)?.settings
+    {
+        let up = cli
+            .find_subcommand("up")
+            .filter(|_| keys.contains(&key.as_str()));
+        let Some(arg) = up.and_then(|up| flag(up, &key)) else {
+            continue;
+        };
+        let name = format!("--{key}=");
+        if args.iter().any(|earlier| earlier.starts_with(&name)) {
+            return Err(FileError::Mistakes(vec![format!(
+                "{place}: duplicate key {key:?}"
+            )]));
         }
-        Err(source) => return Err(FileError::Read { path, source }),
+        let mistake = |why: Vec<String>| {
+            FileError::Mistakes(vec![format!("{place}: {key} {}", why.join("; "))])
+        };
+        args.extend(value::flags(arg, &key, &value).map_err(mistake)?);
+    }
+    Ok(args)
+}
+
+fn words(args: &[OsString]) -> Vec<&str> {
+    args.iter()
+        .map(|arg| arg.to_str().unwrap_or_default())
+        .collect()
+}
+
+/// If `args` runs a daemon, removes the flags that only k3s would accept, and returns them as settings.
+pub fn take_k3s_flags(args: &mut Vec<OsString>, cli: &Command) -> Vec<Setting> {
+    let words = words(args);
+    let Some(at) = positionals(&words, cli).into_iter().next() else {
+        return Vec::new();
     };
-    let entries = match caravel_yaml::settings(&text) {
-        Ok(entries) => entries,
-        Err(source) => return Err(FileError::Yaml { path, source }),
+    let daemon = daemons(cli).find(|daemon| daemon.get_name() == words[at]);
+    daemon.map_or_else(Vec::new, |daemon| k3s::take_flags(args, at, daemon))
+}
+
+/// The settings of k3s's variables, of the files and of k3s's flags, in ascending order of precedence. The second list
+/// names the files and variables that this machine does not read.
+fn gather(
+    words: &[&str],
+    is_daemon: bool,
+    k3s_flags: Vec<Setting>,
+    env: &dyn Fn(&str) -> bool,
+    read: Reader<'_>,
+) -> Result<(Vec<Setting>, Vec<String>), FileError> {
+    let lookup = |name: &str| std::env::var(name).ok().filter(|_| env(name));
+    let given = |key: &str| {
+        let variable = format!("CARAVEL_{}", key.to_uppercase().replace('-', "_"));
+        flag_value(words, key).or_else(|| lookup(&variable))
     };
-    let settings = entries.into_iter().map(|entry| Setting {
-        place: format!("{path}:{}", entry.line),
-        key: entry.key,
-        value: entry.value,
-        applies: false,
+    let named = given("config").or_else(|| k3s_file(&lookup, &given));
+    let files = load(named, read, &given)?;
+    let mut settings = files.settings;
+    for flag in k3s_flags {
+        settings.retain(|setting| setting.key != flag.key || k3s::accumulates(&flag.key));
+        settings.push(flag);
+    }
+    // The other commands repair a cluster from a shell, whose variables must not stop them.
+    let is_set = |key: &str| !is_daemon || settings.iter().any(|setting| setting.key == key);
+    let mut variables = k3s::variables(&lookup, &is_set);
+    if let Some(mut unread) = files.unread {
+        unread.extend(variables.into_iter().map(|variable| variable.place));
+        return Ok((settings, unread));
+    }
+    variables.append(&mut settings);
+    Ok((variables, Vec::new()))
+}
+
+/// The file that `K3S_CONFIG_FILE` names, unless the machine has Caravel's own or reads no variables of k3s.
+pub fn k3s_file(lookup: Lookup<'_>, given: Lookup<'_>) -> Option<String> {
+    let path = lookup("K3S_CONFIG_FILE").filter(|path| !path.is_empty())?;
+    let has_own = Path::new(DEFAULT).exists();
+    (!has_own && upgraded::reads_k3s_sources(&mut Vec::new(), given)).then_some(path)
+}
+
+/// Whether a daemon with the configuration file `path`, which may be absent or wrong, would read k3s's variables.
+pub fn reads_k3s_variables(path: &Path) -> bool {
+    let read = |path: &str| Ok(caravel_yaml::read_file(path).unwrap_or_default());
+    let files = load(Some(path.display().to_string()), &read, &|_| None);
+    !files.is_ok_and(|files| files.unread.is_some())
+}
+
+fn flag_value(words: &[&str], key: &str) -> Option<String> {
+    let value = words.iter().enumerate().find_map(|(at, word)| {
+        match word.strip_prefix("--")?.strip_prefix(key)? {
+            "" => words.get(at + 1).copied(),
+            rest => rest.strip_prefix('='),
+        }
     });
-    Ok(settings.collect())
+    value.map(str::to_owned)
 }
 
 fn daemons(cli: &Command) -> impl Iterator<Item = &Command> {

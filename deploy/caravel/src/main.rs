@@ -110,12 +110,13 @@ fn main() -> ExitCode {
         }
     };
     cli::cluster_wide::add_keys(&mut cli.command, &file.settings);
+    config_file::hazards::join_by_server_key(&mut cli.command, &file);
     let fail = |error: &anyhow::Error| fail(&anyhow::anyhow!(file.locate(&describe(error))));
     log_to_stderr(&cli, &file);
     if let Err(error) = config_file::hazards::refuse_second_cluster(&cli.command, &file) {
         return fail(&error);
     }
-    config_file::hazards::warn(&cli.command, &cli.config, &file);
+    config_file::hazards::warn(&cli.command, &file);
     if cli.command.is_daemon()
         && let Err(error) = caravel_host::start_watchdog()
     {
@@ -256,6 +257,7 @@ async fn run(
             .await
         }
         Command::Install(args) => Box::pin(commands::install::run(&args)).await,
+        Command::Migrate(args) => Box::pin(commands::migrate::run(args, config)).await,
         Command::Uninstall(args) => commands::uninstall::run(&args, config).await,
         Command::Completion { shell } => {
             let mut script = Vec::new();

@@ -83,7 +83,9 @@ fn value_type(arg: &Arg) -> String {
         "DURATION" | "ROUND_TRIP" | "TIME" | "SECONDS" => "duration",
         "SIZE" | "QUANTITY" => "quantity",
         "URL" => "URL",
-        "RATIO" => "number",
+        "RATIO" | "COUNT" => "number",
+        "IP" => "IP",
+        "GROUP" | "MODE" => "string",
         _ if is(&[TypeId::of::<Duration>()]) => "duration",
         _ if is(&[TypeId::of::<PathBuf>()]) => "path",
         _ if is(&[TypeId::of::<IpAddr>()]) => "IP",
@@ -120,8 +122,11 @@ fn row(arg: &Arg, is_daemon: bool) -> String {
 /// The commands that can be run, at or below `command`, without `command`'s own name.
 fn leaves(command: &Command) -> Vec<(String, &Command)> {
     let all = commands("", command).into_iter();
-    all.filter(|(_, leaf)| !leaf.has_subcommands())
-        .map(|(name, leaf)| (name.trim().to_owned(), leaf))
+    all.filter(|(_, leaf)| !leaf.has_subcommands() || !leaf.is_subcommand_required_set())
+        .map(|(name, leaf)| match name.trim() {
+            "" if leaf.has_subcommands() => (leaf.get_name().to_owned(), leaf),
+            name => (name.to_owned(), leaf),
+        })
         .collect()
 }
 

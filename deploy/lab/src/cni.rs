@@ -21,6 +21,12 @@ pub enum Cni {
     None,
 }
 
+/// Whether this line of a config.yaml replaces the built-in pod network by a plugin.
+pub(crate) fn is_selected_by(line: &str) -> bool {
+    let line = line.replace([' ', '"', '\''], "");
+    ["pod-network:cni", "flannel-backend:none"].contains(&line.as_str())
+}
+
 /// The directories in which Debian and Fedora install the reference plugins.
 const PLUGIN_DIRS: [&str; 2] = ["/usr/lib/cni", "/usr/libexec/cni"];
 const LIST: &str = r#"{
@@ -108,4 +114,20 @@ pub(crate) fn restore(layout: &Layout, host: &Host) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_line_of_either_distribution_selects_a_plugin() {
+        for (line, expected) in [
+            ("pod-network: cni", true),
+            ("flannel-backend: 'none'", true),
+            ("flannel-backend: vxlan", false),
+        ] {
+            assert_eq!(is_selected_by(line), expected, "{line}");
+        }
+    }
 }

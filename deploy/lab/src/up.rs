@@ -66,6 +66,13 @@ impl UpOptions {
         }
         lines
     }
+
+    /// The CNI plugin, which a line of the configuration may also leave to the user.
+    fn plugin(&self) -> Option<Cni> {
+        let mut lines = self.server_config.iter().chain(&self.node_config);
+        let is_left = lines.any(|line| cni::is_selected_by(line));
+        self.cni.or(is_left.then_some(Cni::None))
+    }
 }
 
 /// Fails if the existing lab lacks a requested configuration line. A lab keeps its configuration,
@@ -107,7 +114,7 @@ pub async fn up(layout: &Layout, options: &UpOptions) -> anyhow::Result<()> {
             && record.has_nat() == options.nat
         {
             check_config_unchanged(layout, &record, options)?;
-            return resume(layout, &record, options.cni).await;
+            return resume(layout, &record, options.plugin()).await;
         }
         anyhow::ensure!(
             !pinned,
@@ -200,7 +207,7 @@ async fn build(
     }
     daemon::start_balancer(layout)?;
     images::stock(layout, &record, &options.images)?;
-    start(layout, &record, options.cni, progress).await?;
+    start(layout, &record, options.plugin(), progress).await?;
     Ok(record)
 }
 

@@ -41,6 +41,10 @@ pub struct NodeConfig {
     /// A new Node registers with these labels and with `taints`. The labels are also applied to an existing Node.
     pub labels: BTreeMap<String, String>,
     pub taints: Vec<Taint>,
+    /// Whether a cloud controller manager initializes the Node and maintains its addresses.
+    pub has_cloud_provider: bool,
+    /// The machine's ID at its cloud provider.
+    pub provider_id: Option<String>,
 
     /// `/var/lib/caravel/node`.
     pub data_dir: PathBuf,
@@ -145,6 +149,11 @@ impl NodeConfig {
 
     pub fn node_ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         std::iter::once(self.node_ip).chain(self.second_ip)
+    }
+
+    /// The addresses to tell the cloud provider, if there is one.
+    pub(crate) fn provided_ips(&self) -> Option<Vec<IpAddr>> {
+        self.has_cloud_provider.then(|| self.node_ips().collect())
     }
 }
 

@@ -2,6 +2,7 @@
 
 pub(crate) mod annotations;
 mod clone_guard;
+mod cloud_provider;
 pub(crate) mod component_health;
 mod extended_resources;
 mod gate;

@@ -301,9 +301,8 @@ impl Reconciler<'_> {
             inputs.rules_changed.notify_one();
         }
         let family = Family::of(inputs.settings.cluster_dns).name();
-        inputs
-            .annotations
-            .set(node::SERVES_DNS, has_gateways.then(|| family.to_owned()));
+        let served = (has_gateways && inputs.settings.cni.dns).then(|| family.to_owned());
+        inputs.annotations.set(node::SERVES_DNS, served);
         self.repair_host_routes().await;
         plugin_host::reconcile(&inputs.settings, is_encrypted).await
     }

@@ -233,7 +233,7 @@ impl Readiness {
             Some(SocketAddr::new(ip, u16::try_from(https.port).ok()?))
         });
         Targets {
-            dns: settings.nameserver(),
+            dns: settings.cni.dns.then(|| settings.nameserver()),
             name: format!("kubernetes.default.svc.{}", settings.cluster_domain),
             api: api.unwrap_or(settings.api_for_pods),
         }

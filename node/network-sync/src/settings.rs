@@ -25,6 +25,8 @@ pub struct CniConfig {
     pub services: bool,
     /// Whether the node enforces NetworkPolicies, or leaves them to a plugin.
     pub network_policy: bool,
+    /// Whether the node serves cluster DNS, or leaves it to an add-on.
+    pub dns: bool,
 }
 
 /// Each field has the name and the meaning of a field of the agent's `NodeConfig`.
@@ -59,7 +61,7 @@ impl Settings {
 
     /// The address of cluster DNS in pods' `resolv.conf`.
     pub fn nameserver(&self) -> IpAddr {
-        if self.cni.services {
+        if self.cni.services || !self.cni.dns {
             self.cluster_dns
         } else {
             caravel_network::plugin::dns_alias(self.cluster_dns)

@@ -25,7 +25,8 @@ const NAMES: [&str; 2] = ["probe0", "probe1"];
 
 #[derive(Clone, Debug)]
 pub struct Targets {
-    pub dns: IpAddr,
+    /// `None` if an add-on serves DNS: its pods could not start while the node waits for them.
+    pub dns: Option<IpAddr>,
     /// A name that cluster DNS resolves without forwarding.
     pub name: String,
     pub api: SocketAddr,
@@ -61,8 +62,11 @@ impl Targets {
         }
     }
 
-    /// Whether DNS answers a UDP query from the calling thread's network namespace.
+    /// Whether DNS answers a UDP query from the calling thread's network namespace. True if it is not probed.
     pub async fn resolves(&self) -> bool {
+        let Some(dns) = self.dns else {
+            return true;
+        };
         let mut query = b"\xca\x7e\x01\0\0\x01\0\0\0\0\0\0".to_vec();
         for label in self.name.split_terminator('.') {
             query.push(label.len() as u8);
@@ -70,8 +74,8 @@ impl Targets {
         }
         query.extend(b"\0\0\x01\0\x01");
         let exchange = async {
-            let socket = UdpSocket::bind((Family::of(self.dns).unspecified(), 0)).await?;
-            socket.connect((self.dns, DNS_PORT)).await?;
+            let socket = UdpSocket::bind((Family::of(dns).unspecified(), 0)).await?;
+            socket.connect((dns, DNS_PORT)).await?;
             for _ in 0..ATTEMPTS {
                 socket.send(&query).await?;
                 if let Ok(received) = timeout(ATTEMPT, socket.recv(&mut [0; 512])).await {

@@ -20,7 +20,7 @@ mkdir "$work"/{bin,tmp}
 cat > "$work/program" << END
 #!/bin/sh
 [ "\$1" = install ] || exec "$CARAVEL" "\$@"
-echo "caravel \$* [\${CARAVEL_TOKEN:-}|\${CARAVEL_JOIN_TOKEN:-}]" >> $work/calls
+echo "caravel \$* [\${CARAVEL_TOKEN:-}|\${CARAVEL_JOIN_TOKEN:-}]\${K3S_TOKEN:-}" >> $work/calls
 END
 chmod +x "$work/program"
 "$top/deploy/package/make-packages" "$arch" "$work/program" "$work/package" > /dev/null
@@ -67,7 +67,7 @@ mount -t tmpfs none /usr/local/bin
 script=$top/install.sh
 run() { # ARGUMENT...: prints the script's errors, then the recorded calls
   : > "$work/calls"
-  { setsid --wait env -i PATH="$work/bin" TMPDIR="$work/tmp" ${token:+"CARAVEL_TOKEN=$token"} sh "$script" "$@" > /dev/null || echo failed; } 2>&1
+  { setsid --wait env -i PATH="$work/bin" TMPDIR="$work/tmp" ${token:+"${variable:-CARAVEL_TOKEN}=$token"} sh "$script" "$@" > /dev/null || echo failed; } 2>&1
   cat "$work/calls"
   ls -A "$work/tmp"
 }
@@ -109,12 +109,14 @@ done
 echo 'ok   a damaged or truncated file, list or script changes nothing'
 
 # Each fails, so that no installed /usr/bin/caravel is ever run.
-for manager in apt-get dnf; do mock $manager "echo \"$manager \$* [\${CARAVEL_TOKEN:-}]\" >> $work/calls; false"; done
+for manager in apt-get dnf; do mock $manager "echo \"$manager \$* [\${CARAVEL_TOKEN:-}\${K3S_TOKEN:-}]\" >> $work/calls; false"; done
 mock rpm false
 mock nft true
 mock dpkg "echo $arch"
 token=secret gives "*could not install*,failed,apt-get * install */caravel_*_$arch.deb \[]" --from "$release" up
+variable=K3S_TOKEN token=secret gives "*,apt-get * install *.deb \[]" --from "$release" up
 mock dpkg 'echo armhf'
+variable=K3S_TOKEN token=secret gives 'caravel install node -s https://a \[|]secret' --from "$release" --format program node -s https://a
 gives "*,failed,dnf -y install */caravel-*.$machine.rpm \[]" --from "$release" up
 installed() { printf '#!/bin/sh\necho caravel %s\n' "$1" > /usr/local/bin/caravel && chmod +x /usr/local/bin/caravel; } # VERSION
 for version in 0.0.99 "$("$CARAVEL" version | cut -d' ' -f2)"; do

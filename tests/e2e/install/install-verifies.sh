@@ -70,7 +70,7 @@ refuses 'already belongs to a cluster' node --server=https://127.0.0.1:1 --token
 # In the file, the same settings may be older than a CA rotation and the loss of that server.
 echo "{server: 'https://127.0.0.1:1', token: '$foreign'}" > "$work/outdated.yaml"
 has "$(on_node caravel install node --dry-run --config=outdated.yaml)" 'nothing was done'
-shows 'K3S_URL and K3S_TOKEN are not read' on_node K3S_URL=https://127.0.0.1:1 caravel install node --dry-run
+shows "k3s's selinux is not supported" on_node K3S_SELINUX=true caravel install node --dry-run
 refuses 'would create a second one' up --cluster-init
 refuses 'systemctl disable --now caravel-node' up --join="$CARAVEL_SERVERS"
 refuses 'previous configuration was restored' node --node-taint=late:NoSchedule

@@ -20,11 +20,13 @@ mod node_port_order;
 
 use crate::admission::service_range::ip_key;
 use crate::admission::{Admission, Operation};
-use caravel_api::{ApiError, Encoded, FieldError, FieldErrors, Key, Kind, Path};
+use caravel_api::{
+    ApiError, Encoded, FieldError, FieldErrors, Key, Kind, MetaError, ObjectMetaExt as _, Path,
+};
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};
 use k8s_openapi::api::core::v1::{Service, ServicePort};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 
 fn port_key(port: u16) -> Key {
@@ -53,6 +55,29 @@ fn node_ports_of(service: &Service) -> Vec<u16> {
     ports.sort_unstable();
     ports.dedup();
     ports
+}
+
+/// The records that reserve the cluster IPs and node ports of a Service that is stored without admission.
+///
+/// # Errors
+/// A record cannot be encoded.
+pub fn allocations(service: &Service) -> Result<Vec<(Key, Encoded)>, MetaError> {
+    let (namespace, name) = (service.metadata.namespace(), service.metadata.name());
+    let mut records = Vec::new();
+    for address in cluster_ips::held_by(service) {
+        records.push((
+            ip_key(address),
+            cluster_ips::encoded(namespace, name, address)?,
+        ));
+    }
+    for port in node_ports_of(service) {
+        records.push((port_key(port), port_record(namespace, name)?));
+    }
+    Ok(records)
+}
+
+fn port_record(namespace: &str, name: &str) -> Result<Encoded, MetaError> {
+    Encoded::new(json!({ "metadata": { "name": name, "namespace": namespace } }).to_string())
 }
 
 /// Whether a change allocates or frees a cluster IP or a node port.
@@ -258,10 +283,8 @@ fn allocate_ports(
     }
     taken.sort_unstable();
     taken.dedup();
-    let owner: Value =
-        json!({ "metadata": { "name": write.target.name, "namespace": write.target.namespace } });
     for number in taken.iter().filter(|number| !held.contains(number)) {
-        if let Ok(object) = Encoded::new(owner.to_string()) {
+        if let Ok(object) = port_record(&write.target.namespace, &write.target.name) {
             write.changes.push(Change::Put {
                 key: port_key(*number),
                 expect: Expect::Absent,

@@ -7,6 +7,7 @@ use caravel_api::ApiError;
 use caravel_api::field::abbreviated;
 use caravel_api::storage::annotation;
 use caravel_ingress_rules::settings::Settings;
+use caravel_ingress_rules::stands_in_for;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 
 pub(super) fn class(
@@ -49,6 +50,7 @@ pub(super) fn class(
     if let Some(named) = named.or(annotated)
         && !classes.is_empty()
         && names().all(|name| name != named)
+        && !classes.iter().any(|class| stands_in_for(class, named))
     {
         let (named, known) = (
             abbreviated(named),

@@ -11,7 +11,7 @@ use super::{Admission, New, Old};
 use caravel_api::{ApiError, ObjectMetaExt as _, ObjectName};
 use caravel_host::blocking;
 use caravel_ingress_rules::{Rules, Table, annotation_problems, budget, claims, is_ours, served};
-use caravel_ingress_rules::{extras, has_our_controller, record_alias};
+use caravel_ingress_rules::{extras, is_served, record_alias};
 use caravel_store::{Entry, View};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use std::sync::Arc;
@@ -49,10 +49,8 @@ pub(super) fn record(
         return Ok(());
     };
     let old = old.and_then(|old| old.typed());
-    record_alias(ingress, |name| {
-        let class = (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
-        class.is_ok_and(|class| class.is_some_and(|class| has_our_controller(&class)))
-    });
+    let find = |name: &str| (write.snapshot).get::<IngressClass>(&ObjectName::cluster(name));
+    record_alias(ingress, |name| is_served(name, find).unwrap_or(false));
     if !is_ours(ingress) {
         served::record(ingress, None);
         extras::record(ingress, 0);

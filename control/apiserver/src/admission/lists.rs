@@ -4,9 +4,9 @@
 
 use super::{
     Admission, New, Old, Operation, allocate, definition, disruption_budget, external_ips, ingress,
-    ingress_claims, legacy_token, limit_range, mountable_secrets, namespace, node, pod, pod_preset,
-    pod_ranges, pod_security, policy_params, priority, quota, rbac_escalation, resize,
-    runtime_class, service_account, storage, wireguard_keys,
+    ingress_claims, legacy_token, limit_range, mountable_secrets, namespace, node, node_addresses,
+    pod, pod_preset, pod_ranges, pod_security, policy_params, priority, quota, rbac_escalation,
+    resize, runtime_class, service_account, storage, wireguard_keys,
 };
 use Plugin::{Async, Immediate};
 use caravel_api::ApiError;
@@ -64,6 +64,7 @@ const ALLOCATE: &[Rule] = &[
     ingress_claims::record,
     external_ips::record,
     pod_ranges::record,
+    node_addresses::keep_own,
 ];
 
 /// The validating plugins. They see an object that has passed its kind's validation, as it will be

@@ -2,6 +2,7 @@
 
 use caravel_auth::UserInfo;
 use caravel_auth::validity::Validity;
+use caravel_tls::pake::Session;
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use std::net::SocketAddr;
@@ -16,6 +17,8 @@ pub struct Peer {
     pub address: Option<SocketAddr>,
     /// The certificate chain that it presented, which is not verified yet.
     pub certificates: Arc<[CertificateDer<'static>]>,
+    /// The exchange in which it can prove a chosen join secret. Only TLS 1.3 has one.
+    pub pake: Option<Arc<Session>>,
     /// When the chain was last verified, and its user. This is cached because verification costs more than most requests.
     known: Arc<Mutex<Option<(Instant, UserInfo)>>>,
     not_after: Arc<OnceLock<Option<SystemTime>>>,
@@ -31,6 +34,7 @@ impl Peer {
         Self {
             address,
             certificates: certificates.into(),
+            pake: None,
             known: Arc::default(),
             not_after: Arc::default(),
         }

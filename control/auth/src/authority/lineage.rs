@@ -11,7 +11,7 @@
 
 use crate::certificate::{Ca, CertificateError, Issued, parse_pem};
 use crate::tls::{self, TlsError};
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 use rustls::server::danger::ClientCertVerifier;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
@@ -104,12 +104,14 @@ impl Lineage {
 
     /// Whether a client's chain, leaf first, is valid now.
     pub fn accepts(&self, chain: &[CertificateDer<'_>]) -> bool {
-        chain.split_first().is_some_and(|(leaf, rest)| {
-            let now = caravel_api::clock::system().duration_since(SystemTime::UNIX_EPOCH);
-            let now = UnixTime::since_unix_epoch(now.unwrap_or_default());
-            self.clients.verify_client_cert(leaf, rest, now).is_ok()
-        })
+        is_valid(&*self.clients, chain)
     }
+}
+
+pub(super) fn is_valid(verifier: &dyn ClientCertVerifier, chain: &[CertificateDer<'_>]) -> bool {
+    chain
+        .split_first()
+        .is_some_and(|(leaf, rest)| verifier.verify_client_cert(leaf, rest, tls::now()).is_ok())
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ use caravel_ingress_rules::{
     CLASS, NODE_SELECTOR, budget, claims, extras, gateways, is_built_in, is_ours, node_selector,
     served,
 };
+use caravel_ingress_rules::{SERVE_TRAEFIK, TRAEFIK, is_served};
 use caravel_ingress_rules::{class_name, has_our_controller, settings::Settings};
 use caravel_store::{Entry, Index, Undecodable};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace, Node, Service};
@@ -86,7 +87,8 @@ fn of_class(changed: &Changed<'_>) -> Vec<ObjectName> {
     let classes = changed.cluster.small::<IngressClass>(None);
     let aliases = classes.filter(|class| name == CLASS && has_our_controller(class));
     let aliases = aliases.filter_map(|class| class.metadata.name.clone());
-    for class in aliases.chain([name.clone()]) {
+    let undefined = (name == CLASS).then(|| TRAEFIK.to_owned());
+    for class in aliases.chain(undefined).chain([name.clone()]) {
         let ingresses = changed.cluster.lookup(&OF_OTHER_CLASS, None, &class);
         keys.extend(ingresses.map(|entry| entry.key.object()));
     }
@@ -193,10 +195,9 @@ fn reconcile(
     let Some(ingress) = cluster.get::<Ingress>(key)? else {
         return Ok(Plan::nothing());
     };
-    let class = ObjectName::cluster(class_name(&ingress).unwrap_or_default());
-    let class = cluster.get::<IngressClass>(&class)?;
-    if !class.is_some_and(|class| has_our_controller(&class)) {
-        // Its class was an alias of the built-in one, and has been deleted.
+    let find = |name: &str| cluster.get::<IngressClass>(&ObjectName::cluster(name));
+    if !is_served(class_name(&ingress).unwrap_or_default(), find)? {
+        // Its class was an alias of the built-in one, and has been deleted or given to another controller.
         let update = is_ours(&ingress).then(|| with_addresses(&ingress, &[]));
         return Ok(Plan::of(Vec::from_iter(update)));
     }
@@ -281,7 +282,9 @@ fn reconcile_class(
 fn new_class() -> Arc<IngressClass> {
     let mut class = IngressClass::default();
     class.metadata.name = Some(CLASS.to_owned());
-    class.metadata.annotations = Some([(AUTOMATIC.to_owned(), "true".to_owned())].into());
+    // An upgraded cluster keeps its class, and so does not begin to serve Ingresses that it left alone.
+    let annotations = [AUTOMATIC, SERVE_TRAEFIK].map(|key| (key.to_owned(), "true".to_owned()));
+    class.metadata.annotations = Some(annotations.into());
     class.spec = Some(IngressClassSpec {
         controller: Some(caravel_ingress_rules::CONTROLLER.to_owned()),
         parameters: None,
@@ -406,6 +409,31 @@ mod tests {
             let plans = ["caravel", "a/caravel", "a/nginx"]
                 .map(|key| decide(&super::CONTROLLER, &snapshot, key, &settings).to_string());
             assert_eq!(plans.concat(), expected, "{objects:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_class_traefik_is_served_while_nobody_defines_it() {
+        let new = serde_json::to_string(&*super::new_class()).unwrap();
+        let upgraded = new.replace(super::SERVE_TRAEFIK, "other");
+        let traefik = "{apiVersion: networking.k8s.io/v1, kind: IngressClass, metadata: {name: traefik}, spec: {controller: traefik.io/ingress-controller}}";
+        let unserved = "{apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web, namespace: a}, spec: {ingressClassName: traefik}}";
+        let alias = "annotations: {caravel.io/ingress-class-alias: traefik}, namespace";
+        let served = unserved.replace("namespace", alias);
+        let settings = Settings {
+            ingress: true,
+            ..Settings::default()
+        };
+        for (objects, is_written) in [
+            (vec![&*new, unserved], true),
+            (vec![&*new, &*served], false),
+            (vec![&*new, traefik, &*served], true),
+            (vec![&*new, traefik, unserved], false),
+            (vec![&*upgraded, unserved], false),
+        ] {
+            let snapshot = cluster(&objects).await.0.snapshot();
+            let plan = decide(&super::CONTROLLER, &snapshot, "a/web", &settings);
+            assert_eq!(!plan.actions.is_empty(), is_written, "{objects:?}");
         }
     }
 

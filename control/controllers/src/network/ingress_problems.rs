@@ -1,6 +1,6 @@
 //! Reports, as events, the parts of built-in Ingresses that are not served: conflicts, absent backends, unusable certificates.
 //!
-//! A key is one Ingress, or [`SECRET_LIMITS`].
+//! A key is one Ingress, or [`SECRET_LIMITS`]. Events expire, so `doctor` and the web UI call the public functions here.
 
 mod secret_limits;
 #[cfg(test)]
@@ -184,7 +184,11 @@ fn reconcile(
     }
     let mut may_expire = false;
     if key.namespace.is_empty() {
-        plan.actions = secrets_beyond_limits(cluster);
+        for (name, problem) in beyond_secret_limits(cluster) {
+            if let Ok(Some(ingress)) = cluster.get::<Ingress>(&name) {
+                plan.actions.extend(events(&ingress, vec![problem]));
+            }
+        }
     } else if let Some(ingress) = cluster
         .get::<Ingress>(key)?
         .filter(|ingress| is_ours(ingress))
@@ -200,42 +204,75 @@ fn reconcile(
 }
 
 /// An event's reason and message.
-type Problem = (&'static str, String);
+pub type Problem = (&'static str, String);
 
 fn problems(
     cluster: &Cluster,
     name: &ObjectName,
     now: Timestamp,
 ) -> Result<Vec<Problem>, Undecodable> {
-    let table = &cluster.view::<Routes>().0;
-    let Some(rules) = table.get(name) else {
+    let Some(rules) = rules(cluster, name) else {
         return Ok(Vec::new());
     };
-    let own = table.problems(name).into_iter();
-    let mut problems = Vec::from_iter(own.map(|problem| (problem.reason, problem.message)));
-    if let Some((layout, name)) = rules.options.users().and_then(Layout::of_feed_name) {
-        let why = match cluster.get::<Secret>(&name)? {
-            Some(secret) => htpasswd::read(&secret, layout).1,
-            None => Some("it does not exist; requests get 503 until it does".to_owned()),
-        };
-        problems
-            .extend(why.map(|why| ("InvalidAuthSecret", format!("Secret {}: {why}", name.name))));
-    }
+    let mut problems = of_rules(cluster, &rules);
+    problems.extend(of_users(cluster, &rules)?);
     for backend in &rules.backends {
         problems.extend(backend_problem(cluster, backend)?.map(|why| ("BackendNotFound", why)));
     }
-    problems.extend(lost_to_gateways(cluster, rules));
-    problems.extend(taken_port(cluster).map(|why| ("PortInUse", why)));
+    problems.extend(of_ports(cluster));
     for secret in rules.secrets.iter().take(MAX_SECRETS_OF_NAMESPACE) {
-        if let Some(why) = certificate_problem(cluster.get::<Secret>(secret)?.as_deref(), now) {
-            let message = format!("Secret {}: {why}", secret.name);
-            problems.push((INVALID_CERTIFICATE, message));
-        }
+        problems.extend(of_certificate(cluster, secret, now)?);
     }
     Ok(problems)
 }
 
-fn secrets_beyond_limits(cluster: &Cluster) -> Vec<Action> {
+/// The compiled Ingress, unless it has another class.
+pub fn rules(cluster: &Cluster, name: &ObjectName) -> Option<Arc<Rules>> {
+    cluster.view::<Routes>().0.get(name).cloned()
+}
+
+/// The problems of its rules and annotations, including conflicts with other Ingresses and with Gateways.
+pub fn of_rules(cluster: &Cluster, rules: &Rules) -> Vec<Problem> {
+    let own = cluster.view::<Routes>().0.problems(&rules.name);
+    let own = own
+        .into_iter()
+        .map(|problem| (problem.reason, problem.message));
+    own.chain(lost_to_gateways(cluster, rules)).collect()
+}
+
+/// The problem of the Secret with the users of basic authentication.
+pub fn of_users(cluster: &Cluster, rules: &Rules) -> Result<Option<Problem>, Undecodable> {
+    let Some((layout, name)) = rules.options.users().and_then(Layout::of_feed_name) else {
+        return Ok(None);
+    };
+    let why = match cluster.get::<Secret>(&name)? {
+        Some(secret) => htpasswd::read(&secret, layout).1,
+        None => Some("it does not exist; requests get 503 until it does".to_owned()),
+    };
+    Ok(why.map(|why| ("InvalidAuthSecret", format!("Secret {}: {why}", name.name))))
+}
+
+/// The problem that all Ingresses have while a Service has one of the proxy's ports.
+pub fn of_ports(cluster: &Cluster) -> Option<Problem> {
+    taken_port(cluster).map(|why| ("PortInUse", why))
+}
+
+pub fn of_certificate(
+    cluster: &Cluster,
+    secret: &ObjectName,
+    now: Timestamp,
+) -> Result<Option<Problem>, Undecodable> {
+    let why = certificate_problem(cluster.get::<Secret>(secret)?.as_deref(), now);
+    Ok(why.map(|why| {
+        (
+            INVALID_CERTIFICATE,
+            format!("Secret {}: {why}", secret.name),
+        )
+    }))
+}
+
+/// The Ingresses with a Secret that the proxies do not get, because a limit is exceeded.
+pub fn beyond_secret_limits(cluster: &Cluster) -> Vec<(Arc<ObjectName>, Problem)> {
     if !cluster.view::<NamedSecrets>().exceed_a_limit() {
         return Vec::new();
     }
@@ -247,17 +284,14 @@ fn secrets_beyond_limits(cluster: &Cluster) -> Vec<Action> {
     let message = format!(
         "too many Secrets: at most {MAX_SECRETS_OF_NAMESPACE} of a namespace and {MAX_SECRETS} in all are used"
     );
-    let mut actions = Vec::new();
+    let mut beyond = Vec::new();
     for rules in table.ingresses() {
         let mut secrets = rules.secrets.iter().chain(rules.options.users());
-        if !secrets.all(|secret| used.contains(secret))
-            && let Ok(Some(ingress)) = cluster.get::<Ingress>(&rules.name)
-        {
-            let problem = (INVALID_CERTIFICATE, message.clone());
-            actions.extend(events(&ingress, vec![problem]));
+        if !secrets.all(|secret| used.contains(secret)) {
+            beyond.push((rules.name.clone(), (INVALID_CERTIFICATE, message.clone())));
         }
     }
-    actions
+    beyond
 }
 
 fn events(ingress: &Ingress, mut problems: Vec<Problem>) -> impl Iterator<Item = Action> {
@@ -276,6 +310,19 @@ fn events(ingress: &Ingress, mut problems: Vec<Problem>) -> impl Iterator<Item =
         })
 }
 
+/// Why the proxy does not route to `service`, which is of type ExternalName.
+pub fn external_name_refusal(
+    cluster: &Cluster,
+    service: &str,
+) -> Result<Option<String>, Undecodable> {
+    let class = cluster.get::<IngressClass>(&ObjectName::cluster(CLASS))?;
+    Ok((!class.as_deref().is_some_and(allows_external_names)).then(|| {
+        format!(
+            "Service {service} is of type ExternalName, which needs ingress.caravel.io/allow-external-name=true on the IngressClass {CLASS}"
+        )
+    }))
+}
+
 fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String>, Undecodable> {
     let name = &backend.service;
     let service =
@@ -284,11 +331,8 @@ fn backend_problem(cluster: &Cluster, backend: &Backend) -> Result<Option<String
         return Ok(Some(format!("Service {name} does not exist")));
     };
     if spec.type_.as_deref() == Some("ExternalName") {
-        let class = cluster.get::<IngressClass>(&ObjectName::cluster(CLASS))?;
-        if !class.as_deref().is_some_and(allows_external_names) {
-            return Ok(Some(format!(
-                "Service {name} is of type ExternalName, which needs ingress.caravel.io/allow-external-name=true on the IngressClass {CLASS}"
-            )));
+        if let Some(why) = external_name_refusal(cluster, name)? {
+            return Ok(Some(why));
         } else if matches!(backend.port, Port::Number(_)) {
             return Ok(None);
         }

@@ -141,7 +141,9 @@ fn should_evict(
     context: &ReconcileContext<'_>,
     plan: &mut Plan,
 ) -> bool {
-    if condition(node, "Ready").is_none_or(|ready| ready.status == "True") {
+    if condition(node, "Ready").is_none_or(|ready| ready.status == "True")
+        || caravel_net::node::is_unmigrated(node)
+    {
         return false;
     }
     let period = context.settings.node_period_seconds;
@@ -354,6 +356,23 @@ mod tests {
                 10,
                 vec![node("False", ""), lease("2025-12-31"), other.clone(), pod],
                 "update node n\nevent Normal NodeNotReady: Node n status is now: NodeNotReady\nstatus pod a/p\nevent Warning NodeNotReady: Node is not ready\nagain at 2026-01-01T00:01:01Z\n",
+            ),
+            (
+                "not migrated yet: its pods stay",
+                10,
+                vec![
+                    node(
+                        "False",
+                        "{key: node.kubernetes.io/not-ready, effect: NoSchedule}",
+                    )
+                    .replace(
+                        "uid: n",
+                        "uid: n, annotations: {caravel.io/migrated-kubelet: v1.34.3}",
+                    ),
+                    lease("2025-12-31"),
+                    other.clone(),
+                ],
+                "again at 2026-01-01T00:01:41Z\n",
             ),
             (
                 "tainted for that",

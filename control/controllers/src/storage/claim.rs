@@ -198,7 +198,8 @@ fn grow(
     context: &ReconcileContext<'_>,
 ) -> Result<Plan, Undecodable> {
     // A shared volume has neither a node nor a quota, so only its capacity changes.
-    if let Some(LOCAL_PATH | SHARED_FS) = annotation(&volume.metadata, PROVISIONED_BY) {
+    let is_shared = annotation(&volume.metadata, PROVISIONED_BY) == Some(SHARED_FS);
+    if is_shared || local_path::is_own(volume, context.settings) {
         return local_path::expand(cluster, claim, volume, context);
     }
     let message = "waiting for an external controller to expand this PVC".to_owned();
@@ -326,7 +327,7 @@ fn provision(
         annotate(&mut annotated.metadata, PROVISIONER, provisioner);
         plan.push(Action::update(&annotated));
     }
-    if provisioner == LOCAL_PATH {
+    if provisioner == LOCAL_PATH && context.settings.local_storage {
         // If the claim is being annotated, that update wakes it again, and the volume is provisioned then.
         if plan.actions.is_empty() {
             plan = local_path::provision(cluster, claim, class, context)?;

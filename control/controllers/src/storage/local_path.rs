@@ -5,6 +5,8 @@
 //! `Immediate` binding no pod determines the node, so of the nodes with enough space, the one with the fewest such
 //! volumes is chosen.
 
+#[cfg(test)]
+mod disabled_tests;
 mod ledger;
 mod support;
 
@@ -29,6 +31,7 @@ use crate::engine::action::{Action, Plan, reference};
 use crate::engine::controller::ReconcileContext;
 use crate::engine::outcomes::Verb;
 use crate::query::summary::{Summaries, Summary};
+use crate::settings::Settings;
 use crate::storage::actions::{FINALIZER, event, warning};
 use crate::storage::binding::{annotate, unannotate};
 use crate::storage::matching::{self, claim_spec};
@@ -38,6 +41,15 @@ pub use ledger::{Fit, Ledger, ON_NODE, Request};
 const HOSTNAME: &str = "kubernetes.io/hostname";
 /// The seconds before a failed expansion is retried, or a failed provisioning whose node the scheduler did not select.
 const RETRY_SECONDS: i64 = 15;
+
+/// Whether the built-in provisioner expands and deletes this volume. While it is disabled, Rancher's may run under the
+/// same name, so only the volumes with its own marks count.
+pub(super) fn is_own(volume: &PersistentVolume, settings: &Settings) -> bool {
+    let meta = &volume.metadata;
+    let is_marked = annotation(meta, SIZE_ENFORCED).is_some()
+        || (meta.finalizers.iter().flatten()).any(|name| name == FINALIZER);
+    annotation(meta, PROVISIONED_BY) == Some(LOCAL_PATH) && (settings.local_storage || is_marked)
+}
 
 /// Plans the provisioning of the claim's volume, or reports why it is not possible.
 pub fn provision(

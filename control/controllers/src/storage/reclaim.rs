@@ -13,8 +13,9 @@ use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::ReconcileContext;
 use crate::engine::outcomes::Verb;
+use crate::settings::Settings;
 use crate::storage::actions::{FINALIZER, failed, remove_object};
-use crate::storage::local_path::ON_NODE;
+use crate::storage::local_path::{self, ON_NODE};
 use crate::storage::{binding, recycler, shared_fs};
 
 /// The volume with the deletion finalizer added or removed to match its reclaim policy, or `None` if it already
@@ -22,7 +23,10 @@ use crate::storage::{binding, recycler, shared_fs};
 ///
 /// The finalizer is otherwise removed only after a released volume's data is deleted, so a volume that will not get
 /// there must lose it here. As in upstream, a volume that is deleted while it is Available keeps its data.
-pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVolume> {
+pub fn with_matching_finalizer(
+    volume: &PersistentVolume,
+    settings: &Settings,
+) -> Option<PersistentVolume> {
     let (meta, spec) = (&volume.metadata, volume.spec.as_ref()?);
     let deletes = spec.persistent_volume_reclaim_policy.as_deref() == Some("Delete");
     let claim = spec
@@ -35,7 +39,7 @@ pub fn with_matching_finalizer(volume: &PersistentVolume) -> Option<PersistentVo
         .as_ref()
         .and_then(|status| status.phase.as_deref());
     let own = match annotation(meta, PROVISIONED_BY) {
-        Some(LOCAL_PATH) => spec.local.is_some(),
+        Some(LOCAL_PATH) => spec.local.is_some() && local_path::is_own(volume, settings),
         Some(SHARED_FS) => is_shared(spec),
         _ => false,
     };
@@ -92,7 +96,7 @@ fn delete(cluster: &Cluster, volume: &PersistentVolume, context: &ReconcileConte
     let provisioner = annotation(&volume.metadata, PROVISIONED_BY);
     let spec = volume.spec.clone().unwrap_or_default();
     let path = match (provisioner, &spec.local) {
-        (Some(LOCAL_PATH), Some(local)) => local.path.clone(),
+        (_, Some(local)) if local_path::is_own(volume, context.settings) => local.path.clone(),
         (Some(SHARED_FS), _) if is_shared(&spec) => {
             return shared_fs::delete(cluster, volume, context);
         }

@@ -353,7 +353,8 @@ fn the_deletion_finalizer_follows_the_reclaim_policy() {
             "status": {"phase": phase},
         }))
         .unwrap();
-        let after = super::reclaim::with_matching_finalizer(&volume).unwrap_or(volume);
+        let changed = super::reclaim::with_matching_finalizer(&volume, &Settings::default());
+        let after = changed.unwrap_or(volume);
         let finalizers = after.metadata.finalizers.unwrap_or_default();
         assert_eq!(finalizers.len(), usize::from(expected), "{case:?}");
     }

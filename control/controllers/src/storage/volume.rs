@@ -60,7 +60,7 @@ fn reconcile(
     let Some(volume) = cluster.get::<PersistentVolume>(key)? else {
         return Ok(Plan::nothing());
     };
-    if let Some(changed) = reclaim::with_matching_finalizer(&volume) {
+    if let Some(changed) = reclaim::with_matching_finalizer(&volume, context.settings) {
         return Ok(Plan::of(vec![Action::update(&changed)]));
     }
     let of = volume

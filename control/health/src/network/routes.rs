@@ -196,9 +196,10 @@ fn not_served(
         .parents
         .iter()
         .flat_map(|parent| parent.conditions.iter());
-    let failed = conditions.find(|condition| {
-        matches!(condition.r#type.as_str(), "Accepted" | "ResolvedRefs")
-            && condition.status == "False"
+    let failed = conditions.find(|condition| match condition.r#type.as_str() {
+        "Accepted" | "ResolvedRefs" => condition.status == "False",
+        "PartiallyInvalid" | "caravel.io/HostConflict" => condition.status == "True",
+        _ => false,
     })?;
     Some(format!("{}: {}", failed.reason, failed.message))
 }

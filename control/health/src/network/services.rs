@@ -1,12 +1,13 @@
 //! Finds Services without pods, ports or an address, and resolves a route's backend to its endpoints.
 
 use crate::events;
-use crate::object::{Labels, Metadata, Object};
+use crate::object::{Conditions, Labels, Metadata, Object};
 use crate::pods::Pods;
 use crate::report::{Finding, Fix};
 use crate::scan::{BRIEF, GRACE, STARTING, Scan, VISIT};
 use crate::workloads::IdleTemplates;
 use caravel_api::{ObjectName, Selector};
+use caravel_net::balancer;
 use caravel_store::Entry;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
@@ -43,6 +44,7 @@ pub(super) struct Port {
 #[serde(default, rename_all = "camelCase")]
 struct Status {
     load_balancer: LoadBalancer,
+    conditions: Conditions,
 }
 
 #[derive(Default, Deserialize)]
@@ -75,6 +77,7 @@ pub(super) fn check(scan: &Scan<'_>, idle: &IdleTemplates) {
         if let Some(finding) = without_address(scan, entry, &service)
             .or_else(|| without_pods(scan, entry, &service, idle))
             .or_else(|| without_ports(scan, entry, &service))
+            .or_else(|| partly_published(scan, entry, &service))
         {
             scan.add(finding);
         }
@@ -87,10 +90,12 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
     }
     let about = scan.reference(entry);
     let unchanged = scan.age(service.metadata.changed());
-    match events::of(scan, entry).first() {
-        Some(event) => {
-            (unchanged > BRIEF).then(|| Finding::problem(&about, "NoAddress", &event.message))
-        }
+    // Another load balancer says why only in Events.
+    let cause = refusal(service)
+        .map(str::to_owned)
+        .or_else(|| Some(events::of(scan, entry).into_iter().next()?.message));
+    match cause {
+        Some(cause) => (unchanged > BRIEF).then(|| Finding::problem(&about, "NoAddress", cause)),
         None => (unchanged > GRACE).then(|| {
             Finding::warning(
                 &about,
@@ -99,6 +104,21 @@ fn without_address(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<
             )
         }),
     }
+}
+
+/// What the built-in load balancer declined to do for the Service.
+fn refusal(service: &Service) -> Option<&str> {
+    let condition = service.status.conditions.get(balancer::CONDITION)?;
+    Some(condition.message.split_once(balancer::WARNING)?.1)
+}
+
+fn partly_published(scan: &Scan<'_>, entry: &Entry, service: &Service) -> Option<Finding> {
+    let cause = refusal(service).filter(|_| scan.age(service.metadata.changed()) > GRACE)?;
+    Some(Finding::warning(
+        &scan.reference(entry),
+        "PartlyPublished",
+        cause,
+    ))
 }
 
 fn without_pods<'a>(

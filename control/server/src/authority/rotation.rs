@@ -48,7 +48,7 @@ pub(crate) async fn finish(
     let observed = observe(membership).await?;
     let accepts = |pem: &AuthorityPem| {
         Authority::load(pem, DEFAULT_ISSUER)
-            .is_ok_and(|authority| authority.cas().cluster.accepts(caller))
+            .is_ok_and(|authority| authority.cas().accepts_user(caller))
     };
     let next = observed.pem.clone().finished();
     let locks_out_caller = accepts(&observed.pem) && !accepts(&next);

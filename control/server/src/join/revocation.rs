@@ -1,7 +1,9 @@
-//! Revokes a machine: one transaction stores the revocation, and deletes its Node and every join token (ADR 74).
+//! Revokes a machine: one transaction stores the revocation, and deletes its Node, every join token and every
+//! chosen secret (ADR 74).
 //!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
+use super::secret_records;
 use caravel_api::{Encoded, KeyRange, Kind as _, generate, names};
 use caravel_auth::join::{self, JoinToken, SECRET_NAMESPACE, Scope, StoredToken, secret_name};
 use caravel_auth::revocation::{PREFIX, key};
@@ -17,7 +19,7 @@ use tonic::Status;
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Record {
-    /// The hashes of the `server-token` settings, which a server would otherwise store again at its next start.
+    /// The hashes of the `server-token` settings and chosen secrets, which a server would otherwise store again at its next start.
     static_tokens: Vec<StoredToken>,
 }
 
@@ -26,7 +28,7 @@ fn static_tokens(entry: &Entry) -> Vec<StoredToken> {
     record.static_tokens
 }
 
-/// Whether this `server-token` was in use when a machine was revoked.
+/// Whether this `server-token` or chosen secret was in use when a machine was revoked.
 pub(crate) fn covers(snapshot: &Snapshot, token: &JoinToken) -> bool {
     let records = snapshot.list(&KeyRange::prefix(PREFIX));
     let mut revoked = records.flat_map(|entry| static_tokens(entry));
@@ -106,10 +108,12 @@ fn plan(
     // Its Secret may have been deleted already.
     let own_token = own_token.filter(|token| !covers(snapshot, token));
     tokens.extend(own_token.map(|token| join::store(token, Scope::Any, None, "")));
+    let (chosen_keys, chosen): (Vec<_>, Vec<_>) = secret_records::all(snapshot).into_iter().unzip();
+    tokens.extend(chosen);
     let mut warnings = Vec::new();
     if !tokens.is_empty() {
         warnings.push(
-            "server-token no longer admits machines: change it or remove it on every server"
+            "server-token, agent-token and a chosen token no longer admit machines: change or remove them on every server"
                 .to_owned(),
         );
     }
@@ -130,12 +134,13 @@ fn plan(
     };
     let secret = |id: &String| Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(id));
     let deleted = join_tokens.iter().map(secret).chain([node]);
-    let deletions = deleted.map(|key| Change::Delete {
+    let delete = |key| Change::Delete {
         key,
         expect: Expect::Any,
-    });
-    // If the changes need several transactions, the record goes last: no token may remain that could obtain the new
-    // UID.
+    };
+    // If the changes need several transactions, the record goes in the last: no token may remain that could obtain the
+    // new UID. The chosen secrets are deleted with it, since it takes over their hashes.
+    let deletions = deleted.chain(chosen_keys).map(delete);
     let changes = Vec::from_iter(deletions.chain([record]));
     let batches = changes.rchunks(MAX_CHANGES).rev();
     let txns = batches.map(|batch| Txn::new().with_all(batch.iter().cloned()));
@@ -233,6 +238,21 @@ mod tests {
             let covered = ["stored", "own", "new"].map(|id| covers(&after, &token(id)));
             assert_eq!(covered, [true, true, false]);
         }
+    }
+
+    #[tokio::test]
+    async fn a_revocation_takes_over_the_chosen_secrets() {
+        let store = Store::memory().await.unwrap();
+        let chosen = JoinToken::from_setting("for nodes").unwrap();
+        let stored = join::store(&chosen, Scope::Node, None, "");
+        secret_records::add(&store, &stored).await.unwrap();
+        let (txns, response) = plan(&store.snapshot(), &request("a", true), None).unwrap();
+        for txn in txns {
+            store.commit(txn).await.unwrap();
+        }
+        assert_eq!(response.warnings.len(), 1);
+        assert!(secret_records::all(&store.snapshot()).is_empty());
+        assert!(covers(&store.snapshot(), &chosen));
     }
 
     #[test]

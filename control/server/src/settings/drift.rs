@@ -17,6 +17,7 @@ const PERIOD: Duration = Duration::from_secs(1);
 const NODES_EVERY: u32 = 30;
 const FIXED: &str = "the server uses the cluster's value, which cannot change while Services, nodes or pods depend on it. Remove the setting, and restart the server";
 const OUTDATED: &str = "the cluster's value applies. Remove the setting from this server or update it, and restart the server";
+const OWN_NODE: &str = "other machines inherit the cluster's value. To give them this one, restart this server without the setting, and then with it";
 
 pub(crate) struct Follower {
     store: Store,
@@ -125,7 +126,7 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
     for setting in table::inherited() {
         let (name, stored) = (setting.name, setting.value(values));
         let running = setting.value(&config.settings.running);
-        if running != stored && setting.kind != Kind::Annotation {
+        if running != stored && !matches!(setting.kind, Kind::Annotation | Kind::Node) {
             let message = format!(
                 "{name} is {} on this server, but {} in the cluster",
                 shown(&running),
@@ -141,6 +142,7 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
             let message = difference(name, given, &stored);
             found.push(match setting.kind {
                 Kind::Fixed => entry(Severity::Problem, message, FIXED),
+                Kind::Node => entry(Severity::Notice, message, OWN_NODE),
                 _ => entry(Severity::Notice, message, OUTDATED),
             });
         }
@@ -152,7 +154,7 @@ pub(super) fn findings(record: &Record, config: &ServerConfig) -> Vec<Entry> {
 fn from_oldest_server(record: &Record, given: &Values) -> Vec<Entry> {
     let compared = SETTINGS.iter().filter(|setting| match setting.kind {
         Kind::Compared => true,
-        Kind::Annotation => false,
+        Kind::Annotation | Kind::Node => false,
         _ => record.values.is_none(),
     });
     let found = compared.filter_map(|setting| {

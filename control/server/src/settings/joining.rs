@@ -23,6 +23,7 @@ pub(crate) fn check(
     let inherits = record.values.is_some();
     let cluster = record.values.as_ref().unwrap_or(running);
     let differences: Vec<String> = table::inherited()
+        .filter(|setting| setting.kind != Kind::Node)
         .filter(|setting| {
             given.contains_key(setting.name) || (!inherits && setting.kind != Kind::Annotation)
         })

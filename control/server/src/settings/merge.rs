@@ -29,11 +29,20 @@ pub(super) fn merge(before: &Record, mut own: Report, members: &[u64], usage: &U
     let mut running = table::complete(&own.given);
     let mut changes = Vec::new();
     if let Some(values) = &mut record.values {
-        let previous = match before.report(own.incarnation) {
+        let mut previous = match before.report(own.incarnation) {
             Some(report) => report.given.clone(),
             None if members.len() == 1 => before.before_restore(&own.name, &own.given),
             None => own.given.clone(),
         };
+        // An upgrade is not an edit: it must not give the network of a server's own node to all nodes.
+        let is_upgraded = |report: &Report| report.name == own.name && !report.has_node_settings;
+        if before.servers.iter().any(is_upgraded) {
+            for setting in table::of_kind(Kind::Node) {
+                if let Some(value) = own.given.get(setting.name) {
+                    setting.set(&mut previous, value.clone());
+                }
+            }
+        }
         running = edited(values, &previous, &own.given);
         if !usage.allows(values, &running) {
             refuse_fixed(values, &mut running, &mut own.given);

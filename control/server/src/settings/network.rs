@@ -2,7 +2,7 @@
 //! get.
 
 use super::Values;
-use super::table::{self, CLUSTER_CIDR, DOMAIN, SERVICE_CIDR};
+use super::table::{self, CLUSTER_CIDR, DOMAIN, Kind, SERVICE_CIDR};
 use crate::config::dns_ip;
 use caravel_api::{Encoded, Kind as _, ObjectName};
 use caravel_net::Cidrs;
@@ -103,9 +103,25 @@ pub(super) fn node_config(
         dns_ip: dns_ip(service_cidr).to_string(),
         domain: table::complete(values).remove(DOMAIN)?,
         servers: Vec::new(),
+        network: Some(inherited_by_nodes(values)),
         authoritative: keeps_services(values, services)
             && own.is_none_or(|own| covers(cluster_cidr, own)),
     })
+}
+
+/// The settings that nodes inherit, as `NAME=VALUE` with spaces between them. A change restarts every node's agent, so
+/// the text omits defaults and the components that do not concern nodes.
+fn inherited_by_nodes(values: &Values) -> String {
+    let changed = table::of_kind(Kind::Node).filter_map(|setting| {
+        let value = setting.value(values);
+        (value != setting.default()).then(|| format!("{}={value}", setting.name))
+    });
+    let mut settings = Vec::from_iter(changed);
+    let disabled = values.get("disable");
+    if disabled.is_some_and(|list| list.split(',').any(|component| component == "dns")) {
+        settings.push("disable=dns".to_owned());
+    }
+    settings.join(" ")
 }
 
 pub(super) fn encryption(snapshot: &Snapshot) -> Option<String> {

@@ -25,6 +25,9 @@ pub(super) struct Report {
     /// Identifies the server's store. IDs repeat after a restore.
     pub incarnation: u64,
     pub given: Values,
+    /// Whether `given` includes the settings that nodes inherit. Up to release 0.5.0, it did not.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_node_settings: bool,
 }
 
 impl Record {

@@ -1,50 +1,37 @@
-//! The table of cluster-wide settings. A new one needs a row here and an entry in `docs/operate/settings.md`.
+//! The table of the settings that servers share: the declared ones, which they inherit, and those that they only compare.
 
-use super::Values;
-use crate::config::ServerConfig;
-use caravel_api::Selector;
-use caravel_net::Pool;
+pub(super) use crate::config::Kind;
+use crate::config::{DECLARATIONS, InvalidValue, Parser, Values};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeSet;
-use std::fmt::Display;
-use std::net::Ipv6Addr;
-use std::str::FromStr;
 use std::sync::LazyLock;
-use std::time::Duration;
 
 pub(super) const CLUSTER_CIDR: &str = "cluster-cidr";
 pub(super) const SERVICE_CIDR: &str = "service-cidr";
 pub(super) const DOMAIN: &str = "cluster-domain";
 pub(super) const API_ADDRESS: &str = "api-address";
 pub(super) const POD_ENCRYPTION: &str = "pod-encryption";
-const DENY_EXTERNAL_IPS: &str = "DenyServiceExternalIPs";
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
-    /// Existing objects depend on it, so `network::Usage` must allow a change.
-    Fixed,
-    /// A server takes the cluster's value when it starts.
-    Changeable,
-    /// It is changeable, but needed before the store opens, so it comes from the server's cache.
-    Early,
-    /// The cluster's value is an annotation, which kubectl can change and nodes watch.
-    Annotation,
-    /// It depends on a server's own files, so it is compared but not inherited.
-    Compared,
-}
 
 pub(super) struct Setting {
     pub name: &'static str,
     pub kind: Kind,
-    /// Returns the canonical value, from the parsed configuration or from the flag's text.
-    pub read: fn(&ServerConfig, &str) -> String,
-    pub write: fn(&mut ServerConfig, &str) -> Result<(), String>,
+    default: String,
+    /// Returns the stored text of a flag's value.
+    pub canonical: Parser<String>,
 }
 
 impl Setting {
+    fn new(name: &'static str, kind: Kind, default: &str, canonical: Parser<String>) -> Self {
+        Self {
+            name,
+            kind,
+            default: canonical(default).expect("the declared defaults are valid"),
+            canonical,
+        }
+    }
+
     pub fn default(&self) -> String {
-        static DEFAULTS: LazyLock<ServerConfig> = LazyLock::new(ServerConfig::default);
-        (self.read)(&DEFAULTS, "")
+        self.default.clone()
     }
 
     /// Its entry in `values`, or its default.
@@ -59,205 +46,63 @@ impl Setting {
 
     /// Whether removing the key restores the default.
     pub fn resets(&self) -> bool {
-        matches!(self.kind, Kind::Changeable | Kind::Early)
+        matches!(self.kind, Kind::Changeable | Kind::Early | Kind::Node)
     }
 }
 
-macro_rules! field {
-    ($name:expr, $kind:ident, $($field:ident).+) => {
-        Setting {
-            name: $name,
-            kind: Kind::$kind,
-            read: |config, _| config.$($field).+.to_string(),
-            write: |config, text| parse(text).map(|value| config.$($field).+ = value),
-        }
-    };
-}
+pub(super) static SETTINGS: LazyLock<Vec<Setting>> = LazyLock::new(|| {
+    let declared = DECLARATIONS
+        .iter()
+        .map(|row| Setting::new(row.name, row.kind, row.default, row.canonical));
+    let compared = COMPARED
+        .iter()
+        .map(|(name, canonical)| Setting::new(name, Kind::Compared, "", *canonical));
+    declared.chain(compared).collect()
+});
 
-macro_rules! autoscaler_duration {
-    ($name:literal, $field:ident) => {
-        Setting {
-            name: concat!("horizontal-pod-autoscaler-", $name),
-            kind: Kind::Changeable,
-            read: |config, _| format!("{}s", config.autoscaler.$field.as_secs_f64()),
-            write: |config, text| duration(text).map(|value| config.autoscaler.$field = value),
-        }
-    };
-}
-
-/// Rows are applied in order: a pool follows `disable`, and the grace period overrides its profile.
-pub(super) static SETTINGS: &[Setting] = &[
-    field!(CLUSTER_CIDR, Fixed, cluster_cidr),
-    field!(SERVICE_CIDR, Fixed, service_cidr),
-    field!(DOMAIN, Fixed, domain),
-    field!("heartbeat-interval", Early, heartbeat_ms),
-    field!("election-timeout", Early, election_ms),
-    Setting {
-        name: API_ADDRESS,
-        kind: Kind::Early,
-        read: |config, _| joined(config.api_address),
-        write: |config, text| {
-            config.api_address = list(text)?.pop();
-            let is_ipv6 = config.api_address.is_some_and(|address| address.is_ipv6());
-            if is_ipv6 && config.listen.ip().is_unspecified() {
-                config.listen.set_ip(Ipv6Addr::UNSPECIFIED.into());
-            }
-            Ok(())
-        },
-    },
-    Setting {
-        name: "service-node-port-range",
-        kind: Kind::Changeable,
-        read: |config, _| format!("{}-{}", config.node_ports.start(), config.node_ports.end()),
-        write: |config, text| {
-            let (first, last) = text.split_once('-').ok_or("expected FIRST-LAST")?;
-            config.node_ports = parse(first)?..=parse(last)?;
-            Ok(())
-        },
-    },
-    Setting {
-        name: "disable",
-        kind: Kind::Changeable,
-        read: |config, _| {
-            let ingress = (!config.ingress).then_some("ingress");
-            let balancer = config.load_balancer.is_none().then_some("load-balancer");
-            joined(ingress.into_iter().chain(balancer))
-        },
-        write: |config, text| {
-            config.ingress = !has(text, "ingress");
-            config.load_balancer = (!has(text, "load-balancer")).then(Vec::new);
-            Ok(())
-        },
-    },
-    Setting {
-        name: "load-balancer-pool",
-        kind: Kind::Changeable,
-        read: |_, text| list::<Pool>(text).map_or_else(|_| text.to_owned(), joined),
-        write: |config, text| {
-            if let Some(pools) = &mut config.load_balancer {
-                *pools = list(text)?;
-            }
-            Ok(())
-        },
-    },
-    Setting {
-        name: "ingress-node-selector",
-        kind: Kind::Changeable,
-        read: |config, _| config.ingress_nodes.to_string(),
-        write: |config, text| {
-            config.ingress_nodes = Selector::parse(text).map_err(|error| error.to_string())?;
-            Ok(())
-        },
-    },
-    field!("embedded-registry", Changeable, embedded_registry),
-    Setting {
-        name: POD_ENCRYPTION,
-        kind: Kind::Annotation,
-        read: |config, _| config.pod_encryption.as_deref().unwrap_or("none").into(),
-        write: |config, text| {
-            // Only a server that was given the flag writes the annotation.
-            if let Some(value) = &mut config.pod_encryption {
-                text.clone_into(value);
-            }
-            Ok(())
-        },
-    },
-    Setting {
-        name: "node-failure-profile",
-        kind: Kind::Changeable,
-        read: |_, text| if text.is_empty() { "default" } else { text }.to_owned(),
-        write: |config, text| {
-            let is_fast = text == "fast";
-            config.admission.toleration_seconds = is_fast.then_some(super::FAST_TOLERATION_SECONDS);
-            config.admission.node_grace_seconds = is_fast.then_some(super::FAST_GRACE_SECONDS);
-            Ok(())
-        },
-    },
-    Setting {
-        name: "node-monitor-grace-period",
-        kind: Kind::Changeable,
-        read: |config, text| {
-            joined(
-                config
-                    .admission
-                    .node_grace_seconds
-                    .filter(|_| !text.is_empty()),
-            )
-        },
-        write: |config, text| {
-            if !text.is_empty() {
-                config.admission.node_grace_seconds = Some(parse(text)?);
-            }
-            Ok(())
-        },
-    },
-    Setting {
-        name: "enable-admission-plugins",
-        kind: Kind::Changeable,
-        read: |_, text| joined(has(text, DENY_EXTERNAL_IPS).then_some(DENY_EXTERNAL_IPS)),
-        write: |config, text| {
-            config.admission.deny_service_external_ips = has(text, DENY_EXTERNAL_IPS);
-            Ok(())
-        },
-    },
-    field!(
-        "legacy-token-secrets",
-        Changeable,
-        admission.legacy_token_secrets
-    ),
-    Setting {
-        name: "service-account-issuer",
-        kind: Kind::Changeable,
-        read: |config, _| joined(&config.service_accounts.issuers),
-        write: |config, text| list(text).map(|all| config.service_accounts.issuers = all),
-    },
-    Setting {
-        name: "service-account-jwks-uri",
-        kind: Kind::Changeable,
-        read: |config, _| joined(&config.service_accounts.jwks_uri),
-        write: |config, text| {
-            config.service_accounts.jwks_uri = (!text.is_empty()).then(|| text.to_owned());
-            Ok(())
-        },
-    },
-    field!(
-        "terminated-pod-gc-threshold",
-        Changeable,
-        terminated_pod_threshold
-    ),
-    field!(
-        "horizontal-pod-autoscaler-tolerance",
-        Changeable,
-        autoscaler.tolerance
-    ),
-    autoscaler_duration!("sync-period", period),
-    autoscaler_duration!("downscale-stabilization", downscale_window),
-    autoscaler_duration!("initial-readiness-delay", readiness_delay),
-    autoscaler_duration!("cpu-initialization-period", cpu_initialization),
-    compared("scheduler-config", digest),
-    compared("metrics-rules", digest),
+/// Flags of one server that must agree with the other servers'. Each needs an entry in `docs/operate/settings.md`.
+const COMPARED: &[(&str, Parser<String>)] = &[
+    ("scheduler-config", |path| Ok(digest(path))),
+    ("metrics-rules", |path| Ok(digest(path))),
     // This file is reloaded while the server runs, and the URL may hold a password.
-    compared("authentication-config", presence),
-    compared("prometheus-url", presence),
-    compared("oidc-issuer-url", verbatim),
-    compared("oidc-client-id", verbatim),
-    compared("oidc-username-claim", |_, text| or_default(text, "sub")),
-    compared("oidc-username-prefix", verbatim),
-    compared("oidc-groups-claim", verbatim),
-    compared("oidc-groups-prefix", verbatim),
-    compared("oidc-signing-algs", |_, text| {
-        sorted(&or_default(text, "RS256"))
+    ("authentication-config", presence),
+    ("prometheus-url", presence),
+    ("oidc-issuer-url", verbatim),
+    ("oidc-client-id", verbatim),
+    ("oidc-username-claim", |text| Ok(or_default(text, "sub"))),
+    ("oidc-username-prefix", verbatim),
+    ("oidc-groups-claim", verbatim),
+    ("oidc-groups-prefix", verbatim),
+    ("oidc-signing-algs", |text| {
+        Ok(sorted(&or_default(text, "RS256")))
     }),
-    compared("oidc-required-claim", |_, text| sorted(text)),
-    compared("acme-directory", verbatim),
-    compared("acme-email", verbatim),
-    compared("acme-eab-key-id", verbatim),
-    compared("acme-profile", verbatim),
-    compared("acme-namespace-orders", |_, text| or_default(text, "50")),
-    compared("acme-namespace-certificates", |_, text| {
-        or_default(text, "20")
+    ("oidc-required-claim", |text| Ok(sorted(text))),
+    ("acme-directory", verbatim),
+    ("acme-email", verbatim),
+    ("acme-eab-key-id", verbatim),
+    ("acme-profile", verbatim),
+    ("acme-namespace-orders", |text| Ok(or_default(text, "50"))),
+    ("acme-namespace-certificates", |text| {
+        Ok(or_default(text, "20"))
     }),
 ];
+
+/// The stored texts of the shared settings among `flags`.
+pub(super) fn canonical(flags: &Values) -> Result<Values, InvalidValue> {
+    let mut values = Values::new();
+    for setting in SETTINGS.iter() {
+        let Some(given) = flags.get(setting.name) else {
+            continue;
+        };
+        let value = (setting.canonical)(given).map_err(|reason| InvalidValue {
+            name: setting.name.to_owned(),
+            value: given.clone(),
+            reason,
+        })?;
+        setting.set(&mut values, value);
+    }
+    Ok(values)
+}
 
 pub(super) fn inherited() -> impl Iterator<Item = &'static Setting> {
     SETTINGS
@@ -280,17 +125,8 @@ pub(super) fn shown(value: &str) -> &str {
     if value.is_empty() { "unset" } else { value }
 }
 
-const fn compared(name: &'static str, read: fn(&ServerConfig, &str) -> String) -> Setting {
-    Setting {
-        name,
-        kind: Kind::Compared,
-        read,
-        write: |_, _| Ok(()),
-    }
-}
-
-fn verbatim(_: &ServerConfig, text: &str) -> String {
-    text.to_owned()
+fn verbatim(text: &str) -> Result<String, String> {
+    Ok(text.to_owned())
 }
 
 /// `default` repeats the flag's, which a server without OIDC or ACME does not have in its configuration.
@@ -299,15 +135,15 @@ fn or_default(text: &str, default: &str) -> String {
 }
 
 fn sorted(list: &str) -> String {
-    joined(BTreeSet::from_iter(list.split(',')))
+    Vec::from_iter(BTreeSet::from_iter(list.split(','))).join(",")
 }
 
-fn presence(_: &ServerConfig, text: &str) -> String {
-    joined((!text.is_empty()).then_some("set"))
+fn presence(text: &str) -> Result<String, String> {
+    verbatim(if text.is_empty() { "" } else { "set" })
 }
 
 /// Identifies a YAML file by its data, so that its path, comments and line endings do not count.
-fn digest(_: &ServerConfig, path: &str) -> String {
+fn digest(path: &str) -> String {
     if path.is_empty() {
         return String::new();
     }
@@ -315,26 +151,4 @@ fn digest(_: &ServerConfig, path: &str) -> String {
     let parsed = caravel_yaml::from_str::<serde_json::Value>(&text);
     let hash = Sha256::digest(parsed.map_or(text, |data| data.to_string()));
     format!("a file with the digest {}", hex::encode(&hash[..6]))
-}
-
-fn parse<T: FromStr<Err: Display>>(text: &str) -> Result<T, String> {
-    text.parse().map_err(|error: T::Err| error.to_string())
-}
-
-fn list<T: FromStr<Err: Display>>(text: &str) -> Result<Vec<T>, String> {
-    text.split_terminator(',').map(parse).collect()
-}
-
-fn has(list: &str, wanted: &str) -> bool {
-    list.split(',').any(|item| item == wanted)
-}
-
-fn joined(items: impl IntoIterator<Item: Display>) -> String {
-    let texts: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-    texts.join(",")
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    let seconds = parse(text.trim_end_matches('s'))?;
-    Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())
 }

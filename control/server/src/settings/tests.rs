@@ -32,6 +32,7 @@ fn report(incarnation: u64, given: &str) -> Report {
         name: format!("server-{}", incarnation % 10),
         incarnation,
         given: values(given),
+        has_node_settings: true,
     }
 }
 
@@ -210,6 +211,7 @@ fn a_contradicting_join_is_refused_with_both_values() {
         (&stored, "", None),
         (&stored, OWN_RANGE, None),
         (&stored, "of-a-later-release=1", None),
+        (&stored, "overlay=always", None),
         (&stored, "cluster-cidr=10.42.0.0/16", Some(both)),
         (&upgrading, OWN_RANGE, None),
         (&upgrading, "", Some(both)),
@@ -265,7 +267,7 @@ fn a_default_or_another_order_is_not_a_difference() {
         ("oidc-required-claim", "a=1,b=2", "a=2,b=1", false),
     ] {
         let setting = SETTINGS.iter().find(|row| row.name == name).unwrap();
-        let read = |text| (setting.read)(&ServerConfig::default(), text);
+        let read = |text| (setting.canonical)(text);
         assert_eq!(read(one) == read(other), is_same, "{name}: {one}");
     }
 }
@@ -285,6 +287,25 @@ fn a_node_is_moved_only_to_values_that_work_for_it() {
 }
 
 #[test]
+fn nodes_inherit_an_edit_of_the_network_but_not_an_upgrade() {
+    let (cni, more) = ("pod-network=cni", "pod-network=cni disable-kube-proxy=true");
+    let mut record = cluster("");
+    record.servers[0].has_node_settings = false;
+    for (why, given, inherited) in [
+        ("upgraded", cni, ""),
+        ("restarted", cni, ""),
+        ("removed", "", ""),
+        ("added", more, more),
+        ("not for nodes", "pod-network=cni disable=ingress", cni),
+        ("without DNS", "disable=ingress,dns", "disable=dns"),
+    ] {
+        let running = start(&mut record, &[1], 1, given);
+        let sent = node_config(&running, None, &[]).unwrap().network;
+        assert_eq!(sent.as_deref(), Some(inherited), "{why}");
+    }
+}
+
+#[test]
 fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
     let address = "api-address=192.0.2.9";
     let bound = |given| ServerConfig {
@@ -292,7 +313,11 @@ fn a_server_with_a_bind_address_does_not_inherit_the_api_address() {
         ..config(given, "")
     };
     assert_eq!(
-        bound("").runnable(&complete(address)).unwrap().api_address,
+        bound("")
+            .runnable(&complete(address))
+            .unwrap()
+            .cluster
+            .api_address,
         None
     );
     assert!(bound(address).runnable(&complete(address)).is_err());
@@ -311,10 +336,10 @@ fn the_stored_formats_open_whole() {
 }
 
 #[test]
-fn the_manual_lists_every_setting() {
+fn the_manual_lists_the_settings_that_need_care() {
     let page = include_str!("../../../../docs/operate/settings.md");
-    for setting in SETTINGS {
-        let family = ["horizontal-pod-autoscaler-", "oidc-", "acme-"]
+    for setting in SETTINGS.iter().filter(|row| row.kind != Kind::Changeable) {
+        let family = ["oidc-", "acme-"]
             .into_iter()
             .find(|prefix| setting.name.starts_with(prefix));
         let name = family.map_or(setting.name.to_owned(), |prefix| format!("{prefix}*"));

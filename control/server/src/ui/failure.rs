@@ -3,8 +3,8 @@
 use super::problems::{MAX_DURATION, Problems};
 use caravel_api::ApiError;
 use caravel_apiserver::ui::MayList;
-use caravel_health::Request;
 use caravel_health::failure::{Question, Voter, predict};
+use caravel_health::{BuiltIns, Request};
 use caravel_peers::roster;
 use caravel_scheduler::Config;
 use caravel_scheduler::cache::deadline::Deadline;
@@ -37,6 +37,7 @@ pub(super) async fn report(
             is_overdue: &|| started.elapsed() > MAX_DURATION,
             certificates: &[],
             failing_services: &BTreeSet::new(),
+            built_ins: BuiltIns::ALL,
         };
         let question = Question {
             machine: machine.as_deref(),

@@ -4,7 +4,7 @@ use super::spawn;
 use crate::tls_secrets;
 use caravel_api::{ApiError, ObjectName};
 use caravel_apiserver::ui::MayList;
-use caravel_health::{Certificate, Request};
+use caravel_health::{BuiltIns, Certificate, Request};
 use caravel_host::fair::FairSemaphore;
 use caravel_store::{Snapshot, Store};
 use parking_lot::Mutex;
@@ -23,11 +23,13 @@ pub(super) struct Problems {
     /// Admits one diagnosis at a time, round-robin between namespaces.
     turns: FairSemaphore<Option<String>>,
     next_start: Arc<Mutex<Instant>>,
+    built_ins: BuiltIns,
 }
 
 impl Problems {
-    pub fn new() -> Self {
+    pub fn new(built_ins: BuiltIns) -> Self {
         Problems {
+            built_ins,
             turns: FairSemaphore::new(1),
             next_start: Arc::new(Mutex::new(Instant::now())),
         }
@@ -48,6 +50,7 @@ impl Problems {
         } else {
             Some(BTreeSet::new())
         };
+        let built_ins = self.built_ins;
         let report = self.in_turn(store, namespace.clone(), move |snapshot| {
             let started = Instant::now();
             let certificates = tls_secrets::report(&snapshot, namespace.as_deref())
@@ -65,6 +68,7 @@ impl Problems {
                 is_overdue: &|| started.elapsed() > MAX_DURATION,
                 certificates: &Vec::from_iter(certificates),
                 failing_services: &failing.unwrap_or_default(),
+                built_ins,
             };
             let mut report = caravel_health::diagnose(&snapshot, &request);
             if lacks_rates {

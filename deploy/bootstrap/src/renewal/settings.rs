@@ -1,6 +1,6 @@
-//! Refreshes a node's copy of the cluster's address ranges and DNS domain (ADR 70).
+//! Refreshes a node's copy of the cluster's address ranges, DNS domain and network settings (ADR 70).
 //!
-//! The annotation of the default ServiceCIDR is only a signal. The node takes the values from the response to a renewal.
+//! The annotations of the default ServiceCIDR are only a signal. The node takes the values from the response to a renewal.
 
 use super::{Renewal, spread};
 use crate::joining::Identity;
@@ -10,7 +10,7 @@ use caravel_host::Backoff;
 use caravel_net::Cidrs;
 use caravel_net::node::pod_ranges;
 use caravel_rpc::cluster::v1::ClusterConfig;
-use caravel_rpc::{NODE_SETTINGS, node_settings};
+use caravel_rpc::{NODE_NETWORK, NODE_SETTINGS, node_settings};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use k8s_openapi::api::networking::v1::ServiceCIDR;
@@ -33,6 +33,7 @@ impl Renewal<'_> {
         let events = Api::<ServiceCIDR>::all(client).watcher(selection);
         let mut objects = events.default_backoff().applied_objects().boxed();
         let mut published = own.clone();
+        let mut has_other_network = false;
         let mut backoff = Backoff::new(spread(old), LONGEST_WAIT);
         let mut wait = backoff.next_delay();
         loop {
@@ -40,14 +41,15 @@ impl Renewal<'_> {
                 Some(object) = objects.next() => match object {
                     Ok(object) => {
                         published.clone_from(object.annotations().get(NODE_SETTINGS).unwrap_or(&own));
+                        has_other_network = object.annotations().get(NODE_NETWORK).is_some_and(|network| *network != old.network);
                         backoff.reset();
                         wait = backoff.next_delay();
                     }
                     Err(error) => tracing::debug!(%error, "watch the cluster's settings"),
                 },
-                () = tokio::time::sleep(wait), if published != own => {
+                () = tokio::time::sleep(wait), if published != own || has_other_network => {
                     let node = Box::pin(nodes.get(&old.node)).await.ok();
-                    if usable(&published, node.as_ref().and_then(pod_ranges)) != own {
+                    if has_other_network || usable(&published, node.as_ref().and_then(pod_ranges)) != own {
                         match Box::pin(self.refresh(old)).await {
                             Ok(Some(new)) => return new,
                             Ok(None) => {}
@@ -65,7 +67,8 @@ impl Renewal<'_> {
     /// the server lags or the node must first get other pod ranges.
     async fn refresh(&self, old: &Identity) -> anyhow::Result<Option<Identity>> {
         let new = self.request(old).await?;
-        let (from, to) = (summary(old), summary(&new));
+        let [from, to] =
+            [old, &new].map(|identity| format!("{} {}", summary(identity), identity.network));
         if from == to {
             return Ok(None);
         }
@@ -81,6 +84,11 @@ impl Renewal<'_> {
 /// Applies the settings in a renewal's response to `old`, if they are authoritative. A server of an
 /// earlier release responds with its own flags, which may be wrong.
 pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Identity {
+    let network = cluster.as_ref().and_then(|cluster| cluster.network.clone());
+    let old = Identity {
+        network: network.unwrap_or_else(|| old.network.clone()),
+        ..old.clone()
+    };
     match cluster {
         Some(cluster) if cluster.authoritative => Identity {
             cluster_cidr: cluster.cluster_cidr,
@@ -92,9 +100,9 @@ pub(super) fn refreshed(old: &Identity, cluster: Option<ClusterConfig>) -> Ident
             } else {
                 cluster.domain
             },
-            ..old.clone()
+            ..old
         },
-        _ => old.clone(),
+        _ => old,
     }
 }
 
@@ -143,6 +151,21 @@ mod tests {
                 ..ClusterConfig::default()
             };
             assert_eq!(refreshed(&old, Some(cluster)).domain, expected);
+        }
+    }
+
+    #[test]
+    fn a_server_of_an_earlier_release_leaves_the_network_alone() {
+        let stored = include_str!("../../../../tests/upgrade/node-identity/identity.json");
+        let mut old: Identity = serde_json::from_str(stored).unwrap();
+        old.network = "pod-network=cni".into();
+        for (sent, expected) in [(None, "pod-network=cni"), (Some(""), "")] {
+            let cluster = ClusterConfig {
+                network: sent.map(str::to_owned),
+                authoritative: true,
+                ..ClusterConfig::default()
+            };
+            assert_eq!(refreshed(&old, Some(cluster)).network, expected);
         }
     }
 

@@ -1,15 +1,16 @@
 //! The flags for CNI plugins.
 
+use super::cluster_wide::NetworkArgs;
 use caravel_agent::{CniConfig, NetworkMode};
-use clap::{Args, ValueEnum};
+use caravel_server::settings::{ClusterSettings, Component, PodNetwork};
+use clap::Args;
 use std::path::PathBuf;
 use std::time::Duration;
 
 #[derive(Args, Debug, Clone)]
 pub struct CniArgs {
-    /// Pod network implementation. Running pods restart when this changes to or from `cni`.
-    #[arg(long, env = "CARAVEL_POD_NETWORK", value_enum, default_value_t = PodNetwork::Builtin)]
-    pub pod_network: PodNetwork,
+    #[command(flatten)]
+    pub network: NetworkArgs,
     /// Directory of CNI network configurations.
     #[arg(
         long,
@@ -24,22 +25,6 @@ pub struct CniArgs {
     /// Time after which a CNI plugin's ADD or DEL is killed.
     #[arg(long, env = "CARAVEL_CNI_TIMEOUT", value_name = "DURATION", default_value = "2m", value_parser = crate::cli::duration::parse)]
     pub cni_timeout: Duration,
-    /// Disable the built-in Service proxy, for a CNI plugin or a kube-proxy that replaces it. Needs `pod-network: cni`.
-    #[arg(long, env = "CARAVEL_DISABLE_KUBE_PROXY")]
-    pub disable_kube_proxy: bool,
-    /// Disable the built-in NetworkPolicy enforcement, for a CNI plugin that has its own. Needs `pod-network: cni` or `chained`.
-    #[arg(long, env = "CARAVEL_DISABLE_NETWORK_POLICY")]
-    pub disable_network_policy: bool,
-}
-
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PodNetwork {
-    /// The built-in network. CNI files on the machine are ignored.
-    Builtin,
-    /// The built-in network, and the CNI plugins that are chained onto it.
-    Chained,
-    /// The plugins of the first configuration in cni-conf-dir.
-    Cni,
 }
 
 impl CniArgs {
@@ -52,19 +37,21 @@ impl CniArgs {
         }
     }
 
-    pub fn config(&self) -> anyhow::Result<CniConfig> {
-        let mode = match self.pod_network {
+    /// Validates what does not depend on the settings that the node may inherit.
+    pub fn check(&self) -> anyhow::Result<()> {
+        self.config(&self.network.resolve("pod-network=cni")?)
+            .map(drop)
+    }
+
+    pub fn config(&self, network: &ClusterSettings) -> anyhow::Result<CniConfig> {
+        let mode = match network.pod_network {
             PodNetwork::Builtin => NetworkMode::Builtin,
             PodNetwork::Chained => NetworkMode::Chained,
             PodNetwork::Cni => NetworkMode::Cni,
         };
         anyhow::ensure!(
-            !self.disable_kube_proxy || mode == NetworkMode::Cni,
+            !network.disable_kube_proxy || mode == NetworkMode::Cni,
             "--disable-kube-proxy needs `pod-network: cni`: the built-in network has its own Services"
-        );
-        anyhow::ensure!(
-            !self.disable_network_policy || mode != NetworkMode::Builtin,
-            "--disable-network-policy needs `pod-network: cni` or `chained`: nothing else would enforce policies"
         );
         anyhow::ensure!(
             !self.cni_timeout.is_zero(),
@@ -73,8 +60,9 @@ impl CniArgs {
         Ok(CniConfig {
             mode,
             plugins: self.plugins(),
-            services: !self.disable_kube_proxy,
-            network_policy: !self.disable_network_policy,
+            services: !network.disable_kube_proxy,
+            network_policy: !network.disable_network_policy,
+            dns: network.is_enabled(Component::Dns),
         })
     }
 }

@@ -44,3 +44,18 @@ fn lifetime(text: &str) -> Result<i32, String> {
     let seconds = seconds.filter(|seconds| (600..=365 * 24 * 3600).contains(seconds));
     seconds.ok_or_else(|| "must be between 10m and 8760h".to_owned())
 }
+
+pub(super) fn mode(text: &str) -> Result<u32, &'static str> {
+    let mode = u32::from_str_radix(text.trim_start_matches("0o"), 8).ok();
+    mode.filter(|mode| *mode <= 0o777)
+        .ok_or("expected an octal mode, such as 0644")
+}
+
+pub(super) fn group(text: &str) -> Result<u32, String> {
+    if let Ok(id) = text.parse() {
+        return Ok(id);
+    }
+    let group = nix::unistd::Group::from_name(text).map_err(|error| error.to_string())?;
+    let group = group.ok_or("this machine has no such group")?;
+    Ok(group.gid.as_raw())
+}

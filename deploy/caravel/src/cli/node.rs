@@ -1,7 +1,7 @@
 //! The flags of `caravel node`, and the node's half of `caravel up`.
 
 use anyhow::Context as _;
-use clap::{ArgAction, Args, ValueEnum};
+use clap::{ArgAction, Args};
 use k8s_openapi::api::core::v1::Taint;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ pub struct NodeArgs {
         value_name = "URL"
     )]
     pub server: Vec<String>,
-    /// Join token, from `caravel token create`. Required on the first start.
+    /// Join token, from `caravel token create`, or a secret that the servers were given. Required on the first start.
     #[arg(long, env = "CARAVEL_TOKEN", hide_env_values = true)]
     pub token: Option<String>,
     /// File containing the join token.
@@ -75,6 +75,12 @@ pub struct NodeSettings {
         value_parser = taint
     )]
     pub node_taint: Vec<Taint>,
+    /// With `external`, a new Node takes no pods until a cloud controller manager has initialized it.
+    #[arg(long, env = "CARAVEL_CLOUD_PROVIDER", value_parser = ["external"])]
+    pub cloud_provider: Option<String>,
+    /// ID of this machine at its cloud provider, for the Node's spec.providerID. Default: the cloud controller manager sets it.
+    #[arg(long, env = "CARAVEL_PROVIDER_ID", value_name = "ID")]
+    pub provider_id: Option<String>,
     /// Directory for the node's images, containers, certificates and local-path volumes.
     #[arg(
         long = "node-data-dir",
@@ -119,9 +125,6 @@ pub struct NodeSettings {
     /// Maximum MTU of the pod network, in bytes. Pods get less where the node's interface or VXLAN needs it.
     #[arg(long, env = "CARAVEL_MTU", default_value_t = 1500)]
     pub mtu: u32,
-    /// When pod traffic between nodes uses VXLAN.
-    #[arg(long, env = "CARAVEL_OVERLAY", value_enum, default_value_t = Overlay::Auto)]
-    pub overlay: Overlay,
     /// UDP port of VXLAN. Use the same on all nodes.
     #[arg(long, env = "CARAVEL_VXLAN_PORT", default_value_t = 8472, value_parser = clap::value_parser!(u16).range(1..))]
     pub vxlan_port: u16,
@@ -172,6 +175,14 @@ pub struct NodeSettings {
         value_name = "RESOURCE=QUANTITY"
     )]
     pub system_reserved: Vec<caravel_agent::Reservation>,
+    /// Resources reserved for Caravel's own processes. They are added to --system-reserved.
+    #[arg(
+        long,
+        env = "CARAVEL_KUBE_RESERVED",
+        value_delimiter = ',',
+        value_name = "RESOURCE=QUANTITY"
+    )]
+    pub kube_reserved: Vec<caravel_agent::Reservation>,
     #[command(flatten)]
     pub eviction: crate::cli::eviction::EvictionArgs,
     #[command(flatten)]
@@ -199,16 +210,6 @@ pub struct NodeSettings {
     /// Port of the kubelet API (logs, exec, metrics).
     #[arg(long, env = "CARAVEL_KUBELET_PORT", default_value_t = 10250)]
     pub kubelet_port: u16,
-}
-
-#[derive(ValueEnum, Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Overlay {
-    /// Only between nodes on different network segments.
-    Auto,
-    /// Also between nodes on the same network segment, for networks that drop packets with pod IPs.
-    Always,
-    /// Never: every node must reach the others' pods by a direct route.
-    Never,
 }
 
 fn external_ip(text: &str) -> Result<IpAddr, String> {

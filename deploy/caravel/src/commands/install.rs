@@ -162,9 +162,21 @@ fn requested(part: Part) -> anyhow::Result<(PathBuf, settings::Mapping)> {
         words.remove(position);
     }
     let mut given = settings::of_flags(part.command(), &words)?;
+    let lookup = |name: &str| std::env::var(name).ok();
     let config = given.get("config").and_then(|path| path.as_str());
-    let config = PathBuf::from(config.unwrap_or(config_file::DEFAULT));
+    let config = config
+        .map(str::to_owned)
+        .or_else(|| config_file::k3s_file(&lookup, &|_| None));
+    let config = PathBuf::from(config.as_deref().unwrap_or(config_file::DEFAULT));
     given.retain(|key, _| key != "config");
+    if config_file::reads_k3s_variables(&config) {
+        let variables = config_file::k3s::variables(&lookup, &|key| given.contains_key(key));
+        given.extend(
+            variables
+                .into_iter()
+                .map(|setting| (setting.key, setting.value)),
+        );
+    }
     anyhow::ensure!(
         !config
             .to_string_lossy()
@@ -180,11 +192,6 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
     let dry_run = args.dry_run || args.flags.iter().any(|flag| flag == "--dry-run");
     let command = args.part.command();
     let (config, given) = &requested(args.part)?;
-    if std::env::var_os("K3S_URL").is_some() {
-        eprintln!(
-            "warning: K3S_URL and K3S_TOKEN are not read. A node joins with --server and --token, and a server with --join and --token"
-        );
-    }
     let machine = Machine {
         program: std::env::current_exe().context("find this binary's path")?,
         systemd: Path::new("/run/systemd/system").is_dir(),
@@ -249,6 +256,7 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
         );
         return Ok(ExitCode::SUCCESS);
     };
+    let timeout = verify::timeout(&daemon);
     let listener = Listener::bind(args.part)?;
     perform(&restart)?;
     let expected = Expected {
@@ -262,13 +270,13 @@ pub async fn run(args: &InstallArgs) -> anyhow::Result<ExitCode> {
             _ => &[],
         },
     };
-    match listener.wait(&expected).await {
+    match listener.wait(&expected, timeout).await {
         Ok(status) => {
             // A server that has joined may have inherited `api-address`.
             let server = Box::pin(preflight::check(&daemon)).await?;
             announce::running(&daemon, server.as_ref(), &status);
         }
-        Err(error @ StartError::Timeout(_)) => return Err(error.into()),
+        Err(error @ StartError::Timeout(..)) => return Err(error.into()),
         Err(error) if is_running && before != after => {
             let restored = perform(&write_config(config, &before)).and_then(|()| perform(&restart));
             restored.with_context(|| format!("{error}. Restoring the configuration failed too"))?;

@@ -3,12 +3,13 @@
 //! Processes that could restart others are stopped first. It is idempotent, and resumes an interrupted run. Labs are not touched:
 //! their hosts have their own network namespaces.
 
-use crate::cli::{Command, Part, UninstallArgs};
-use crate::commands::install::{COPIED, PROGRAM, UNITS, settings};
+use crate::cli::{Cli, Command, Part, UninstallArgs};
+use crate::commands::install::{COPIED, PROGRAM, UNITS};
 use anyhow::Context as _;
 use caravel_bootstrap::joining;
 use caravel_lab::{cgroups, mounts};
 use caravel_runtime::state::Process;
+use clap::{CommandFactory as _, Parser as _};
 use owned::Owned;
 use std::collections::BTreeSet;
 use std::fs;
@@ -28,6 +29,8 @@ const DEFAULT_CGROUP: &str = "/caravel";
 const LOG_LINKS: &str = "/var/log/containers";
 /// How long a process gets to exit. A server first transfers its leadership.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a node gets to terminate its pods. It normally exits within its `shutdown-grace-period`.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The configuration keys that locate the installation. An error in any other key does not prevent
 /// its removal.
@@ -57,22 +60,8 @@ struct InstallPaths {
 
 impl InstallPaths {
     fn read(config: &Path) -> anyhow::Result<Self> {
-        let text = match caravel_yaml::read_file(config) {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-            read => read.with_context(|| format!("read {}", config.display()))?,
-        };
-        let entries =
-            caravel_yaml::settings(&text).with_context(|| format!("read {}", config.display()))?;
-        // Keep each key at its original line number, for error messages.
-        let mut lines = Vec::new();
-        for entry in entries
-            .iter()
-            .filter(|entry| KEYS.contains(&entry.key.as_str()))
-        {
-            lines.resize(lines.len().max(entry.line as usize - 1), String::new());
-            lines.push(format!("{}: {}", entry.key, entry.value));
-        }
-        let Command::Up(args) = settings::daemon("up", &lines.join("\n"), config)? else {
+        let words = crate::config_file::up_with(&KEYS, config, &Cli::command())?;
+        let Command::Up(args) = Cli::try_parse_from(words)?.command else {
             anyhow::bail!("cannot parse the settings of `caravel up`");
         };
         Ok(Self {
@@ -119,6 +108,37 @@ impl InstallPaths {
 }
 
 pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode> {
+    Box::pin(uninstall(args, config, false)).await
+}
+
+/// Stops the pods as a shutdown of the machine does, and then removes everything but the data and the program.
+pub async fn shut_down(config: &Path) -> anyhow::Result<()> {
+    let nodes = daemons(&["node", "up"]);
+    for node in &nodes {
+        node.signal(nix::libc::SIGPWR)?;
+    }
+    // The unit is stopped before systemd restarts it.
+    let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
+    while nodes.iter().any(Process::is_alive) && Instant::now() < deadline {
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+    let args = UninstallArgs {
+        dry_run: false,
+        yes: true,
+        keep_data: true,
+    };
+    Box::pin(uninstall(&args, config, true)).await.map(drop)
+}
+
+pub fn server_directory(config: &Path) -> anyhow::Result<PathBuf> {
+    Ok(InstallPaths::read(config)?.server)
+}
+
+async fn uninstall(
+    args: &UninstallArgs,
+    config: &Path,
+    is_revert: bool,
+) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(
         nix::unistd::geteuid().is_root(),
         "uninstalling needs root privileges: run it as root"
@@ -161,6 +181,12 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         &daemons(&[caravel_fencing::enforcer::COMMAND]),
         STOP_TIMEOUT,
     )?;
+    if is_revert {
+        // If the daemon had crashed, its containers still run. Those that outlast this are killed next.
+        let pids = cgroups::processes(&places.pods).into_iter();
+        let left = Vec::from_iter(pids.filter_map(Process::of));
+        _ = end(&left, STOP_TIMEOUT);
+    }
     cgroups::kill_all(&places.pods, STOP_TIMEOUT)?;
     end(&shims(), Duration::from_secs(2))?;
     let records = places.node.join(caravel_cni::DIRECTORY);
@@ -198,7 +224,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
         remove(path)?;
     }
     remove_dangling_log_links()?;
-    if installed || copied {
+    if !is_revert && (installed || copied) {
         remove(Path::new(PROGRAM))?;
         remove(&config.with_file_name(COPIED))?;
     }
@@ -228,7 +254,7 @@ pub async fn run(args: &UninstallArgs, config: &Path) -> anyhow::Result<ExitCode
     Ok(ExitCode::SUCCESS)
 }
 
-fn confirmed(data: bool) -> anyhow::Result<bool> {
+pub fn confirmed(data: bool) -> anyhow::Result<bool> {
     anyhow::ensure!(
         std::io::stdin().is_terminal(),
         "cannot ask for confirmation without a terminal: pass --yes"

@@ -7,7 +7,8 @@
 #[cfg(test)]
 mod tests;
 
-use super::{FileError, Reader, Setting, flag, load, positionals, value};
+use super::files::load;
+use super::{FileError, Reader, Setting, flag, k3s, positionals, value};
 use caravel_client::describe;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
@@ -165,7 +166,7 @@ impl Defaults<'_> {
         let setting = self
             .settings()
             .iter()
-            .find(|setting| super::is_named(arg, &setting.key))?;
+            .rfind(|setting| super::is_named(arg, &setting.key))?;
         if key.ends_with("-dir")
             && setting
                 .value
@@ -191,8 +192,9 @@ impl Defaults<'_> {
                 .matches
                 .get_one::<PathBuf>("config")
                 .filter(|_| self.is_given("config"));
-            match load(named.map(|path| path.display().to_string()), self.host.read) {
-                Ok(settings) => return settings,
+            let path = named.map(|path| path.display().to_string());
+            match load(path, self.host.read, &|_| None) {
+                Ok(files) => return k3s::translate(files.settings, false).settings,
                 // Only root can read the default file.
                 Err(FileError::Read { source, .. })
                     if named.is_none() && source.kind() == ErrorKind::PermissionDenied => {}

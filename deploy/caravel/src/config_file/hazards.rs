@@ -5,65 +5,97 @@
 use super::{Merged, Setting};
 use crate::cli::{Command, NodeSettings, ServerArgs};
 use caravel_exporter::warnings::Warning;
+use caravel_server::preflight::{is_founder, is_from_early_release};
+use caravel_server::settings::{ClusterSettings, PodNetwork};
 use serde_json::Value;
-use std::net::{IpAddr, UdpSocket};
-use std::path::Path;
+use std::net::IpAddr;
 
-/// Refuses a k3s-style configuration for a joining server. k3s joins a server with `server` and
-/// `token`. In Caravel those are a node's keys, so the server would create a second cluster.
+/// Lets a server join with `server` and `token`, as in k3s, by reading `server` as `join`. That is
+/// also a node's key, so it does not apply to a server that is meant to create the cluster, or has.
+pub fn join_by_server_key(command: &mut Command, file: &Merged) {
+    let args = match command {
+        Command::Server(args) => args.as_mut(),
+        Command::Up(args) => &mut args.server,
+        _ => return,
+    };
+    let Some(server) = file
+        .get("server")
+        .filter(|server| is_elsewhere(server, args))
+    else {
+        return;
+    };
+    if !is_founder(&args.server_data_dir, &args.etc_dir)
+        && (is_enrolled(args) || means_to_join(args))
+    {
+        args.join = urls(&server.value).into_iter().map(str::to_owned).collect();
+    }
+}
+
+/// Whether a new server whose `server` names another machine is meant to join it.
+fn means_to_join(args: &ServerArgs) -> bool {
+    if args.server_token.is_some() {
+        return false;
+    }
+    match token(args) {
+        // k3s joins in spite of `cluster-init`. Release 0.5.0 did not, but it had no use for a chosen secret.
+        Some(token) => !args.cluster_init || !token.starts_with("K10"),
+        // The file may be written later. Until then, the start fails.
+        None => !args.cluster_init && args.join_token_file.is_some() && !names_own_token(args),
+    }
+}
+
+/// Whether `token-file` is the file that this server writes, as for a node that shares its configuration.
+fn names_own_token(args: &ServerArgs) -> bool {
+    args.join_token_file == Some(args.etc_dir.join("node-token"))
+}
+
+/// Refuses a new server that has the token of an existing cluster, but no URL to join it at.
 pub fn refuse_second_cluster(command: &Command, file: &Merged) -> anyhow::Result<()> {
     let Some(args) = server_args(command) else {
         return Ok(());
     };
-    let has_state =
-        args.server_data_dir.join("db").exists() || args.etc_dir.join("peer/server.json").exists();
-    if has_state || args.cluster_init || args.server_token.is_some() || !args.join.is_empty() {
+    // With `server`, the token may be that of a node on this machine, which shares the file.
+    let has_url = !args.join.is_empty() || file.get("server").is_some();
+    if has_url || has_state(args) || args.cluster_init || args.server_token.is_some() {
         return Ok(());
     }
-    let remedy = "To join that cluster as a server, set \"join\" to its URL. To create a new cluster, set \"cluster-init: true\"";
-    let file_token = args
-        .join_token_file
-        .as_ref()
-        .and_then(|path| std::fs::read_to_string(path).ok());
-    let token = args.join_token.clone().or(file_token);
-    match (file.get("server"), token) {
-        // A node on this machine may share the file.
-        (Some(server), _)
-            if urls(&server.value)
-                .iter()
-                .any(|url| is_this_server(url, args)) =>
-        {
-            Ok(())
-        }
-        (Some(server), Some(_)) => anyhow::bail!(
-            "{}: \"server\" and a token name another cluster, but a server ignores \"server\". {remedy}",
-            server.place
-        ),
-        (None, Some(token)) if token.trim().starts_with("K10") => anyhow::bail!(
-            "--token is a join token of an existing cluster, but --join is not set. {remedy}"
-        ),
-        _ => Ok(()),
-    }
+    anyhow::ensure!(
+        token(args).is_none_or(|token| !token.starts_with("K10")),
+        "--token is a join token of an existing cluster, but --join is not set. To join that cluster as a server, set \"join\" to its URL. To create a new cluster, set \"cluster-init: true\""
+    );
+    Ok(())
+}
+
+fn has_state(args: &ServerArgs) -> bool {
+    args.server_data_dir.join("db").exists() || is_enrolled(args)
+}
+
+fn is_enrolled(args: &ServerArgs) -> bool {
+    args.etc_dir.join("peer/server.json").exists()
+}
+
+fn token(args: &ServerArgs) -> Option<String> {
+    let from_file = || std::fs::read_to_string(args.join_token_file.as_ref()?).ok();
+    let text = args.join_token.clone().or_else(from_file)?;
+    Some(text.trim().to_owned())
+}
+
+/// Whether the key `server` names only other machines, and `join` names none.
+fn is_elsewhere(server: &Setting, args: &ServerArgs) -> bool {
+    let mut urls = urls(&server.value);
+    urls.retain(|url| !url.is_empty());
+    args.join.is_empty() && !urls.is_empty() && !urls.iter().any(|url| is_this_server(url, args))
 }
 
 /// Raises a warning, which lasts until a restart, for each setting that has no effect.
-pub fn warn(command: &Command, path: &Path, file: &Merged) {
-    let drop_ins = path.with_added_extension("d");
-    let reads_file = matches!(
+pub fn warn(command: &Command, file: &Merged) {
+    if matches!(
         command,
         Command::Server(_) | Command::Node(_) | Command::Up(_)
-    );
-    if reads_file
-        && drop_ins
-            .read_dir()
-            .is_ok_and(|mut files| files.next().is_some())
-    {
-        let message = format!("the files in {} are not read", drop_ins.display());
-        Warning::notice(
-            message,
-            format!("move their settings into {}", path.display()),
-        )
-        .until_restart();
+    ) {
+        for (message, remedy) in &file.notices {
+            Warning::notice(message, remedy).until_restart();
+        }
     }
     if command.is_daemon() {
         for name in caravel_http::Proxies::of_process().unusable() {
@@ -73,38 +105,32 @@ pub fn warn(command: &Command, path: &Path, file: &Merged) {
                 .until_restart();
         }
     }
+    if let Some(address) = ignored_bind_address(command, file) {
+        let message = format!(
+            "bind-address {address} does not restrict the kubelet API, which listens on all addresses"
+        );
+        let remedy = "restrict \"kubelet-port\" with a firewall if necessary";
+        Warning::notice(message, remedy).until_restart();
+    }
     if let Command::Node(args) = command {
         warn_node(&args.settings, file);
     }
     let Some(args) = server_args(command) else {
         return;
     };
-    let server = file.get("server");
-    let is_elsewhere = |server: &&Setting| {
-        args.join.is_empty()
-            && !urls(&server.value)
-                .iter()
-                .any(|url| is_this_server(url, args))
-    };
-    if let Some(server) = server.filter(is_elsewhere).filter(|_| !args.cluster_init) {
+    if let Some(server) = ignored_server(args, file) {
         let message = format!(
-            "{}: a server ignores \"server\", and without \"join\" this one has created a cluster of its own",
+            "{}: this server ignores \"server\", and has created a cluster of its own",
             server.place
         );
-        let remedy = "if that is intended, set \"cluster-init: true\". Otherwise uninstall this server, and install it again with \"join\"";
+        let remedy = "if that is intended, remove the key. Otherwise uninstall this server, and install it again with \"join\" and without \"cluster-init\"";
         Warning::notice(message, remedy).until_restart();
     }
-    let is_shared_secret = args
-        .join_token
-        .as_ref()
-        .is_some_and(|token| !token.starts_with("K10"));
-    if is_shared_secret && args.join.is_empty() && server.is_none() {
-        let message = file.locate("--token has no effect without --join");
-        Warning::notice(
-            message,
-            "remove it. For a fixed join token, as k3s has it, set \"server-token\" to ID:SECRET",
-        )
-        .until_restart();
+    let is_unused =
+        |own: &ClusterSettings| own.disable_kube_proxy && own.pod_network != PodNetwork::Cni;
+    if args.cluster.own().as_ref().is_some_and(is_unused) {
+        let message = file.locate("--disable-kube-proxy has no effect on the built-in network");
+        Warning::notice(message, "remove it, or set \"pod-network: cni\"").until_restart();
     }
     for name in args
         .tls_san
@@ -120,6 +146,28 @@ pub fn warn(command: &Command, path: &Path, file: &Merged) {
         )
         .until_restart();
     }
+}
+
+/// The key `server` of a server that may have been meant to join, but has a cluster of its own.
+pub(super) fn ignored_server<'a>(args: &ServerArgs, file: &'a Merged) -> Option<&'a Setting> {
+    let is_suspect = if has_state(args) {
+        // Playbooks for k3s add the key to the first server once the others run. Only earlier releases ignored it at the first start.
+        !args.cluster_init && is_from_early_release(&args.etc_dir)
+    } else {
+        !args.cluster_init || !names_own_token(args)
+    };
+    let server = file.get("server")?;
+    (is_suspect && is_elsewhere(server, args)).then_some(server)
+}
+
+/// The `bind-address` of a daemon with a node, to which k3s would restrict the kubelet API too.
+pub(super) fn ignored_bind_address(command: &Command, file: &Merged) -> Option<IpAddr> {
+    let address: IpAddr = match command {
+        Command::Up(args) => args.server.bind_address,
+        Command::Node(_) => file.get("bind-address")?.value.as_str()?.parse().ok()?,
+        _ => return None,
+    };
+    (!address.is_unspecified()).then_some(address)
 }
 
 fn warn_node(node: &NodeSettings, file: &Merged) {
@@ -170,9 +218,9 @@ fn is_this_server(url: &str, args: &ServerArgs) -> bool {
     // there.
     let is_local = match host.parse::<IpAddr>() {
         Ok(ip) => {
-            args.api_address == Some(ip)
+            args.cluster.api_address() == Some(ip)
                 || args.advertise_address == Some(ip)
-                || UdpSocket::bind((ip, 0)).is_ok()
+                || is_own_address(ip)
         }
         Err(_) => {
             host == "localhost"
@@ -182,6 +230,17 @@ fn is_this_server(url: &str, args: &ServerArgs) -> bool {
         }
     };
     is_local && url.port().is_none_or(|port| port == args.https_listen_port)
+}
+
+/// Binding to the address would not tell: `ip_nonlocal_bind`, which is usual beside keepalived, allows any.
+fn is_own_address(ip: IpAddr) -> bool {
+    let interfaces = nix::ifaddrs::getifaddrs().into_iter().flatten();
+    let mut addresses = interfaces.filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|own| IpAddr::V4(own.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|own| IpAddr::V6(own.ip())))
+    });
+    ip.is_loopback() || ip.is_unspecified() || addresses.any(|own| own == ip)
 }
 
 fn is_host(name: &str) -> bool {

@@ -1,8 +1,11 @@
-//! Suggests a replacement for an unknown key or flag: the equivalent of a k3s key, or a key that is spelled nearly the same.
+//! Suggests a replacement for an unknown key or flag.
 
 use clap::error::{ContextKind, ErrorKind};
 use clap::{Arg, Command};
 use std::collections::BTreeSet;
+
+/// They are close to keys that mean something else.
+const RKE2_KEYS: [&str; 4] = ["cni", "profile", "ingress-controller", "enable-servicelb"];
 
 fn known(cli: &Command) -> BTreeSet<&str> {
     super::daemons(cli)
@@ -18,18 +21,10 @@ pub fn for_flag(cli: &Command, role: &str, error: &clap::Error) -> Option<String
     let key = flag.strip_prefix("--")?.split([' ', '=']).next()?;
     let known = known(cli);
     let hint = match (error.kind(), key) {
-        (ErrorKind::InvalidValue, _) => {
-            let value = error.get(ContextKind::InvalidValue)?.to_string();
-            super::k3s::value_hint(key, &value)?.to_owned()
-        }
-        (ErrorKind::UnknownArgument, "server") => "a server joins a cluster with --join".to_owned(),
         (ErrorKind::UnknownArgument, "join") => "a node joins a cluster with --server".to_owned(),
         (ErrorKind::UnknownArgument, _) if known.contains(key) => {
             let other = if role == "node" { "server" } else { "node" };
             format!("it is a flag of `{other}` and `up`")
-        }
-        (ErrorKind::UnknownArgument, _) => {
-            format!("a k3s flag: {}", super::k3s::equivalent(key, &known)?)
         }
         _ => return None,
     };
@@ -38,10 +33,13 @@ pub fn for_flag(cli: &Command, role: &str, error: &clap::Error) -> Option<String
 
 /// Returns the hint to append to the error about an unknown `key`.
 pub(super) fn for_unknown(cli: &Command, key: &str) -> String {
-    let known = known(cli);
-    if let Some(advice) = super::k3s::equivalent(key, &known) {
-        return format!(" (a k3s key: {advice})");
+    if key == "cluster-reset" {
+        return " (remove it, and run `caravel server --cluster-reset` once)".to_owned();
     }
+    if RKE2_KEYS.contains(&key) {
+        return " (it is a key of RKE2, which neither k3s nor Caravel has)".to_owned();
+    }
+    let known = known(cli);
     let longer = known
         .iter()
         .filter(|name| name.ends_with(&format!("-{key}")));
@@ -49,8 +47,10 @@ pub(super) fn for_unknown(cli: &Command, key: &str) -> String {
     if (1..=3).contains(&longer.len()) {
         return format!(" (did you mean {}?)", longer.join(" or "));
     }
-    match known.iter().map(|name| (distance(name, key), name)).min() {
-        Some((..=3, name)) => format!(" (did you mean {name:?}?)"),
+    let own = known.iter().map(|name| (distance(name, key), false, *name));
+    let of_k3s = super::k3s::keys().map(|name| (distance(name, key), true, name));
+    match own.chain(of_k3s).min() {
+        Some((..=3, _, name)) => format!(" (did you mean {name:?}?)"),
         _ => " (keys are the flags of `caravel server` and `caravel node`: see their --help)"
             .to_owned(),
     }

@@ -1,79 +1,124 @@
-//! The equivalents of k3s's configuration keys. docs/start/k3s.md lists the main ones.
+//! Translates k3s's settings to Caravel's, by the table in `docs/reference/k3s.md`.
+//!
+//! No setting is dropped silently. One that has no effect draws a notice, and one that cannot be honoured is a mistake.
 
-use std::collections::BTreeSet;
+mod fate;
+mod sources;
+mod table;
+#[cfg(test)]
+mod tests;
 
-/// Keys, separated by spaces, and the advice for them. A key that ends with `*` is a prefix. The first match counts.
-#[rustfmt::skip] // a table
-const KEYS: &[(&str, &str)] = &[
-    ("data-dir", "use \"node-data-dir\" or \"server-data-dir\""),
-    ("agent-token agent-token-file", "remove it; `caravel token create` makes tokens that only nodes can join with"),
-    ("write-kubeconfig-mode write-kubeconfig-group", "remove it; `caravel kubeconfig` prints a copy for other users"),
-    ("private-registry", "use \"registries\""),
-    ("debug v vmodule alsologtostderr", "use \"log: debug\""),
-    ("etcd-snapshot-schedule-cron", "use \"snapshot-interval\", such as 12h"),
-    ("etcd-disable-snapshots", "use \"snapshot-interval: 0\""),
-    ("etcd-s3", "remove it; \"s3-bucket\" turns uploads on"),
-    ("etcd-s3-access-key etcd-s3-secret-key etcd-s3-session-token etcd-s3-config-secret", "put the credentials into the file named by \"s3-credentials-file\""),
-    ("etcd-s3-insecure", "start \"s3-endpoint\" with http://"),
-    ("etcd-s3-proxy", "set HTTPS_PROXY in /etc/default/caravel"),
-    ("etcd-expose-metrics supervisor-metrics", "remove it; the API server's /metrics has the datastore's metrics"),
-    ("etcd-arg", "remove it; the datastore has \"heartbeat-interval\" and \"election-timeout\""),
-    ("etcd-* datastore-* kine-* disable-etcd", "remove it; the datastore is built in, and has no such setting"),
-    ("cluster-reset", "remove it, and run `caravel server --cluster-reset` once"),
-    ("cluster-reset-restore-path", "run `caravel snapshot restore`"),
-    ("secrets-encryption*", "remove it; all data is encrypted at rest"),
-    ("flannel-backend", "use \"overlay\": never for host-gw, always for vxlan; for wireguard-native, use \"pod-encryption: wireguard\"; for none, use \"pod-network: cni\""),
-    ("egress-selector-mode", "remove it; a server uses a node's tunnel whenever it cannot reach the node directly"),
-    ("flannel-*", "remove it; the network is built in, and \"pod-network: cni\" replaces it"),
-    ("cluster-dns", "remove it; cluster DNS has the tenth address of \"service-cidr\""),
-    ("lb-server-port", "use \"balancer-port\""),
-    ("disable-agent", "run `caravel server`, which has no node"),
-    ("kube-reserved", "add it to \"system-reserved\""),
-    ("kubelet-arg kube-*", "supported settings are keys of their own, such as \"max-pods\", \"system-reserved\", \"eviction-hard\", \"audit-log-path\", \"enable-admission-plugins\" and \"oidc-issuer-url\""),
-    ("default-local-storage-path", "local-path volumes are stored in \"node-data-dir\""),
-    ("system-default-registry airgap-extra-registry pause-image disable-helm-controller helm-job-image disable-cloud-controller servicelb-namespace prefer-bundled-bin",
-        "remove it; Caravel runs no system pods and bundles no other programs"),
-    ("docker container-runtime-endpoint image-service-endpoint snapshotter", "remove it; the container runtime is built in"),
-    ("default-runtime", "remove it; pods select another runtime with a RuntimeClass"),
-    ("with-node-id", "use \"node-name\" with a unique name"),
-    ("tls-san-security", "remove it; the certificate names only the server's addresses and \"tls-san\""),
-    ("advertise-port supervisor-port apiserver-port", "use \"https-listen-port\""),
-    ("node-external-dns node-internal-dns vpn-auth vpn-auth-file selinux rootless \
-      protect-kernel-defaults nonroot-devices enable-pprof disable-apiserver disable-apiserver-lb disable-controller-manager disable-scheduler", "remove it; Caravel has no equivalent"),
-];
+pub use fate::{Outcome, is_foreign, judge};
+pub(super) use sources::take_flags;
+pub use sources::variables;
 
-/// What to do instead, if `key` is one of k3s. `known` has Caravel's keys.
-pub(super) fn equivalent(key: &str, known: &BTreeSet<&str>) -> Option<String> {
-    if let Some(list) = key.strip_suffix('+').filter(|list| known.contains(list)) {
-        return Some(format!(
-            "use {list:?}; there is only one file, so nothing is appended"
-        ));
-    }
-    if let Some(own) = key.strip_prefix("etcd-").filter(|own| known.contains(own)) {
-        return Some(format!("use {own:?}"));
-    }
-    let key = key.trim_end_matches('+');
-    let matches = |pattern: &str| {
-        pattern
-            .strip_suffix('*')
-            .map_or(pattern == key, |prefix| key.starts_with(prefix))
-    };
-    let (_, advice) = KEYS
-        .iter()
-        .find(|(keys, _)| keys.split_whitespace().any(matches))?;
-    Some((*advice).to_owned())
+use super::Setting;
+use serde_json::Value;
+use table::{Fate, KEYS};
+
+/// The names of k3s's keys.
+pub(super) fn keys() -> impl Iterator<Item = &'static str> {
+    let patterns = table::rows(KEYS).flat_map(|row| &row.patterns);
+    patterns.filter_map(|pattern| pattern.split('=').next())
 }
 
-/// Returns a hint for a key that k3s and Caravel share, with a value that only k3s accepts.
-pub(super) fn value_hint(key: &str, value: &str) -> Option<&'static str> {
-    match (key, value) {
-        ("disable", "traefik") => Some("k3s's traefik is \"ingress\" here"),
-        ("disable", "metrics-server" | "local-storage") => {
-            Some("remove it: the built-in one yields to one that you install")
+#[derive(Default)]
+pub(super) struct Translated {
+    pub settings: Vec<Setting>,
+    /// Each is a message and its remedy.
+    pub notices: Vec<(String, String)>,
+    pub mistakes: Vec<String>,
+}
+
+/// Replaces the keys that only k3s has. A node skips those of servers, as it does Caravel's.
+pub(super) fn translate(settings: Vec<Setting>, is_node: bool) -> Translated {
+    let is_on = |key: &str| {
+        let setting = settings.iter().rfind(|setting| setting.key == key);
+        setting.and_then(|setting| caravel_yaml::boolean(setting.value.as_str()?)) == Some(true)
+    };
+    let (has_s3, has_plain_s3) = (is_on("etcd-s3"), is_on("etcd-s3-insecure"));
+    let mut translated = Translated::default();
+    for mut setting in settings {
+        let row = table::about(KEYS, &setting.key);
+        if !is_foreign(&setting.key) {
+            // Templates write an unset variable as an empty string.
+            if row.is_some() && setting.value == "" {
+                setting.value = Value::Null;
+            }
+            let unneeded = if setting.key == "disable" && !is_node {
+                remove_unneeded(&mut setting.value)
+            } else {
+                Vec::new()
+            };
+            translated.add(unneeded, &setting.place);
+            translated.settings.push(setting);
+            continue;
         }
-        ("disable", "coredns" | "runtimes") => {
-            Some("remove it: this k3s component has no switch here")
+        if is_node && row.is_some_and(|row| row.is_for_servers) {
+            continue;
         }
-        _ => None,
+        if setting.key == "etcd-s3-endpoint"
+            && has_plain_s3
+            && let Value::String(host) = &mut setting.value
+            && !host.contains("://")
+        {
+            host.insert_str(0, "http://");
+        }
+        let mut outcomes = judge(&setting.key, &setting.value);
+        if setting.key.starts_with("etcd-s3-") && !has_s3 && !outcomes.is_empty() {
+            outcomes = vec![Outcome::Harmless {
+                subject: setting.key,
+                reason: "`etcd-s3` is not true".to_owned(),
+            }];
+        }
+        translated.add(outcomes, &setting.place);
+    }
+    translated
+}
+
+/// Whether the key's flag adds to the file's list, instead of replacing it.
+pub(super) fn accumulates(key: &str) -> bool {
+    key == "disable" || table::about(KEYS, key).is_some_and(|row| row.fate == Fate::Entries)
+}
+
+/// Removes the items of `disable` that name nothing in Caravel, and returns their notices.
+fn remove_unneeded(value: &mut Value) -> Vec<Outcome> {
+    match value {
+        Value::Array(items) => items.iter_mut().flat_map(remove_unneeded).collect(),
+        Value::String(list) => {
+            let outcomes: Vec<Outcome> = list.split(',').flat_map(sources::unneeded).collect();
+            if !outcomes.is_empty() {
+                let is_kept = |item: &&str| sources::unneeded(item).is_empty();
+                let kept = Vec::from_iter(list.split(',').filter(is_kept)).join(",");
+                *value = if kept.is_empty() {
+                    Value::Null
+                } else {
+                    kept.into()
+                };
+            }
+            outcomes
+        }
+        _ => Vec::new(),
+    }
+}
+
+impl Translated {
+    fn add(&mut self, outcomes: Vec<Outcome>, place: &str) {
+        for outcome in outcomes {
+            match outcome {
+                Outcome::Set { key, value } => self.settings.push(Setting {
+                    is_extra: true,
+                    ..Setting::new(&key, value.into(), place)
+                }),
+                Outcome::Harmless { subject, reason } => self.notices.push((
+                    format!("{place}: k3s's {subject} has no effect"),
+                    format!("you can remove it, because {reason}"),
+                )),
+                Outcome::Refused { subject, remedy } => {
+                    let mistake = format!("{place}: k3s's {subject} is not supported: {remedy}");
+                    self.mistakes.push(mistake);
+                }
+            }
+        }
     }
 }

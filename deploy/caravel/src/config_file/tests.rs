@@ -117,11 +117,8 @@ fn mistakes_are_named() {
             "tls-sans: a",
             "unknown key \"tls-sans\" (did you mean \"tls-san\"?)",
         ),
-        (
-            "server",
-            "data-dir: a",
-            "\"node-data-dir\" or \"server-data-dir\"",
-        ),
+        ("server", "flanel-backend: none", "\"flannel-backend\"?"),
+        ("server", "cni: cilium", "it is a key of RKE2"),
         ("server", "- a", "not a YAML mapping"),
         ("server", "name: [a]", "must be a single value, not a list"),
         ("server", "log-json: 7", "must be true or false, not 7"),
@@ -147,15 +144,15 @@ fn parsed(daemon: &str, text: &str) -> (crate::cli::Command, Merged) {
 
 #[test]
 fn all_mistakes_are_reported_with_their_lines() {
-    let text = "# k3s\nwrite-kubeconfig-mode: '0644'\nsnapshot-interval: twice a day\n\ndisable:\n- traefik\n- servicelb\n\
-        etcd-s3-bucket: b\ntls-san+: [a]\njoin: https://a\ncluster-init: true\njoin: b";
+    let text = "# k3s\nwrite-kubeconfig-mode: '0999'\nsnapshot-interval: twice a day\n\ndisable:\n- nginx\n- servicelb\n\
+        docker: true\ntls-sans+: [a]\njoin: https://a\ncluster-init: true\njoin: b";
     let error = merged("server --config=c.yaml", &[], text).unwrap_err();
     let expected = [
-        "c.yaml:2: unknown key \"write-kubeconfig-mode\" (a k3s key: remove it",
+        "c.yaml:2: write-kubeconfig-mode has an invalid value \"0999\": expected an octal mode",
         "c.yaml:3: snapshot-interval has an invalid value \"twice a day\": expected a duration",
-        "c.yaml:5: disable has an invalid value \"traefik\": expected one of ingress, load-balancer (k3s's traefik is \"ingress\" here)",
-        "c.yaml:8: unknown key \"etcd-s3-bucket\" (a k3s key: use \"s3-bucket\")",
-        "c.yaml:9: unknown key \"tls-san+\" (a k3s key: use \"tls-san\"",
+        "c.yaml:5: disable has an invalid value \"nginx\": expected one of ingress, load-balancer",
+        "c.yaml:8: k3s's docker is not supported: remove it",
+        "c.yaml:9: unknown key \"tls-sans\"",
         "c.yaml:11: cluster-init cannot be used with join",
         "c.yaml:12: duplicate key \"join\"",
     ];
@@ -223,42 +220,92 @@ fn a_refused_setting_without_a_hyphen_is_located() {
 fn k3s_join_keys_create_no_second_cluster() {
     let used = tempfile::tempdir().unwrap();
     std::fs::create_dir(used.path().join("db")).unwrap();
+    std::fs::write(used.path().join("db/guard"), "").unwrap();
     let other = "server: https://192.0.2.77:6443\ntoken: secret";
-    for (daemon, text, is_refused) in [
-        ("server", other, true),
-        ("up", other, true),
-        ("up", "token: K10aa::server:b", true),
-        ("server", "server: https://127.0.0.1:7443\ntoken: t", true),
-        ("node", other, false),
-        ("up", "token: secret", false),
-        ("server", "server: https://127.0.0.1:6443\ntoken: t", false),
-        (
-            "server",
-            "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token",
-            false,
-        ),
-        ("server", &format!("{other}\ncluster-init: true"), false),
-        (
-            "server",
-            &format!("{other}\njoin: https://192.0.2.77:6443"),
-            false,
-        ),
-        (
-            "server",
-            &format!("{other}\nserver-data-dir: {}", used.path().display()),
-            false,
-        ),
-    ] {
+    let founded = format!("{other}\nserver-data-dir: {}", used.path().display());
+    let interrupted = tempfile::tempdir().unwrap();
+    std::fs::create_dir(interrupted.path().join("db")).unwrap();
+    let interrupted = format!(
+        "{other}\nserver-token: a:b\nserver-data-dir: {}",
+        interrupted.path().display()
+    );
+    let unreadable = "server: https://lb.test:6443\ntoken-file: /nonexistent/node-token";
+    let late = "server: https://lb.test:6443\ntoken-file: /nonexistent/secret";
+    // Whether a server joins, or `None` if the file is refused.
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("server", other, Some(true)),
+        ("up", other, Some(true)),
+        ("up", "token: K10aa::server:b", None),
+        ("server", "server: https://127.0.0.1:7443\ntoken: t", Some(true)),
+        ("node", other, Some(false)),
+        ("up", "token: secret", Some(false)),
+        ("up", "server: ''\ntoken: secret", Some(false)),
+        ("server", "server: https://127.0.0.1:6443\ntoken: t", Some(false)),
+        ("server", unreadable, Some(false)),
+        ("up", late, Some(true)),
+        ("up", &format!("{late}\ncluster-init: true"), Some(false)),
+        ("server", &format!("{other}\ncluster-init: true"), Some(true)),
+        ("server", "server: https://lb.test\ntoken: K10aa::a:b\ncluster-init: true", Some(false)),
+        ("server", &format!("{founded}\ncluster-init: true"), Some(false)),
+        ("server", &format!("{other}\njoin: https://192.0.2.77:6443"), Some(true)),
+        ("server", &founded, Some(false)),
+        ("server", &interrupted, Some(false)),
+    ];
+    for (daemon, text, expected) in cases {
         let fresh = if text.contains("data-dir") {
             ""
         } else {
             "\nserver-data-dir: /nonexistent"
         };
-        let (command, file) = parsed(daemon, &format!("{text}{fresh}"));
-        assert_eq!(
-            hazards::refuse_second_cluster(&command, &file).is_err(),
-            is_refused,
-            "{daemon}: {text}"
-        );
+        let (mut command, file) = parsed(daemon, &format!("{text}{fresh}"));
+        hazards::join_by_server_key(&mut command, &file);
+        let joins = match &command {
+            crate::cli::Command::Server(args) => !args.join.is_empty(),
+            crate::cli::Command::Up(args) => !args.server.join.is_empty(),
+            _ => false,
+        };
+        let accepted = hazards::refuse_second_cluster(&command, &file).ok();
+        assert_eq!(accepted.map(|()| joins), expected, "{daemon}: {text}");
+    }
+}
+
+#[test]
+fn a_bind_address_draws_a_notice_wherever_a_node_runs() {
+    for (daemon, address, is_reported) in [
+        ("up", "192.0.2.1", true),
+        ("node", "192.0.2.1", true),
+        ("server", "192.0.2.1", false),
+        ("up", "0.0.0.0", false),
+    ] {
+        let (command, file) = parsed(daemon, &format!("bind-address: {address}"));
+        let found = hazards::ignored_bind_address(&command, &file);
+        assert_eq!(found.is_some(), is_reported, "{daemon} {address}");
+    }
+}
+
+#[test]
+fn a_founder_may_name_another_server_later() {
+    let early = include_str!("../../../../tests/upgrade/formats/enrollment.json");
+    let later = include_str!("../../../../tests/upgrade/formats/enrollment-created-by.json");
+    for (enrollment, key, is_reported) in [
+        (None, "", true),
+        (None, "cluster-init: true", true),
+        (Some(later), "", false),
+        (Some(early), "", true),
+        (Some(early), "cluster-init: true", false),
+    ] {
+        let text = format!("server: https://192.0.2.77\nserver-data-dir: /nonexistent\n{key}");
+        let (crate::cli::Command::Server(mut args), file) = parsed("server", &text) else {
+            panic!("the command is not a server");
+        };
+        let etc = tempfile::tempdir().unwrap();
+        args.etc_dir = etc.path().to_owned();
+        if let Some(enrollment) = enrollment {
+            std::fs::create_dir(etc.path().join("peer")).unwrap();
+            std::fs::write(etc.path().join("peer/server.json"), enrollment).unwrap();
+        }
+        let found = hazards::ignored_server(&args, &file);
+        assert_eq!(found.is_some(), is_reported, "{enrollment:?} {key}");
     }
 }

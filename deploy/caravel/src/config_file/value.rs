@@ -115,9 +115,5 @@ fn refusal(arg: &Arg, text: &str) -> Option<String> {
     } else {
         format!(" {text:?}")
     };
-    let hint = super::k3s::value_hint(arg.get_long()?, text).map(|hint| format!(" ({hint})"));
-    Some(format!(
-        "has an invalid value{shown}: {why}{}",
-        hint.unwrap_or_default()
-    ))
+    Some(format!("has an invalid value{shown}: {why}"))
 }

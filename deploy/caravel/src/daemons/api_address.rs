@@ -36,7 +36,7 @@ pub async fn run_server(config: ServerConfig, shutdown: CancellationToken) -> an
 }
 
 async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> anyhow::Result<()> {
-    let Some(address) = config.api_address else {
+    let Some(address) = config.cluster.api_address else {
         return caravel_server::run(config, shutdown).await;
     };
     let links = Links::open()?.interfaces().await?;
@@ -59,8 +59,9 @@ async fn run_with_address(config: ServerConfig, shutdown: CancellationToken) -> 
         name: format!("server {}", config.name),
         address,
         contact: config.quorum_contact.subscribe(),
-        max_contact_age: CONTACT_TIMEOUT
-            .max(Duration::from_millis(config.election_ms.saturating_mul(4))),
+        max_contact_age: CONTACT_TIMEOUT.max(Duration::from_millis(
+            config.cluster.election_timeout.saturating_mul(4),
+        )),
         stop: stop.clone(),
     };
     let component = Component::restarting("api-address", candidate, Candidate::run).graceful();

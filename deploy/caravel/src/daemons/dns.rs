@@ -169,12 +169,21 @@ pub fn component(config: &NodeConfig, client: Config, memory_limit: u64) -> Comp
         grace: Duration::from_secs(5),
         residents,
     };
+    let is_enabled = config.cni.dns;
     Component::restarting("dns", Arc::new(resident), move |resident| {
-        supervise(resident, wanted)
+        supervise(resident, wanted, is_enabled)
     })
 }
 
-async fn supervise(resident: Arc<Resident>, wanted: DnsPorts) -> std::convert::Infallible {
+async fn supervise(
+    resident: Arc<Resident>,
+    wanted: DnsPorts,
+    is_enabled: bool,
+) -> std::convert::Infallible {
+    if !is_enabled {
+        resident.terminate();
+        return resident.run(|| false, || true).await;
+    }
     let residents = &resident.residents;
     let file = resident.run_dir.join("dns.status");
     let mut problems = Vec::new();

@@ -5,7 +5,7 @@ use anyhow::Context as _;
 use caravel_agent::NodeConfig;
 use caravel_bootstrap::resident::confinement::Confinement;
 use caravel_bootstrap::resident::{OwnFiles, Resident};
-use caravel_client::{Config, Kubeconfig, connect, describe};
+use caravel_client::{Config, Kubeconfig, connect};
 use caravel_privileges::Service;
 use caravel_supervisor::Component;
 use futures::StreamExt as _;
@@ -79,7 +79,8 @@ async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, Strin
         needed.store(demand == caravel_ingress::Demand::Needed, Ordering::Relaxed);
         let is_excluded = demand == caravel_ingress::Demand::Excluded;
         if is_excluded && !was_excluded {
-            terminate(&resident.run_dir);
+            tracing::info!("this node does not match the selector for Ingress nodes");
+            resident.terminate();
         }
         was_excluded = is_excluded;
         std::future::ready(())
@@ -87,18 +88,5 @@ async fn supervise((resident, client, node): (Arc<Resident>, kube::Client, Strin
     tokio::select! {
         () = follow => {}
         never = resident.run(|| needed.load(Ordering::Relaxed), || true) => match never {},
-    }
-}
-
-/// Stops the proxy on a node that the selector for Ingress nodes excludes. The proxy and its
-/// predecessor close their ports, and let open requests finish.
-fn terminate(run_dir: &std::path::Path) {
-    let load = |file| caravel_lab::process::Process::load(&run_dir.join(file));
-    let running = ["ingress.pid", "ingress.old"].map(load);
-    for proxy in running.into_iter().flatten() {
-        tracing::info!("this node does not match the selector for Ingress nodes");
-        if let Err(error) = proxy.send(nix::sys::signal::Signal::SIGTERM) {
-            tracing::error!("terminate `caravel ingress`: {}", describe(&error));
-        }
     }
 }

@@ -4,7 +4,7 @@ pub mod inputs;
 mod offline;
 mod reload;
 
-use crate::cli::{MemoryLimitArgs, NodeArgs, NodeSettings, Overlay};
+use crate::cli::{MemoryLimitArgs, NodeArgs, NodeSettings};
 use crate::daemons::balancer::{DRAIN, MEMORY_LIMIT};
 use anyhow::Context as _;
 use caravel_agent::{DaemonState, Drain, NodeConfig, OfflineMode};
@@ -19,6 +19,7 @@ use caravel_bootstrap::signals;
 use caravel_client::{Config, Credential, describe};
 use caravel_net::{Cidrs, Family};
 use caravel_privileges::Service;
+use caravel_server::settings::Overlay;
 use caravel_supervisor::{Component, Statuses, supervise};
 use reload::{AddressWatch, CertificateRotation, Reload};
 use std::net::{IpAddr, SocketAddr};
@@ -350,6 +351,7 @@ fn config(
             .filter(|s| !servers.contains(s))
             .cloned(),
     );
+    let shared = settings.cni.network.resolve(&identity.network)?;
     let network = |what: &str, text: &str| {
         text.parse()
             .map_err(|why: String| anyhow::anyhow!(why))
@@ -363,6 +365,7 @@ fn config(
         runtimes_dir: "/etc/caravel/runtimes".into(),
         image_thresholds: inputs::image_thresholds(&settings)?,
         sysctls: inputs::sysctls(&settings)?,
+        reserved: inputs::reserved(&settings),
         name,
         node_ip: address,
         second_ip: None,
@@ -379,6 +382,8 @@ fn config(
         offline: OfflineMode::Disabled,
         labels: settings.node_label.iter().cloned().collect(),
         taints: settings.node_taint,
+        has_cloud_provider: settings.cloud_provider.is_some(),
+        provider_id: settings.provider_id.filter(|id| !id.is_empty()),
         data_dir: settings.node_data_dir,
         kubelet_dir: inputs::KUBELET_DIR.into(),
         pod_logs: "/var/log/pods".into(),
@@ -395,12 +400,12 @@ fn config(
         cluster_dns,
         api_for_pods: SocketAddr::new(cluster_dns, settings.balancer_port),
         residents: caravel_agent::Residents::new(settings.dns.ports(settings.balancer_port)?),
-        cni: settings.cni.config()?,
+        cni: settings.cni.config(&shared)?,
         bridge: settings.bridge,
         mtu: settings.mtu,
         vxlan_port: settings.vxlan_port,
         wireguard_port: settings.wireguard_port,
-        tunnels: (settings.overlay != Overlay::Auto).then_some(settings.overlay == Overlay::Always),
+        tunnels: (shared.overlay != Overlay::Auto).then_some(shared.overlay == Overlay::Always),
         allow_blocked_pods: settings.allow_blocked_pods,
         disable_peer_probes: settings.disable_peer_probes,
         resolv_conf: settings.resolv_conf,
@@ -418,7 +423,6 @@ fn config(
         daemon: DaemonState::default(),
         pod_max_pids: Some(settings.pod_max_pids).filter(|most| *most > 0),
         max_pods: settings.max_pods,
-        reserved: caravel_agent::SystemReserved::new(&settings.system_reserved),
         lease_renew: Duration::from_secs(10),
         fencing: settings.fencing.into_settings(),
         status_report: Duration::from_secs(300),

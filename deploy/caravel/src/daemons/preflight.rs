@@ -76,11 +76,14 @@ mod tests {
         let cases: &[(&str, &[File], &str)] = &[
             ("server", &[], ""),
             ("server --cluster-cidr=10.43.0.0/16", &[], "overlap"),
-            ("server --server-token=x", &[], "ID:SECRET"),
+            ("server --server-token=x", &[], ""),
+            ("server --server-token=x:", &[], "ID:SECRET"),
+            ("server --agent-token-file=@/absent", &[], "read the join token"),
             ("server --audit-log-path=@/absent/log", &[], "audit-log-path"),
             ("server --scheduler-config=@/absent", &[], "absent"),
             ("server --join=https://a", &[], "--join needs --token"),
-            ("server --join=https://a --token=x", &[], "not a join token"),
+            ("server --join=https://a --token=x", &[], ""),
+            ("server --join=https://a --token=K10x", &[], "not a join token"),
             ("server --join=https://a --token-file=@/token", &[], "read the join token"),
             ("server --join=https://a --token-file=@/token", &[("token", &saved)], ""),
             ("server --join=https://a --token-file=@/token", &[STORE, KEY], ""),
@@ -114,7 +117,7 @@ mod tests {
         for line in [
             "node",
             "node --token-file=@/absent",
-            "node --token=redacted",
+            "node --token=K10redacted",
         ] {
             let root = tempfile::tempdir().unwrap();
             let Command::Node(args) = daemon(root.path(), line, &[IDENTITY]) else {

@@ -52,12 +52,13 @@ pub fn drop_unneeded(command: &Command) -> anyhow::Result<()> {
 fn of_server(args: &ServerArgs) -> Vec<Capability> {
     // Its kubeconfig, backups and audit log may be in any user's directory.
     let mut keep = vec![Capability::CAP_DAC_OVERRIDE, Capability::CAP_FOWNER];
+    keep.extend(args.write_kubeconfig_group.map(|_| Capability::CAP_CHOWN));
     keep.extend(to_bind([args.https_listen_port, args.peer_port]));
     let data_dir = &args.server_data_dir;
     // A joining server restarts as soon as it knows whether the cluster has an API address.
     let may_inherit = caravel_server::settings::cached_api_address(data_dir).is_some()
         || (!args.join.is_empty() && caravel_server::is_first_join(data_dir, &args.etc_dir));
-    if args.api_address.is_some() || may_inherit {
+    if args.cluster.api_address().is_some() || may_inherit {
         keep.extend([Capability::CAP_NET_ADMIN, Capability::CAP_NET_RAW]);
     }
     keep

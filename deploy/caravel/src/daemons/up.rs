@@ -8,6 +8,7 @@ use caravel_auth::join::JoinToken;
 use caravel_bootstrap::address::of_interface;
 use caravel_bootstrap::{control_plane_label, signals};
 use caravel_client::{Kubeconfig, connect, describe};
+use caravel_exporter::warnings::Warning;
 use caravel_supervisor::Component;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::Path;
@@ -24,7 +25,7 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
         // The address must be of the primary IP family, which may be inherited from the cluster.
         // Building the configuration reveals it, but needs a provisional address first.
         args.server.advertise_address = Some(of_interface(name, false).await?);
-        let services = server::config(args.server.clone())?.service_cidr;
+        let services = server::config(args.server.clone())?.cluster.service_cidr;
         let address = of_interface(name, services.primary().addr().is_ipv6()).await?;
         args.server.advertise_address = Some(address);
     }
@@ -43,8 +44,15 @@ pub async fn server_config(args: &UpArgs) -> anyhow::Result<caravel_server::Serv
 pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     let config = server_config(&args).await?;
     let detected = server::detects_address(&args.server).then_some(config.advertise);
+    if let Some(message) = other_than_node_ip(detected, &args.node.node_ip) {
+        let remedy =
+            "set \"advertise-address\" to the address at which other machines reach this server";
+        Warning::notice(message, remedy).until_restart();
+    }
     let interface = args.node.node_interface.clone();
-    args.node.embedded_registry = args.server.embedded_registry && config.embedded_registry;
+    let own = args.server.cluster.own();
+    args.node.embedded_registry =
+        own.is_some_and(|own| own.embedded_registry) && config.cluster.embedded_registry;
     let (kubeconfig, url, token_file) = (
         config.kubeconfig_path(),
         config.node_url(),
@@ -120,6 +128,16 @@ pub async fn run(mut args: UpArgs, state: DaemonState) -> anyhow::Result<()> {
     .await
 }
 
+/// The notice for a `detected` address that k3s would have replaced with `node-ip`. Earlier releases advertise the
+/// detected one, and other machines may depend on that.
+fn other_than_node_ip(detected: Option<IpAddr>, node_ips: &[IpAddr]) -> Option<String> {
+    let node_ip = node_ips.first()?;
+    let detected = detected.filter(|address| !node_ips.contains(address))?;
+    Some(format!(
+        "this server advertises {detected}, and not its node-ip {node_ip}"
+    ))
+}
+
 /// Waits for the server, and reads the join token that it keeps for its machine.
 async fn server_and_token(kubeconfig: &Path, own: &str, token: &Path) -> anyhow::Result<JoinToken> {
     let cause = tokio::sync::watch::Sender::new("it has not responded".to_owned());
@@ -149,4 +167,18 @@ async fn ready(path: &Path, own: &str) -> anyhow::Result<()> {
         .apiserver_version()
         .await?;
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_detected_address_that_differs_from_node_ip_draws_a_notice() {
+        let [one, other] = [1, 2].map(|host| IpAddr::from([192, 0, 2, host]));
+        assert!(other_than_node_ip(Some(one), &[other]).is_some());
+        assert_eq!(other_than_node_ip(Some(one), &[other, one]), None);
+        assert_eq!(other_than_node_ip(Some(one), &[]), None);
+        assert_eq!(other_than_node_ip(None, &[other]), None);
+    }
 }

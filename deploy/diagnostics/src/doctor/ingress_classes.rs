@@ -1,8 +1,8 @@
-//! Finds Ingresses whose class does not exist, such as `traefik` in manifests from k3s.
+//! Finds Ingresses whose class does not exist, and that the built-in class does not stand in for.
 
 use super::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
-use caravel_ingress_rules::class_name;
+use caravel_ingress_rules::{class_name, stands_in_for};
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
 use kube::ResourceExt as _;
 use kube::api::ListParams;
@@ -47,7 +47,10 @@ pub async fn findings(kubeconfig: &Kubeconfig) -> Vec<Finding> {
 impl MissingClasses {
     fn add(&mut self, ingresses: &[Ingress], classes: &[IngressClass]) {
         for ingress in ingresses {
-            let exists = |name: &str| classes.iter().any(|class| class.name_any() == name);
+            let exists = |name: &str| {
+                let mut all = classes.iter();
+                all.any(|class| class.name_any() == name || stands_in_for(class, name))
+            };
             let Some(class) = class_name(ingress).filter(|name| !exists(name)) else {
                 continue;
             };

@@ -60,6 +60,16 @@ impl SystemReserved {
         Self(entries.map(|entry| (entry.0, entry.1)).collect())
     }
 
+    /// Adds the amounts of `other`, as the kubelet adds `kube-reserved` to `system-reserved`.
+    #[must_use]
+    pub fn plus(mut self, other: Self) -> Self {
+        for (resource, amount) in other.0 {
+            let sum = self.0.get(resource).map_or(amount, |own| own.add(&amount));
+            self.0.insert(resource, sum);
+        }
+        self
+    }
+
     fn amount(&self, resource: &str) -> i64 {
         self.0.get(resource).map_or(0, Quantity::value)
     }
@@ -155,6 +165,17 @@ mod tests {
             [left.cpu_milli, left.memory >> 20, left.storage, limit],
             reserved.pid_limit(&machine),
         ))
+    }
+
+    #[test]
+    fn two_reservations_add_up() {
+        let of =
+            |entries: [&str; 2]| SystemReserved::new(&entries.map(|entry| entry.parse().unwrap()));
+        let sum = of(["cpu=1", "memory=1Gi"]).plus(of(["cpu=2", "pid=5"]));
+        assert_eq!(
+            [CPU, MEMORY, PIDS].map(|resource| sum.amount(resource)),
+            [3, 1 << 30, 5]
+        );
     }
 
     #[test]

@@ -16,7 +16,7 @@ use kube::api::{Patch, PatchParams, PostParams};
 use tokio::sync::watch;
 
 use super::refused_labels::{self, Labels};
-use super::{clone_guard, node_status};
+use super::{clone_guard, cloud_provider, node_status};
 use crate::config::NodeConfig;
 
 const RETRY: Duration = Duration::from_secs(1);
@@ -112,6 +112,7 @@ impl Registrar {
             &node,
         ))
         .await?;
+        let node = Box::pin(self.set_provider_id(node)).await?;
         let known = node.metadata.labels.clone().unwrap_or_default();
         if labels
             .iter()
@@ -120,6 +121,28 @@ impl Registrar {
             return Ok(node);
         }
         let patch = serde_json::json!({"metadata": {"labels": labels}});
+        self.api
+            .request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
+            .await
+    }
+
+    /// Gives an existing Node the configured provider ID, unless it has one: the field cannot be changed.
+    async fn set_provider_id(&self, node: Node) -> kube::Result<Node> {
+        let Some(wanted) = &self.config.provider_id else {
+            return Ok(node);
+        };
+        let spec = node.spec.as_ref();
+        if let Some(current) = spec.and_then(|spec| spec.provider_id.as_ref()) {
+            if current != wanted {
+                let problem = format!("provider-id is not applied: the Node has {current:?}");
+                let remedy = "drain and delete the Node, and restart the daemon";
+                Warning::problem(problem, remedy).until_restart();
+            }
+            return Ok(node);
+        }
+        let nodes = caravel_client::Api::<Node>::all(self.api.client());
+        let name = &self.config.name;
+        let patch = serde_json::json!({"spec": {"providerID": wanted}});
         self.api
             .request(nodes.patch(name, &PatchParams::default(), &Patch::Merge(&patch)))
             .await
@@ -134,7 +157,7 @@ impl Registrar {
         // If the Node was deleted while volumes were mounted, the new one must still list them as in use.
         let in_use = Vec::from_iter(self.csi.in_use());
         status.volumes_in_use = (!in_use.is_empty()).then_some(in_use);
-        Node {
+        let mut node = Node {
             metadata: ObjectMeta {
                 name: Some(self.config.name.clone()),
                 labels: Some(labels.clone()),
@@ -143,9 +166,14 @@ impl Registrar {
             },
             spec: Some(NodeSpec {
                 taints: Some(self.config.taints.clone()).filter(|taints| !taints.is_empty()),
+                provider_id: self.config.provider_id.clone(),
                 ..NodeSpec::default()
             }),
             status: Some(status),
+        };
+        if let Some(own) = self.config.provided_ips() {
+            cloud_provider::prepare(&mut node, &own);
         }
+        node
     }
 }

@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::registrar::Registrar;
-use super::{extended_resources, node_status};
+use super::{cloud_provider, extended_resources, node_status};
 use crate::config::NodeConfig;
 use crate::container::handler;
 
@@ -189,6 +189,7 @@ impl StatusReporter {
         status.runtime_handlers = Some(blocking(|| handler::all(&self.config.runtimes_dir)));
         let mut patch = serde_json::json!({"status": caravel_codec::to_value(&status)});
         node_status::replace_addresses(&mut patch, node, !self.config.external_ips.is_empty());
+        cloud_provider::adapt(&mut patch, node, self.config.provided_ips().as_deref());
         for (resource, amount) in self.extended_changes(node) {
             patch["status"]["allocatable"][resource] = amount.into();
         }

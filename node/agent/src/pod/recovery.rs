@@ -1,7 +1,7 @@
 //! Rebuilds a pod's `Observed` state after the daemon has restarted. Pure.
 //!
 //! The runtime's records are the primary source. The pod's status in the API fills in the rest: runs whose record is lost, runs that failed
-//! to start, and runs under a release that did not keep records yet.
+//! to start, and runs under a kubelet or under a release that did not keep records yet.
 
 use std::net::IpAddr;
 
@@ -14,8 +14,6 @@ use super::resize::cpu_and_memory;
 use crate::container::label;
 use crate::container::qos::inherited;
 use crate::pod::termination::Termination;
-
-const SCHEME: &str = "caravel://";
 
 pub(super) fn recover(
     pod: &Pod,
@@ -127,9 +125,9 @@ fn statuses(pod: &Pod) -> impl Iterator<Item = &ContainerStatus> {
     lists.flatten().flatten()
 }
 
-/// Extracts the runtime's ID from a status's `containerID`, if a Caravel node wrote it.
+/// Extracts the ID from a status's `containerID`. Any runtime counts, because the pod may have run under a kubelet before a migration.
 fn id_of(container_id: &Option<String>) -> Option<&str> {
-    let id = container_id.as_deref()?.strip_prefix(SCHEME)?;
+    let (_runtime, id) = container_id.as_deref()?.split_once("://")?;
     ((1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
         .then_some(id)
 }

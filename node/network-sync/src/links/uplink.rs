@@ -92,8 +92,8 @@ impl UplinkObserver {
             .set(node::OVERLAY, overlay.map(String::from));
         if !self.settings.has_plugin_network() {
             let family = Family::of(self.settings.cluster_dns).name();
-            self.annotations
-                .set(node::SERVES_DNS, Some(family.to_owned()));
+            let served = self.settings.cni.dns.then(|| family.to_owned());
+            self.annotations.set(node::SERVES_DNS, served);
         }
     }
 }

@@ -28,7 +28,7 @@ use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 use crate::shared::bridge::KernelNetwork;
 use crate::shared::netlink::Subscription;
-use crate::shared::warnings::{NodeEvents, Warnings};
+use crate::shared::warnings::{Declined, NodeEvents, Warnings};
 
 /// Limits the rate at which another process can make the node rebuild its tables.
 const SETTLE: Duration = Duration::from_millis(250);
@@ -56,6 +56,7 @@ impl PolicyRules {
         let netlink = Subscription::new(Monitor::policies());
         let mut enforcer = Enforcer::new(Nft);
         let mut warnings = Warnings::default();
+        let mut declined = Declined::default();
         let mut timer = tokio::time::interval(PERIOD);
         let mut applied: Option<(Arc<Objects>, Machine)> = None;
         let mut reported = BTreeSet::new();
@@ -87,6 +88,11 @@ impl PolicyRules {
                     if error.is_none() {
                         let over_budget = enforcer.over_budget();
                         self.report_too_large(&objects, over_budget.difference(&reported));
+                        let first = over_budget.first().map(|key| {
+                            format!("NetworkPolicy {key} exceeds its namespace's budget, and allows nothing")
+                        });
+                        let remedy = "simplify the NetworkPolicies of that namespace";
+                        declined.set(first, over_budget.len(), remedy);
                         reported = over_budget;
                     }
                     let is_complete = error.is_none() && enforcer.stale().is_empty();

@@ -82,6 +82,7 @@ impl LocalRules {
             node: self.settings.name.clone(),
             cluster_cidr: self.settings.cluster_cidr,
             dns_ip: self.settings.cluster_dns,
+            serves_dns: self.settings.cni.dns,
             api: self.settings.api_for_pods,
         }
     }

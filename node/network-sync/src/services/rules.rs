@@ -34,6 +34,7 @@ use crate::settings::Settings;
 use crate::shared::api_servers::api_endpoints;
 use crate::shared::facts::{Facts, publish};
 use crate::shared::netlink::Subscription;
+use crate::shared::warnings::Declined;
 
 /// Changes within this time are applied together.
 const DEBOUNCE: Duration = Duration::from_millis(5);
@@ -75,6 +76,7 @@ struct State {
     busy_ports: BusyPorts,
     machines: Machines,
     outages: Outages,
+    declined: Declined,
     is_announced: bool,
     failures: u32,
 }
@@ -121,6 +123,7 @@ impl ServiceRules {
             busy_ports: BusyPorts::default(),
             machines: Machines::default(),
             outages: Outages::default(),
+            declined: Declined::default(),
             is_announced: false,
             failures: 0,
         }
@@ -154,6 +157,13 @@ impl ServiceRules {
             let about = kube::Resource::object_ref(&*problem.service, &());
             self.events.warn(about, problem.reason, problem.message);
         }
+        let declined = proxy.declined();
+        let first = declined.and_then(|all| all.first_key_value());
+        state.declined.set(
+            first.map(|(key, why)| format!("Service {key} is not fully served: {why}")),
+            declined.map_or(0, |all| all.len()),
+            "give the Service another address or port, or make its namespace's Services smaller",
+        );
         if proxy.has_backlog() {
             self.rules_changed.notify_one();
         }

@@ -43,3 +43,20 @@ impl Warnings {
         }
     }
 }
+
+/// Shows in `doctor` that the node does not serve some objects. They have Events of their own, which expire.
+#[derive(Default)]
+pub(crate) struct Declined(Option<(String, Warning)>);
+
+impl Declined {
+    /// `first` describes one of `count` such objects.
+    pub fn set(&mut self, first: Option<String>, count: usize, remedy: &str) {
+        let message = first.map(|first| match count {
+            0 | 1 => first,
+            _ => format!("{first} (and {} more)", count - 1),
+        });
+        if self.0.as_ref().map(|(held, _)| held) != message.as_ref() {
+            self.0 = message.map(|message| (message.clone(), Warning::problem(message, remedy)));
+        }
+    }
+}

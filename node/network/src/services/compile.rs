@@ -60,7 +60,9 @@ pub(super) fn compile(
         if role == Role::Cluster {
             rules.shared.insert(Shared::ClusterIp(ip));
         }
-        if role == Role::Cluster || role == Role::Balancer && Mode::of(service) == Some(Mode::Pool)
+        // The other ports of a virtual address are refused, and the DNS address has the API load balancer.
+        if role == Role::Cluster && ip != machine.dns_ip
+            || role == Role::Balancer && Mode::of(service) == Some(Mode::Pool)
         {
             rules.shared.insert(Shared::Virtual(ip));
         }

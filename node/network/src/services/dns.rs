@@ -15,7 +15,7 @@ use crate::syntax::Syntax as _;
 /// node's endpoint of the Service `kube-dns`.
 pub(super) fn rules(machine: &Machine, family: Family) -> String {
     let dns = machine.dns_ip;
-    if !family.has(dns) {
+    if !machine.serves_dns || !family.has(dns) {
         return String::new();
     }
     let ip = family.ip();

@@ -85,8 +85,9 @@ pub(crate) fn serving(
                     .first()
                     .and_then(|address| address.parse().ok()),
             );
-            let is_dns_port =
-                family.has(machine.dns_ip) && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
+            let is_dns_port = machine.serves_dns
+                && family.has(machine.dns_ip)
+                && [DNS_PORT, DNS_METRICS_PORT].contains(&number);
             let ip = match machine.bridge_address(endpoint) {
                 // On the bridge address, cluster DNS would answer instead of the endpoint.
                 Some(_) if is_dns_port => continue,

@@ -29,7 +29,8 @@ pub(super) fn addresses(
             .chain(spec.cluster_ips.iter().flatten())
     });
     let cluster_ip = family.find(written.filter_map(|ip| ip.parse().ok()));
-    let Some(cluster_ip) = cluster_ip.filter(|ip| *ip != machine.dns_ip) else {
+    let is_answered_here = |ip: &IpAddr| machine.serves_dns && *ip == machine.dns_ip;
+    let Some(cluster_ip) = cluster_ip.filter(|ip| !is_answered_here(ip)) else {
         return BTreeMap::new();
     };
     let mut balanced: Vec<IpAddr> = balancer::addresses(service).collect();

@@ -41,8 +41,10 @@ pub struct Machine {
     pub ranges: BTreeSet<IpNet>,
     /// Ranges of all pods of the cluster. Each family has a table.
     pub cluster_cidr: Cidrs,
-    /// Address of the DNS Service, which this machine answers itself.
+    /// Address of the DNS Service. It is local, also if this machine does not answer queries.
     pub dns_ip: IpAddr,
+    /// If false, the Service with that address gets rules like any other.
+    pub serves_dns: bool,
     pub dns_ports: DnsPorts,
     /// The node's API load balancer. It is the endpoint of `default/kubernetes` in place of the API
     /// servers, one of which may just have died.

@@ -1,5 +1,7 @@
 //! Keeps the kernel's rules in sync with the catalog of Services.
 
+use std::collections::BTreeMap;
+
 use super::base::base;
 use super::diff::{RuleDiff, diff};
 use super::table::{Problem, Table};
@@ -96,6 +98,12 @@ impl<F: Firewall> ServiceProxy<F> {
     /// Returns the problems that the last `sync` found for the first time.
     pub fn take_problems(&mut self) -> Vec<Problem> {
         std::mem::take(&mut self.problems)
+    }
+
+    /// Returns the Services that lack rules in one IP family, as `NAMESPACE/NAME`, each with the cause.
+    pub fn declined(&self) -> Option<&BTreeMap<String, String>> {
+        let mut families = self.tables.iter().map(|table| &table.declined);
+        families.find(|declined| !declined.is_empty())
     }
 
     /// Returns whether Caravel's tables still exist. If not, the next `sync` recreates them.

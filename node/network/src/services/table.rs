@@ -40,6 +40,8 @@ pub(super) struct Table {
     is_empty: bool,
     /// The new problems, until the caller takes them.
     pub problems: Vec<Problem>,
+    /// The Services that lack rules now, each with the cause.
+    pub declined: BTreeMap<Key, String>,
 }
 
 impl Table {
@@ -54,6 +56,7 @@ impl Table {
             ledger: Ledger::default(),
             is_empty: true,
             problems: Vec::new(),
+            declined: BTreeMap::new(),
         }
     }
 
@@ -104,17 +107,22 @@ impl Table {
             let (claims, conflict) = self.claims_of(key, now(key), machine);
             gone.extend(old_claims);
             come.extend(claims);
-            let problem = if ledger.is_refused(key) && flipped.contains(key) {
+            let (reason, message, is_new) = if ledger.is_refused(key) {
                 let message = format!(
                     "The Services of this namespace are too large for node {}: this one gets no traffic there",
                     machine.node
                 );
-                Some(("ServiceTooLarge", message))
+                ("ServiceTooLarge", Some(message), flipped.contains(key))
             } else {
-                let new = conflict.filter(|conflict| Some(conflict) != old_conflict.as_ref());
-                new.map(|message| ("PortInUse", message))
+                let is_new = conflict != old_conflict;
+                ("PortInUse", conflict, is_new)
             };
-            if let (Some((reason, message)), Some(service)) = (problem, &written(key).service) {
+            let (Some(message), Some(service)) = (message, &written(key).service) else {
+                self.declined.remove(key);
+                continue;
+            };
+            self.declined.insert(key.clone(), message.clone());
+            if is_new {
                 let service = service.clone();
                 self.problems.push(Problem {
                     service,

@@ -16,6 +16,7 @@ fn machine() -> Machine {
         node: "one".into(),
         masquerades_pods: true,
         proxies_services: true,
+        serves_dns: true,
         zone: None,
         bridge_addresses: Arc::default(),
         unreachable_nodes: Arc::default(),
@@ -160,6 +161,24 @@ fn an_endpoint_follows_the_bridge_address_of_its_own_node() {
         let found: String = picked.flat_map(|map| map.values().cloned()).collect();
         assert_eq!(found, expected, "{node} {port}");
     }
+}
+
+#[test]
+fn without_built_in_dns_its_service_has_rules_and_the_api_port_stays_open() {
+    let dns = service("a", json!({"clusterIP": "10.43.0.10"}));
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    sync(&mut proxy, &[dns, slice("a", &["10.42.2.2"])], &[]);
+    let machine = Machine {
+        serves_dns: false,
+        ..machine()
+    };
+    proxy.sync(&machine, &[]).unwrap();
+    let elements = |name: &str| {
+        let tables = proxy.firewall.tables.values();
+        let maps = tables.filter_map(|table| table.maps.get(name));
+        maps.map(|map| map.len()).sum::<usize>()
+    };
+    assert_eq!((elements("services"), elements("virtualips")), (1, 0));
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! The built-in IngressClass, and which Ingresses belong to it.
 
+use std::sync::Arc;
+
 use caravel_api::Selector;
 use caravel_api::storage::annotation;
 use k8s_openapi::api::networking::v1::{Ingress, IngressClass};
@@ -8,6 +10,11 @@ pub const CLASS: &str = "caravel";
 pub const CONTROLLER: &str = "caravel.io/ingress";
 /// On the class: the servers' `--ingress-node-selector`, which the leader publishes there.
 pub const NODE_SELECTOR: &str = "ingress.caravel.io/node-selector";
+/// The class of k3s's bundled controller.
+pub const TRAEFIK: &str = "traefik";
+/// On the class: `true` makes [`TRAEFIK`] an alias while no IngressClass has that name. An object would keep Traefik's
+/// chart from installing.
+pub const SERVE_TRAEFIK: &str = "ingress.caravel.io/serve-traefik-class";
 
 /// On an Ingress: the name of its class, if that is another one with the built-in controller. Only the API server sets it (ADR 63).
 const ALIAS: &str = "caravel.io/ingress-class-alias";
@@ -26,7 +33,7 @@ pub fn is_ours(ingress: &Ingress) -> bool {
 }
 
 /// Writes the alias annotation, overwriting what the client sent. `is_alias` tells whether a class
-/// [`has_our_controller`].
+/// [`is_served`].
 pub fn record_alias(ingress: &mut Ingress, is_alias: impl FnOnce(&str) -> bool) {
     let alias = class_name(ingress).filter(|name| *name != CLASS && is_alias(name));
     if let Some(alias) = alias.map(str::to_owned) {
@@ -36,6 +43,24 @@ pub fn record_alias(ingress: &mut Ingress, is_alias: impl FnOnce(&str) -> bool) 
         let annotations = &mut ingress.metadata.annotations;
         annotations.take_if(|all| all.remove(ALIAS).is_some() && all.is_empty());
     }
+}
+
+/// Whether the built-in controller serves the class `name`. `find` looks up an IngressClass.
+pub fn is_served<E>(
+    name: &str,
+    find: impl Fn(&str) -> Result<Option<Arc<IngressClass>>, E>,
+) -> Result<bool, E> {
+    if let Some(class) = find(name)? {
+        return Ok(has_our_controller(&class));
+    }
+    Ok(name == TRAEFIK && find(CLASS)?.is_some_and(|class| stands_in_for(&class, name)))
+}
+
+/// Whether this class also serves the Ingresses of the class `undefined`, which has no object.
+pub fn stands_in_for(class: &IngressClass, undefined: &str) -> bool {
+    undefined == TRAEFIK
+        && is_built_in(class)
+        && annotation(&class.metadata, SERVE_TRAEFIK).map(str::trim) == Some("true")
 }
 
 pub fn has_our_controller(class: &IngressClass) -> bool {

@@ -40,6 +40,7 @@ mod tls;
 pub mod traffic;
 
 pub use class::{CLASS, CONTROLLER, NODE_SELECTOR, is_built_in, is_ours, node_selector};
+pub use class::{SERVE_TRAEFIK, TRAEFIK, is_served, stands_in_for};
 pub use class::{class_name, has_our_controller, record_alias};
 pub use edits::Edits;
 pub use options::{AuthUrl, Basic, External, Features, Limits, Options, is_routable, pod_for};

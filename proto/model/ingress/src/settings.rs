@@ -13,11 +13,12 @@ const PROXY_PROTOCOL: &str = "ingress.caravel.io/proxy-protocol";
 const EXTERNAL_NAMES: &str = "ingress.caravel.io/allow-external-name";
 const ADDRESS: &str = "ingress.caravel.io/address";
 /// The known annotations. The leader writes the last three.
-const KNOWN: [&str; 7] = [
+const KNOWN: [&str; 8] = [
     TRUSTED_PROXIES,
     PROXY_PROTOCOL,
     EXTERNAL_NAMES,
     ADDRESS,
+    crate::class::SERVE_TRAEFIK,
     "ingress.caravel.io/default-if-only-class",
     crate::class::NODE_SELECTOR,
     crate::gateways::IN_USE,
@@ -86,6 +87,7 @@ impl Settings {
             allows_external_names: reader.read(EXTERNAL_NAMES, switch),
             address: reader.read(ADDRESS, address),
         };
+        reader.read(crate::class::SERVE_TRAEFIK, switch);
         let keys = class.metadata.annotations.iter().flat_map(|all| all.keys());
         let own = keys.filter(|key| key.starts_with("ingress.caravel.io/"));
         let unknown = own.filter(|key| !KNOWN.contains(&key.as_str())).take(8);

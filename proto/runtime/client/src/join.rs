@@ -2,9 +2,13 @@
 //!
 //! The server sends its CA at the end of its TLS chain. That certificate is trusted only if its
 //! SHA-256 matches the hash. The chain and the server's name are then verified as usual, and only
-//! after that is the token's secret sent.
+//! after that is the token's secret sent. A machine that has only a chosen secret first gets the hash
+//! from [`ca_hash`].
 
+mod secret;
 mod survey;
+
+pub use secret::ca_hash;
 
 use crate::connect::authority;
 use crate::fence::Fence;
@@ -73,6 +77,24 @@ impl JoinError {
             }
             JoinError::Replaced(_) => "stop that server, and name a running one of the new cluster",
             _ => "`caravel doctor` on a server names what the cluster lacks",
+        }
+    }
+
+    fn of_status(server: &str, status: &tonic::Status) -> Self {
+        let server = server.to_owned();
+        let message = status.message().to_owned();
+        match status.code() {
+            // A status that the server sent has no source, unlike a transport error.
+            tonic::Code::Unavailable if std::error::Error::source(status).is_none() => {
+                JoinError::Later { server, message }
+            }
+            tonic::Code::Unavailable | tonic::Code::DeadlineExceeded => {
+                JoinError::Unreachable(server, message)
+            }
+            code => JoinError::Refused {
+                server,
+                message: format!("{message} ({code:?})"),
+            },
         }
     }
 
@@ -182,19 +204,23 @@ where
     for candidate in Box::pin(survey::candidates(target)).await {
         // Servers of a replaced cluster come last, so an error means that no others are left.
         let server = candidate?;
-        match tokio::time::timeout(DEADLINE, join_at(server, target, identity, &call)).await {
-            Ok(Ok(response)) => return Ok(response),
-            Ok(Err(error)) if error.is_temporary() => last = error,
-            Ok(Err(error)) => return Err(error),
-            Err(_) => {
-                last = JoinError::Unreachable(
-                    server.clone(),
-                    format!("no response within {} s", DEADLINE.as_secs()),
-                )
-            }
+        match within_deadline(server, join_at(server, target, identity, &call)).await {
+            Err(error) if error.is_temporary() => last = error,
+            result => return result,
         }
     }
     Err(last)
+}
+
+async fn within_deadline<A>(
+    server: &str,
+    call: impl Future<Output = Result<A, JoinError>>,
+) -> Result<A, JoinError> {
+    let result = tokio::time::timeout(DEADLINE, Box::pin(call)).await;
+    result.unwrap_or_else(|_| {
+        let reason = format!("no response within {} s", DEADLINE.as_secs());
+        Err(JoinError::Unreachable(server.to_owned(), reason))
+    })
 }
 
 async fn channel(
@@ -202,8 +228,23 @@ async fn channel(
     ca_hash: &str,
     identity: ClientCertificate<'_>,
 ) -> Result<Channel, JoinError> {
-    let address =
-        authority(server).map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
+    let connector = pinned(ca_hash, identity).map_err(|e| JoinError::Refused {
+        server: server.to_owned(),
+        message: format!("the client certificate cannot be used: {e}"),
+    })?;
+    let tls = handshake(server, connector).await?;
+    grpc_over(server, tls).await
+}
+
+fn address(server: &str) -> Result<String, JoinError> {
+    authority(server).map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))
+}
+
+async fn handshake(
+    server: &str,
+    connector: TlsConnector,
+) -> Result<caravel_tls::Stream, JoinError> {
+    let address = address(server)?;
     let uri: http::Uri = server
         .parse()
         .map_err(|_| JoinError::Unreachable(server.to_owned(), "not a URL".into()))?;
@@ -217,12 +258,12 @@ async fn channel(
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
     let name = ServerName::try_from(host)
         .map_err(|e| JoinError::Unreachable(server.to_owned(), e.to_string()))?;
-    let connector = pinned(ca_hash, identity).map_err(|e| JoinError::Refused {
-        server: server.to_owned(),
-        message: format!("the client certificate cannot be used: {e}"),
-    })?;
     let tls = connector.connect(name, tcp).await;
-    let tls = tls.map_err(|error| JoinError::of_handshake(server, &error))?;
+    tls.map_err(|error| JoinError::of_handshake(server, &error))
+}
+
+async fn grpc_over(server: &str, tls: caravel_tls::Stream) -> Result<Channel, JoinError> {
+    let address = address(server)?;
     // The connector hands out the established connection once. The scheme is http because the
     // stream is already TLS.
     let mut connection = Some(TokioIo::new(tls));
@@ -250,25 +291,8 @@ where
     F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
 {
     let channel = channel(server, &target.ca_hash, identity).await?;
-    let refused = |message: String| JoinError::Refused {
-        server: server.to_owned(),
-        message,
-    };
-    let answer = call(JoinClient::new(channel))
-        .await
-        .map_err(|status| match status.code() {
-            // A status that the server sent has no source, unlike a transport error.
-            tonic::Code::Unavailable if std::error::Error::source(&status).is_none() => {
-                JoinError::Later {
-                    server: server.to_owned(),
-                    message: status.message().to_owned(),
-                }
-            }
-            tonic::Code::Unavailable | tonic::Code::DeadlineExceeded => {
-                JoinError::Unreachable(server.to_owned(), status.message().to_owned())
-            }
-            _ => refused(format!("{} ({:?})", status.message(), status.code())),
-        })?;
+    let answer = call(JoinClient::new(channel)).await;
+    let answer = answer.map_err(|status| JoinError::of_status(server, &status))?;
     survey::verify(target, server, answer)
 }
 

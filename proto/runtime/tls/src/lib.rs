@@ -2,6 +2,7 @@
 //! It also chooses the cryptography for both.
 
 mod cause;
+pub mod pake;
 mod unverified;
 mod verifier;
 

@@ -1,4 +1,5 @@
-//! Accepts any server certificate and verifies no signature. Only for probes, hooks and scrapes of pods.
+//! Accepts any server certificate and verifies no signature. Only for probes, hooks and scrapes of pods, and for
+//! connections that [`crate::pake`] authenticates.
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;

@@ -12,6 +12,9 @@ pub const SOURCE: &str = "caravel-source";
 /// An annotation of the default ServiceCIDR. A node whose own [`node_settings`] differ from it calls `SignNode` for the current ones.
 pub const NODE_SETTINGS: &str = "network.caravel.io/node-settings";
 
+/// The same signal for `ClusterConfig.network`. Nodes of earlier releases compare the whole text of [`NODE_SETTINGS`].
+pub const NODE_NETWORK: &str = "network.caravel.io/node-network";
+
 /// The value of [`NODE_SETTINGS`].
 #[must_use]
 pub fn node_settings(cluster_cidr: &str, service_cidr: &str, domain: &str) -> String {

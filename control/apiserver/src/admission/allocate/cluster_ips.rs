@@ -3,7 +3,7 @@
 use super::families;
 use crate::admission::Admission;
 use crate::admission::service_range::{self as range, ip_key};
-use caravel_api::{Encoded, FieldError, Path, generate, time};
+use caravel_api::{Encoded, FieldError, MetaError, Path, generate, time};
 use caravel_net::Family;
 use caravel_registry::Object as _;
 use caravel_store::{Change, Expect};
@@ -47,7 +47,7 @@ pub(super) fn allocate(
         write.changes.push(Change::Delete { key, expect });
     }
     for address in kept.difference(&held) {
-        if let Ok(object) = Encoded::new(ip_address_object(write, *address).to_vec()) {
+        if let Ok(object) = encoded(&write.target.namespace, &write.target.name, *address) {
             write.changes.push(Change::Put {
                 key: ip_key(*address),
                 expect: Expect::Absent,
@@ -121,7 +121,12 @@ fn pick_free_ip(write: &mut Admission<'_>, family: Family) -> Result<IpAddr, Fie
     ))
 }
 
-fn ip_address_object(write: &Admission<'_>, address: IpAddr) -> IPAddress {
+/// The IPAddress that reserves `address` for a Service.
+pub(super) fn encoded(namespace: &str, name: &str, address: IpAddr) -> Result<Encoded, MetaError> {
+    Encoded::new(ip_address_object(namespace, name, address).to_vec())
+}
+
+fn ip_address_object(namespace: &str, name: &str, address: IpAddr) -> IPAddress {
     let labels = [
         ("ip-family", Family::of(address).name()),
         ("managed-by", "ipallocator.k8s.io"),
@@ -140,8 +145,8 @@ fn ip_address_object(write: &Admission<'_>, address: IpAddr) -> IPAddress {
             parent_ref: ParentReference {
                 group: Some(String::new()),
                 resource: "services".to_owned(),
-                namespace: Some(write.target.namespace.clone()),
-                name: write.target.name.clone(),
+                namespace: Some(namespace.to_owned()),
+                name: name.to_owned(),
             },
         },
     }

@@ -1,7 +1,7 @@
 //! What admission refuses, records and warns of in pod ranges and external IPs.
 
 use super::*;
-use caravel_net::node::POD_CIDR_RANK;
+use caravel_net::node::{POD_CIDR_RANK, PROVIDED_NODE_IP};
 
 const NODES: &str = "/api/v1/nodes";
 
@@ -38,6 +38,26 @@ async fn a_pod_range_is_not_the_nodes_choice_and_an_overlap_is_recorded() {
             rank,
             "{name}"
         );
+    }
+}
+
+#[tokio::test]
+async fn a_cloud_controller_cannot_remove_the_nodes_internal_ip() {
+    let api = api().await;
+    let metadata = json!({"name": "n", "annotations": {PROVIDED_NODE_IP: "192.0.2.1"}});
+    create(&api, NODES, json!({"metadata": metadata})).await;
+    let address = |kind: &str, address: &str| json!({"type": kind, "address": address});
+    let own = address("InternalIP", "192.0.2.1");
+    let public = address("ExternalIP", "192.0.2.1");
+    let private = address("InternalIP", "10.0.0.1");
+    for (written, expected) in [
+        (json!([public]), json!([own, public])),
+        (json!([public, private]), json!([own, public, private])),
+        (json!([private, own]), json!([own, private])),
+    ] {
+        let patch = json!({"status": {"addresses": written}}).to_string();
+        let (_, stored) = ask(&api, "PATCH", &format!("merge:{NODES}/n/status"), &patch).await;
+        assert_eq!(stored["status"]["addresses"], expected, "{written}");
     }
 }
 

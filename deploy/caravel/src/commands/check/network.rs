@@ -2,13 +2,15 @@
 //!
 //! Only a running node knows for certain, so none of these stops an installation.
 
-use crate::cli::cni::{CniArgs, PodNetwork};
+use crate::cli::cni::CniArgs;
 use crate::cli::{Command, NodeSettings};
+use caravel_bootstrap::joining::{self, Identity};
 use caravel_lab::process::Process;
 use caravel_net::{Cidrs, Port, nth};
 use caravel_network::firewall::{self, Needs};
 use caravel_network::links::{LinkError, Links, Overlap};
 use caravel_network::listeners;
+use caravel_server::settings::{ClusterSettings, PodNetwork};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -19,7 +21,6 @@ const CNI: &str = "CNI";
 const PORTS: &str = "ports";
 const FIREWALL: &str = "firewall";
 const RANGES: &str = "address ranges";
-const DEFAULT_RANGES: [&str; 2] = ["10.42.0.0/16", "10.43.0.0/16"];
 
 pub struct Outcome {
     pub name: &'static str,
@@ -36,21 +37,14 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
         Some(Command::Up(args)) => (&args.node, Some(&args.server)),
         _ => return Vec::new(),
     };
-    let configured = server.and_then(|server| {
-        Some([
-            Cidrs::new(&server.cluster.cluster_cidr).ok()?,
-            Cidrs::new(&server.cluster.service_cidr).ok()?,
-        ])
-    });
-    let assumed = || {
-        Some([
-            DEFAULT_RANGES[0].parse().ok()?,
-            DEFAULT_RANGES[1].parse().ok()?,
-        ])
-    };
-    let Some([pods, services]) = joined_ranges(node).or(configured).or_else(assumed) else {
-        return Vec::new();
-    };
+    let own = server.and_then(|server| server.cluster.own());
+    let own = own.unwrap_or_default();
+    let identity = joining::stored(&joining::directory(&node.node_data_dir));
+    let identity = identity.ok().flatten();
+    let inherited = identity.as_ref().map_or("", |identity| &identity.network);
+    let network = node.cni.network.resolve(inherited).unwrap_or_default();
+    let joined = identity.as_ref().and_then(joined_ranges);
+    let [pods, services] = joined.unwrap_or([own.cluster_cidr, own.service_cidr]);
     let needs = Needs {
         pods,
         bridge: node.bridge.clone(),
@@ -61,19 +55,19 @@ pub async fn outcomes(daemon: Option<Command>) -> Vec<Outcome> {
     // the host's.
     let own = pods
         .iter()
-        .filter(|_| node.cni.pod_network != PodNetwork::Cni);
+        .filter(|_| network.pod_network != PodNetwork::Cni);
     let ranges: Vec<IpNet> = own.chain(services.iter()).collect();
     let mut all = vec![
         ports(node, &needs),
         firewall(&needs),
         overlaps(&ranges, &node.bridge).await,
     ];
-    all.extend(cni(&node.cni));
+    all.extend(cni(&node.cni, &network));
     all
 }
 
 /// Checks the CNI configuration and its plugins. Returns `None` if the node calls no plugins.
-fn cni(args: &CniArgs) -> Option<Outcome> {
+fn cni(args: &CniArgs, settings: &ClusterSettings) -> Option<Outcome> {
     let directory = &args.cni_conf_dir;
     let outcome = |found: String, remedy: Option<&str>| {
         Some(Outcome {
@@ -82,10 +76,10 @@ fn cni(args: &CniArgs) -> Option<Outcome> {
             remedy: remedy.map(str::to_owned),
         })
     };
-    if let Err(error) = args.config() {
+    if let Err(error) = args.config(settings) {
         return outcome(error.to_string(), Some("correct the node's configuration"));
     }
-    let network = match args.pod_network {
+    let network = match settings.pod_network {
         PodNetwork::Cni => caravel_cni::config::first(directory),
         // The node writes that file when it starts.
         PodNetwork::Chained if directory.join(caravel_cni::builtin::FILE).exists() => {
@@ -112,12 +106,7 @@ fn cni(args: &CniArgs) -> Option<Outcome> {
 }
 
 /// The ranges of pods and of Services in the cluster that this node has joined.
-fn joined_ranges(node: &NodeSettings) -> Option<[Cidrs; 2]> {
-    let bytes = std::fs::read(caravel_bootstrap::joining::identity_file(
-        &node.node_data_dir,
-    ))
-    .ok()?;
-    let identity: caravel_bootstrap::joining::Identity = serde_json::from_slice(&bytes).ok()?;
+fn joined_ranges(identity: &Identity) -> Option<[Cidrs; 2]> {
     Some([
         identity.cluster_cidr.parse().ok()?,
         identity.service_cidr.parse().ok()?,

@@ -69,11 +69,7 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
         Command::Node(args) => (None, Some(&args.settings)),
         _ => return Ok(()),
     };
-    let (urls, token, file) = match (daemon, server) {
-        (Command::Node(args), _) => (&args.server, &args.token, &args.token_file),
-        (_, Some(args)) => (&args.join, &args.join_token, &args.join_token_file),
-        _ => return Ok(()),
-    };
+    let (urls, token) = join_settings(daemon);
     let identity = node.map(inputs::identity).transpose()?.flatten();
     let node_ca = identity.map(|identity| identity.ca);
     if node_ca.is_some()
@@ -82,10 +78,10 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
     {
         return Err(Conflict::SecondCluster.into());
     }
-    let token = join_token::read(token.as_deref(), file.as_deref())
-        .ok()
-        .flatten();
-    let token = token.and_then(|text| text.parse::<JoinToken>().ok());
+    // Without a URL, a chosen secret names no cluster.
+    if urls.is_empty() && token.as_ref().is_some_and(JoinToken::is_chosen) {
+        return Ok(());
+    }
     let is_new = ["server", "join", "token", "token-file"]
         .iter()
         .any(|key| new.contains_key(*key));
@@ -104,6 +100,25 @@ pub async fn check_cluster(daemon: &Command, new: &Mapping) -> anyhow::Result<()
         }
     }
     Ok(())
+}
+
+/// The URLs at which `daemon` joins, and its token if that is readable and valid.
+pub fn join_settings(daemon: &Command) -> (&[String], Option<JoinToken>) {
+    let (urls, token, file) = match daemon {
+        Command::Node(args) => (&args.server, &args.token, &args.token_file),
+        Command::Server(args) => (&args.join, &args.join_token, &args.join_token_file),
+        Command::Up(args) => {
+            let args = &args.server;
+            (&args.join, &args.join_token, &args.join_token_file)
+        }
+        _ => return (&[], None),
+    };
+    let text = join_token::read(token.as_deref(), file.as_deref());
+    let token = text.ok().flatten();
+    (
+        urls.as_slice(),
+        token.and_then(|text| JoinToken::from_setting(&text).ok()),
+    )
 }
 
 /// Returns the CA of the server's cluster. Returns `None` for a server without a datastore, which

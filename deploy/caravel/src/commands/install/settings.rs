@@ -45,6 +45,8 @@ pub fn role(words: &[OsString]) -> Option<&'static str> {
 /// environment are included, because a systemd unit does not inherit it.
 pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
     let cli = Cli::command();
+    let mut words = words.to_vec();
+    let k3s_flags = config_file::take_k3s_flags(&mut words, &cli);
     let matches = cli.clone().try_get_matches_from(words).map_err(|error| {
         let hinted = config_file::hint::for_flag(&cli, command, &error);
         anyhow::anyhow!(hinted.unwrap_or_else(|| config_file::one_line(&error)))
@@ -78,6 +80,12 @@ pub fn of_flags(command: &str, words: &[OsString]) -> anyhow::Result<Mapping> {
             _ => values.pop().unwrap_or_default(),
         };
         settings.insert(long.into(), value);
+    }
+    for mut setting in k3s_flags {
+        if let Some(more) = settings.remove(&setting.key) {
+            setting.append(more);
+        }
+        settings.insert(setting.key, setting.value);
     }
     Ok(settings)
 }
@@ -232,6 +240,7 @@ fn parse(
         matches.map_err(|error| anyhow::anyhow!("{}: {}", path.display(), file.explain(&error)))?;
     let mut command = Cli::from_arg_matches(&matches)?.command;
     crate::cli::cluster_wide::add_keys(&mut command, &file.settings);
+    config_file::hazards::join_by_server_key(&mut command, &file);
     Ok((command, file))
 }
 
@@ -307,16 +316,9 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_k3s_and_of_other_roles_get_a_hint() {
+    fn flags_of_other_roles_get_a_hint() {
         for (line, hint) in [
-            ("caravel up --server https://a", "with --join"),
             ("caravel --config up node --join=https://a", "with --server"),
-            (
-                "caravel up --write-kubeconfig-mode=644",
-                "`caravel kubeconfig`",
-            ),
-            ("caravel node --kubelet-arg=a=b", "system-reserved"),
-            ("caravel server --disable traefik", "k3s's traefik"),
             ("caravel server --node-label=a=b", "of `node` and `up`"),
         ] {
             let words = Vec::from_iter(line.split(' ').map(OsString::from));
@@ -324,6 +326,15 @@ mod tests {
             assert!(error.to_string().contains(hint), "{line}: {error}");
         }
         assert_eq!(role(&["caravel", "lab", "up"].map(OsString::from)), None);
+    }
+
+    #[test]
+    fn flags_of_k3s_are_saved() {
+        let line =
+            "caravel up -s https://a --kubelet-arg a=1 --kubelet-arg=b=2 --secrets-encryption";
+        let words = Vec::from_iter(line.split(' ').map(OsString::from));
+        let expected = json!({"join": ["https://a"], "kubelet-arg": ["a=1", "b=2"], "secrets-encryption": "true"});
+        assert_eq!(Value::Object(of_flags("up", &words).unwrap()), expected);
     }
 
     #[test]

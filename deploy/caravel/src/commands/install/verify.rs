@@ -1,7 +1,8 @@
 //! Reads the reports of a starting daemon until it runs with the requested settings or fails.
 
-use super::settings::Mapping;
-use crate::cli::Part;
+use super::existing::join_settings;
+use super::settings::{Mapping, has_joined};
+use crate::cli::{Command, Part};
 use crate::config_file;
 use crate::daemons::start_report::{self, Report, Status};
 use anyhow::Context as _;
@@ -18,6 +19,8 @@ use tokio::net::UnixDatagram;
 /// The first start may be slow: it generates keys, or waits for a server that is also being
 /// installed.
 const TIMEOUT: Duration = Duration::from_secs(120);
+/// With a chosen secret, the cluster may not exist yet. k3s's installer waits for it too.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Warnings are printed only after this long, because a quicker start has recovered from them.
 const QUIET: Duration = Duration::from_secs(3);
 /// How long the daemon must keep running, because its last start-up steps may still fail.
@@ -41,8 +44,19 @@ pub enum StartError {
     Overridden(String, &'static str),
     #[error("a setting is not in effect: {0}")]
     NotApplied(String),
-    #[error("the daemon is not ready after {seconds} s, and keeps trying: {0}", seconds = TIMEOUT.as_secs())]
-    Timeout(String),
+    #[error("the daemon is not ready after {0} s, and keeps trying: {1}")]
+    Timeout(u64, String),
+}
+
+/// How long `daemon` may take to start.
+pub fn timeout(daemon: &Command) -> Duration {
+    let (urls, token) = join_settings(daemon);
+    let is_chosen = token.is_some_and(|token| token.is_chosen());
+    if is_chosen && !urls.is_empty() && !has_joined(daemon) {
+        CLUSTER_TIMEOUT
+    } else {
+        TIMEOUT
+    }
 }
 
 /// The role and settings that the started daemon must have.
@@ -135,7 +149,11 @@ impl Listener {
         Ok(Self { socket, path })
     }
 
-    pub async fn wait(self, expected: &Expected<'_>) -> Result<Status, StartError> {
+    pub async fn wait(
+        self,
+        expected: &Expected<'_>,
+        timeout: Duration,
+    ) -> Result<Status, StartError> {
         let began = Instant::now();
         let unit = expected.part.unit();
         let mut buffer = vec![0; MAX_REPORT];
@@ -143,7 +161,7 @@ impl Listener {
         let mut running_since = None;
         let mut last_warning: Option<String> = None;
         let mut printed = BTreeSet::new();
-        while began.elapsed() < TIMEOUT {
+        while began.elapsed() < timeout {
             let Ok(Ok(size)) = tokio::time::timeout(QUIET, self.socket.recv(&mut buffer)).await
             else {
                 continue;
@@ -179,6 +197,7 @@ impl Listener {
             }
         }
         Err(StartError::Timeout(
+            timeout.as_secs(),
             last_warning.unwrap_or_else(|| format!("see `journalctl -u {unit}`")),
         ))
     }
@@ -194,6 +213,23 @@ impl Drop for Listener {
 mod tests {
     use super::*;
     use serde_json::{Value, json};
+
+    #[test]
+    fn only_a_first_join_with_a_chosen_secret_waits_for_its_cluster() {
+        let full = format!("server: https://a\ntoken: K10{}::id:secret", "a".repeat(64));
+        for (command, text, expected) in [
+            ("node", "server: https://a\ntoken: secret", CLUSTER_TIMEOUT),
+            ("up", "server: https://a\ntoken: secret", CLUSTER_TIMEOUT),
+            ("up", "token: secret", TIMEOUT),
+            ("node", full.as_str(), TIMEOUT),
+        ] {
+            let directories = ["etc-dir", "node-data-dir", "server-data-dir"];
+            let directories = directories.map(|key| format!("{key}: /nonexistent/{key}\n"));
+            let text = directories.concat() + text;
+            let daemon = super::super::settings::daemon(command, &text, Path::new("c.yaml"));
+            assert_eq!(timeout(&daemon.unwrap()), expected, "{command}: {text}");
+        }
+    }
 
     #[test]
     fn every_given_setting_must_be_in_effect() {

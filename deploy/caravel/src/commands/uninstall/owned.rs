@@ -90,6 +90,7 @@ pub(super) const ETC: &[&str] = &[
     "kubeconfig.yaml",
     ".caravel-*.part",
     "config.yaml",
+    "config.yaml.reverted",
 ];
 
 /// One pattern below one directory. Only its last component has wildcards.

@@ -59,6 +59,7 @@ pub async fn of_daemon(arguments: Vec<OsString>) -> anyhow::Result<()> {
     let cli = Cli::try_parse_from(&merged.args);
     let mut cli = cli.map_err(|error| anyhow::anyhow!(merged.explain(&error)))?;
     crate::cli::cluster_wide::add_keys(&mut cli.command, &merged.settings);
+    config_file::hazards::join_by_server_key(&mut cli.command, &merged);
     config_file::hazards::refuse_second_cluster(&cli.command, &merged)?;
     let loaded = crate::daemons::preflight::check(&cli.command)
         .await

@@ -65,7 +65,8 @@ pub fn name(settings: &NodeSettings) -> anyhow::Result<String> {
 /// refused, so it may start without a valid one.
 pub fn token(args: &NodeArgs) -> anyhow::Result<Option<JoinToken>> {
     let text = join_token::read(args.token.as_deref(), args.token_file.as_deref());
-    let token = text.and_then(|text| Ok(text.map(|text| text.parse::<JoinToken>()).transpose()?));
+    let token =
+        text.and_then(|text| Ok(text.as_deref().map(JoinToken::from_setting).transpose()?));
     if identity(&args.settings)?.is_some() {
         return Ok(token.unwrap_or_else(|error| {
             tracing::info!(
@@ -99,12 +100,16 @@ fn validate(settings: &NodeSettings) -> anyhow::Result<()> {
     sysctls(settings)?;
     settings.images.settings()?;
     settings.dns.ports(settings.balancer_port)?;
-    settings.cni.config()?;
+    settings.cni.check()?;
     let eviction = settings.eviction.clone().into_policy()?;
-    let reserved = SystemReserved::new(&settings.system_reserved);
-    preflight::check_reservation(&reserved, &eviction, KUBELET_DIR.as_ref())?;
+    preflight::check_reservation(&reserved(settings), &eviction, KUBELET_DIR.as_ref())?;
     caravel_images::Registries::load(&settings.registries)?;
     Ok(preflight::check_records(&settings.node_data_dir)?)
+}
+
+pub fn reserved(settings: &NodeSettings) -> SystemReserved {
+    let system = SystemReserved::new(&settings.system_reserved);
+    system.plus(SystemReserved::new(&settings.kube_reserved))
 }
 
 pub fn image_thresholds(settings: &NodeSettings) -> anyhow::Result<ImageThresholds> {

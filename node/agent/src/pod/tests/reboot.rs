@@ -112,6 +112,30 @@ fn after_a_reboot_the_restart_policy_decides() {
 }
 
 #[test]
+fn a_run_under_another_runtime_counts_like_one_before_a_reboot() {
+    for (policy, phase, steps) in [
+        ("Never", "Failed", "clean up"),
+        ("Always", "Running", "start main 3/1"),
+    ] {
+        let mut pod = one(policy);
+        let container = json!({
+            "name": "main", "image": "a:1", "imageID": "", "ready": true, "restartCount": 2,
+            "containerID": "containerd://0a1b", "state": {"running": {}},
+        });
+        let stored = json!({"phase": "Running", "containerStatuses": [container]});
+        pod.status = Some(serde_json::from_value(stored).unwrap());
+        let found = recover(&pod, &[], None, ([192, 0, 2, 1].into(), None), at(9));
+        let seen = Observed {
+            attempts: found.attempts,
+            ..ready()
+        };
+        let reported = status(&pod, &seen, None, at(10)).phase.unwrap();
+        let planned = shown(&plan(&pod, &seen, at(10)));
+        assert_eq!((reported.as_str(), planned.as_str()), (phase, steps));
+    }
+}
+
+#[test]
 fn a_container_that_succeeded_before_the_reboot_does_not_run_again() {
     let pod = pod(
         json!({"restartPolicy": "OnFailure", "containers": [{"name": "side"}, {"name": "main"}]}),

@@ -163,8 +163,13 @@ fn a_namespace_over_its_budget_loses_only_its_newest_services() {
     );
     assert_eq!(problems, [(Some("new"), "ServiceTooLarge")]);
     for (old, expected) in [(None, "1 2 3"), (Some(costly(4, 20_000)), "1 2 4")] {
+        let declined = old.is_some().then(|| "a/new".to_owned());
         set(&mut proxy, "a/old", old);
         proxy.sync(&machine(), &[]).unwrap();
+        let lasting = proxy
+            .declined()
+            .map(|all| all.keys().cloned().collect::<String>());
+        assert_eq!(lasting, declined);
         assert_eq!(served(&proxy), expected);
     }
 }

@@ -1,5 +1,5 @@
-//! The annotations of other Ingress controllers. Those of ingress-nginx that the proxy can honour
-//! become options. Any other is reported, and closes the Ingress if it may restrict access, because
+//! The annotations of other Ingress controllers. Those of ingress-nginx and Traefik that the proxy
+//! can honour become options. Any other is reported, and closes the Ingress if it may restrict access, because
 //! ignoring it would open the application to everybody.
 
 use std::collections::BTreeMap;
@@ -14,11 +14,12 @@ use crate::problem::Problem;
 use crate::served;
 use crate::snippet::{Snippet, size};
 
+const TRAEFIK: &str = "traefik.ingress.kubernetes.io/";
 /// The annotation prefixes of controllers that run in the cluster.
 const CONTROLLERS: &[&str] = &[
     NGINX,
     "ingress.kubernetes.io/",
-    "traefik.ingress.kubernetes.io/",
+    TRAEFIK,
     "haproxy.org/",
     "haproxy-ingress.github.io/",
     "nginx.org/",
@@ -95,6 +96,11 @@ pub(super) fn apply(
         options.features = Features::read(&mut given, namespace);
     }
     for (key, value) in annotations.iter().filter(|(key, _)| is_foreign(key)) {
+        if let Some(is_tls_only) = traefik_ports(key, value) {
+            // ingress-nginx's keys sort first, so `ssl-redirect: "false"` has been read.
+            options.force_ssl_redirect |= is_tls_only && options.ssl_redirect;
+            continue;
+        }
         let name = key.strip_prefix(NGINX);
         let read = name.and_then(|name| given.outcomes.get(name).copied());
         let result = read.or_else(|| set(options, name?, value.trim(), annotations));
@@ -144,6 +150,22 @@ pub(super) fn apply(
     }
     tune(options, &given);
     problems
+}
+
+/// For an annotation that selects Traefik's usual ports: whether it leaves only that of HTTPS. Traefik then needs no
+/// certificate in the Ingress.
+fn traefik_ports(key: &str, value: &str) -> Option<bool> {
+    match key.strip_prefix(TRAEFIK)? {
+        "router.entrypoints" => match value.replace(' ', "").as_str() {
+            "web,websecure" | "websecure,web" => Some(false),
+            list => list
+                .split(',')
+                .all(|entry| entry == "websecure")
+                .then_some(true),
+        },
+        "router.tls" => boolean(value.trim()).filter(|is_on| *is_on),
+        _ => None,
+    }
 }
 
 fn add_snippet(options: &mut Options, key: &str, text: &str) -> Result<Option<Problem>, String> {
@@ -356,7 +378,7 @@ mod tests {
             ),
             (
                 "traefik.ingress.kubernetes.io/router.entrypoints",
-                "websecure",
+                "web",
                 true,
                 "UnsupportedAnnotation",
             ),
@@ -378,6 +400,32 @@ mod tests {
             let found = (options.admits([192, 0, 2, 1].into()), &*reasons);
             assert_eq!(found, (admits, reason), "{key}: {value}");
         }
+    }
+
+    #[test]
+    fn what_traefik_serves_only_over_tls_is_redirected() {
+        for (name, value, is_redirected, reason) in [
+            ("router.entrypoints", "websecure", true, ""),
+            ("router.entrypoints", "web, websecure", false, ""),
+            ("router.entrypoints", "", false, "UnsupportedAnnotation"),
+            ("router.tls", "true", true, ""),
+            ("router.tls", "false", false, "UnsupportedAnnotation"),
+        ] {
+            let (options, reasons) = parse(&format!("{TRAEFIK}{name}"), value);
+            let found = (options.force_ssl_redirect, &*reasons);
+            assert_eq!(found, (is_redirected, reason), "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn an_ingress_that_turns_redirects_off_is_not_redirected_for_traefik() {
+        let annotations = [
+            (format!("{TRAEFIK}router.tls"), "true".to_owned()),
+            (format!("{NGINX}ssl-redirect"), "false".to_owned()),
+        ];
+        let mut options = Options::default();
+        apply(&mut options, "a", &annotations.into());
+        assert!(!options.force_ssl_redirect);
     }
 
     #[test]

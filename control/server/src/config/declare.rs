@@ -1,0 +1,137 @@
+//! The macro that turns the declarations in `cluster.rs` into a struct and a table (ADR 99).
+
+use super::value::{Form, Parser, Value};
+use clap::builder::PossibleValue;
+use std::collections::BTreeMap;
+use std::fmt::Display;
+
+/// Values by flag name, written as on a command line. An empty value means "none".
+pub type Values = BTreeMap<String, String>;
+
+/// How the servers share a setting.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// Existing objects depend on it, so `network::Usage` must allow a change.
+    Fixed,
+    /// A server takes the cluster's value when it starts.
+    Changeable,
+    /// It is changeable, but needed before the store opens, so it comes from the server's cache.
+    Early,
+    /// The cluster's value is an annotation, which kubectl can change and nodes watch.
+    Annotation,
+    /// Nodes take the cluster's value, unless they have their own. Servers may therefore differ in it.
+    Node,
+    /// It depends on a server's own files, so it is compared but not inherited.
+    Compared,
+}
+
+/// A cluster-wide setting, with everything that its flag needs.
+pub struct Declaration {
+    /// The flag without `--`, which is also the key in the configuration file.
+    pub name: &'static str,
+    pub variable: &'static str,
+    pub help: &'static str,
+    pub default: &'static str,
+    pub kind: Kind,
+    /// The name of the value in `--help`, such as `DURATION`.
+    pub placeholder: &'static str,
+    pub form: Form,
+    pub choices: Vec<PossibleValue>,
+    /// Checks a value or one item of a list, and returns the text that the cluster stores.
+    pub canonical: Parser<String>,
+}
+
+impl Declaration {
+    /// The texts are leaked, because clap needs static strings and the table is built once.
+    pub(super) fn new<T: Value>(
+        field: &str,
+        help: &'static str,
+        default: impl Display,
+        kind: Kind,
+        placeholder: &'static str,
+        canonical: Parser<String>,
+    ) -> Self {
+        Self {
+            name: field.replace('_', "-").leak(),
+            variable: format!("CARAVEL_{}", field.to_uppercase()).leak(),
+            help: help.trim(),
+            default: default.to_string().leak(),
+            kind,
+            placeholder,
+            form: T::FORM,
+            choices: T::choices(),
+            canonical,
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("{name} {value:?} is invalid: {reason}")]
+pub struct InvalidValue {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    pub(crate) reason: String,
+}
+
+/// Parses the entry of `values` for the struct's `field`, or else the default.
+pub(super) fn parsed<T>(
+    values: &Values,
+    field: &str,
+    default: impl Display,
+    parse: Parser<T>,
+) -> Result<T, InvalidValue> {
+    let name = field.replace('_', "-");
+    let value = values.get(&name).cloned();
+    let value = value.unwrap_or_else(|| default.to_string());
+    parse(&value).map_err(|reason| InvalidValue {
+        name,
+        value,
+        reason,
+    })
+}
+
+macro_rules! declare {
+    (@parser $value:ty) => { <$value as Value>::parse };
+    (@parser $value:ty, $parse:path) => { $parse };
+    ($(
+        $(#[doc = $help:literal])+
+        $field:ident: $value:ty = $default:expr, $kind:ident, $placeholder:literal $(, $parse:path)?;
+    )+) => {
+        /// The values of the settings that every server inherits.
+        #[derive(Clone, Debug, PartialEq)]
+        pub struct ClusterSettings {
+            $($(#[doc = $help])+ pub $field: $value,)+
+        }
+
+        impl ClusterSettings {
+            /// Parses `values`. A setting that is absent gets its default.
+            pub fn from_values(values: &Values) -> Result<Self, InvalidValue> {
+                Ok(Self {
+                    $($field: parsed::<$value>(
+                        values,
+                        stringify!($field),
+                        $default,
+                        declare!(@parser $value $(, $parse)?),
+                    )?,)+
+                })
+            }
+        }
+
+        /// One entry for each field of [`ClusterSettings`].
+        pub static DECLARATIONS: LazyLock<Vec<Declaration>> = LazyLock::new(|| {
+            vec![$(Declaration::new::<$value>(
+                stringify!($field),
+                concat!($($help),+),
+                $default,
+                Kind::$kind,
+                $placeholder,
+                |text| {
+                    let parse: Parser<$value> = declare!(@parser $value $(, $parse)?);
+                    parse(text).map(|value| Value::text(&value))
+                },
+            ),)+]
+        });
+    };
+}
+
+pub(super) use declare;

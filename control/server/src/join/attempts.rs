@@ -1,0 +1,121 @@
+//! Limits the wrong guesses of chosen secrets, for each address and for the whole server.
+//!
+//! Only failures count, so any number of machines can join at once. Anybody can use up a limit and so delay the others,
+//! which is why a long secret has none.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The length from which a secret cannot be guessed online, as that of `openssl rand -hex 16`.
+const LONG: usize = 32;
+
+/// Whether guesses of this secret must be limited. The ID in `ID:SECRET` does not count, since logs show it.
+pub(crate) fn is_weak(secret: &str) -> bool {
+    secret.rsplit(':').next().unwrap_or_default().len() < LONG
+}
+
+/// Allows `burst` failures at once, and then one in each `interval`.
+struct Limit {
+    burst: u32,
+    interval: Duration,
+}
+
+const PER_ADDRESS: Limit = Limit {
+    burst: 10,
+    interval: Duration::from_secs(60),
+};
+const TOTAL: Limit = Limit {
+    burst: 100,
+    interval: Duration::from_secs(6),
+};
+
+impl Limit {
+    /// `expiry` is when the earlier failures no longer count.
+    fn allows(&self, expiry: Instant, now: Instant) -> bool {
+        expiry <= now + self.interval * (self.burst - 1)
+    }
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("too many wrong secrets were tried, so this one was not checked")]
+pub(crate) struct TooManyFailures;
+
+#[derive(Default)]
+struct Expiries {
+    total: Option<Instant>,
+    /// [`TOTAL`] bounds its size, since only a failure adds an address.
+    by_address: HashMap<Option<IpAddr>, Instant>,
+}
+
+#[derive(Default)]
+pub(crate) struct Attempts(Mutex<Expiries>);
+
+impl Attempts {
+    /// Runs `attempt` unless a limit is reached, and counts it if it returns `None`. Attempts run one at a time, so that
+    /// concurrent ones cannot exceed a limit.
+    pub fn run<T>(
+        &self,
+        from: Option<IpAddr>,
+        now: Instant,
+        attempt: impl FnOnce() -> Option<T>,
+    ) -> Result<Option<T>, TooManyFailures> {
+        let from = from.map(|from| from.to_canonical());
+        let mut expiries = self.0.lock();
+        expiries.by_address.retain(|_, expiry| *expiry > now);
+        let own = expiries.by_address.get(&from).copied().unwrap_or(now);
+        let total = expiries.total.unwrap_or(now).max(now);
+        if !PER_ADDRESS.allows(own, now) || !TOTAL.allows(total, now) {
+            return Err(TooManyFailures);
+        }
+        let outcome = attempt();
+        if outcome.is_none() {
+            expiries.by_address.insert(from, own + PER_ADDRESS.interval);
+            expiries.total = Some(total + TOTAL.interval);
+        }
+        Ok(outcome)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_long_secret_is_exempt() {
+        let long = "0123456789abcdef".repeat(2);
+        for (secret, expected) in [
+            (long[1..].to_owned(), true),
+            (long.clone(), false),
+            (format!("id:{long}"), false),
+            (format!("{long}:short"), true),
+        ] {
+            assert_eq!(is_weak(&secret), expected, "{secret}");
+        }
+    }
+
+    #[test]
+    fn wrong_secrets_are_limited_by_address_and_in_total() {
+        let attempts = Attempts::default();
+        let start = Instant::now();
+        // Each row makes 200 attempts from each of its addresses.
+        for (story, hosts, seconds, is_right, checked) in [
+            ("successes are free", 1..2_u8, 0, true, 200),
+            ("one address", 1..2, 0, false, 10),
+            ("its right secret is not checked", 1..2, 0, true, 0),
+            ("another address", 2..3, 0, true, 200),
+            ("a minute later", 1..2, 60, false, 1),
+            ("many addresses", 10..50, 3600, false, 100),
+            ("a new address", 50..51, 3600, true, 0),
+            ("six seconds later", 50..60, 3606, false, 1),
+        ] {
+            let now = start + Duration::from_secs(seconds);
+            let addresses = hosts.flat_map(|host| [IpAddr::from([192, 0, 2, host]); 200]);
+            let results =
+                addresses.map(|from| attempts.run(Some(from), now, || is_right.then_some(())));
+            assert_eq!(results.filter(Result::is_ok).count(), checked, "{story}");
+        }
+    }
+}

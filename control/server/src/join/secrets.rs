@@ -1,0 +1,246 @@
+//! Decides which secrets of a server's configuration admit machines (ADR 100).
+//!
+//! A secret admits machines at a server that has it in its configuration, and only while the cluster has a record of it.
+//! `agent-token` and `server-token` are recorded at any start. `token` is recorded only when the cluster is created:
+//! later it may be a leftover, or belong to a node that shares the configuration file.
+
+use super::{revocation, secret_records, server_token};
+use crate::config::ServerConfig;
+use anyhow::Result;
+use caravel_api::{Kind as _, ObjectName};
+use caravel_auth::join::{
+    self, CHOSEN_ID, JoinToken, SECRET_NAMESPACE, Scope, StoredToken, secret_name,
+};
+use caravel_exporter::warnings::Warning;
+use caravel_store::{Snapshot, Store};
+use k8s_openapi::api::core::v1::{Namespace, Secret};
+
+const TOKEN: &str = "token";
+
+pub(crate) struct ChosenSecret {
+    setting: &'static str,
+    /// Its ID is [`CHOSEN_ID`], unless the secret is a `server-token` of the form `ID:SECRET`.
+    token: JoinToken,
+    scope: Scope,
+}
+
+impl ChosenSecret {
+    pub fn text(&self) -> &str {
+        &self.token.secret
+    }
+
+    /// Whether this secret is meant to admit servers, although nodes may know it as their own.
+    fn is_also_for_nodes(&self, snapshot: &Snapshot) -> bool {
+        self.scope != Scope::Node && is_for_nodes(snapshot, self.text())
+    }
+
+    /// The records that put this secret into effect.
+    fn records(&self, snapshot: &Snapshot) -> Vec<StoredToken> {
+        if self.is_also_for_nodes(snapshot) {
+            return Vec::new();
+        }
+        records_of(snapshot, self.text(), self.scope)
+    }
+
+    /// Whether this secret is in effect, equals `secret`, and is meant for the role `wanted`.
+    pub fn admits(&self, snapshot: &Snapshot, secret: &str, wanted: Scope) -> bool {
+        self.records(snapshot).iter().any(|record| {
+            // The short form of a token ends when that token is deleted or gets another secret.
+            let is_current = record.id == CHOSEN_ID
+                || stored_token(snapshot, &record.id)
+                    .zip(self.text().split_once(':'))
+                    .is_some_and(|(token, (_, own))| token.admits(own, 0));
+            is_current && record.scope.covers(wanted) && record.admits(secret, 0)
+        })
+    }
+}
+
+fn records_of(snapshot: &Snapshot, secret: &str, scope: Scope) -> Vec<StoredToken> {
+    let all = secret_records::all(snapshot).into_iter();
+    all.map(|(_, record)| record)
+        .filter(|record| record.scope == scope && record.admits(secret, 0))
+        .collect()
+}
+
+/// Whether a server has had this secret as its `agent-token`.
+fn is_for_nodes(snapshot: &Snapshot, secret: &str) -> bool {
+    !records_of(snapshot, secret, Scope::Node).is_empty()
+}
+
+/// Whether nodes can derive the join token `id`, since its secret or its short form is theirs too.
+pub(super) fn is_known_to_nodes(snapshot: &Snapshot, id: &str, secret: &str) -> bool {
+    is_for_nodes(snapshot, secret) || is_for_nodes(snapshot, &format!("{id}:{secret}"))
+}
+
+/// The join token with this ID.
+pub(super) fn stored_token(snapshot: &Snapshot, id: &str) -> Option<StoredToken> {
+    let name = ObjectName::new(SECRET_NAMESPACE, secret_name(id));
+    let secret = snapshot.get::<Secret>(&name).ok().flatten()?;
+    StoredToken::from_secret(&secret)
+}
+
+/// This server's secrets: at most one for nodes, and after it at most one for all machines.
+pub(crate) fn configured(config: &ServerConfig) -> Vec<ChosenSecret> {
+    let chosen = |setting, text: &Option<String>, scope| {
+        let token = JoinToken::from_setting(text.as_deref()?).ok();
+        Some(ChosenSecret {
+            setting,
+            token: token.filter(JoinToken::is_chosen)?,
+            scope,
+        })
+    };
+    let for_nodes = chosen("agent-token", &config.agent_token, Scope::Node);
+    let for_all = match server_token::configured(config) {
+        Some(token) => Some(ChosenSecret {
+            setting: "server-token",
+            token: JoinToken {
+                secret: format!("{}:{}", token.id, token.secret),
+                ..token
+            },
+            scope: Scope::Any,
+        }),
+        None => chosen("server-token", &config.token, Scope::Any)
+            .or_else(|| chosen(TOKEN, &config.join_token, Scope::Any)),
+    };
+    for_nodes.into_iter().chain(for_all).collect()
+}
+
+/// Records this server's secrets, and warns of those that admit no machine. It must run before the built-in objects are
+/// created, because their absence marks a new cluster.
+pub(crate) async fn record(store: &Store, config: &ServerConfig) -> Result<()> {
+    let is_full_token = |text: &String| text.trim().starts_with("K10");
+    if config.agent_token.as_ref().is_some_and(is_full_token) {
+        let remedy = "set it to only the secret, which follows a full token's last colon";
+        Warning::notice(
+            "agent-token admits no node, since it begins with K10",
+            remedy,
+        )
+        .until_restart();
+    }
+    for secret in configured(config) {
+        let snapshot = store.fresh_snapshot().await?;
+        if !secret.records(&snapshot).is_empty() {
+            continue;
+        }
+        if let Some((problem, remedy)) = obstacle(&snapshot, &secret) {
+            Warning::notice(format!("{} {problem}", secret.setting), remedy).until_restart();
+        } else {
+            let stored = join::store(&secret.token, secret.scope, None, "");
+            secret_records::add(store, &stored).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Why a secret cannot be recorded, and the remedy.
+fn obstacle(snapshot: &Snapshot, secret: &ChosenSecret) -> Option<(&'static str, &'static str)> {
+    let system = Namespace::resource_type().key("", SECRET_NAMESPACE);
+    if revocation::covers(snapshot, &secret.token) {
+        Some((
+            "admits no machine, since a revoked one may know it",
+            "remove it, or choose another secret",
+        ))
+    } else if secret.is_also_for_nodes(snapshot) {
+        Some((
+            "admits no server, since it is also an agent-token",
+            "to admit servers, set server-token to another secret",
+        ))
+    } else if secret.setting == TOKEN && snapshot.entry(&system).is_some() {
+        Some((
+            "admits no machine, since the cluster was not created with it",
+            "remove it, or rename it to server-token",
+        ))
+    } else {
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use caravel_api::Encoded;
+    use caravel_store::Txn;
+
+    fn config(settings: &str) -> ServerConfig {
+        let value = |key: &str| {
+            let mut settings = settings.split(' ');
+            settings.find_map(|setting| Some(setting.strip_prefix(key)?.to_owned()))
+        };
+        ServerConfig {
+            agent_token: value("agent-token="),
+            token: value("server-token="),
+            join_token: value("token="),
+            ..ServerConfig::default()
+        }
+    }
+
+    #[tokio::test]
+    async fn a_secret_admits_only_its_roles() {
+        // The settings that created the cluster, those of a later start, and the roles that "s" then admits.
+        for (first, later, roles) in [
+            ("token=s", "token=s", [true, true]),
+            ("token=s", "", [false, false]),
+            ("token=s", "token=s server-token=new", [false, false]),
+            ("token=other", "token=other", [false, false]),
+            ("", "token=s", [false, false]),
+            ("", "server-token=s", [true, true]),
+            ("server-token=s", "token=s", [true, true]),
+            ("", "agent-token=s server-token=other", [true, false]),
+            ("agent-token=s", "token=s", [false, false]),
+            ("token=s", "agent-token=s token=s", [true, false]),
+            (
+                "agent-token=s token=s",
+                "agent-token=s token=s",
+                [true, false],
+            ),
+        ] {
+            let store = Store::memory().await.unwrap();
+            record(&store, &config(first)).await.unwrap();
+            let key = Namespace::resource_type().key("", SECRET_NAMESPACE);
+            let system = Encoded::new(r#"{"metadata":{"name":"kube-system"}}"#.to_owned());
+            store
+                .commit(Txn::create(key, system.unwrap()))
+                .await
+                .unwrap();
+            record(&store, &config(later)).await.unwrap();
+            let secrets = configured(&config(later));
+            let admitted = [Scope::Node, Scope::Server].map(|role| {
+                let mut secrets = secrets.iter();
+                secrets.any(|secret| secret.admits(&store.snapshot(), "s", role))
+            });
+            assert_eq!(admitted, roles, "{first}, then {later}");
+        }
+    }
+
+    #[tokio::test]
+    async fn nodes_know_a_token_that_is_made_of_their_secret() {
+        for (settings, is_known) in [
+            ("agent-token=id:s", true),
+            ("agent-token=s", true),
+            ("agent-token=other server-token=id:s", false),
+        ] {
+            let store = Store::memory().await.unwrap();
+            record(&store, &config(settings)).await.unwrap();
+            let found = is_known_to_nodes(&store.snapshot(), "id", "s");
+            assert_eq!(found, is_known, "{settings}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_short_form_of_a_token_needs_that_token() {
+        for (current, is_admitted) in [("id:s", true), ("id:new", false), ("other:s", false)] {
+            let store = Store::memory().await.unwrap();
+            let own = config("server-token=id:s");
+            record(&store, &own).await.unwrap();
+            let token = server_token::chosen(current, &"0".repeat(64)).unwrap();
+            let stored = join::store(&token, Scope::Any, None, "");
+            let stored = caravel_codec::to_vec(&stored.to_secret().unwrap());
+            let key = Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(&token.id));
+            let creation = Txn::create(key, Encoded::new(stored).unwrap());
+            store.commit(creation).await.unwrap();
+            let secret = configured(&own).pop().unwrap();
+            let found = secret.admits(&store.snapshot(), "id:s", Scope::Server);
+            assert_eq!(found, is_admitted, "{current}");
+        }
+    }
+}

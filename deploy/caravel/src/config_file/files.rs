@@ -1,0 +1,130 @@
+//! Reads the configuration file and its drop-ins, as k3s does.
+//!
+//! The drop-ins of `config.yaml` are the YAML files in `config.yaml.d`, in the order of their names. A key replaces that of
+//! an earlier file, and `KEY+` appends to it.
+
+use super::{DEFAULT, FileError, Lookup, Reader, Setting, upgraded};
+use std::io::ErrorKind;
+
+pub(super) struct Files {
+    pub settings: Vec<Setting>,
+    /// The drop-ins that exist, if this machine reads neither those nor k3s's variables.
+    pub unread: Option<Vec<String>>,
+}
+
+/// Reads the file `named`, or the default file. A named file may be absent only if it has drop-ins. `read` supplies the
+/// main file, whose text may not be saved yet. `given` returns the value of a flag or of its variable.
+pub(super) fn load(
+    named: Option<String>,
+    read: Reader<'_>,
+    given: Lookup<'_>,
+) -> Result<Files, FileError> {
+    let path = named.clone().unwrap_or_else(|| DEFAULT.to_owned());
+    let directory = format!("{path}.d");
+    let drop_ins = drop_ins(&directory);
+    let is_optional = named.is_none() || drop_ins.as_ref().is_ok_and(|paths| !paths.is_empty());
+    let mut settings = Vec::new();
+    match read(&path) {
+        Err(error) if error.kind() == ErrorKind::NotFound && is_optional => {}
+        text => add(&mut settings, path, text)?,
+    }
+    if !upgraded::reads_k3s_sources(&mut settings, given) {
+        let unread = Some(drop_ins.unwrap_or_default());
+        return Ok(Files { settings, unread });
+    }
+    let drop_ins = drop_ins.map_err(|source| FileError::Read {
+        path: directory,
+        source,
+    })?;
+    for path in drop_ins {
+        let text = caravel_yaml::read_file(&path);
+        add(&mut settings, path, text)?;
+    }
+    Ok(Files {
+        settings,
+        unread: None,
+    })
+}
+
+fn drop_ins(directory: &str) -> std::io::Result<Vec<String>> {
+    let entries = match std::fs::read_dir(directory) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
+            return Ok(Vec::new());
+        }
+        entries => entries?,
+    };
+    let mut paths = Vec::new();
+    for entry in entries {
+        let path = entry?.path();
+        let extension = path.extension().unwrap_or_default().to_ascii_lowercase();
+        if (extension == "yaml" || extension == "yml") && !path.is_dir() {
+            paths.push(path.display().to_string());
+        }
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+fn add(
+    settings: &mut Vec<Setting>,
+    path: String,
+    text: std::io::Result<String>,
+) -> Result<(), FileError> {
+    let entries = match text.map(|text| caravel_yaml::settings(&text)) {
+        Ok(Ok(entries)) => entries,
+        Ok(Err(source)) => return Err(FileError::Yaml { path, source }),
+        Err(source) => return Err(FileError::Read { path, source }),
+    };
+    // A key that is repeated within one file stays, and is reported as a duplicate.
+    settings.retain(|earlier| entries.iter().all(|entry| entry.key != earlier.key));
+    for entry in entries {
+        let place = format!("{path}:{}", entry.line);
+        let key = entry.key.trim_end_matches('+');
+        let appends = entry.key.ends_with('+');
+        match settings
+            .iter_mut()
+            .find(|earlier| appends && earlier.key == key)
+        {
+            Some(earlier) => {
+                earlier.append(entry.value);
+                earlier.place = format!("{} and {place}", earlier.place);
+            }
+            None => settings.push(Setting::new(key, entry.value, &place)),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn later_files_replace_keys_or_append_to_them() {
+        let etc = tempfile::tempdir().unwrap();
+        let drop_ins = etc.path().join("c.yaml.d");
+        std::fs::create_dir_all(drop_ins.join("directory.yaml")).unwrap();
+        for (name, text) in [
+            ("20.YML", "name: c\ntls-san+: c\nnode-label+: [new=1]"),
+            ("10.yaml", "name: b\ntls-san+: [b]"),
+            ("30.yaml.bak", "name: backup"),
+        ] {
+            std::fs::write(drop_ins.join(name), text).unwrap();
+        }
+        let path = etc.path().join("c.yaml").display().to_string();
+        let values = |read: Reader<'_>| {
+            let files = load(Some(path.clone()), read, &|_| {
+                Some("/nonexistent".to_owned())
+            });
+            let settings = files.unwrap().settings.into_iter();
+            serde_json::Value::from_iter(settings.map(|setting| (setting.key, setting.value)))
+        };
+        assert_eq!(
+            values(&|_| Ok("name: a\ntls-san: a\nmtu: 1".to_owned())),
+            json!({"name": "c", "tls-san": ["a", "b", "c"], "mtu": "1", "node-label": ["new=1"]})
+        );
+        let without_main_file = values(&|_| Err(ErrorKind::NotFound.into()));
+        assert_eq!(without_main_file["tls-san"], json!(["b", "c"]));
+    }
+}

@@ -1,0 +1,105 @@
+//! Collects the settings that are given as k3s's flags and variables.
+
+use super::fate::{self, is_foreign};
+use super::table::{self, ALIASES};
+use crate::config_file::{Setting, flag};
+use clap::Command;
+use serde_json::Value;
+use std::ffi::OsString;
+
+/// Removes the flags that only k3s would accept from `args`, and returns them as one setting for each key. Short flags
+/// become long ones. `at` is the position of the name of `daemon`.
+pub(in crate::config_file) fn take_flags(
+    args: &mut Vec<OsString>,
+    at: usize,
+    daemon: &Command,
+) -> Vec<Setting> {
+    let mut taken: Vec<Setting> = Vec::new();
+    let mut words = args.split_off(at + 1).into_iter().peekable();
+    while let Some(word) = words.next() {
+        let Some((key, inline)) = word.to_str().and_then(|word| long_flag(word, daemon)) else {
+            args.push(word);
+            continue;
+        };
+        // A daemon has no positional arguments, so the next word is a flag or this one's value.
+        let next = words.peek().and_then(|next| next.to_str());
+        let next = next.filter(|next| inline.is_none() && !next.starts_with('-'));
+        let has_next = next.is_some();
+        let value = inline.or(next).unwrap_or("true").to_owned();
+        let needs_table = match flag(daemon, key) {
+            Some(_) if key == "disable" => value.split(',').any(|item| !unneeded(item).is_empty()),
+            Some(arg) => inline.is_some() && !arg.get_action().takes_values(),
+            None => is_foreign(key),
+        };
+        if !needs_table {
+            let inline = inline.map(|value| format!("={value}")).unwrap_or_default();
+            args.push(format!("--{key}{inline}").into());
+            continue;
+        }
+        if has_next {
+            words.next();
+        }
+        match taken.iter_mut().find(|setting| setting.key == key) {
+            Some(earlier) => earlier.append(value.into()),
+            None => taken.push(Setting {
+                is_extra: true,
+                ..Setting::new(key, value.into(), "the command line")
+            }),
+        }
+    }
+    taken
+}
+
+/// The name of the long flag that `word` stands for, and the value after its `=`.
+fn long_flag<'a>(word: &'a str, daemon: &Command) -> Option<(&'a str, Option<&'a str>)> {
+    let (name, inline) = match word.split_once('=') {
+        Some((name, value)) => (name, Some(value)),
+        None => (word, None),
+    };
+    let key = match name.strip_prefix("--") {
+        Some(key) => key,
+        None if name.starts_with('-') => table::about(ALIASES, name)?.target().0,
+        None => return None,
+    };
+    let is_join = key == "server" && flag(daemon, key).is_none();
+    Some((if is_join { "join" } else { key }, inline))
+}
+
+/// The notice for a value of `disable` that names nothing in Caravel. It is empty for any other value.
+pub(super) fn unneeded(component: &str) -> Vec<fate::Outcome> {
+    let mut outcomes = fate::apply("disable", "disable", component.trim(), "");
+    outcomes.retain(|outcome| matches!(outcome, fate::Outcome::Harmless { .. }));
+    outcomes
+}
+
+/// The settings of the `K3S_*` variables whose keys are not `is_set`. A token and its file count as one key, and so
+/// do `cluster-init` and `join`. `K3S_CONFIG_FILE` is left to the caller.
+pub fn variables(
+    lookup: &dyn Fn(&str) -> Option<String>,
+    is_set: &dyn Fn(&str) -> bool,
+) -> Vec<Setting> {
+    let mut settings: Vec<Setting> = Vec::new();
+    for row in table::rows(ALIASES) {
+        let key = row.target().0;
+        let secret = key.trim_end_matches("-file");
+        let is_taken = |key: &str| is_set(key) || settings.iter().any(|setting| setting.key == key);
+        let is_excluded = key == "config" || (key == "cluster-init" && is_set("join"));
+        if is_excluded || is_taken(secret) || is_taken(&format!("{secret}-file")) {
+            continue;
+        }
+        let names = row.patterns.iter().filter(|name| name.starts_with("K3S_"));
+        let mut values = names.filter_map(|name| Some((name, lookup(name)?)));
+        if let Some((name, value)) = values.find(|(_, value)| !value.is_empty()) {
+            let is_switch = ["cluster-init", "cluster-reset", "debug", "selinux"].contains(&key);
+            let value = match value.as_str() {
+                "1" if is_switch => "true",
+                off if is_switch && (off == "0" || caravel_yaml::boolean(off) == Some(false)) => {
+                    continue;
+                }
+                other => other,
+            };
+            settings.push(Setting::new(key, Value::from(value), name));
+        }
+    }
+    settings
+}

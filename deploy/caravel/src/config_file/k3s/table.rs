@@ -1,0 +1,118 @@
+//! The fate of each setting of k3s. The table is the manual's page itself, so the two cannot disagree.
+//!
+//! A row has patterns, a fate and a text. A pattern is `name`, `name=value` or `prefix*`. The names in a heading are the
+//! *scopes* of its rows, such as `kubelet-arg`. The rows under other headings are about keys, whose scope is [`KEYS`].
+
+use std::sync::LazyLock;
+
+const PAGE: &str = include_str!("../../../../../docs/reference/k3s.md");
+pub(super) const KEYS: &str = "";
+/// The scope of variables and short flags, which are other names of keys.
+pub(super) const ALIASES: &str = "K3S_*";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fate {
+    Same,
+    Mapped,
+    Converted,
+    Entries,
+    Harmless,
+    Refused,
+}
+
+pub(super) struct Row {
+    pub scopes: Vec<&'static str>,
+    pub patterns: Vec<&'static str>,
+    pub fate: Fate,
+    pub text: &'static str,
+    pub is_for_servers: bool,
+}
+
+pub(super) static ROWS: LazyLock<Vec<Row>> = LazyLock::new(|| {
+    let mut heading = "";
+    let mut rows = Vec::new();
+    for line in PAGE.lines() {
+        heading = line.strip_prefix("## ").unwrap_or(heading);
+        rows.extend(Row::parse(heading, line));
+    }
+    rows
+});
+
+impl Row {
+    fn parse(heading: &'static str, line: &'static str) -> Option<Self> {
+        let mut cells = line.strip_prefix('|')?.split('|').map(str::trim);
+        let patterns = quoted(cells.next()?);
+        let fate = match cells.next()? {
+            "same" => Fate::Same,
+            "mapped" => Fate::Mapped,
+            "converted" => Fate::Converted,
+            "entries" => Fate::Entries,
+            "harmless" => Fate::Harmless,
+            "refused" => Fate::Refused,
+            _ => return None,
+        };
+        let mut scopes = quoted(heading);
+        if scopes.is_empty() {
+            scopes.push(KEYS);
+        }
+        Some(Self {
+            scopes,
+            patterns,
+            fate,
+            text: cells.next()?,
+            is_for_servers: heading == "Keys of servers",
+        })
+    }
+
+    /// The key that a mapped row sets, and its value if the row has one.
+    pub fn target(&self) -> (&'static str, Option<&'static str>) {
+        let target = self.text.trim_matches('`');
+        match target.split_once(": ") {
+            Some((key, value)) => (key, Some(value)),
+            None => (target, None),
+        }
+    }
+}
+
+pub(super) fn rows(scope: &str) -> impl Iterator<Item = &'static Row> {
+    ROWS.iter().filter(move |row| row.scopes.contains(&scope))
+}
+
+/// The first row that matches, and the value in its pattern, if that has one.
+pub(super) fn find(
+    scope: &str,
+    name: &str,
+    value: &str,
+) -> Option<(&'static Row, Option<&'static str>)> {
+    let value = match caravel_yaml::boolean(value) {
+        Some(true) => "true",
+        Some(false) => "false",
+        None => value,
+    };
+    for row in rows(scope) {
+        for pattern in row.patterns.iter().copied() {
+            let wanted = pattern.split_once('=').map(|(_, wanted)| wanted);
+            if names(pattern, name) && wanted.is_none_or(|wanted| wanted == value) {
+                return Some((row, wanted));
+            }
+        }
+    }
+    None
+}
+
+/// The first row that is about `name`, whatever its value.
+pub(super) fn about(scope: &str, name: &str) -> Option<&'static Row> {
+    rows(scope).find(|row| row.patterns.iter().any(|pattern| names(pattern, name)))
+}
+
+fn names(pattern: &str, name: &str) -> bool {
+    let pattern = pattern.split('=').next().unwrap_or_default();
+    match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => pattern == name,
+    }
+}
+
+fn quoted(text: &'static str) -> Vec<&'static str> {
+    text.split('`').skip(1).step_by(2).collect()
+}

@@ -1,0 +1,169 @@
+//! Checks the table against the flags, and what becomes of settings as k3s's users write them.
+
+use super::table::{ALIASES, Fate, KEYS, ROWS, about};
+use super::variables;
+use crate::cli::Cli;
+use crate::config_file::{Merged, daemons, flag, merge};
+use clap::{CommandFactory as _, Parser as _};
+use std::ffi::OsString;
+
+fn merged(line: &str, text: &str) -> Result<Merged, String> {
+    let words = ["caravel", "--config=c"].into_iter().chain(line.split(' '));
+    let args = words.map(OsString::from).collect();
+    let merged = merge(args, &Cli::command(), &|_| false, &|_| Ok(text.to_owned()));
+    merged.map_err(|error| error.to_string())
+}
+
+/// The daemon's flags, which must parse.
+fn flags(line: &str, text: &str) -> String {
+    let merged = merged(line, text).unwrap();
+    Cli::try_parse_from(&merged.args).unwrap();
+    let flags = merged.args[3..].iter().map(|arg| arg.display().to_string());
+    Vec::from_iter(flags).join(" ")
+}
+
+#[test]
+fn the_table_agrees_with_the_flags() {
+    let cli = Cli::command();
+    let is_own = |key: &str| {
+        daemons(&cli)
+            .chain([&cli])
+            .any(|command| flag(command, key).is_some())
+    };
+    let page = include_str!("../../../../../docs/reference/k3s.md");
+    let lines = page.lines().filter(|line| line.starts_with("| `"));
+    assert_eq!(lines.count(), ROWS.len(), "a row has an unknown fate");
+    for row in ROWS.iter() {
+        let (scope, (target, _)) = (row.scopes[0], row.target());
+        for pattern in &row.patterns {
+            let name = pattern.split('=').next().unwrap();
+            let is_valid = match row.fate {
+                _ if scope == ALIASES => {
+                    about(KEYS, target).is_some() || ["config", "cluster-reset"].contains(&target)
+                }
+                Fate::Same => scope == "disable" || name.ends_with('*') || is_own(name),
+                _ if scope == KEYS && is_own(name) => false,
+                Fate::Mapped => is_own(target),
+                // An entry without a row would be dropped silently.
+                Fate::Entries => about(name, "unknown").is_some(),
+                _ => !row.text.is_empty(),
+            };
+            assert!(is_valid, "{scope} {pattern}");
+        }
+    }
+}
+
+#[test]
+fn keys_become_their_equivalents() {
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("disable: [traefik, servicelb, coredns, runtimes]", "--disable=traefik --disable=servicelb --disable=coredns"),
+        ("disable: runtimes, local-storage", "--disable=local-storage"),
+        ("flannel-backend: none\ndisable-kube-proxy: true", "--pod-network=cni --disable-kube-proxy"),
+        ("flannel-backend: wireguard-native", "--pod-encryption=wireguard"),
+        ("write-kubeconfig-mode: 0644\ncluster-dns: 10.43.0.10", "--write-kubeconfig-mode=0644 --cluster-dns=10.43.0.10"),
+        ("node-external-ip: ''\ncluster-dns: ''\ndisable-servicelb: true", ""),
+        ("selinux: false\ndocker: no\ndatastore-endpoint: ''", ""),
+        ("etcd-snapshot-schedule-cron: 0 */5 * * *", "--snapshot-interval=14400s"),
+        ("etcd-s3: true\netcd-s3-insecure: true\netcd-s3-endpoint: s3:9000", "--s3-endpoint=http://s3:9000"),
+        ("etcd-s3-bucket: unused\netcd-s3-secret-key: unused", ""),
+        ("node-label: a=1\nkubelet-arg: ['node-labels=b=2,c=3', --max-pods=250]", "--node-label=a=1 --node-label=b=2 --node-label=c=3 --max-pods=250"),
+        ("kube-controller-manager-arg: [bind-address=0.0.0.0, terminated-pod-gc-threshold=10]", "--terminated-pod-gc-threshold=10"),
+        ("kube-apiserver-arg: enable-admission-plugins=NodeRestriction,DenyServiceExternalIPs", "--enable-admission-plugins=DenyServiceExternalIPs"),
+    ];
+    for (text, expected) in cases {
+        assert_eq!(flags("up", text), expected, "{text}");
+    }
+    assert_eq!(
+        flags("node", "flannel-backend: ipsec\ndatastore-endpoint: x"),
+        ""
+    );
+}
+
+#[test]
+fn flags_become_their_equivalents_and_override_the_file() {
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("up --flannel-backend none --secrets-encryption -t secret", "flannel-backend: vxlan", "--pod-network=cni --token secret"),
+        ("up -s=https://a:6443 -v 2", "", "--join=https://a:6443"),
+        ("node -s https://a:6443 --pod-max-pids -1", "", "--server https://a:6443 --pod-max-pids -1"),
+        ("up --cluster-init=false --embedded-registry=true", "cluster-init: true", "--embedded-registry"),
+        ("up --kubelet-arg max-pods=2 --kubelet-arg=port=1", "kubelet-arg: max-pods=1", "--max-pods=1 --max-pods=2 --kubelet-port=1"),
+        ("up --disable runtimes,coredns --disable traefik", "", "--disable=coredns --disable traefik"),
+        ("up --max-pods=2", "kubelet-arg: max-pods=1", "--max-pods=2"),
+    ];
+    for (line, text, expected) in cases {
+        assert_eq!(flags(line, text), expected, "{line}");
+    }
+}
+
+#[test]
+fn what_guards_access_is_refused_by_name() {
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("selinux: true", "selinux"),
+        ("tls-san-security: false", "tls-san-security=false"),
+        ("flannel-backend: ipsec", "flannel-backend"),
+        ("vpn-auth: name=tailscale,joinKey=hunter2", "vpn-auth"),
+        ("kubelet-arg: [seccomp-default]", "kubelet-arg seccomp-default"),
+        ("kubelet-arg: [{max-pods: 1}]", "kubelet-arg"),
+        ("kubelet-arg: [config=/nonexistent]", "kubelet-arg config"),
+        ("kube-proxy-arg: [nodeport-addresses=10.0.0.0/8]", "kube-proxy-arg nodeport-addresses"),
+        ("kube-apiserver-arg: [anonymous-auth=false]", "kube-apiserver-arg anonymous-auth"),
+        ("kube-apiserver-arg: [tls-min-version=VersionTLS13]", "kube-apiserver-arg tls-min-version"),
+        ("kube-apiserver-arg: [of-a-later-release=hunter2]", "kube-apiserver-arg of-a-later-release"),
+        ("kube-apiserver-arg: ['enable-admission-plugins=PodSecurity,AlwaysPullImages']", "kube-apiserver-arg enable-admission-plugins AlwaysPullImages"),
+    ];
+    for (text, subject) in cases {
+        let error = merged("up", text).unwrap_err();
+        let start = format!("c:1: k3s's {subject} is not supported: ");
+        assert!(
+            error.starts_with(&start) && !error.contains("hunter2"),
+            "{error}"
+        );
+    }
+}
+
+#[test]
+fn a_harmless_setting_draws_a_notice() {
+    let text = "secrets-encryption: true\nkubelet-arg: [feature-gates=ImageVolume=true]";
+    let notices = merged("up", text).unwrap().notices;
+    let expected = [
+        "c:1: k3s's secrets-encryption has no effect",
+        "c:2: k3s's kubelet-arg feature-gates ImageVolume=true has no effect",
+    ];
+    assert_eq!(
+        Vec::from_iter(notices.iter().map(|(message, _)| message)),
+        expected
+    );
+}
+
+#[test]
+fn the_kubelets_file_is_read() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let text = "kind: KubeletConfiguration\nevictionHard: {memory.available: 1Gi}\nmaxPods: 250";
+    std::fs::write(file.path(), text).unwrap();
+    assert_eq!(
+        flags(
+            "node",
+            &format!("kubelet-arg: config={}", file.path().display())
+        ),
+        "--eviction-hard=memory.available<1Gi --max-pods=250"
+    );
+}
+
+#[test]
+fn a_variable_yields_to_any_other_source() {
+    let lookup = |name: &str| match name {
+        "K3S_URL" | "K3S_TOKEN" | "K3S_AGENT_TOKEN" | "K3S_AGENT_TOKEN_FILE" => {
+            Some("x".to_owned())
+        }
+        "K3S_NODE_NAME" => Some(String::new()),
+        "K3S_CLUSTER_INIT" => Some("true".to_owned()),
+        "K3S_CLUSTER_RESET" => Some("false".to_owned()),
+        _ => None,
+    };
+    let settings = variables(&lookup, &|key| key == "token-file" || key == "join");
+    let keys = Vec::from_iter(settings.iter().map(|setting| setting.key.as_str()));
+    assert_eq!(keys, ["server", "agent-token"]);
+}

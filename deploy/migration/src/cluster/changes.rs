@@ -1,0 +1,117 @@
+//! Lists what users have changed since the migration, which a revert loses. Status, and what controllers derive, does not count. Pure.
+
+use super::object::{Object, digest, text};
+use super::selection::TOKEN_SECRET;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// A digest of each object, by its resource and name.
+pub type Inventory = BTreeMap<String, String>;
+
+const DERIVED: [&str; 6] = [
+    "apiservices",
+    "endpoints",
+    "endpointslices",
+    "ipaddresses",
+    "leases",
+    "nodes",
+];
+const BUILT_IN_MANAGERS: [&str; 2] = ["kube-apiserver", "kube-controller-manager"];
+
+pub fn inventory(objects: &[Object]) -> Inventory {
+    let tracked = objects.iter().filter(|object| is_tracked(object));
+    tracked
+        .map(|object| (object.to_string(), fingerprint(object)))
+        .collect()
+}
+
+pub fn since(before: &Inventory, objects: &[Object]) -> Vec<String> {
+    let mut deleted = before.clone();
+    let mut changes = Vec::new();
+    for object in objects {
+        let old = deleted.remove(&object.to_string());
+        match old {
+            _ if !is_tracked(object) => {}
+            // Caravel adds its rules to the default roles.
+            Some(_) if object.group() == "rbac.authorization.k8s.io" && is_built_in(object) => {}
+            Some(old) if old != fingerprint(object) => changes.push(format!("changed {object}")),
+            None if !is_built_in(object) => changes.push(format!("created {object}")),
+            _ => {}
+        }
+    }
+    changes.extend(deleted.keys().map(|name| format!("deleted {name}")));
+    changes
+}
+
+fn is_tracked(object: &Object) -> bool {
+    object.owners().is_empty()
+        && !DERIVED.contains(&object.plural())
+        && object.name() != "kube-root-ca.crt"
+        && object.text("/type") != TOKEN_SECRET
+}
+
+fn is_built_in(object: &Object) -> bool {
+    let entries = object.items("/metadata/managedFields");
+    !entries.is_empty()
+        && entries
+            .iter()
+            .all(|entry| BUILT_IN_MANAGERS.contains(&text(entry, "/manager")))
+}
+
+fn fingerprint(object: &Object) -> String {
+    let metadata = &object.json["metadata"];
+    let mut content = format!(
+        "{} {} {}",
+        metadata["uid"], metadata["labels"], metadata["generation"]
+    );
+    for (key, value) in metadata["annotations"].as_object().into_iter().flatten() {
+        // Caravel's controllers write these.
+        if !key.starts_with("caravel.io/") {
+            content += &format!(" {key} {value}");
+        }
+    }
+    if let (Value::Null, Value::Object(fields)) = (&metadata["generation"], &object.json) {
+        for (name, value) in fields {
+            if !matches!(name.as_str(), "apiVersion" | "metadata" | "status") {
+                content += &format!(" {name} {value}");
+            }
+        }
+    }
+    digest(&content)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_writes_of_users_are_changes() {
+        let objects = |lines: &str| Vec::from_iter(lines.lines().map(Object::parse));
+        let before = objects(
+            "configmaps a/edited {data: {a: b}}
+            deployments.apps a/ready {metadata: {generation: 1}}
+            deployments.apps a/scaled {metadata: {generation: 1}}
+            secrets a/gone
+            ingresses.networking.k8s.io a/annotated {metadata: {generation: 1}}
+            clusterroles.rbac.authorization.k8s.io view
+            pods a/replaced {metadata: {ownerReferences: [{uid: b}]}}",
+        );
+        let after = objects(
+            "configmaps a/edited {data: {a: c}}
+            deployments.apps a/ready {metadata: {generation: 1, annotations: {caravel.io/a: b}}, status: {replicas: 1}}
+            deployments.apps a/scaled {metadata: {generation: 2}}
+            ingresses.networking.k8s.io a/annotated {metadata: {generation: 1, annotations: {a: b}}}
+            clusterroles.rbac.authorization.k8s.io view {metadata: {managedFields: [{manager: kube-apiserver}]}, rules: [{}]}
+            secrets a/new
+            services default/kubernetes {metadata: {managedFields: [{manager: kube-apiserver}]}}",
+        );
+        let expected = [
+            "changed configmaps a/edited",
+            "changed deployments.apps a/scaled",
+            "changed ingresses.networking.k8s.io a/annotated",
+            "created secrets a/new",
+            "deleted secrets a/gone",
+        ];
+        assert_eq!(since(&inventory(&before), &after), expected);
+    }
+}

@@ -1,0 +1,270 @@
+//! Lists every stored object of a cluster, each once, and finds the cluster's machines among them.
+
+use super::api::{Api, RequestError};
+use super::object::{Object, items, text};
+use caravel_api::kinds;
+use futures::{StreamExt as _, TryStreamExt as _};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+const PAGE: usize = 250;
+const PARALLEL: usize = 8;
+pub(crate) const CRDS: &str = "customresourcedefinitions.apiextensions.k8s.io";
+pub(crate) const API_SERVICES: &str = "apiservices.apiregistration.k8s.io";
+pub(crate) const CONTROL_PLANE: &str = "node-role.kubernetes.io/control-plane";
+const SKIPPED: [&str; 3] = ["componentstatuses", "events", "events.events.k8s.io"];
+
+#[derive(Default)]
+pub struct Export {
+    /// The minor version of Kubernetes.
+    pub minor: u32,
+    pub objects: Vec<Object>,
+    /// The objects of built-in kinds that Caravel does not have.
+    pub unserved: Vec<Object>,
+}
+
+/// A resource in the version in which it is listed.
+#[derive(Debug, PartialEq)]
+struct Listing {
+    api_version: String,
+    plural: String,
+    kind: String,
+    is_served: bool,
+}
+
+pub async fn export(api: &Api) -> Result<Export, RequestError> {
+    let version = api.get("/version").await?;
+    let minor = text(&version, "/minor").trim_end_matches('+');
+    let crds = list(api, "apiextensions.k8s.io/v1", "customresourcedefinitions").await?;
+    let services = list(api, "apiregistration.k8s.io/v1", "apiservices").await?;
+    let groups = api.get("/apis").await?;
+    let mut versions = vec!["v1".to_owned()];
+    for group in items(&groups, "/groups") {
+        let all = items(group, "/versions")
+            .iter()
+            .map(|entry| text(entry, "/groupVersion"));
+        versions.extend(
+            all.filter(|version| is_stored(version, &services))
+                .map(str::to_owned),
+        );
+    }
+    let mut documents = Vec::new();
+    for version in &versions {
+        documents.push(api.get(&root(version)).await?);
+    }
+    let lists = futures::stream::iter(choose(&documents, &crds))
+        .map(|(resource, listing)| async move {
+            let all = list(api, &listing.api_version, &listing.plural).await?;
+            Ok::<_, RequestError>((resource, listing, all))
+        })
+        .buffered(PARALLEL);
+    let lists: Vec<_> = lists.try_collect().await?;
+    let mut export = Export {
+        minor: minor.parse().unwrap_or_default(),
+        ..Export::default()
+    };
+    for (resource, listing, all) in lists {
+        for mut json in all {
+            // The items of a built-in kind's list have neither.
+            json["apiVersion"] = listing.api_version.as_str().into();
+            json["kind"] = listing.kind.as_str().into();
+            let resource = resource.clone();
+            if listing.is_served {
+                export.objects.push(Object { resource, json });
+            } else {
+                export.unserved.push(Object { resource, json });
+            }
+        }
+    }
+    Ok(export)
+}
+
+/// An aggregated API server stores its objects itself, and metrics are computed.
+fn is_stored(api_version: &str, api_services: &[Value]) -> bool {
+    let (group, version) = kinds::split_api_version(api_version);
+    let name = format!("{version}.{group}");
+    let is_aggregated = |service: &Value| {
+        text(service, "/metadata/name") == name && !text(service, "/spec/service/name").is_empty()
+    };
+    !group.ends_with("metrics.k8s.io") && !api_services.iter().any(is_aggregated)
+}
+
+/// Chooses one version of each resource in the discovery `documents`: one that Caravel has, or a CRD's storage version, or else the first.
+fn choose(documents: &[Value], crds: &[Value]) -> BTreeMap<String, Listing> {
+    let mut chosen = BTreeMap::<String, Listing>::new();
+    for document in documents {
+        let api_version = text(document, "/groupVersion");
+        let (group, version) = kinds::split_api_version(api_version);
+        for entry in items(document, "/resources") {
+            let plural = text(entry, "/name");
+            let resource = format!("{plural}.{group}").trim_end_matches('.').to_owned();
+            let is_listable = items(entry, "/verbs").iter().any(|verb| verb == "list");
+            if !is_listable || plural.contains('/') || SKIPPED.contains(&resource.as_str()) {
+                continue;
+            }
+            let crd = crds
+                .iter()
+                .find(|crd| text(crd, "/metadata/name") == resource);
+            let is_storage = crd.is_some_and(|crd| {
+                let mut versions = items(crd, "/spec/versions").iter();
+                versions.any(|entry| entry["name"] == version && entry["storage"] == true)
+            });
+            let is_served = crd.is_some() || kinds::by_resource(group, version, plural).is_some();
+            let is_better = |earlier: &Listing| is_storage || (is_served && !earlier.is_served);
+            if chosen.get(&resource).is_none_or(is_better) {
+                let listing = Listing {
+                    api_version: api_version.to_owned(),
+                    plural: plural.to_owned(),
+                    kind: text(entry, "/kind").to_owned(),
+                    is_served,
+                };
+                chosen.insert(resource, listing);
+            }
+        }
+    }
+    chosen
+}
+
+fn root(api_version: &str) -> String {
+    let prefix = if api_version.contains('/') {
+        "apis"
+    } else {
+        "api"
+    };
+    format!("/{prefix}/{api_version}")
+}
+
+async fn list(api: &Api, api_version: &str, plural: &str) -> Result<Vec<Value>, RequestError> {
+    let mut all = Vec::new();
+    let mut token = String::new();
+    loop {
+        let path = format!(
+            "{}/{plural}?limit={PAGE}&continue={token}",
+            root(api_version)
+        );
+        let mut page = api.get(&path).await?;
+        token = url::form_urlencoded::byte_serialize(text(&page, "/metadata/continue").as_bytes())
+            .collect();
+        if let Some(Value::Array(objects)) = page.get_mut("items") {
+            all.append(objects);
+        }
+        if token.is_empty() {
+            return Ok(all);
+        }
+    }
+}
+
+impl Export {
+    pub(crate) fn all<'a>(&'a self, resource: &'a str) -> impl Iterator<Item = &'a Object> {
+        self.objects
+            .iter()
+            .filter(move |object| object.resource == resource)
+    }
+
+    /// The highest resource version.
+    pub fn revision(&self) -> u64 {
+        let versions = self
+            .objects
+            .iter()
+            .map(|object| object.text("/metadata/resourceVersion"));
+        versions
+            .filter_map(|version| version.parse().ok())
+            .max()
+            .unwrap_or(0)
+    }
+
+    pub fn nodes(&self) -> usize {
+        self.all("nodes").count()
+    }
+
+    /// The names of the servers' Nodes.
+    pub fn servers(&self) -> Vec<String> {
+        let servers = self
+            .all("nodes")
+            .filter(|node| node.label(CONTROL_PLANE).is_some());
+        servers.map(|node| node.name().to_owned()).collect()
+    }
+
+    /// The URLs of the API servers that are running.
+    pub fn api_urls(&self) -> Vec<String> {
+        let slices = self.all("endpointslices.discovery.k8s.io");
+        let mut urls = Vec::new();
+        for slice in
+            slices.filter(|slice| (slice.namespace(), slice.name()) == ("default", "kubernetes"))
+        {
+            let port = &slice.json["ports"][0]["port"];
+            let endpoints = slice.items("/endpoints").iter();
+            urls.extend(endpoints.filter_map(|endpoint| url(text(endpoint, "/addresses/0"), port)));
+        }
+        urls
+    }
+
+    /// The machine behind each URL of an API server or a kubelet.
+    pub fn listeners(&self) -> BTreeMap<String, String> {
+        let mut listeners =
+            BTreeMap::from_iter(self.api_urls().into_iter().map(|url| (url.clone(), url)));
+        for node in self.all("nodes") {
+            let mut addresses = node.items("/status/addresses").iter();
+            let internal = addresses.find(|entry| entry["type"] == "InternalIP");
+            let port = &node.json["status"]["daemonEndpoints"]["kubeletEndpoint"]["Port"];
+            let Some(kubelet) = internal.and_then(|entry| url(text(entry, "/address"), port))
+            else {
+                continue;
+            };
+            let host = kubelet.trim_end_matches(char::is_numeric);
+            for (_, machine) in listeners
+                .iter_mut()
+                .filter(|(url, _)| url.starts_with(host))
+            {
+                node.name().clone_into(machine);
+            }
+            listeners.insert(kubelet, node.name().to_owned());
+        }
+        listeners
+    }
+}
+
+fn url(address: &str, port: &Value) -> Option<String> {
+    let address: IpAddr = address.parse().ok()?;
+    let port = u16::try_from(port.as_u64()?).ok()?;
+    Some(format!("https://{}", SocketAddr::new(address, port)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn each_resource_is_listed_in_one_version() {
+        let document = |version: &str, plural: &str| json!({"groupVersion": version, "resources": [{"name": plural, "verbs": ["list"]}]});
+        let versions = json!([{"name": "v2"}, {"name": "v1", "storage": true}]);
+        let crd =
+            json!({"metadata": {"name": "widgets.a.example"}, "spec": {"versions": versions}});
+        let documents = [
+            document("v1", "events"),
+            document("v1", "pods"),
+            document("apps/v9", "deployments"),
+            document("apps/v1", "deployments"),
+            document("a.example/v2", "widgets"),
+            document("a.example/v1", "widgets"),
+            document("internal.example/v1", "things"),
+        ];
+        let chosen = choose(&documents, &[crd]);
+        let chosen = chosen.iter().map(|(name, listing)| {
+            (
+                name.as_str(),
+                listing.api_version.as_str(),
+                listing.is_served,
+            )
+        });
+        let expected = [
+            ("deployments.apps", "apps/v1", true),
+            ("pods", "v1", true),
+            ("things.internal.example", "internal.example/v1", false),
+            ("widgets.a.example", "a.example/v1", true),
+        ];
+        assert_eq!(Vec::from_iter(chosen), expected);
+    }
+}

@@ -1,0 +1,171 @@
+//! Stops the old cluster's writers with an admission policy, whose annotations also carry each server's progress (ADR 102).
+//!
+//! The policy has no effect until it is bound. Only administrators can write it, and no policy applies to it.
+
+use super::api::{Api, RequestError};
+use super::object::digest;
+use anyhow::{Context as _, Result, bail, ensure};
+use http::Method;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+pub(crate) const NAME: &str = "caravel-migration";
+const POLICIES: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicies";
+const BINDINGS: &str = "/apis/admissionregistration.k8s.io/v1/validatingadmissionpolicybindings";
+const FIRST_SERVER: &str = "caravel.io/first-server";
+const TIMEOUT: Duration = Duration::from_secs(60);
+/// The time for a write that was admitted before the freeze to be stored.
+const SETTLING: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// The server has imported its images, and waits for the export.
+    Ready,
+    /// The server knows that the export is complete.
+    Released,
+}
+
+impl Phase {
+    fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Released => "released",
+        }
+    }
+}
+
+/// The policy's annotations.
+pub struct Progress(Value);
+
+impl Progress {
+    /// Those of `servers` that have not reached `phase`.
+    pub fn behind<'a>(&self, servers: &'a [String], phase: Phase) -> Vec<&'a str> {
+        let is_behind = |server: &&str| {
+            let reported = self.0[annotation(server)].as_str();
+            reported != Some(phase.name()) && reported != Some(Phase::Released.name())
+        };
+        servers
+            .iter()
+            .map(String::as_str)
+            .filter(is_behind)
+            .collect()
+    }
+}
+
+/// A node's name can be longer than an annotation's.
+fn annotation(server: &str) -> String {
+    format!("caravel.io/server-{}", digest(server))
+}
+
+/// Creates the policy, unless another server has.
+pub async fn claim(api: &Api, node: &str) -> Result<()> {
+    let rule = |groups: Value, resource: &str| json!({"apiGroups": groups, "apiVersions": ["*"], "operations": ["CREATE", "UPDATE", "DELETE"], "resources": [resource]});
+    let policy = json!({
+        "metadata": {"name": NAME, "annotations": {FIRST_SERVER: node}},
+        "spec": {
+            "matchConstraints": {
+                "resourceRules": [rule(json!(["*"]), "*/*")],
+                // A component exits if it loses its Lease. The others store nothing.
+                "excludeResourceRules": [
+                    rule(json!(["coordination.k8s.io", "authentication.k8s.io", "authorization.k8s.io"]), "*"),
+                    rule(json!([""]), "serviceaccounts/token"),
+                ],
+            },
+            "validations": [{
+                // These must be able to start again for a revert.
+                "expression": "request.userInfo.username == 'system:apiserver' || request.userInfo.username.startsWith('system:k3s-')",
+                "message": "this cluster is read-only while it moves to Caravel; `caravel migrate revert` on a server cancels the move",
+            }],
+        },
+    });
+    tolerate(409, api.send(Method::POST, POLICIES, Some(policy)).await)?;
+    let stored = api.get(&format!("{POLICIES}/{NAME}")).await?;
+    let first = stored["metadata"]["annotations"][FIRST_SERVER]
+        .as_str()
+        .unwrap_or_default();
+    ensure!(
+        first == node,
+        "the migration has begun on {first}: run the command that `caravel migrate` prints there, or cancel it there with `caravel migrate revert`"
+    );
+    Ok(())
+}
+
+/// Whether another server has begun a new migration, after that of `node` was cancelled.
+pub async fn is_superseded(api: &Api, node: &str) -> bool {
+    let stored = api.get(&format!("{POLICIES}/{NAME}")).await;
+    stored.is_ok_and(|policy| policy["metadata"]["annotations"][FIRST_SERVER] != node)
+}
+
+/// Reports this server's phase, and returns those of all. The status 404 means that the migration was cancelled.
+pub async fn announce(api: &Api, node: &str, phase: Phase) -> Result<Progress, RequestError> {
+    let patch = json!({"metadata": {"annotations": {annotation(node): phase.name()}}});
+    let policy = api
+        .send(Method::PATCH, &format!("{POLICIES}/{NAME}"), Some(patch))
+        .await?;
+    Ok(Progress(policy["metadata"]["annotations"].clone()))
+}
+
+/// Binds the policy, and returns once each API server in `urls` denies writes.
+pub async fn freeze(api: &Api, urls: &[String]) -> Result<()> {
+    let binding = json!({"metadata": {"name": NAME}, "spec": {"policyName": NAME, "validationActions": ["Deny"]}});
+    tolerate(409, api.send(Method::POST, BINDINGS, Some(binding)).await)?;
+    let deadline = Instant::now() + TIMEOUT;
+    for url in urls {
+        let server = api.at(url)?;
+        loop {
+            let path = "/api/v1/namespaces/kube-system/configmaps?dryRun=All";
+            let object = json!({"metadata": {"generateName": "probe-"}});
+            match server.send(Method::POST, path, Some(object)).await {
+                Err(error) if error.message.contains(NAME) => break,
+                _ if Instant::now() < deadline => sleep(Duration::from_millis(200)).await,
+                Ok(_) => bail!(
+                    "{url} still accepts writes: enable its admission plugin ValidatingAdmissionPolicy"
+                ),
+                Err(error) => {
+                    return Err(error).with_context(|| format!("check that {url} denies writes"));
+                }
+            }
+        }
+    }
+    sleep(SETTLING).await;
+    Ok(())
+}
+
+pub async fn unfreeze(api: &Api) -> Result<(), RequestError> {
+    tolerate(
+        404,
+        api.send(Method::DELETE, &format!("{BINDINGS}/{NAME}"), None)
+            .await,
+    )
+}
+
+/// Unfreezes the cluster, and tells the servers that still wait that the migration is cancelled.
+pub async fn cancel(api: &Api) -> Result<(), RequestError> {
+    tolerate(
+        404,
+        api.send(Method::DELETE, &format!("{POLICIES}/{NAME}"), None)
+            .await,
+    )?;
+    unfreeze(api).await
+}
+
+fn tolerate(code: u16, result: Result<Value, RequestError>) -> Result<(), RequestError> {
+    match result {
+        Err(error) if error.code != Some(code) => Err(error),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_server_is_also_ready() {
+        let progress = Progress(json!({annotation("a"): "ready", annotation("b"): "released"}));
+        let servers = ["a", "b", "c"].map(str::to_owned);
+        assert_eq!(progress.behind(&servers, Phase::Ready), ["c"]);
+        assert_eq!(progress.behind(&servers, Phase::Released), ["a", "c"]);
+    }
+}

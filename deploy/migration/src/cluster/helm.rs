@@ -1,0 +1,66 @@
+//! Writes the `helm` command that does the work of one of k3s's HelmCharts. Pure.
+
+use super::object::Object;
+
+/// The release already stores the chart's values, which may be secret, so the command reuses them.
+pub(super) fn command(chart: &Object) -> String {
+    let or = |pointer: &str, default: &str| match chart.text(pointer) {
+        "" => default.to_owned(),
+        given => given.to_owned(),
+    };
+    let source = match chart.text("/spec/chart") {
+        // The archive is in the object, or k3s serves it.
+        given if given.is_empty() || given.contains("%{") => "CHART.tgz",
+        given => given,
+    };
+    let mut command = format!(
+        "helm upgrade --install {} {}",
+        quoted(chart.name()),
+        quoted(source)
+    );
+    for (flag, value) in [
+        ("repo", or("/spec/repo", "")),
+        ("version", or("/spec/version", "")),
+        ("namespace", or("/spec/targetNamespace", chart.namespace())),
+    ] {
+        if !value.is_empty() {
+            command += &format!(" --{flag} {}", quoted(&value));
+        }
+    }
+    command + " --reuse-values"
+}
+
+fn quoted(word: &str) -> String {
+    if word
+        .chars()
+        .all(|character| character.is_ascii_alphanumeric() || "-_./:+".contains(character))
+    {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_names_the_chart_and_is_safe_to_paste() {
+        for (spec, expected) in [
+            (
+                "{chart: db, repo: 'https://charts.example', version: '>=1.2', targetNamespace: data}",
+                "db --repo https://charts.example --version '>=1.2' --namespace data",
+            ),
+            ("{chart: \"a'; b\"}", r"'a'\''; b' --namespace kube-system"),
+            ("{chartContent: YQ==}", "CHART.tgz --namespace kube-system"),
+        ] {
+            let chart = Object::parse(&format!(
+                "helmcharts.helm.cattle.io kube-system/a {{spec: {spec}}}"
+            ));
+            assert_eq!(
+                command(&chart),
+                format!("helm upgrade --install a {expected} --reuse-values")
+            );
+        }
+    }
+}

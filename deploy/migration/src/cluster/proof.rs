@@ -1,0 +1,230 @@
+//! Lets a machine prove to the others that its containers have stopped, while neither API is running (ADR 102).
+//!
+//! The machine answers with one line at the ports that it has freed. A closed port proves nothing, because containers outlive a daemon.
+
+use caravel_auth::authority::CLUSTER_CA;
+use caravel_auth::certificate::parse_pem;
+use caravel_client::{Config, Credential, connect};
+use futures::StreamExt as _;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::time::{sleep, timeout};
+use x509_parser::parse_x509_certificate;
+
+/// The deadline of one probe.
+pub const TIMEOUT: Duration = Duration::from_secs(3);
+pub const KUBELET: &str = "https://0.0.0.0:10250";
+const PARALLEL: usize = 128;
+const OLD_STOPPED: &str = "the old installation has stopped\n";
+const CARAVEL_STOPPED: &str = "Caravel has stopped\n";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Proof {
+    OldStopped,
+    CaravelStopped,
+    /// The old API server or kubelet responds.
+    OldRunning,
+}
+
+/// What each URL has proved. One that has proved nothing is absent.
+pub type Proofs<'a> = BTreeMap<&'a str, Proof>;
+
+/// Answers with this machine's proof until it is dropped.
+pub struct Witness {
+    listeners: Vec<TcpListener>,
+    line: &'static str,
+}
+
+impl Witness {
+    pub async fn of_old_stop(urls: &[String]) -> Self {
+        Self::listen(urls, OLD_STOPPED).await
+    }
+
+    pub async fn of_caravel_stop(urls: &[String]) -> Self {
+        Self::listen(urls, CARAVEL_STOPPED).await
+    }
+
+    /// A port that is still in use is left out, so it proves no stop.
+    async fn listen(urls: &[String], line: &'static str) -> Self {
+        let mut listeners = Vec::new();
+        for own in urls.iter().filter_map(|url| address(url)) {
+            // Behind NAT, a URL's address is on no interface.
+            for ip in [
+                Ipv6Addr::UNSPECIFIED.into(),
+                Ipv4Addr::UNSPECIFIED.into(),
+                own.ip(),
+            ] {
+                listeners.extend(TcpListener::bind(SocketAddr::new(ip, own.port())).await);
+            }
+        }
+        Self { listeners, line }
+    }
+
+    /// Answers while `work` runs, and then frees the ports.
+    pub async fn during<T>(self, work: impl Future<Output = T>) -> T {
+        let all = self.listeners.iter().map(|one| answer(one, self.line));
+        let answers = async {
+            futures::future::join_all(all).await;
+            std::future::pending::<T>().await
+        };
+        tokio::select! {
+            result = work => result,
+            result = answers => result,
+        }
+    }
+}
+
+async fn answer(listener: &TcpListener, line: &str) {
+    loop {
+        match listener.accept().await {
+            // The peer tries again.
+            Ok((mut stream, _)) => drop(stream.write_all(line.as_bytes()).await),
+            Err(_) => sleep(Duration::from_millis(100)).await,
+        }
+    }
+}
+
+fn address(url: &str) -> Option<SocketAddr> {
+    connect::authority(url).ok()?.parse().ok()
+}
+
+pub async fn collect<'a>(urls: impl IntoIterator<Item = &'a String>, old_ca: &str) -> Proofs<'a> {
+    let probes = futures::stream::iter(urls).map(|url| async move {
+        let proof = timeout(TIMEOUT, Box::pin(probe(url, old_ca))).await;
+        Some((url.as_str(), proof.ok()??))
+    });
+    let found: Vec<_> = probes.buffer_unordered(PARALLEL).collect().await;
+    found.into_iter().flatten().collect()
+}
+
+async fn probe(url: &str, old_ca: &str) -> Option<Proof> {
+    let address = address(url)?;
+    // kubeadm's kubelets sign their own certificates.
+    let verifier = caravel_tls::AnyCertificate(Arc::new(caravel_tls::provider()));
+    let config = caravel_tls::client()
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    let host = address.ip().to_string();
+    if let Ok(stream) = caravel_tls::connect(Arc::new(config), &host, address.port()).await {
+        return is_old(&issuer(&stream)?, old_ca).then_some(Proof::OldRunning);
+    }
+    let stream = caravel_host::net::connect(address).await.ok()?;
+    let mut line = String::new();
+    stream.take(64).read_to_string(&mut line).await.ok()?;
+    match line.as_str() {
+        OLD_STOPPED => Some(Proof::OldStopped),
+        CARAVEL_STOPPED => Some(Proof::CaravelStopped),
+        _ => None,
+    }
+}
+
+fn issuer(stream: &caravel_tls::Stream) -> Option<String> {
+    let leaf = stream.get_ref().1.peer_certificates()?.first()?;
+    let (_, leaf) = parse_x509_certificate(leaf).ok()?;
+    Some(leaf.issuer().to_string())
+}
+
+/// A kubelet names its own CA `NODE-ca@TIME`.
+fn is_old(issuer: &str, old_ca: &str) -> bool {
+    issuer.contains("-ca@")
+        || parse_pem(old_ca).iter().any(|der| {
+            parse_x509_certificate(der).is_ok_and(|(_, ca)| ca.subject().to_string() == issuer)
+        })
+}
+
+/// Whether the successor of the old cluster responds at `url`. The old CA verifies it.
+pub async fn is_caravel(url: &str, old_ca: &str) -> bool {
+    let config = Config {
+        servers: vec![url.to_owned()],
+        ca: old_ca.to_owned(),
+        credential: Credential::Anonymous,
+        namespace: None,
+    };
+    let Ok(Ok(stream)) = timeout(TIMEOUT, Box::pin(connect::tls(&config, url))).await else {
+        return false;
+    };
+    issuer(&stream).is_some_and(|issuer| issuer.contains(CLUSTER_CA))
+}
+
+/// The machines on which Caravel's containers may still run. `listeners` has the machine of each URL.
+///
+/// An old API server runs only if Caravel has never started, or if that server has collected all proofs.
+pub fn unproven<'a>(
+    listeners: &'a BTreeMap<String, String>,
+    api_urls: &[String],
+    proofs: &Proofs<'_>,
+) -> BTreeSet<&'a str> {
+    let has = |url: &String, proof: Proof| proofs.get(url.as_str()) == Some(&proof);
+    if api_urls.iter().any(|url| has(url, Proof::OldRunning)) {
+        return BTreeSet::new();
+    }
+    let mut machines = BTreeSet::from_iter(listeners.values().map(String::as_str));
+    for (url, machine) in listeners {
+        if has(url, Proof::CaravelStopped) || has(url, Proof::OldRunning) {
+            machines.remove(machine.as_str());
+        }
+    }
+    machines
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Proof::*;
+    use super::*;
+
+    #[tokio::test]
+    async fn only_a_witness_proves_a_stop() {
+        for (line, expected) in [
+            (OLD_STOPPED, Some(OldStopped)),
+            (CARAVEL_STOPPED, Some(CaravelStopped)),
+            ("", None),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let urls = [format!("https://{}", listener.local_addr().unwrap())];
+            let listeners = vec![listener];
+            let witness = Witness { listeners, line };
+            assert_eq!(
+                witness.during(Box::pin(probe(&urls[0], ""))).await,
+                expected
+            );
+        }
+    }
+
+    #[test]
+    fn only_the_old_issuers_count_as_old() {
+        let name = |pem: &str| {
+            let chain = parse_pem(pem);
+            let (_, ca) = parse_x509_certificate(&chain[0]).unwrap();
+            ca.subject().to_string()
+        };
+        let cas = caravel_auth::Authority::create("https://a")
+            .unwrap()
+            .to_pem();
+        let old_ca = cas.front_proxy_cert;
+        assert!(is_old(&name(&old_ca), &old_ca));
+        assert!(is_old("CN=node-1-ca@1700000000", &old_ca));
+        assert!(!is_old(&name(&cas.cluster_cert), &old_ca));
+    }
+
+    #[test]
+    fn a_revert_waits_for_every_machine_without_a_proof() {
+        let listeners = [("api", "server"), ("s", "server"), ("n", "node")];
+        let listeners = BTreeMap::from(listeners.map(|(url, name)| (url.into(), name.into())));
+        for (proofs, expected) in [
+            (vec![], vec!["node", "server"]),
+            (vec![("api", CaravelStopped)], vec!["node"]),
+            (vec![("api", OldStopped), ("n", OldRunning)], vec!["server"]),
+            (vec![("s", CaravelStopped), ("n", CaravelStopped)], vec![]),
+            (vec![("api", OldRunning)], vec![]),
+        ] {
+            let proofs = Proofs::from_iter(proofs);
+            let found = unproven(&listeners, &["api".to_owned()], &proofs);
+            assert_eq!(Vec::from_iter(found), expected, "{proofs:?}");
+        }
+    }
+}

@@ -1,0 +1,341 @@
+//! Decides which objects move, which give way to Caravel's built-in components, and how the others are adapted. Pure.
+
+use super::export::{API_SERVICES, CRDS};
+use super::freeze;
+use super::object::{Object, text};
+use crate::installation::{CARAVEL_STORAGE, Distribution, Installation};
+use crate::settings::{Mapping, append};
+use caravel_api::storage::{LOCAL_PATH, PROVISIONED_BY};
+use caravel_net::node::MIGRATED_KUBELET;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::Path;
+
+pub(crate) const HELM_CHARTS: &str = "helmcharts.helm.cattle.io";
+pub(crate) const TOKEN_SECRET: &str = "kubernetes.io/service-account-token";
+const OWNER_KIND: &str = "objectset.rio.cattle.io/owner-gvk";
+const ON_NODE: &str = "local.path.provisioner/selected-node";
+/// k3s's own controllers would have removed them.
+const FINALIZERS: [&str; 3] = [
+    "svccontroller.k3s.cattle.io/daemonset",
+    "wrangler.cattle.io/managed-etcd-controller",
+    "wrangler.cattle.io/node",
+];
+
+/// The objects that every API server creates for itself.
+const OF_CONTROL_PLANE: [&str; 7] = [
+    "configmaps kube-system/extension-apiserver-authentication",
+    "configmaps kube-system/kube-apiserver-legacy-service-account-token-tracking",
+    "endpointslices.discovery.k8s.io default/kubernetes",
+    "leases.coordination.k8s.io kube-system/kube-controller-manager",
+    "leases.coordination.k8s.io kube-system/kube-scheduler",
+    "servicecidrs.networking.k8s.io kubernetes",
+    "services default/kubernetes",
+];
+const OF_KUBEADM: [(&str, Component); 15] = [
+    (
+        "clusterrolebindings.rbac.authorization.k8s.io kubeadm:node-proxier",
+        Component::KubeProxy,
+    ),
+    (
+        "clusterrolebindings.rbac.authorization.k8s.io system:coredns",
+        Component::CoreDns,
+    ),
+    (
+        "clusterroles.rbac.authorization.k8s.io system:coredns",
+        Component::CoreDns,
+    ),
+    (
+        "configmaps kube-public/cluster-info",
+        Component::ControlPlane,
+    ),
+    ("configmaps kube-system/coredns", Component::CoreDns),
+    ("configmaps kube-system/kube-proxy", Component::KubeProxy),
+    (
+        "configmaps kube-system/kubeadm-config",
+        Component::ControlPlane,
+    ),
+    (
+        "configmaps kube-system/kubelet-config",
+        Component::ControlPlane,
+    ),
+    (
+        "daemonsets.apps kube-system/kube-proxy",
+        Component::KubeProxy,
+    ),
+    ("deployments.apps kube-system/coredns", Component::CoreDns),
+    (
+        "rolebindings.rbac.authorization.k8s.io kube-system/kube-proxy",
+        Component::KubeProxy,
+    ),
+    (
+        "roles.rbac.authorization.k8s.io kube-system/kube-proxy",
+        Component::KubeProxy,
+    ),
+    ("serviceaccounts kube-system/coredns", Component::CoreDns),
+    (
+        "serviceaccounts kube-system/kube-proxy",
+        Component::KubeProxy,
+    ),
+    ("services kube-system/kube-dns", Component::CoreDns),
+];
+
+/// A part of the old distribution that Caravel has built in, or does without.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Component {
+    ControlPlane,
+    CoreDns,
+    HelmController,
+    KubeProxy,
+    LocalPath,
+    MetricsServer,
+    ServiceLb,
+    Traefik,
+}
+
+#[derive(Default)]
+pub struct Selection {
+    pub kept: Vec<Object>,
+    pub replaced: Vec<(Component, Object)>,
+    /// The objects that only k3s's Traefik understands. If there are any, it stays as an ordinary Helm release.
+    pub traefik_users: Vec<String>,
+}
+
+/// The name of the manifest that k3s's deploy controller has applied the object from.
+pub(crate) fn addon(object: &Object) -> Option<&str> {
+    let is_addon = object.annotation(OWNER_KIND) == Some("k3s.cattle.io/v1, Kind=Addon");
+    object
+        .annotation("objectset.rio.cattle.io/owner-name")
+        .filter(|_| is_addon)
+}
+
+/// The component that one of k3s's own manifests belongs to.
+pub(crate) fn bundled(addon: &str) -> Option<Component> {
+    Some(match addon {
+        "ccm" | "rolebindings" => Component::ControlPlane,
+        "coredns" => Component::CoreDns,
+        "local-storage" => Component::LocalPath,
+        "aggregated-metrics-reader"
+        | "auth-delegator"
+        | "auth-reader"
+        | "metrics-apiservice"
+        | "metrics-server-deployment"
+        | "metrics-server-service"
+        | "resource-reader" => Component::MetricsServer,
+        _ => return None,
+    })
+}
+
+pub fn select(objects: Vec<Object>, installation: &Installation) -> Selection {
+    let has_traefik = objects
+        .iter()
+        .any(|object| object.resource == HELM_CHARTS && addon(object) == Some("traefik"));
+    let users = objects
+        .iter()
+        .filter(|object| has_traefik && needs_traefik(object));
+    let traefik_users = Vec::from_iter(users.map(Object::to_string));
+    let replaces_traefik = has_traefik && traefik_users.is_empty();
+    let mut fates = Vec::from_iter(objects.iter().map(|object| {
+        let own = match installation.distribution {
+            Distribution::K3s => of_k3s(object, replaces_traefik),
+            Distribution::Kubeadm => {
+                let id = object.to_string();
+                OF_KUBEADM
+                    .iter()
+                    .find(|(known, _)| *known == id)
+                    .map(|(_, component)| *component)
+            }
+        };
+        own.or_else(|| is_of_control_plane(object).then_some(Component::ControlPlane))
+    }));
+    while add_dependents(&objects, &mut fates) {}
+    let mut selection = Selection {
+        traefik_users,
+        ..Selection::default()
+    };
+    for (mut object, fate) in objects.into_iter().zip(fates) {
+        if let Some(component) = fate {
+            selection.replaced.push((component, object));
+        } else {
+            adapt(&mut object, installation.storage.as_deref());
+            selection.kept.push(object);
+        }
+    }
+    selection
+}
+
+fn is_of_control_plane(object: &Object) -> bool {
+    let is_of_kind = match object.resource.as_str() {
+        API_SERVICES => object.text("/spec/service/name").is_empty(),
+        // An approved request would give an old kubelet a certificate of the new CA.
+        "certificatesigningrequests.certificates.k8s.io" => {
+            let signer = object.text("/spec/signerName");
+            signer.starts_with("kubernetes.io/") && signer.contains("kubelet")
+        }
+        "clustertrustbundles.certificates.k8s.io" => object
+            .text("/spec/signerName")
+            .starts_with("kubernetes.io/"),
+        "ipaddresses.networking.k8s.io" => object.text("/spec/parentRef/resource") == "services",
+        "leases.coordination.k8s.io" => object.label("apiserver.kubernetes.io/identity").is_some(),
+        "pods" => object.annotation("kubernetes.io/config.mirror").is_some(),
+        "secrets" => object.text("/type") == "bootstrap.kubernetes.io/token",
+        _ => false,
+    };
+    is_of_kind
+        || object.annotation("apf.kubernetes.io/autoupdate-spec") == Some("true")
+        || (object.group() == "admissionregistration.k8s.io" && object.name() == freeze::NAME)
+        || OF_CONTROL_PLANE.contains(&object.to_string().as_str())
+}
+
+fn of_k3s(object: &Object, replaces_traefik: bool) -> Option<Component> {
+    let group = if object.resource == CRDS {
+        object.text("/spec/group")
+    } else {
+        object.group()
+    };
+    let name = object.name();
+    let is_state = object.namespace() == "kube-system"
+        && match object.plural() {
+            "secrets" => name == "k3s-serving" || name.ends_with(".node-password.k3s"),
+            "leases" | "configmaps" => {
+                name == "k3s"
+                    || name.starts_with("k3s-etcd")
+                    || name == "k3s-cloud-controller-manager"
+            }
+            _ => false,
+        };
+    if group == "helm.cattle.io"
+        || object.annotation(OWNER_KIND) == Some("helm.cattle.io/v1, Kind=HelmChart")
+    {
+        Some(Component::HelmController)
+    } else if group == "k3s.cattle.io" || is_state {
+        Some(Component::ControlPlane)
+    } else if object
+        .label("svccontroller.k3s.cattle.io/svcname")
+        .is_some()
+    {
+        Some(Component::ServiceLb)
+    } else if replaces_traefik && is_of_traefik(object) {
+        Some(Component::Traefik)
+    } else if object.plural() == "storageclasses" {
+        // Claims name it, and the built-in provisioner serves it.
+        None
+    } else {
+        addon(object).and_then(bundled)
+    }
+}
+
+/// Whether the object is part of the Helm release of k3s's Traefik. Its CRDs are another release, and stay.
+fn is_of_traefik(object: &Object) -> bool {
+    let release = ["name", "namespace"]
+        .map(|part| object.annotation(&format!("meta.helm.sh/release-{part}")));
+    let record = [
+        object.label("owner"),
+        object.label("name"),
+        Some(object.namespace()),
+    ];
+    release == [Some("traefik"), Some("kube-system")]
+        || record == [Some("helm"), Some("traefik"), Some("kube-system")]
+}
+
+fn needs_traefik(object: &Object) -> bool {
+    let is_its_kind = matches!(object.group(), "traefik.io" | "traefik.containo.us");
+    let is_its_config =
+        object.resource == "helmchartconfigs.helm.cattle.io" && object.name() == "traefik";
+    (is_its_kind && !is_of_traefik(object)) || is_its_config
+}
+
+/// Gives the objects whose owners are all replaced the same fate. Returns whether there were any.
+fn add_dependents(objects: &[Object], fates: &mut [Option<Component>]) -> bool {
+    let mut by_uid = BTreeMap::new();
+    let mut by_service = BTreeMap::new();
+    for (object, fate) in objects.iter().zip(fates.iter()) {
+        if let Some(component) = *fate {
+            by_uid.insert(object.uid(), component);
+            if object.resource == "services" {
+                by_service.insert((object.namespace(), object.name()), component);
+            }
+        }
+    }
+    let mut has_added = false;
+    for (object, fate) in objects.iter().zip(fates).filter(|(_, fate)| fate.is_none()) {
+        let owners = object
+            .owners()
+            .iter()
+            .map(|owner| by_uid.get(text(owner, "/uid")).copied());
+        *fate = match object.resource.as_str() {
+            "endpoints" => by_service
+                .get(&(object.namespace(), object.name()))
+                .copied(),
+            _ => owners.min().flatten(),
+        };
+        has_added |= fate.is_some();
+    }
+    has_added
+}
+
+fn adapt(object: &mut Object, storage: Option<&Path>) {
+    if let Some(Value::Array(finalizers)) = object.json.pointer_mut("/metadata/finalizers") {
+        finalizers.retain(|finalizer| !FINALIZERS.iter().any(|name| finalizer == name));
+    }
+    match object.resource.as_str() {
+        "nodes" => {
+            let version = object.text("/status/nodeInfo/kubeletVersion").to_owned();
+            object.json["metadata"]["annotations"][MIGRATED_KUBELET] = version.into();
+        }
+        // The token controller then issues one with the new key.
+        "secrets" if object.text("/type") == TOKEN_SECRET => {
+            if let Some(Value::Object(data)) = object.json.get_mut("data") {
+                data.remove("token");
+            }
+        }
+        "persistentvolumes" => adapt_volume(object, storage),
+        _ => {}
+    }
+}
+
+fn adapt_volume(volume: &mut Object, storage: Option<&Path>) {
+    for source in ["local", "hostPath"] {
+        let path = Path::new(volume.text(&format!("/spec/{source}/path")));
+        let below = storage.and_then(|storage| path.strip_prefix(storage).ok());
+        if let Some(below) = below.filter(|below| !below.as_os_str().is_empty()) {
+            let moved = Path::new(CARAVEL_STORAGE).join(below);
+            volume.json["spec"][source]["path"] = moved.display().to_string().into();
+        }
+    }
+    // Earlier releases of local-path-provisioner did not record the node, without which the data is never deleted.
+    if volume.annotation(PROVISIONED_BY) == Some(LOCAL_PATH) && volume.annotation(ON_NODE).is_none()
+    {
+        let node = volume
+            .text("/spec/nodeAffinity/required/nodeSelectorTerms/0/matchExpressions/0/values/0")
+            .to_owned();
+        if !node.is_empty() {
+            volume.json["metadata"]["annotations"][ON_NODE] = node.into();
+        }
+    }
+}
+
+impl Selection {
+    /// Turns off the built-in components that would compete with objects that move.
+    pub fn add_settings(&self, distribution: Distribution, keys: &mut Mapping) {
+        if !self.traefik_users.is_empty() {
+            append(keys, "disable", "ingress".into());
+        }
+        let is_provisioner = |object: &Object| {
+            let image = object.text("/spec/template/spec/containers/0/image");
+            object.plural() == "deployments" && image.contains("local-path-provisioner")
+        };
+        if self.kept.iter().any(is_provisioner) {
+            append(keys, "disable", "local-storage".into());
+        }
+        let has_proxy = self.replaced.iter().any(|(component, object)| {
+            *component == Component::KubeProxy && object.plural() == "daemonsets"
+        });
+        if distribution == Distribution::Kubeadm && !has_proxy {
+            keys.insert("disable-kube-proxy".into(), true.into());
+        }
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

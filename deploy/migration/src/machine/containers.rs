@@ -1,0 +1,290 @@
+//! Exports containerd's images, stops its pods through the CRI, and proves that none of their processes remains.
+
+use super::{pre_stop, program, volumes};
+use crate::installation::{Distribution, Installation, names_in};
+use anyhow::{Context as _, Result, ensure};
+use caravel_kubelet::cri::image_service_client::ImageServiceClient;
+use caravel_kubelet::cri::runtime_service_client::RuntimeServiceClient;
+use caravel_kubelet::cri::{
+    Container, ContainerState, IdRequest, ListContainersRequest, ListImagesRequest,
+    ListPodSandboxRequest, StopContainerRequest,
+};
+use futures::future::join_all;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::{Channel, Endpoint};
+
+const TIMEOUT: Duration = Duration::from_secs(30);
+const POLL: Duration = Duration::from_millis(100);
+const MAX_MESSAGE: usize = 64 << 20;
+/// The old control plane's data is exported by now, and an API server without its etcd never exits by itself.
+const CONTROL_PLANE_GRACE: i64 = 3;
+const CONTROL_PLANE: [&str; 4] = [
+    "etcd",
+    "kube-apiserver",
+    "kube-controller-manager",
+    "kube-scheduler",
+];
+
+type Runtime = RuntimeServiceClient<Channel>;
+
+fn channel(installation: &Installation) -> Result<Channel> {
+    let address = format!("unix://{}", installation.runtime_socket());
+    Ok(Endpoint::from_shared(address)?.connect_lazy())
+}
+
+/// The tags of each image, or else its digests. An import adds the digests of a tag.
+pub async fn images(installation: &Installation) -> Result<Vec<Vec<String>>> {
+    let mut client =
+        ImageServiceClient::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
+    let listed = timeout(TIMEOUT, client.list_images(ListImagesRequest::default())).await?;
+    let images = listed
+        .context("list containerd's images")?
+        .into_inner()
+        .images;
+    let names = images.into_iter().map(|image| {
+        if image.repo_tags.is_empty() {
+            image.repo_digests
+        } else {
+            image.repo_tags
+        }
+    });
+    Ok(names.filter(|names| !names.is_empty()).collect())
+}
+
+pub async fn export_image(
+    installation: &Installation,
+    names: &[String],
+    archive: &str,
+) -> Result<()> {
+    let socket = installation.runtime_socket();
+    let mut words = vec![
+        "ctr",
+        "--address",
+        socket,
+        "--namespace",
+        "k8s.io",
+        "images",
+        "export",
+        archive,
+    ];
+    words.extend(names.iter().map(String::as_str));
+    program::run(installation, &words, "").await.map(drop)
+}
+
+/// Stops all pods, whose kubelet must have exited. Returns the failures that have left no process behind.
+pub async fn stop_all(installation: &Installation) -> Result<Vec<String>> {
+    let is_k3s = installation.distribution == Distribution::K3s;
+    let mut runtime = Runtime::new(channel(installation)?).max_decoding_message_size(MAX_MESSAGE);
+    // k3s's containerd exits with k3s. Started again, it reconnects to the containers' shims.
+    let mut own_containerd = None;
+    let deadline = Instant::now() + TIMEOUT;
+    let containers = loop {
+        let listed = timeout(
+            TIMEOUT,
+            runtime.list_containers(ListContainersRequest::default()),
+        )
+        .await?;
+        match listed {
+            Ok(listed) => break listed.into_inner().containers,
+            Err(status) if Instant::now() > deadline => {
+                return Err(status).context("list containerd's containers");
+            }
+            Err(_) if is_k3s && own_containerd.is_none() => {
+                own_containerd = Some(start_containerd(installation)?)
+            }
+            Err(_) => sleep(POLL).await,
+        }
+    };
+    let sandboxes = timeout(
+        TIMEOUT,
+        runtime.list_pod_sandbox(ListPodSandboxRequest::default()),
+    )
+    .await?;
+    let sandboxes = sandboxes
+        .context("list containerd's pods")?
+        .into_inner()
+        .items;
+    let running = containers
+        .iter()
+        .filter(|container| container.state() != ContainerState::Exited);
+    // A volume's server may be another pod, which must outlive the last write.
+    let (clients, others): (Vec<&Container>, Vec<&Container>) = running.partition(|container| {
+        let pod = container.labels.get("io.kubernetes.pod.uid");
+        pod.is_some_and(|uid| volumes::has_remote(&Path::new(volumes::PODS).join(uid)))
+    });
+    let mut results = Vec::new();
+    if !clients.is_empty() {
+        results.extend(join_all(clients.into_iter().map(|one| stop(runtime.clone(), one))).await);
+        volumes::unmount(&volumes::kubelet_trees())?;
+    }
+    results.extend(join_all(others.into_iter().map(|one| stop(runtime.clone(), one))).await);
+    // This also releases each pod's address and host ports.
+    let stops = sandboxes.iter().map(|sandbox| {
+        let mut runtime = runtime.clone();
+        let request = IdRequest {
+            id: sandbox.id.clone(),
+        };
+        async move {
+            timeout(TIMEOUT, runtime.stop_pod_sandbox(request)).await??;
+            anyhow::Ok(())
+        }
+    });
+    results.extend(join_all(stops).await);
+    let mut ids = Vec::from_iter(containers.iter().map(|container| container.id.as_str()));
+    ids.extend(sandboxes.iter().map(|sandbox| sandbox.id.as_str()));
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        let left = processes(|directory| {
+            let cgroups = fs::read_to_string(directory.join("cgroup")).unwrap_or_default();
+            is_in_pod(&cgroups, &ids)
+        });
+        if left.is_empty() {
+            break;
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "these processes of old pods are still running: {left:?}. Stop them, and run the command again"
+        );
+        sleep(POLL).await;
+    }
+    kill_bundled(installation, &["containerd", "containerd-shim"]);
+    let errors = results.into_iter().filter_map(Result::err);
+    Ok(errors
+        .map(|error| caravel_client::describe(&error))
+        .collect())
+}
+
+fn start_containerd(installation: &Installation) -> Result<tokio::process::Child> {
+    let agent = installation.root.join("agent");
+    program::command(installation, "containerd")
+        .args([
+            "--address",
+            installation.runtime_socket(),
+            "--state",
+            "/run/k3s/containerd",
+        ])
+        .arg("--config")
+        .arg(agent.join("etc/containerd/config.toml"))
+        .arg("--root")
+        .arg(agent.join("containerd"))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .spawn()
+        .context("start k3s's containerd")
+}
+
+/// Kills the containerd that an interrupted [`stop_all`] has left, which would lock out that of k3s.
+pub fn kill_own_containerd(installation: &Installation) {
+    kill_bundled(installation, &["containerd"]);
+}
+
+/// Kills the processes that run from k3s's data directory. The kernel cuts their `names` to 15 bytes.
+fn kill_bundled(installation: &Installation, names: &[&str]) {
+    if installation.distribution != Distribution::K3s {
+        return;
+    }
+    let Ok(bundled) = installation.root.join("data").canonicalize() else {
+        return;
+    };
+    let is_runtime = |directory: &Path| {
+        fs::read_link(directory.join("exe")).is_ok_and(|program| program.starts_with(&bundled))
+            && fs::read_to_string(directory.join("comm"))
+                .is_ok_and(|name| names.contains(&name.trim_end()))
+    };
+    for pid in processes(is_runtime) {
+        // It may have exited meanwhile.
+        _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+    }
+}
+
+/// Runs the container's preStop hook, and then stops it with its own signal, all within its pod's grace period.
+async fn stop(mut runtime: Runtime, container: &Container) -> Result<()> {
+    let started = Instant::now();
+    let grace = grace_period(&container.labels, &container.annotations);
+    let period = Duration::from_secs(grace.unsigned_abs());
+    let hook = Box::pin(pre_stop::run(&mut runtime, container, grace));
+    // As in the kubelet, a hook that fails does not prevent the stop.
+    _ = timeout(period, hook).await;
+    let used = i64::try_from(started.elapsed().as_secs()).unwrap_or(grace);
+    let request = StopContainerRequest {
+        id: container.id.clone(),
+        timeout_seconds: (grace - used).max(2),
+    };
+    timeout(period + TIMEOUT, runtime.stop_container(request)).await??;
+    Ok(())
+}
+
+/// A container's grace period in seconds, from the labels and annotations that the kubelet gave it.
+fn grace_period(labels: &BTreeMap<String, String>, annotations: &BTreeMap<String, String>) -> i64 {
+    let label = |key: &str| labels.get(key).map_or("", String::as_str);
+    if label("io.kubernetes.pod.namespace") == "kube-system"
+        && CONTROL_PLANE.contains(&label("io.kubernetes.container.name"))
+    {
+        return CONTROL_PLANE_GRACE;
+    }
+    let grace = annotations.get("io.kubernetes.pod.terminationGracePeriod");
+    let grace = grace.and_then(|seconds| seconds.parse::<i64>().ok());
+    grace.unwrap_or(30).max(1)
+}
+
+/// Whether a process with this `/proc/PID/cgroup` belongs to a kubelet's pod, or to one of the containers in `ids`.
+fn is_in_pod(cgroups: &str, ids: &[&str]) -> bool {
+    cgroups.contains(":/kubepods") || ids.iter().any(|id| cgroups.contains(id))
+}
+
+/// The IDs of the live processes whose directories in `/proc` match.
+fn processes(matches: impl Fn(&Path) -> bool) -> Vec<i32> {
+    let pids = names_in(Path::new("/proc"))
+        .into_iter()
+        .filter_map(|name| name.parse::<i32>().ok());
+    let is_match = |pid: &i32| {
+        let directory = Path::new("/proc").join(pid.to_string());
+        let is_zombie =
+            |status: String| status.contains("State:\tZ") && status.contains("Threads:\t1\n");
+        matches(&directory) && !fs::read_to_string(directory.join("status")).is_ok_and(is_zombie)
+    };
+    pids.filter(is_match).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_process_is_in_a_pod_by_its_cgroup() {
+        for (cgroups, expected) in [
+            (
+                "0::/kubepods.slice/kubepods-pod1.slice/cri-containerd-ff.scope\n",
+                true,
+            ),
+            ("4:memory:/kubepods/pod1/ff\n0::/\n", true),
+            ("0::/custom/kubepods/pod1/abc123\n", true),
+            ("0::/system.slice/docker-ee.scope/kubepods/pod1/ff\n", false),
+            ("0::/system.slice/containerd.service\n", false),
+        ] {
+            assert_eq!(is_in_pod(cgroups, &["abc123"]), expected, "{cgroups}");
+        }
+    }
+
+    #[test]
+    fn only_the_control_plane_loses_its_grace_period() {
+        let map = |pairs: &[(&str, &str)]| {
+            let entry =
+                |(key, value): &(&str, &str)| (format!("io.kubernetes.{key}"), (*value).to_owned());
+            BTreeMap::from_iter(pairs.iter().map(entry))
+        };
+        let annotations = map(&[("pod.terminationGracePeriod", "90")]);
+        for (namespace, expected) in [("a", 90), ("kube-system", CONTROL_PLANE_GRACE)] {
+            let labels = map(&[("pod.namespace", namespace), ("container.name", "etcd")]);
+            assert_eq!(grace_period(&labels, &annotations), expected);
+        }
+    }
+}

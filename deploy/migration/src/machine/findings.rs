@@ -1,0 +1,111 @@
+//! Judges this machine's files: whether its volumes can be renamed, and which manifests nobody will apply. It only reads.
+
+use super::{containers, volumes};
+use crate::cluster::selection::bundled;
+use crate::installation::{CARAVEL_STORAGE, Distribution, Installation, names_in};
+use crate::report::{Report, Section};
+use std::path::Path;
+
+const KUBELET_DROP_INS: &str = "agent/etc/kubelet.conf.d";
+const CONTROL_PLANE: [&str; 4] = [
+    "etcd.yaml",
+    "kube-apiserver.yaml",
+    "kube-controller-manager.yaml",
+    "kube-scheduler.yaml",
+];
+
+pub async fn check(installation: &Installation, report: &mut Report) -> anyhow::Result<()> {
+    if !Path::new("/run/systemd/system").is_dir() {
+        report.add(
+            Section::Blocker,
+            "this machine",
+            "The migration needs systemd.",
+        );
+    }
+    match containers::images(installation).await {
+        Ok(images) => report.add(
+            Section::Moves,
+            format!("{:>6} images", images.len()),
+            "These are imported from containerd.",
+        ),
+        // The containerd of k3s is started again to stop its containers.
+        Err(error) if installation.distribution == Distribution::Kubeadm => report.add(
+            Section::Blocker,
+            format!(
+                "{}: {}",
+                installation.runtime_socket(),
+                caravel_client::describe(&error)
+            ),
+            "containerd must respond at this socket, so that its containers can be stopped.",
+        ),
+        Err(error) => report.add(
+            Section::Warning,
+            caravel_client::describe(&error),
+            "containerd does not respond, so the images will be pulled.",
+        ),
+    }
+    if let Some(storage) = &installation.storage {
+        let (destination, mount_points) = (CARAVEL_STORAGE, volumes::mount_points()?);
+        for name in volumes::names(storage) {
+            let path = storage.join(&name);
+            let (section, message) = if Path::new(destination).join(&name).exists() {
+                (
+                    Section::Blocker,
+                    format!("These volumes are also in {destination}. Move one of each pair away."),
+                )
+            } else if volumes::is_renameable(&path, Path::new(destination), &mount_points) {
+                (
+                    Section::Moves,
+                    format!("These volumes are renamed into {destination}."),
+                )
+            } else {
+                let message = format!(
+                    "These volumes are on another mount than {destination}, and are never copied. Make that a symbolic link to a directory on their mount."
+                );
+                (Section::Blocker, message)
+            };
+            report.add(section, path.display(), message);
+        }
+    }
+    let static_pods = installation.static_pods();
+    for name in names_in(&static_pods) {
+        if !name.starts_with('.') && !CONTROL_PLANE.contains(&name.as_str()) {
+            let message =
+                "These static pods stop. To keep one, copy it to /etc/caravel/static-pods.";
+            report.add(Section::Ends, static_pods.join(name).display(), message);
+        }
+    }
+    if installation.distribution == Distribution::K3s {
+        for name in names_in(&installation.root.join(KUBELET_DROP_INS)) {
+            // k3s writes these two from its defaults and flags.
+            if name.ends_with(".conf")
+                && !matches!(name.as_str(), "00-k3s-defaults.conf" | "10-cli-config.conf")
+            {
+                let path = installation.root.join(KUBELET_DROP_INS).join(name);
+                let message = "These settings of the kubelet are not carried over. Copy each file elsewhere, and name it with `kubelet-arg: [config=FILE]`.";
+                report.add(Section::Warning, path.display(), message);
+            }
+        }
+        for name in ["config.toml.tmpl", "config-v3.toml.tmpl"] {
+            let path = installation.root.join("agent/etc/containerd").join(name);
+            if path.exists() {
+                let message = "Caravel has no containerd, so this template has no effect.";
+                report.add(Section::Warning, path.display(), message);
+            }
+        }
+        let manifests = installation.root.join("server/manifests");
+        for name in names_in(&manifests) {
+            let addon = name.split('.').next().unwrap_or_default();
+            if bundled(addon).is_none()
+                && !matches!(
+                    addon,
+                    "gateway-api-crd" | "metrics-server" | "runtimes" | "traefik"
+                )
+            {
+                let message = "The objects of these manifests move, but the files are no longer applied. Copy them to /var/lib/caravel/server/manifests.";
+                report.add(Section::Warning, manifests.join(&name).display(), message);
+            }
+        }
+    }
+    Ok(())
+}

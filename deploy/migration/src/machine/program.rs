@@ -1,0 +1,68 @@
+//! Runs the machine's programs, and those that k3s bundles.
+
+use crate::installation::{Distribution, Installation};
+use anyhow::{Context as _, Result, ensure};
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::Command;
+
+/// The export of a large image takes the longest.
+const TIMEOUT: Duration = Duration::from_secs(1800);
+
+pub(super) fn command(installation: &Installation, program: &str) -> Command {
+    let mut command = Command::new(program);
+    if installation.distribution == Distribution::K3s {
+        // As in k3s, its own containerd comes first, and its own iptables last.
+        let bundled = installation.root.join("data/current/bin");
+        let mut path = OsString::from(&bundled);
+        path.push(":");
+        path.push(
+            std::env::var_os("PATH").unwrap_or_else(|| "/usr/sbin:/usr/bin:/sbin:/bin".into()),
+        );
+        path.push(":");
+        path.push(bundled.join("aux"));
+        command.env("PATH", path);
+    }
+    command.kill_on_drop(true);
+    command
+}
+
+/// Returns the program's output.
+pub(super) async fn run(
+    installation: &Installation,
+    words: &[&str],
+    input: &str,
+) -> Result<String> {
+    let (program, arguments) = words.split_first().context("no program is named")?;
+    let work = async {
+        let mut child = command(installation, program)
+            .args(arguments)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()?;
+        if let Some(mut stdin) = child.stdin.take() {
+            // A program that exits early explains why in its own output.
+            _ = stdin.write_all(input.as_bytes()).await;
+        }
+        let output = tokio::time::timeout(TIMEOUT, child.wait_with_output()).await??;
+        ensure!(
+            output.status.success(),
+            "{} ({})",
+            String::from_utf8_lossy(&output.stderr).trim(),
+            output.status
+        );
+        anyhow::Ok(String::from_utf8(output.stdout)?)
+    };
+    Box::pin(work)
+        .await
+        .with_context(|| format!("run `{}`", words.join(" ")))
+}
+
+pub(super) fn is_missing(error: &anyhow::Error) -> bool {
+    let cause = error.downcast_ref::<std::io::Error>();
+    cause.is_some_and(|cause| cause.kind() == ErrorKind::NotFound)
+}

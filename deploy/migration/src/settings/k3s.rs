@@ -1,0 +1,242 @@
+//! Merges the settings of a k3s service: its variables, then its files, then its flags.
+
+use super::{Mapping, Settings, append, flags, variables, words};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// Short flags, and the variables that are not named after their keys.
+const ALIASES: [(&str, &str); 10] = [
+    ("c", "config"),
+    ("d", "data-dir"),
+    ("i", "node-ip"),
+    ("o", "write-kubeconfig"),
+    ("s", "server"),
+    ("t", "token"),
+    ("config-file", "config"),
+    ("kubeconfig-group", "write-kubeconfig-group"),
+    ("kubeconfig-mode", "write-kubeconfig-mode"),
+    ("kubeconfig-output", "write-kubeconfig"),
+];
+/// The keys that have a variable. The installer also saves unrelated ones, such as `K3S_VERSION`.
+const VARIABLES: &str = "agent-token agent-token-file config data-dir debug lb-server-port resolv-conf selinux token vpn-auth vpn-auth-file \
+    write-kubeconfig write-kubeconfig-group write-kubeconfig-mode";
+/// The keys that locate the old cluster and its files, which the migration replaces.
+const REPLACED: [&str; 12] = [
+    "cluster-init",
+    "config",
+    "data-dir",
+    "datastore-cafile",
+    "datastore-certfile",
+    "datastore-endpoint",
+    "datastore-keyfile",
+    "node-name",
+    "private-registry",
+    "server",
+    "token-file",
+    "with-node-id",
+];
+
+/// The repeatable flags, besides those that end in `-arg`.
+const LISTS: &str = "cluster-cidr cluster-dns disable node-external-ip node-ip node-label node-taint service-cidr tls-san";
+
+pub(crate) struct Service {
+    pub program: PathBuf,
+    pub is_server: bool,
+    variables: BTreeMap<String, String>,
+    of_variables: Mapping,
+    of_flags: Mapping,
+}
+
+impl Service {
+    /// `unit` is the text of the unit and its drop-ins, and `environment` that of its environment files.
+    pub fn parse(unit: &str, environment: &str) -> Option<Self> {
+        let unit = unit.replace("\\\n", " ");
+        let line = unit
+            .lines()
+            .rev()
+            .find_map(|line| line.trim().strip_prefix("ExecStart="))?;
+        let assignments = unit
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix("Environment="));
+        let mut own = BTreeMap::<String, String>::new();
+        for word in assignments.flat_map(words) {
+            own.extend(
+                word.split_once('=')
+                    .map(|(name, value)| (name.to_owned(), value.to_owned())),
+            );
+        }
+        // In systemd, the files win.
+        own.extend(variables(environment));
+        let variables = own;
+        let expanded = words(line).into_iter().flat_map(|word| {
+            let name = word
+                .strip_prefix('$')
+                .map(|name| name.trim_matches(['{', '}']));
+            match name {
+                Some(name) => words(variables.get(name).map_or("", String::as_str)),
+                None => vec![word.clone()],
+            }
+        });
+        let words = Vec::from_iter(expanded);
+        let role = words
+            .iter()
+            .find(|word| matches!(word.as_str(), "server" | "agent"))?;
+        let mut of_flags = Mapping::new();
+        for (name, value) in flags(&words) {
+            set(&mut of_flags, key_of(&name), scalar(&value));
+        }
+        let mut of_variables = Mapping::new();
+        for (name, value) in &variables {
+            if let Some(name) = name.strip_prefix("K3S_").filter(|_| !value.is_empty()) {
+                let key = key_of(&name.to_lowercase().replace('_', "-"));
+                if VARIABLES.split_whitespace().any(|known| known == key) {
+                    of_variables.insert(key, scalar(value));
+                }
+            }
+        }
+        Some(Self {
+            program: words.first()?.into(),
+            is_server: role == "server",
+            variables,
+            of_variables,
+            of_flags,
+        })
+    }
+
+    pub fn config_file(&self) -> PathBuf {
+        // Only for this key, the variable wins over the flag.
+        let given = self
+            .of_variables
+            .get("config")
+            .or(self.of_flags.get("config"));
+        let given = given.and_then(Value::as_str);
+        given.unwrap_or("/etc/rancher/k3s/config.yaml").into()
+    }
+
+    /// `files` are the texts of the configuration file and its drop-ins, in order.
+    pub fn merge(&self, files: &[String]) -> Result<Mapping, caravel_yaml::Error> {
+        // k3s passes the files' keys as flags, so they win over variables, and a list gets the values of both.
+        let mut merged = self.of_variables.clone();
+        for file in files {
+            let keys: Option<Mapping> = caravel_yaml::from_str(file)?;
+            for (key, value) in keys.unwrap_or_default() {
+                if let Some(key) = key.strip_suffix('+') {
+                    append(&mut merged, key, value);
+                } else {
+                    merged.insert(key, value);
+                }
+            }
+        }
+        for (key, value) in self.of_flags.clone() {
+            set(&mut merged, key, value);
+        }
+        Ok(merged)
+    }
+
+    pub fn settings(self, mut keys: Mapping, registries: Option<&str>) -> Settings {
+        keys.retain(|key, _| !REPLACED.contains(&key.as_str()));
+        keys.extend(registries.map(|path| ("registries".to_owned(), Value::from(path))));
+        // A token's secret still admits new machines. Its hash is that of k3s's CA.
+        for (old, new) in [("token", "server-token"), ("agent-token", "agent-token")] {
+            let token = keys.remove(old).filter(|_| self.is_server);
+            if let Some(token) = token.as_ref().and_then(Value::as_str) {
+                let full = token
+                    .strip_prefix("K10")
+                    .and_then(|rest| rest.rsplit(':').next());
+                keys.insert(new.to_owned(), full.unwrap_or(token).into());
+            }
+        }
+        // In k3s, the API's address follows the node's.
+        let address = keys
+            .get("node-ip")
+            .map(|given| given.get(0).unwrap_or(given));
+        let address = address
+            .and_then(Value::as_str)
+            .and_then(|all| all.split(',').next());
+        if let Some(address) = address.filter(|_| self.is_server).map(Value::from) {
+            keys.entry("advertise-address").or_insert(address);
+        }
+        let mut omitted = Vec::new();
+        let storage = keys.remove("default-local-storage-path");
+        if storage.is_some_and(|path| path != "/var/lib/rancher/k3s/storage") {
+            let remedy = "Existing volumes stay there. For new ones, create a StorageClass with that directory as its nodePath.";
+            omitted.push(("default-local-storage-path".to_owned(), remedy));
+        }
+        let mut environment = self.variables;
+        environment.retain(|name, _| name.to_uppercase().ends_with("_PROXY"));
+        Settings {
+            keys,
+            environment,
+            omitted,
+        }
+    }
+}
+
+/// A repeatable flag adds its value, and any other replaces the earlier one.
+fn set(keys: &mut Mapping, key: String, value: Value) {
+    let is_list = key.ends_with("-arg") || LISTS.split(' ').any(|list| list == key);
+    if is_list && keys.contains_key(&key) {
+        append(keys, &key, value);
+    } else {
+        keys.insert(key, value);
+    }
+}
+
+fn key_of(name: &str) -> String {
+    let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
+    alias.map_or(name, |(_, key)| key).to_owned()
+}
+
+fn scalar(text: &str) -> Value {
+    text.parse().map_or_else(|_| text.into(), Value::Bool)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn flags_variables_and_files_are_merged() {
+        for (command, environment, files, expected) in [
+            (
+                "server \\\n\t'--disable' \\\n\t'traefik' \\\n\t'--disable=servicelb' '--secrets-encryption' \\\n",
+                "",
+                &["disable: [coredns]\ncluster-init: true\nnode-ip: [192.0.2.1]"][..],
+                json!({"disable": ["coredns", "traefik", "servicelb"], "secrets-encryption": true, "node-ip": ["192.0.2.1"], "advertise-address": "192.0.2.1"}),
+            ),
+            (
+                "server",
+                "K3S_TOKEN='K10abc::server:secret'\nK3S_KUBECONFIG_MODE=\"644\"",
+                &[
+                    "tls-san: a\nwrite-kubeconfig-mode: '600'",
+                    "tls-san+: [b]",
+                    "",
+                ],
+                json!({"server-token": "secret", "tls-san": ["a", "b"], "write-kubeconfig-mode": "600"}),
+            ),
+            (
+                "server --kube-apiserver-arg=b=2 --cluster-domain a --cluster-domain b\nEnvironment=\"K3S_TOKEN=a b\" K3S_DEBUG=true",
+                "K3S_DEBUG=false",
+                &["kube-apiserver-arg: a=1"],
+                json!({"kube-apiserver-arg": ["a=1", "b=2"], "cluster-domain": "b", "server-token": "a b", "debug": false}),
+            ),
+            (
+                "agent $EXTRA -d /data",
+                "K3S_URL=https://a:6443\nK3S_TOKEN=secret\nK3S_VERSION=v1\nEXTRA='-i 192.0.2.2'",
+                &[],
+                json!({"node-ip": "192.0.2.2"}),
+            ),
+        ] {
+            let unit = format!(
+                "[Service]\nExecStartPre=-/sbin/modprobe overlay\nExecStart=/opt/bin/k3s \\\n    {command}\n"
+            );
+            let service = Service::parse(&unit, environment).unwrap();
+            assert_eq!(service.program, PathBuf::from("/opt/bin/k3s"));
+            let files = Vec::from_iter(files.iter().map(ToString::to_string));
+            let merged = service.merge(&files).unwrap();
+            assert_eq!(Value::from(service.settings(merged, None).keys), expected);
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Reads kubeadm's settings from the flags of its static pods and of the kubelet.
+//!
+//! A flag that kubeadm does not set by itself becomes an entry of `kube-apiserver-arg` or its siblings, which the configuration file
+//! maps or refuses by name.
+
+use super::{Mapping, Settings, append, flags, variables, words};
+use anyhow::{Context as _, Result};
+use serde_json::{Value, json};
+use x509_parser::extensions::GeneralName;
+
+/// The flags that have a key of another name.
+const RENAMED: [(&str, &str); 6] = [
+    ("advertise-address", "advertise-address"),
+    ("cluster-cidr", "cluster-cidr"),
+    ("node-ip", "node-ip"),
+    ("secure-port", "https-listen-port"),
+    ("service-account-issuer", "service-account-issuer"),
+    ("service-cluster-ip-range", "service-cidr"),
+];
+/// The starts of the flags, as `NAME=VALUE`, with which kubeadm connects the components to each other.
+const WIRING: &str = "allocate-node-cidrs= allow-privileged=true authentication-kubeconfig= authorization-kubeconfig= \
+    bind-address=127.0.0.1 client-ca-file= cluster-name= cluster-signing-cert-file= cluster-signing-key-file= container-runtime-endpoint= \
+    enable-bootstrap-token-auth= encryption-provider-config etcd- hostname-override= kubeconfig= kubelet-client- \
+    kubelet-preferred-address-types= leader-elect= node-labels= pod-infra-container-image= proxy-client- register-with-taints= \
+    requestheader- root-ca-file= service-account-key-file= service-account-private-key-file= service-account-signing-key-file= \
+    tls-cert-file= tls-private-key-file= use-service-account-credentials=";
+/// The flags that ask for what Caravel does anyway, with these values only.
+const DEFAULTS: [&str; 4] = [
+    "authorization-mode=Node,RBAC",
+    "bind-address=0.0.0.0",
+    "controllers=*,bootstrapsigner,tokencleaner",
+    "enable-admission-plugins=NodeRestriction",
+];
+
+/// The texts of the installation's files. Those of a server are empty on a node.
+#[derive(Default)]
+pub(crate) struct Files {
+    pub api_server: String,
+    pub controller_manager: String,
+    pub scheduler: String,
+    pub serving_certificate: String,
+    pub kubelet_config: String,
+    pub kubelet_variables: String,
+}
+
+pub(crate) fn settings(files: &Files) -> Result<Settings> {
+    let mut keys = Mapping::new();
+    for (component, manifest) in [
+        ("kube-apiserver", &files.api_server),
+        ("kube-controller-manager", &files.controller_manager),
+        ("kube-scheduler", &files.scheduler),
+    ] {
+        let pod: Value = caravel_yaml::from_str(manifest)
+            .with_context(|| format!("parse the manifest of {component}"))?;
+        let container = &pod["spec"]["containers"][0];
+        let lists = ["command", "args"].map(|field| container[field].as_array());
+        let words = lists
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter_map(Value::as_str);
+        add_flags(
+            &mut keys,
+            component,
+            &Vec::from_iter(words.map(str::to_owned)),
+        );
+    }
+    for line in variables(&files.kubelet_variables).values() {
+        add_flags(&mut keys, "kubelet", &words(line));
+    }
+    let kubelet: Value = caravel_yaml::from_str(&files.kubelet_config)
+        .context("parse the kubelet's configuration")?;
+    let mut carried = vec![("maxPods", "max-pods")];
+    if !files.api_server.is_empty() {
+        carried.push(("clusterDomain", "cluster-domain"));
+        append(
+            &mut keys,
+            "tls-san",
+            names(&files.serving_certificate).into(),
+        );
+        // kubeadm has none of these, so the cluster keeps the add-ons that it has for them.
+        append(
+            &mut keys,
+            "disable",
+            json!(["ingress", "load-balancer", "local-storage"]),
+        );
+        keys.insert("pod-network".into(), "cni".into());
+        keys.insert("disable-network-policy".into(), true.into());
+    }
+    for (field, key) in carried {
+        keys.extend(
+            kubelet
+                .get(field)
+                .map(|value| (key.to_owned(), value.clone())),
+        );
+    }
+    let remedy = "Only maxPods and clusterDomain are carried over. Add your other changes to Caravel's configuration file.";
+    Ok(Settings {
+        keys,
+        omitted: vec![("/var/lib/kubelet/config.yaml".to_owned(), remedy)],
+        ..Settings::default()
+    })
+}
+
+fn add_flags(keys: &mut Mapping, component: &str, words: &[String]) {
+    for (name, value) in flags(words) {
+        let flag = format!("{name}={value}");
+        let is_wiring = WIRING
+            .split_whitespace()
+            .any(|start| flag.starts_with(start));
+        match RENAMED.iter().find(|(old, _)| *old == name) {
+            Some((_, key @ "service-account-issuer")) => append(keys, key, value.into()),
+            // The controller manager has a `secure-port` too, and comes later.
+            Some((_, key)) => {
+                keys.entry(*key).or_insert(value.into());
+            }
+            None if is_wiring || DEFAULTS.contains(&flag.as_str()) => {}
+            None => append(keys, &format!("{component}-arg"), flag.into()),
+        }
+    }
+}
+
+/// The DNS names and addresses of a certificate.
+fn names(pem: &str) -> Vec<String> {
+    let chain = caravel_auth::certificate::parse_pem(pem);
+    let Some(Ok((_, leaf))) = chain
+        .first()
+        .map(|der| x509_parser::parse_x509_certificate(der))
+    else {
+        return Vec::new();
+    };
+    let Ok(Some(extension)) = leaf.subject_alternative_name() else {
+        return Vec::new();
+    };
+    let names = extension
+        .value
+        .general_names
+        .iter()
+        .filter_map(|name| match name {
+            GeneralName::DNSName(name) => Some((*name).to_owned()),
+            GeneralName::IPAddress(bytes) => {
+                let v4 = <[u8; 4]>::try_from(*bytes).map(std::net::IpAddr::from);
+                let v6 = <[u8; 16]>::try_from(*bytes).map(std::net::IpAddr::from);
+                v4.or(v6).ok().map(|address| address.to_string())
+            }
+            _ => None,
+        });
+    names.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_flags_that_the_user_chose_are_carried_over() {
+        let pod = |flags: &str| format!("spec: {{containers: [{{command: [program, {flags}]}}]}}");
+        let authority = caravel_auth::Authority::create("https://a").unwrap();
+        let issued = authority.issue_server(&["api.example".into()], &[[192, 0, 2, 1].into()]);
+        let files = Files {
+            api_server: pod(
+                "'--authorization-mode=Node,RBAC,Webhook', --etcd-servers=a, --secure-port=8443, --enable-admission-plugins=NodeRestriction",
+            ),
+            controller_manager: pod(
+                "--cluster-cidr=10.244.0.0/16, --bind-address=127.0.0.1, --secure-port=1",
+            ),
+            scheduler: pod("--leader-elect=true"),
+            serving_certificate: issued.unwrap().cert_pem,
+            kubelet_config: "clusterDomain: example\nmaxPods: 50".into(),
+            kubelet_variables:
+                "KUBELET_KUBEADM_ARGS=\"--hostname-override=a --node-ip=192.0.2.1 --v=2\"".into(),
+        };
+        let expected = json!({
+            "cluster-cidr": "10.244.0.0/16", "cluster-domain": "example", "https-listen-port": "8443", "tls-san": ["api.example", "192.0.2.1"],
+            "kube-apiserver-arg": ["authorization-mode=Node,RBAC,Webhook"], "kubelet-arg": ["v=2"], "max-pods": 50, "node-ip": "192.0.2.1",
+            "disable": ["ingress", "load-balancer", "local-storage"], "disable-network-policy": true, "pod-network": "cni",
+        });
+        assert_eq!(Value::from(settings(&files).unwrap().keys), expected);
+        assert!(settings(&Files::default()).unwrap().keys.is_empty());
+    }
+}

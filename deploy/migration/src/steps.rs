@@ -1,0 +1,153 @@
+//! The order of a migration and of its revert, for each role (ADR 102). Pure.
+
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Role {
+    /// The server that exports the objects, and creates the new cluster.
+    FirstServer,
+    Server,
+    Node,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Step {
+    Confirm,
+    ImportImages,
+    AwaitServers,
+    Export,
+    AwaitExport,
+    /// A server that stopped earlier could cost the others the quorum that they need to learn of the export.
+    Release,
+    AwaitCaravel,
+    StopOld,
+    MoveVolumes,
+    AwaitOldServers,
+    StartCaravel,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RevertStep {
+    StopCaravel,
+    ReturnFiles,
+    AwaitMachines,
+    StartOld,
+    Unfreeze,
+}
+
+pub fn forward(role: Role) -> &'static [Step] {
+    use Step::*;
+    match role {
+        Role::FirstServer => &[
+            Confirm,
+            ImportImages,
+            AwaitServers,
+            Export,
+            Release,
+            StopOld,
+            MoveVolumes,
+            AwaitOldServers,
+            StartCaravel,
+        ],
+        Role::Server => &[
+            Confirm,
+            ImportImages,
+            AwaitExport,
+            Release,
+            StopOld,
+            MoveVolumes,
+            AwaitCaravel,
+            StartCaravel,
+        ],
+        Role::Node => &[
+            Confirm,
+            ImportImages,
+            AwaitCaravel,
+            StopOld,
+            MoveVolumes,
+            StartCaravel,
+        ],
+    }
+}
+
+/// Whether `step` may have had an effect: all steps before it are done.
+pub fn has_begun(role: Role, done: &[Step], step: Step) -> bool {
+    let mut earlier = forward(role).iter().take_while(|other| **other != step);
+    earlier.all(|other| done.contains(other))
+}
+
+/// The steps that undo a migration which has completed the steps in `done`.
+pub fn backward(role: Role, done: &[Step]) -> Vec<RevertStep> {
+    let is_server = role != Role::Node;
+    let is_stopped = has_begun(role, done, Step::StopOld);
+    let steps = [
+        (
+            RevertStep::StopCaravel,
+            has_begun(role, done, Step::StartCaravel),
+        ),
+        (RevertStep::ReturnFiles, true),
+        (RevertStep::AwaitMachines, is_stopped),
+        (RevertStep::StartOld, is_stopped),
+        (RevertStep::Unfreeze, is_server),
+    ];
+    let needed = steps.into_iter().filter(|(_, is_needed)| *is_needed);
+    needed.map(|(step, _)| step).collect()
+}
+
+impl Step {
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::Confirm => "Confirming the migration",
+            Self::ImportImages => "Importing containerd's images",
+            Self::AwaitServers => "Waiting for the other servers",
+            Self::Export => "Freezing and exporting the old cluster",
+            Self::AwaitExport => "Waiting for the first server's export",
+            Self::Release => "Telling the servers to stop",
+            Self::AwaitCaravel => "Waiting for Caravel's API",
+            Self::StopOld => "Stopping the old installation and its pods",
+            Self::MoveVolumes => "Moving the local volumes",
+            Self::AwaitOldServers => "Waiting for the old servers to stop",
+            Self::StartCaravel => "Starting Caravel",
+        }
+    }
+}
+
+impl RevertStep {
+    pub fn title(self) -> &'static str {
+        match self {
+            Self::StopCaravel => "Stopping Caravel and its pods",
+            Self::ReturnFiles => "Moving the local volumes back",
+            Self::AwaitMachines => "Waiting for Caravel to stop on all machines",
+            Self::StartOld => "Starting the old installation",
+            Self::Unfreeze => "Unfreezing the old cluster",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::RevertStep::*;
+    use super::*;
+
+    #[test]
+    fn a_revert_undoes_every_step_that_has_begun() {
+        let all = [StopCaravel, ReturnFiles, AwaitMachines, StartOld, Unfreeze];
+        for (role, interrupted, expected) in [
+            (
+                Role::FirstServer,
+                Step::Export,
+                &[ReturnFiles, Unfreeze][..],
+            ),
+            (Role::FirstServer, Step::StopOld, &all[1..]),
+            (Role::FirstServer, Step::StartCaravel, &all[..]),
+            (Role::Server, Step::Release, &[ReturnFiles, Unfreeze]),
+            (Role::Server, Step::AwaitCaravel, &all[1..]),
+            (Role::Node, Step::AwaitCaravel, &[ReturnFiles]),
+            (Role::Node, Step::StartCaravel, &all[..4]),
+        ] {
+            let steps = forward(role).iter().copied();
+            let done = Vec::from_iter(steps.take_while(|step| *step != interrupted));
+            assert_eq!(backward(role, &done), expected, "{role:?} {interrupted:?}");
+        }
+    }
+}

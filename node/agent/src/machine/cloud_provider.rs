@@ -1,0 +1,75 @@
+//! Prepares the Node for a cloud controller manager, and leaves its addresses to it. Pure.
+//!
+//! Upstream: `initialNode` in pkg/kubelet/kubelet_node_status.go, and `NodeAddress` in pkg/kubelet/nodestatus/setters.go.
+
+use std::net::IpAddr;
+
+use caravel_net::node::PROVIDED_NODE_IP;
+use k8s_openapi::api::core::v1::{Node, Taint};
+use serde_json::Value;
+
+/// The cloud controller removes this taint once it has initialized the Node.
+const UNINITIALIZED: &str = "node.cloudprovider.kubernetes.io/uninitialized";
+
+/// Taints a new Node, and tells the cloud controller the node's own addresses.
+pub(super) fn prepare(node: &mut Node, own: &[IpAddr]) {
+    let annotations = node.metadata.annotations.get_or_insert_default();
+    annotations.insert(PROVIDED_NODE_IP.to_owned(), annotation(own));
+    let spec = node.spec.get_or_insert_default();
+    let taints = spec.taints.get_or_insert_default();
+    if !taints.iter().any(|taint| taint.key == UNINITIALIZED) {
+        taints.push(Taint {
+            key: UNINITIALIZED.to_owned(),
+            value: Some("true".to_owned()),
+            effect: "NoSchedule".to_owned(),
+            ..Taint::default()
+        });
+    }
+}
+
+/// Adapts a status patch. `own` has the node's addresses if it has a cloud provider.
+///
+/// The patch keeps its addresses only if the node's own have changed, since the cloud's are then outdated too.
+pub(super) fn adapt(patch: &mut Value, known: &Node, own: Option<&[IpAddr]>) {
+    let wanted = own.map(annotation);
+    let annotations = known.metadata.annotations.as_ref();
+    let current = annotations.and_then(|all| all.get(PROVIDED_NODE_IP));
+    if current != wanted.as_ref() {
+        patch["metadata"]["annotations"][PROVIDED_NODE_IP] = wanted.into();
+    } else if own.is_some()
+        && let Some(status) = patch["status"].as_object_mut()
+    {
+        status.remove("addresses");
+    }
+}
+
+fn annotation(own: &[IpAddr]) -> String {
+    Vec::from_iter(own.iter().map(IpAddr::to_string)).join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_node_leaves_its_addresses_to_the_cloud_until_its_own_change() {
+        let [old, new] = [1, 2].map(|host| [IpAddr::from([192, 0, 2, host])]);
+        let mut prepared = Node::default();
+        prepare(&mut prepared, &old);
+        let plain = Node::default();
+        let untouched = json!({"status": {"addresses": []}});
+        let annotated = |value: Value| json!({"metadata": {"annotations": {PROVIDED_NODE_IP: value}}, "status": {"addresses": []}});
+        for (known, own, expected) in [
+            (&plain, None, untouched.clone()),
+            (&plain, Some(old), annotated(json!("192.0.2.1"))),
+            (&prepared, Some(old), json!({"status": {}})),
+            (&prepared, Some(new), annotated(json!("192.0.2.2"))),
+            (&prepared, None, annotated(Value::Null)),
+        ] {
+            let mut patch = untouched.clone();
+            adapt(&mut patch, known, own.as_ref().map(|own| &own[..]));
+            assert_eq!(patch, expected, "{own:?}");
+        }
+    }
+}
