@@ -7,7 +7,8 @@ import { resolve } from "../src/flow/backend";
 import { contains } from "../src/flow/cidr";
 import { hopsOf, lanesOf, matchesFilter, otherPorts, trafficOf } from "../src/flow/lanes";
 import { type Peer, PROXY, type Target, verdictOf } from "../src/flow/policy";
-import { routeOf } from "../src/flow/routes";
+import { findingOf, routeOf } from "../src/flow/routes";
+import type { Finding } from "../src/overview/finding";
 
 const metadata = { namespace: "n", name: "web" };
 const SERVICE: Service = {
@@ -249,4 +250,14 @@ test("ports are not scanned for each rule", () => {
   );
   assert.equal(lanes.filter((it) => !resolve(it.backend, service, slices).problem).length, numbers.length);
   assert.ok(reads < 10 * numbers.length, `${reads} reads`);
+});
+
+test("an Ingress shows what the servers found about it, but not about its backends", () => {
+  const route = routeOf("Ingress", { metadata });
+  const finding = (name: string, action: Finding["fix"]["action"]): Finding => {
+    const about = { resource: "ingresses.networking.k8s.io", kind: "Ingress", namespace: "n", name };
+    return { severity: "problem", about, reason: "IngressClosed", extent: "", cause: "", fix: { action, to: about } };
+  };
+  assert.equal(findingOf(route, [finding("web", "describe")])?.reason, "IngressClosed");
+  assert.equal(findingOf(route, [finding("web", "follow"), finding("other", "describe")]), undefined);
 });

@@ -3,9 +3,11 @@
 import type { Service } from "kubernetes-types/core/v1";
 import type { NetworkPolicy } from "kubernetes-types/networking/v1";
 import { useContext, useMemo, useState } from "preact/hooks";
+import { review, useReviews } from "../api/access";
 import { useReadable, useRequestIf } from "../api/readable";
 import { type Catalog, type KubeObject, pathOf, PODS, type Resource } from "../api/resources";
 import { clipped, count } from "../format";
+import { PROBLEMS, type Report } from "../overview/finding";
 import { useScope } from "../overview/scope";
 import { listLink, readRoute, type Route as Address } from "../route";
 import { Namespaces } from "../widgets/Namespaces";
@@ -192,6 +194,9 @@ function OfNamespace({
     10,
     query,
   );
+  useReviews(namespace);
+  const mayDiagnose = isProxied && review(namespace, { verb: "list", group: "", resource: "pods" });
+  const diagnosis = useRequestIf<Partial<Report>>(mayDiagnose, pathOf(PODS, namespace), 10, PROBLEMS);
   const others = client.peer && client.peer.namespace !== namespace ? client.policies : [];
   const policies = own.isComplete && others ? [...own.objects, ...others] : undefined;
   const shared = {
@@ -202,6 +207,7 @@ function OfNamespace({
     proxy,
     client: client.peer,
     rates: traffic.data?.rates,
+    findings: diagnosis.data?.findings,
     showsNamespace: namespace !== home,
   };
   return (

@@ -7,6 +7,7 @@ import type { ComponentChildren } from "preact";
 import { type Readable, useReadable, useRequestIf } from "../api/readable";
 import { type Catalog, pathOf, PODS } from "../api/resources";
 import { amount, clipped, count, type Tone } from "../format";
+import type { Finding } from "../overview/finding";
 import { objectLink } from "../route";
 import { Badge } from "../widgets/Badge";
 import { selectorText } from "../workload";
@@ -14,7 +15,7 @@ import { resolve, type Resolved, SERVICE_LABEL } from "./backend";
 import { hopsOf, type Lane, otherPorts, type Rate, type Traffic, trafficOf } from "./lanes";
 import { Pods, Policies } from "./Pods";
 import type { Peer } from "./policy";
-import { ROUTE_KINDS } from "./routes";
+import { findingOf, ROUTE_KINDS } from "./routes";
 
 const ROUTES = 4;
 const RULES = 4;
@@ -30,6 +31,7 @@ interface Props {
   /** The pod that the user has named, in place of the routes. */
   client?: Peer;
   rates?: Rate[];
+  findings?: Finding[];
   showsNamespace: boolean;
 }
 
@@ -51,6 +53,7 @@ export function LaneView({
   proxy,
   client,
   rates,
+  findings,
   showsNamespace,
 }: Props) {
   const { namespace, service: name, port } = lane.backend;
@@ -89,6 +92,7 @@ export function LaneView({
           <Entry
             key={entry.route.object.metadata?.uid}
             {...entry}
+            finding={findingOf(entry.route, findings)}
             traffic={
               rates && hasRate && entry.route.isBuiltIn && entry.route.namespace === namespace
                 ? trafficOf(rates, name, entry.route)
@@ -150,11 +154,12 @@ export function LaneView({
   );
 }
 
-function Entry({ route, rules, traffic }: Lane["entries"][number] & { traffic?: Traffic }) {
+function Entry({ route, rules, traffic, finding }: Lane["entries"][number] & { traffic?: Traffic; finding?: Finding }) {
+  const problem = finding ? `${finding.reason}: ${finding.cause}` : route.problem;
   const percent = (rate: number) => amount((100 * rate) / (traffic?.total ?? NaN), "percent");
   return (
     <div class="source">
-      <Box kind={route.kind} tone={route.problem ? "warn" : ""}>
+      <Box kind={route.kind} tone={finding?.severity === "problem" ? "bad" : problem ? "warn" : ""}>
         <a href={objectLink(ROUTE_KINDS[route.kind], route.object)}>{clipped(route.name)}</a>
         <ul>
           {rules.slice(0, RULES).map(({ hosts: [host = "", ...others], match, share }, index) => (
@@ -166,7 +171,7 @@ function Entry({ route, rules, traffic }: Lane["entries"][number] & { traffic?: 
           ))}
           {rules.length > RULES && <li class="muted">and {count(rules.length - RULES, "more rule")}</li>}
         </ul>
-        {route.problem && <p class="hint">{clipped(route.problem)}</p>}
+        {problem && <p class="hint">{clipped(problem, 400)}</p>}
       </Box>
       <div class={`arrow ${traffic?.serverErrors ? "bad" : ""}`}>
         <div class="above">

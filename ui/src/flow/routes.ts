@@ -3,6 +3,7 @@
 import type { Condition } from "kubernetes-types/meta/v1";
 import type { Ingress, IngressBackend } from "kubernetes-types/networking/v1";
 import type { KubeObject } from "../api/resources";
+import type { Finding } from "../overview/finding";
 
 export const ROUTE_KINDS = {
   Ingress: "ingresses.networking.k8s.io",
@@ -64,6 +65,14 @@ interface GatewayRoute extends KubeObject {
 }
 type Match = NonNullable<NonNullable<NonNullable<GatewayRoute["spec"]>["rules"]>[number]["matches"]>[number];
 
+/** The status with which a route's condition says that some of it is not served. */
+const UNMET: Record<string, string> = {
+  Accepted: "False",
+  ResolvedRefs: "False",
+  PartiallyInvalid: "True",
+  "caravel.io/HostConflict": "True",
+};
+
 /** A CRD may lack its schema, and then a field can hold anything. */
 const objects = <T>(value: T[] | undefined): T[] =>
   Array.isArray(value) ? value.filter((it) => it && typeof it === "object") : [];
@@ -74,6 +83,12 @@ export function routeOf(kind: RouteKind, object: KubeObject): Route {
   const parts =
     kind === "Ingress" ? ofIngress(object as Ingress, namespace) : ofGatewayRoute(object as GatewayRoute, namespace);
   return { kind, namespace, name, object, ...parts };
+}
+
+/** What the servers found wrong with an Ingress itself. A failing backend is shown at its own hop. */
+export function findingOf({ kind, namespace, name }: Route, findings: Finding[] = []): Finding | undefined {
+  const isAbout = ({ about }: Finding) => about.kind === kind && about.namespace === namespace && about.name === name;
+  return findings.find((it) => isAbout(it) && it.fix.action !== "follow");
 }
 
 type Parts = Pick<Route, "isBuiltIn" | "problem" | "rules">;
@@ -134,8 +149,7 @@ function ofGatewayRoute({ spec, status }: GatewayRoute, namespace: string): Part
     .flatMap((it) => objects(it.conditions))
     .find(
       // A missing backend is shown at its own hop.
-      (it) =>
-        ["Accepted", "ResolvedRefs"].includes(it.type) && it.status === "False" && it.reason !== "BackendNotFound",
+      (it) => !!it.status && it.status === UNMET[it.type] && it.reason !== "BackendNotFound",
     );
   const unattached = parents.length === 0 ? "No Gateway has accepted it: check its parentRefs." : undefined;
   return {

@@ -16,6 +16,7 @@ import {
   type Finding,
   type Fix,
   furtherProblems,
+  PROBLEMS,
   type Reference,
   type Report,
   verdictOf,
@@ -33,9 +34,7 @@ const FIXES: Partial<Record<Fix["action"], { label: string; tab?: string }>> = {
 const linkTo = (to: Reference, tab?: string) => objectLink(to.resource, { metadata: to }, tab);
 
 async function diagnose(namespace: string, signal: AbortSignal): Promise<Report> {
-  // A server of an earlier release ignores `report`, and the selector keeps it from sending pods instead.
-  const query = { report: "problems", fieldSelector: "spec.nodeName=caravel.io/none" };
-  const report = await request<Report | { items: unknown }>(pathOf(PODS, namespace), { query, signal });
+  const report = await request<Report | { items: unknown }>(pathOf(PODS, namespace), { query: PROBLEMS, signal });
   if ("findings" in report) return report;
   throw new ApiError(404, "Problems are listed once all servers are upgraded.");
 }

@@ -23,6 +23,9 @@ export interface Finding {
   fix: Fix;
 }
 
+/** The query for a `Report`. A server of an earlier release ignores `report`, and the selector keeps it from sending pods. */
+export const PROBLEMS = { report: "problems", fieldSelector: "spec.nodeName=caravel.io/none" };
+
 export interface Report {
   findings: Finding[];
   omitted: number;
