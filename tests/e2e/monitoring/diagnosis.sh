@@ -86,7 +86,7 @@ fault() { expected+=("$1") && "${@:2}"; } # PATTERN COMMAND...
   fault 'Ingress default/service: ServiceNotFound' ingress service absent 80
   fault 'Ingress default/port: .*no port 81' ingress port backend 81
   fault 'Ingress default/bad-gateway: .*5xx' ingress bad-gateway closed-port 80
-  fault 'Ingress default/class: .*traefik' ingress class backend 80 'ingressClassName: traefik'
+  fault 'Ingress default/class: .*haproxy' ingress class backend 80 'ingressClassName: haproxy'
   fault 'Ingress default/tls: .*Secret absent' ingress tls backend 80 'ingressClassName: caravel, tls: [{hosts: [tls.test], secretName: absent}]'
   fault 'ValidatingWebhookConfiguration dead is failing' object admissionregistration.k8s.io/v1 ValidatingWebhookConfiguration dead \
     'webhooks: [{name: dead.example.com, sideEffects: None, admissionReviewVersions: [v1], clientConfig: {service: {namespace: default, name: absent}},
