@@ -14,6 +14,7 @@
 //! Upstream: the default admission plugins of kube-apiserver.
 
 pub(crate) mod allocate;
+mod bootstrap_token;
 mod certificates;
 mod definition;
 mod devices;

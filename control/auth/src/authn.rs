@@ -4,6 +4,7 @@
 //! `apiserver/pkg/authentication/request/{x509,bearertoken,headerrequest,websocket}` and the service-account validator.
 
 use crate::authority::Authority;
+use crate::bootstrap_token::{self, BootstrapToken};
 use crate::certificate::UID_ATTRIBUTE;
 use crate::impersonation::unescape;
 use crate::revocation::{MACHINE_EXTRA, Machine, NODE_EXTRA};
@@ -41,13 +42,14 @@ pub enum AuthnError {
     Subprotocol(&'static str),
 }
 
-/// Looks up the objects that a service account token is bound to. `None` means that the object does not exist.
+/// Looks up the objects that a token depends on. `None` means that the object does not exist.
 pub trait IdentityView {
     fn service_account_uid(&self, namespace: &str, name: &str) -> Option<String>;
     /// The pod's uid and, if it is being deleted, since when (seconds since 1970).
     fn pod(&self, namespace: &str, name: &str) -> Option<BoundObject>;
     fn secret(&self, namespace: &str, name: &str) -> Option<BoundObject>;
     fn node(&self, name: &str) -> Option<BoundObject>;
+    fn bootstrap_token(&self, id: &str) -> Option<BootstrapToken>;
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -61,6 +63,7 @@ pub struct BoundObject {
 pub enum Method {
     Certificate,
     ServiceAccountToken,
+    BootstrapToken,
     FrontProxy,
     Anonymous,
 }
@@ -142,6 +145,20 @@ impl Authenticator {
         view: &dyn IdentityView,
     ) -> Result<Authenticated, AuthnError> {
         let tokens = self.authority.tokens();
+        if let Some((id, secret)) = bootstrap_token::parse(token) {
+            // Such a token is valid only for the API server itself.
+            let mut own = tokens.default_audiences().to_vec();
+            own.retain(|audience| audiences.is_empty() || audiences.contains(audience));
+            let user = view
+                .bootstrap_token(id)
+                .filter(|stored| stored.has_secret(secret) && !own.is_empty())
+                .and_then(|stored| stored.user(caravel_api::time::now()));
+            return Ok(Authenticated {
+                user: user.ok_or(AuthnError::UnknownToken)?,
+                method: Method::BootstrapToken,
+                audiences: own,
+            });
+        }
         let claims = tokens.verify(token, self.now())?;
         let wanted = if audiences.is_empty() {
             tokens.api_audiences(&claims)
@@ -386,210 +403,4 @@ fn token_user(claims: &Claims) -> UserInfo {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::token::{Bound, TokenSpec};
-
-    struct View(&'static str, Option<u64>);
-    impl IdentityView for View {
-        fn service_account_uid(&self, _: &str, name: &str) -> Option<String> {
-            (name == "sa").then(|| "su".into())
-        }
-        fn pod(&self, _: &str, _: &str) -> Option<BoundObject> {
-            (!self.0.is_empty()).then(|| BoundObject {
-                uid: self.0.into(),
-                deleted: self.1,
-            })
-        }
-        fn secret(&self, _: &str, _: &str) -> Option<BoundObject> {
-            None
-        }
-        fn node(&self, _: &str) -> Option<BoundObject> {
-            None
-        }
-    }
-
-    fn now() -> u64 {
-        caravel_host::clock::machine()
-            .duration_since(SystemTime::UNIX_EPOCH)
-            .unwrap()
-            .as_secs()
-    }
-
-    #[test]
-    fn certificates_name_users_and_foreign_ones_are_refused() {
-        let authority = Arc::new(Authority::create(crate::authority::DEFAULT_ISSUER).unwrap());
-        let other = Authority::create(crate::authority::DEFAULT_ISSUER).unwrap();
-        let authenticator = Authenticator::new(authority.clone()).unwrap();
-        let view = View("", None);
-        let admin = crate::certificate::parse_pem(&authority.issue_admin().unwrap().cert_pem);
-        let found = authenticator
-            .authenticate(&HeaderMap::new(), &admin, &view)
-            .unwrap()
-            .unwrap();
-        assert_eq!(found.user.name, "kubernetes-admin");
-        assert_eq!(
-            found.user.groups,
-            ["system:masters", "system:authenticated"]
-        );
-        let credential = &found.user.extra[CREDENTIAL][0];
-        assert_eq!(credential.len(), "X509SHA256=".len() + 64, "{credential}");
-        let foreign = crate::certificate::parse_pem(&other.issue_admin().unwrap().cert_pem);
-        assert!(
-            authenticator
-                .authenticate(&HeaderMap::new(), &foreign, &view)
-                .is_err()
-        );
-        assert!(
-            authenticator
-                .authenticate(&HeaderMap::new(), &[], &view)
-                .unwrap()
-                .is_none()
-        );
-        // A front proxy's certificate is not a user itself, and no other certificate may set the `X-Remote-*` headers.
-        let proxy =
-            crate::certificate::parse_pem(&authority.issue_front_proxy_client().unwrap().cert_pem);
-        assert!(
-            authenticator
-                .authenticate(&HeaderMap::new(), &proxy, &view)
-                .is_err()
-        );
-        let mut headers = HeaderMap::new();
-        headers.insert("x-remote-user", "jane".parse().unwrap());
-        let jane = authenticator
-            .authenticate(&headers, &proxy, &view)
-            .unwrap()
-            .unwrap();
-        assert_eq!(
-            (jane.user.name.as_str(), jane.method),
-            ("jane", Method::FrontProxy)
-        );
-        assert!(jane.user.in_group(AUTHENTICATED));
-        let mut unknown = HeaderMap::new();
-        unknown.insert("x-remote-user", "system:anonymous".parse().unwrap());
-        unknown.insert("x-remote-group", UNAUTHENTICATED.parse().unwrap());
-        let unknown = authenticator.authenticate(&unknown, &proxy, &view);
-        assert_eq!(unknown.unwrap().unwrap().user, UserInfo::anonymous());
-        assert_eq!(
-            authenticator
-                .authenticate(&headers, &admin, &view)
-                .unwrap()
-                .unwrap()
-                .user
-                .name,
-            "kubernetes-admin"
-        );
-    }
-
-    #[test]
-    fn tokens_are_invalid_once_their_bound_object_is_deleted() {
-        let authority = Arc::new(Authority::create(crate::authority::DEFAULT_ISSUER).unwrap());
-        let authenticator = Authenticator::new(authority.clone()).unwrap();
-        let spec = TokenSpec {
-            namespace: "ns".into(),
-            service_account: "sa".into(),
-            uid: "su".into(),
-            audiences: vec![],
-            ttl: 600,
-            bound: Some(Bound::Pod {
-                name: "p".into(),
-                uid: "pu".into(),
-                node: None,
-            }),
-        };
-        let token = authority.tokens().issue(&spec, now()).unwrap().token;
-        let mut headers = HeaderMap::new();
-        headers.insert("authorization", format!("Bearer {token}").parse().unwrap());
-        let cases = [
-            (View("pu", None), true),
-            (View("pu", Some(now() - 10)), true),
-            (View("pu", Some(now() - 100)), false),
-            (View("other", None), false),
-            (View("", None), false),
-        ];
-        for (view, lives) in cases {
-            assert_eq!(
-                authenticator.authenticate(&headers, &[], &view).is_ok(),
-                lives,
-                "{:?} {:?}",
-                view.0,
-                view.1
-            );
-        }
-        assert!(
-            authenticator
-                .authenticate_token(&token, &["vault".into()], &View("pu", None))
-                .is_err()
-        );
-        let (wrong, foreign) = (
-            TokenSpec {
-                uid: "old".into(),
-                ..spec.clone()
-            },
-            TokenSpec {
-                service_account: "nobody".into(),
-                ..spec
-            },
-        );
-        for bad in [wrong, foreign] {
-            let token = authority.tokens().issue(&bad, now()).unwrap().token;
-            assert!(
-                authenticator
-                    .authenticate_token(&token, &[], &View("pu", None))
-                    .is_err()
-            );
-        }
-        headers.insert("authorization", "Bearer nonsense".parse().unwrap());
-        assert!(
-            authenticator
-                .authenticate(&headers, &[], &View("pu", None))
-                .is_err()
-        );
-    }
-
-    #[test]
-    fn tokens_outlive_a_change_of_the_issuer() {
-        let authority = Arc::new(Authority::create("default").unwrap());
-        let authenticator = Authenticator::new(authority.clone()).unwrap();
-        let list = |text: &str| Vec::from_iter(text.split_whitespace().map(str::to_owned));
-        let configure = |issuers| {
-            let config = crate::token::IssuerConfig {
-                issuers: list(issuers),
-                jwks_uri: None,
-            };
-            authority.set_issuer(&config).unwrap();
-            authority.replace(&authority.to_pem()).unwrap();
-        };
-        for (before, audiences, after, issuer, accepted) in [
-            ("", "", "a", "default", Some("default")),
-            ("a", "", "b", "a", Some("a")),
-            ("a", "", "", "a", Some("a")),
-            ("b a", "", "b a", "b", Some("b a")),
-            ("a", "default", "a", "a", Some("default")),
-            ("b", "a", "b", "b", None),
-            ("a", "cloud", "a", "a", None),
-        ] {
-            configure(before);
-            let spec = TokenSpec {
-                namespace: "ns".into(),
-                service_account: "sa".into(),
-                uid: "su".into(),
-                audiences: list(audiences),
-                ttl: 600,
-                bound: None,
-            };
-            let token = authority.tokens().issue(&spec, now()).unwrap().token;
-            configure(after);
-            assert_eq!(
-                authority.tokens().verify(&token, now()).unwrap().iss,
-                issuer
-            );
-            let found = authenticator.authenticate_token(&token, &[], &View("", None));
-            assert_eq!(
-                found.ok().map(|value| value.audiences),
-                accepted.map(list),
-                "{before} to {after}"
-            );
-        }
-    }
-}
+mod tests;

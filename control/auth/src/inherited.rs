@@ -110,6 +110,9 @@ mod tests {
             let uid = self.0.to_owned();
             Some(BoundObject { uid, deleted: None })
         }
+        fn bootstrap_token(&self, _: &str) -> Option<crate::bootstrap_token::BootstrapToken> {
+            None
+        }
         fn node(&self, _: &str) -> Option<BoundObject> {
             None
         }

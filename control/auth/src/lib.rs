@@ -12,6 +12,7 @@ pub mod attributes;
 pub mod authn;
 pub mod authority;
 pub mod authz;
+pub mod bootstrap_token;
 pub mod certificate;
 mod encoding;
 pub mod escalation;

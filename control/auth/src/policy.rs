@@ -9,6 +9,7 @@ use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, PolicyRule, Ro
 
 pub mod aggregate;
 pub mod controllers;
+pub mod kubeadm;
 pub mod roles;
 mod table;
 

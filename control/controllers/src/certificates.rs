@@ -6,6 +6,7 @@ use std::time::Duration;
 use caravel_auth::Attributes;
 use caravel_registry::certificates::x509::Request;
 
+mod bootstrap;
 pub mod cleaner;
 pub mod signing;
 
@@ -20,6 +21,8 @@ pub trait Issuer: Send + Sync {
         lifetime: Duration,
     ) -> Result<String, String>;
     fn allows(&self, attributes: &Attributes<'_>) -> bool;
+    /// Whether no joining machine may have this node name, for example because it is a server's.
+    fn reserves(&self, node: &str) -> bool;
 }
 
 impl fmt::Debug for dyn Issuer {

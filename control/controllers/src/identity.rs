@@ -2,6 +2,8 @@
 //! aggregated ClusterRoles.
 
 pub mod account_token;
+pub mod bootstrap_token;
 pub mod cluster_roles;
+pub mod kubeadm;
 pub mod root_ca;
 pub mod service_account;

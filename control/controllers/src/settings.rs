@@ -27,6 +27,10 @@ pub struct Settings {
     pub issuer: Option<Arc<dyn Issuer>>,
     /// The ranges from which the nodes' pod CIDRs are allocated.
     pub cluster_cidr: Cidrs,
+    /// The values that kubelets which join with kubeadm get.
+    pub service_cidr: Cidrs,
+    pub cluster_domain: String,
+    pub api_address: Option<IpAddr>,
     /// Prefix length of one node's IPv4 pod CIDR. Its IPv6 one is a /64.
     pub node_mask: u8,
     /// A node that has not renewed its Lease for this long is unreachable (`--node-monitor-grace-period`).
@@ -91,6 +95,9 @@ impl Default for Settings {
             token_key_id: None,
             issuer: None,
             cluster_cidr: IpNet::V4(Ipv4Net::new_assert([10, 42, 0, 0].into(), 16)).into(),
+            service_cidr: IpNet::V4(Ipv4Net::new_assert([10, 43, 0, 0].into(), 16)).into(),
+            cluster_domain: "cluster.local".to_owned(),
+            api_address: None,
             node_mask: 24,
             node_grace_seconds: 50,
             node_period_seconds: 5,

@@ -236,6 +236,9 @@ fn controller_settings(
     Settings {
         signer: Some(Signer(Arc::new(sign))),
         cluster_cidr: config.cluster.cluster_cidr,
+        service_cidr: config.cluster.service_cidr,
+        cluster_domain: config.cluster.cluster_domain.clone(),
+        api_address: config.cluster.api_address,
         acme: config.acme.is_some(),
         api: Some(ApiService {
             ip: config.kubernetes_ip(),

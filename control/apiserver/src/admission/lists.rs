@@ -59,6 +59,7 @@ const MUTATE: &[(&str, Plugin)] = &[
 const ALLOCATE: &[Rule] = &[
     storage::phase_time,
     super::certificates::admit,
+    super::bootstrap_token::enable,
     legacy_token::create_secret,
     allocate::admit,
     ingress_claims::record,

@@ -5,6 +5,8 @@
 
 use caravel_api::{Kind, ObjectMetaExt};
 use caravel_auth::authn::BoundObject;
+use caravel_auth::bootstrap_token::{self, BootstrapToken};
+use caravel_auth::join::SECRET_NAMESPACE;
 use caravel_auth::rbac::{subject_terms, user_terms};
 use caravel_auth::{IdentityView, NodeView, RbacView, UserInfo};
 use caravel_store::{Entry, Index, Snapshot};
@@ -159,5 +161,10 @@ impl IdentityView for View<'_> {
 
     fn node(&self, name: &str) -> Option<BoundObject> {
         self.bound::<Node>("", name)
+    }
+
+    fn bootstrap_token(&self, id: &str) -> Option<BootstrapToken> {
+        let secret = self.get::<Secret>(SECRET_NAMESPACE, &bootstrap_token::secret_name(id))?;
+        BootstrapToken::from_secret(&secret)
     }
 }

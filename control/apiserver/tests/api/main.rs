@@ -7,6 +7,7 @@ mod allocations;
 mod apply;
 mod ask;
 mod audit;
+mod bootstrap_tokens;
 mod cached_updates;
 mod computed;
 mod costs;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use caravel_api::{ObjectName, time};
+use caravel_auth::bootstrap_token::USER_PREFIX;
 use caravel_auth::certificate::LEAF_VALIDITY;
 use caravel_auth::{Attributes, UserInfo};
 use caravel_registry::certificates::signers;
@@ -14,7 +15,7 @@ use k8s_openapi::api::certificates::v1::{
     CertificateSigningRequest, CertificateSigningRequestCondition, CertificateSigningRequestSpec,
 };
 
-use super::Issuer;
+use super::{Issuer, bootstrap};
 use crate::cluster::Cluster;
 use crate::engine::action::{Action, Plan};
 use crate::engine::controller::{Controller, ReconcileContext, itself, on};
@@ -55,7 +56,8 @@ fn reconcile(
         return Ok(plan);
     }
     let request = Request::from_pem(&spec.request.0)
-        .and_then(|request| signers::check(signer, &request, usages).map(|()| request));
+        .and_then(|request| signers::check(signer, &request, usages).map(|()| request))
+        .and_then(|request| check_requester(spec).map(|()| request));
     let mut next = (*object).clone();
     if has("Approved") {
         let requested = spec
@@ -70,20 +72,35 @@ fn reconcile(
         }
         plan.push(Action::update_status(&next));
     } else if let (Ok(request), signers::KUBELET_CLIENT) = (request, signer) {
-        match approval(spec, &request, issuer) {
-            Some(what) => {
-                add(
-                    &mut next,
-                    "Approved",
-                    "AutoApproved",
-                    format!("Auto approving {what} certificate after SubjectAccessReview."),
-                );
-                plan.push(Action::approve(&next));
-            }
-            None => plan.again(time::after(context.now, RETRY)),
+        let Some(what) = approval(spec, &request, issuer) else {
+            plan.again(time::after(context.now, RETRY));
+            return Ok(plan);
+        };
+        let user = spec.username.as_deref().unwrap_or_default();
+        let node = signers::node_name(&request).unwrap_or_default();
+        let denial = match user.strip_prefix(USER_PREFIX) {
+            Some(id) => bootstrap::denial(cluster, issuer, id, node, context.now)?,
+            None => None,
+        };
+        if let Some(why) = denial {
+            let message = format!("node {node:?}: {why}");
+            add(&mut next, "Denied", "BootstrapDenied", message);
+        } else {
+            let message = format!("Auto approving {what} certificate after SubjectAccessReview.");
+            add(&mut next, "Approved", "AutoApproved", message);
         }
+        plan.push(Action::approve(&next));
     }
     Ok(plan)
+}
+
+/// A bootstrap token gets no serving certificate, since it could name any node. Admission keeps a node to its own name.
+fn check_requester(spec: &CertificateSigningRequestSpec) -> Result<(), String> {
+    let user = spec.username.as_deref().unwrap_or_default();
+    if spec.signer_name == signers::KUBELET_SERVING && user.starts_with(USER_PREFIX) {
+        return Err("a bootstrap token cannot request a serving certificate".to_owned());
+    }
+    Ok(())
 }
 
 /// Describes the kubelet certificate if the requester is authorized to get it without manual approval.
@@ -146,6 +163,10 @@ mod tests {
         fn allows(&self, attributes: &Attributes<'_>) -> bool {
             attributes.user.in_group(attributes.subresource)
         }
+
+        fn reserves(&self, node: &str) -> bool {
+            node == "server"
+        }
     }
 
     #[tokio::test]
@@ -197,6 +218,62 @@ mod tests {
                 None => Some("nothing"),
             };
             assert_eq!(outcome, Some(expected), "{signer} {user} {right} {state}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_machine_obtains_no_identity_that_is_in_use() {
+        use signers::{KUBELET_CLIENT, KUBELET_SERVING};
+        let settings = Settings {
+            issuer: Some(std::sync::Arc::new(Fake)),
+            ..Settings::default()
+        };
+        #[rustfmt::skip]
+        let cases = [
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "new", "AutoApproved"),
+            (KUBELET_CLIENT, "system:bootstrap:former", "new", "was deleted"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "taken", "exists"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "lost", "was revoked"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "server", "reserved"),
+            (KUBELET_SERVING, "system:bootstrap:abcdef", "taken", "cannot request"),
+            (KUBELET_SERVING, "system:node:taken", "taken", "c2lnbmVk"),
+        ];
+        for (signer, user, node, expected) in cases {
+            let serves = signer == KUBELET_SERVING;
+            let names = Vec::from_iter(serves.then(|| node.to_owned()));
+            let mut params = rcgen::CertificateParams::new(names).unwrap();
+            let subject = &mut params.distinguished_name;
+            subject.push(DnType::CommonName, format!("system:node:{node}"));
+            subject.push(DnType::OrganizationName, "system:nodes");
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
+            let pem = params.serialize_request(&key).unwrap().pem().unwrap();
+            let (usage, state) = if serves {
+                ("server auth", "Approved")
+            } else {
+                ("client auth", "Other")
+            };
+            let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "r"},
+                "spec": {"request": ByteString(pem.into()), "signerName": signer, "usages": [usage, "digital signature"], "username": user, "groups": ["nodeclient"]},
+                "status": {"conditions": [{"type": state, "status": "True"}]}});
+            let objects = [
+                request.to_string(),
+                crate::identity::bootstrap_token::tests::token(""),
+                "{apiVersion: v1, kind: Node, metadata: {name: taken}}".to_owned(),
+            ];
+            let (store, _) = cluster(&objects).await;
+            let record = json!({"metadata": {"name": "lost", "uid": "new"}}).to_string();
+            let record = caravel_api::Encoded::new(record).unwrap();
+            let revocation =
+                caravel_store::Txn::create(caravel_auth::revocation::key("lost"), record);
+            store.commit(revocation).await.unwrap();
+            let plan = decide(&CONTROLLER, &store.snapshot(), "r", &settings);
+            let written = match plan.actions.first() {
+                Some(Action::UpdateStatus { object, .. }) => object.to_value(),
+                Some(Action::Approve { object, .. }) => object.clone(),
+                _ => panic!("{plan}"),
+            };
+            let status = written["status"].to_string();
+            assert!(status.contains(expected), "{user} as {node}: {status}");
         }
     }
 }

@@ -51,3 +51,15 @@ kind: Pod
 metadata: {name: tainted, namespace: a}
 spec: {nodeName: app001, containers: [{name: c, image: v1}], resourceClaims: [{name: gpu, resourceClaimName: tainted}]}
 status: {phase: Running, conditions: [{type: Ready, status: "True"}]}
+---
+apiVersion: v1
+kind: Secret
+type: bootstrap.kubernetes.io/token
+metadata: {name: bootstrap-token-abcdef, namespace: kube-system, annotations: {caravel.io/bootstrap-token-enabled: "true"}}
+data:
+  token-id: YWJjZGVm
+  token-secret: MDEyMzQ1Njc4OWFiY2RlZg==
+  expiration: MjAyNi0wMS0wMlQwMDowMDowMFo= # 2026-01-02T00:00:00Z
+  usage-bootstrap-authentication: dHJ1ZQ==
+  usage-bootstrap-signing: dHJ1ZQ==
+  auth-extra-groups: c3lzdGVtOmJvb3RzdHJhcHBlcnM6a3ViZWFkbTpkZWZhdWx0LW5vZGUtdG9rZW4= # kubeadm's

@@ -146,6 +146,10 @@ impl Issuer for FakeIssuer {
     fn allows(&self, _: &Attributes<'_>) -> bool {
         true
     }
+
+    fn reserves(&self, _: &str) -> bool {
+        false
+    }
 }
 
 /// Checks `rule` while all objects are created, expire and terminate. Every controller must write in that time.

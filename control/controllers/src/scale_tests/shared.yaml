@@ -83,3 +83,5 @@ metadata: {name: fenced, namespace: kube-node-lease, annotations: {caravel.io/fe
 spec: {holderIdentity: fenced, renewTime: "1970-01-01T00:00:01.000000Z"}
 ---
 {apiVersion: v1, kind: Pod, metadata: {name: fenced, namespace: a}, spec: {nodeName: fenced, containers: [{name: c, image: v1}]}}
+---
+{apiVersion: v1, kind: Secret, type: bootstrap.kubernetes.io/token, metadata: {name: bootstrap-token-unused, namespace: kube-system}}

@@ -55,6 +55,18 @@ impl Issuer for ClusterIssuer {
     fn allows(&self, attributes: &Attributes<'_>) -> bool {
         self.api.allows(attributes)
     }
+
+    fn reserves(&self, node: &str) -> bool {
+        let claim = Claim {
+            node,
+            addresses: &[],
+            is_local: false,
+            from: None,
+            known: false,
+        };
+        !names::dns_subdomain(node).is_empty()
+            || claims::granted(&claim, &self.join.others(None, &[], &[])).is_err()
+    }
 }
 
 fn may_serve(request: &Request, others: &InUse) -> Result<(), String> {

@@ -1,10 +1,11 @@
-//! Revokes a machine: one transaction stores the revocation, and deletes its Node, every join token and every
-//! chosen secret (ADR 74).
+//! Revokes a machine: one transaction stores the revocation, and deletes its Node, every join token and
+//! bootstrap token, and every chosen secret (ADR 74).
 //!
 //! The deletions bypass finalizers and webhooks, since the machine may control both.
 
 use super::secret_records;
 use caravel_api::{Encoded, KeyRange, Kind as _, generate, names};
+use caravel_auth::bootstrap_token::{self, BootstrapToken};
 use caravel_auth::join::{self, JoinToken, SECRET_NAMESPACE, Scope, StoredToken, secret_name};
 use caravel_auth::revocation::{PREFIX, key};
 use caravel_peers::membership::Membership;
@@ -103,7 +104,7 @@ fn plan(
     let secrets = snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
     let mut tokens = Vec::from_iter(secrets.filter_map(|secret| StoredToken::from_secret(&secret)));
     tokens.sort_by_key(|token| token.scope == Scope::Any);
-    let join_tokens = Vec::from_iter(tokens.iter().map(|token| token.id.clone()));
+    let mut join_tokens = Vec::from_iter(tokens.iter().map(|token| token.id.clone()));
     tokens.retain(|token| token.scope == Scope::Any);
     // Its Secret may have been deleted already.
     let own_token = own_token.filter(|token| !covers(snapshot, token));
@@ -132,8 +133,14 @@ fn plan(
         object: Encoded::new(record.to_string())
             .map_err(|error| Status::internal(error.to_string()))?,
     };
-    let secret = |id: &String| Secret::resource_type().key(SECRET_NAMESPACE, &secret_name(id));
-    let deleted = join_tokens.iter().map(secret).chain([node]);
+    let mut secret_names = Vec::from_iter(join_tokens.iter().map(|id| secret_name(id)));
+    let secrets = snapshot.all::<Secret>(Some(SECRET_NAMESPACE)).flatten();
+    for token in secrets.filter_map(|secret| BootstrapToken::from_secret(&secret)) {
+        secret_names.push(bootstrap_token::secret_name(&token.id));
+        join_tokens.push(token.id);
+    }
+    let secret = |name: &String| Secret::resource_type().key(SECRET_NAMESPACE, name);
+    let deleted = secret_names.iter().map(secret).chain([node]);
     let delete = |key| Change::Delete {
         key,
         expect: Expect::Any,
@@ -263,5 +270,23 @@ mod tests {
         let uid = machine_uid(&snapshot, "a").unwrap();
         assert_eq!(uid, "0f0e0d0c-1111-4222-8333-444444444444");
         assert!(covers(&snapshot, &token("static")));
+    }
+
+    #[tokio::test]
+    async fn a_revocation_deletes_bootstrap_tokens() {
+        let store = Store::memory().await.unwrap();
+        let (_, secret) = bootstrap_token::create(None, "");
+        let name = secret.metadata.name.as_deref().unwrap();
+        let key = Secret::resource_type().key(SECRET_NAMESPACE, name);
+        let encoded = Encoded::new(caravel_codec::to_vec(&secret)).unwrap();
+        store
+            .commit(Txn::create(key.clone(), encoded))
+            .await
+            .unwrap();
+        let (txns, _) = plan(&store.snapshot(), &request("a", true), None).unwrap();
+        for txn in txns {
+            store.commit(txn).await.unwrap();
+        }
+        assert!(store.snapshot().entry(&key).is_none());
     }
 }

@@ -1,0 +1,40 @@
+//! The roles and bindings that `kubeadm join` needs, under kubeadm's names. They are not part of the default policy (ADR 107).
+
+use super::Bootstrap;
+use super::table::{binding, cluster_binding, cluster_role, role};
+use crate::bootstrap_token::KUBEADM_GROUP;
+
+const REQUESTS: &str = "system:certificates.k8s.io:certificatesigningrequests";
+
+pub fn policy() -> Bootstrap {
+    let tokens = format!("group:{KUBEADM_GROUP}");
+    let nodes = "group:system:nodes";
+    let both = format!("{tokens} {nodes}");
+    #[rustfmt::skip] // a table
+    let readers = [
+        ("kube-public", "kubeadm:bootstrap-signer-clusterinfo", "configmaps [cluster-info]", "user:system:anonymous"),
+        ("kube-system", "kubeadm:nodes-kubeadm-config", "configmaps [kubeadm-config]", both.as_str()),
+        ("kube-system", "kubeadm:kubelet-config", "configmaps [kubelet-config]", both.as_str()),
+    ];
+    #[rustfmt::skip] // a table
+    let cluster_role_bindings = vec![
+        cluster_binding("kubeadm:get-nodes", "kubeadm:get-nodes", &tokens),
+        cluster_binding("kubeadm:kubelet-bootstrap", "system:node-bootstrapper", &tokens),
+        cluster_binding("kubeadm:node-autoapprove-bootstrap", &format!("{REQUESTS}:nodeclient"), &tokens),
+        cluster_binding("kubeadm:node-autoapprove-certificate-rotation", &format!("{REQUESTS}:selfnodeclient"), nodes),
+    ];
+    Bootstrap {
+        cluster_roles: vec![cluster_role(
+            "kubeadm:get-nodes",
+            &[],
+            &[("get", "core", "nodes")],
+        )],
+        cluster_role_bindings,
+        roles: readers
+            .map(|(namespace, name, object, _)| role(namespace, name, &[("get", "core", object)]))
+            .into(),
+        role_bindings: readers
+            .map(|(namespace, name, _, subjects)| binding(namespace, name, name, subjects))
+            .into(),
+    }
+}

@@ -1,0 +1,40 @@
+//! Decides whether a request that was made with a bootstrap token may be approved automatically (ADR 107).
+//!
+//! Upstream approves it for any node name, so that a token obtains the Secrets of any node.
+
+use caravel_api::{Kind as _, ObjectName};
+use caravel_auth::bootstrap_token::{BootstrapToken, secret_name};
+use caravel_auth::join::SECRET_NAMESPACE;
+use caravel_auth::revocation;
+use caravel_store::Undecodable;
+use jiff::Timestamp;
+use k8s_openapi::api::core::v1::{Node, Secret};
+
+use super::Issuer;
+use crate::cluster::Cluster;
+
+/// Returns why the token `id` must not obtain the identity of `node`.
+pub(super) fn denial(
+    cluster: &Cluster,
+    issuer: &dyn Issuer,
+    id: &str,
+    node: &str,
+    now: Timestamp,
+) -> Result<Option<&'static str>, Undecodable> {
+    let secret = cluster.get::<Secret>(&ObjectName::new(SECRET_NAMESPACE, secret_name(id)))?;
+    let token = secret.and_then(|secret| BootstrapToken::from_secret(&secret));
+    Ok(if token.and_then(|token| token.user(now)).is_none() {
+        Some("the bootstrap token has expired or was deleted: join with a new one")
+    } else if cluster.entry(&revocation::key(node)).is_some() {
+        Some("a machine of this name was revoked: join with another --node-name")
+    } else if cluster
+        .entry(&Node::resource_type().key("", node))
+        .is_some()
+    {
+        Some("a Node of this name exists: delete it, or join with another --node-name")
+    } else if issuer.reserves(node) {
+        Some("this node name is invalid, reserved or a server's: join with another --node-name")
+    } else {
+        None
+    })
+}

@@ -1,0 +1,220 @@
+//! Creates the objects that `kubeadm join` reads, once a bootstrap token of kubeadm's group exists (ADR 107).
+//!
+//! ```text
+//! 1. the roles, their bindings, and the ConfigMap kubelet-config
+//! 2. the ConfigMap kubeadm-config. While it exists, the objects of step 1 may be changed or deleted.
+//! 3. the ConfigMap cluster-info, whose address and CA are kept current while it has our label
+//! ```
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use caravel_api::{Kind, ObjectMetaExt as _, ObjectName, release};
+use caravel_auth::bootstrap_token::{KUBEADM_GROUP, KUBECONFIG_KEY, discovery_kubeconfig};
+use caravel_store::Undecodable;
+use k8s_openapi::api::core::v1::{ConfigMap, Endpoints, Secret};
+use k8s_openapi::api::rbac::v1::{ClusterRole, ClusterRoleBinding, Role, RoleBinding};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+
+use super::bootstrap_token::{cluster_info, of_token, tokens, wake};
+use crate::cluster::Cluster;
+use crate::engine::action::{Action, Plan};
+use crate::engine::controller::{Changed, Controller, ReconcileContext, on};
+use crate::settings::Settings;
+
+pub const CONTROLLER: Controller = Controller {
+    name: "kubeadm-objects",
+    // No controller's role may grant these roles.
+    identity: "system:apiserver",
+    workers: 1,
+    wakes: &[
+        on::<Secret>(of_token),
+        on::<Endpoints>(|changed| wake(changed.name() == api_service())),
+        on::<ConfigMap>(of_object),
+        on::<ClusterRole>(of_object),
+        on::<ClusterRoleBinding>(of_object),
+        on::<Role>(of_object),
+        on::<RoleBinding>(of_object),
+    ],
+    reconcile,
+};
+
+const KUBEADM_CONFIG: &str = "kubeadm-config";
+const KUBELET_CONFIG: &str = "kubelet-config";
+const MANAGED_BY: (&str, &str) = ("app.kubernetes.io/managed-by", "caravel");
+
+fn api_service() -> ObjectName {
+    ObjectName::new("default", "kubernetes")
+}
+
+fn of_object(changed: &Changed<'_>) -> Vec<ObjectName> {
+    let name = changed.meta().name.as_str();
+    let is_configuration = [KUBEADM_CONFIG, KUBELET_CONFIG].contains(&name);
+    wake(is_configuration || name.starts_with("kubeadm:") || changed.name() == cluster_info())
+}
+
+fn reconcile(
+    cluster: &Cluster,
+    key: &ObjectName,
+    context: &ReconcileContext<'_>,
+) -> Result<Plan, Undecodable> {
+    let (settings, mut plan) = (context.settings, Plan::nothing());
+    let Some(address) = address(cluster, settings)? else {
+        return Ok(plan);
+    };
+    let is_requested = tokens(cluster).iter().any(|token| {
+        let user = token.user(context.now);
+        user.is_some_and(|user| user.in_group(KUBEADM_GROUP))
+    });
+    let [kubeadm, kubelet] = configurations(settings, address);
+    if is_requested && let Some(last) = create(cluster, &kubeadm) {
+        let policy = caravel_auth::policy::kubeadm::policy();
+        let mut missing = Vec::from_iter(create(cluster, &kubelet));
+        missing.extend(create_policy(cluster, policy.cluster_roles));
+        missing.extend(create_policy(cluster, policy.cluster_role_bindings));
+        missing.extend(create_policy(cluster, policy.roles));
+        missing.extend(create_policy(cluster, policy.role_bindings));
+        if missing.is_empty() {
+            plan.push(last);
+        } else {
+            plan.isolate_each(missing);
+        }
+        return Ok(plan);
+    }
+    // Only the signing CA is published, so that a kubelet that joins during a rotation never trusts the old one.
+    let mut cas = settings
+        .root_ca
+        .split_inclusive("-----END CERTIFICATE-----\n");
+    let text = discovery_kubeconfig(&address.to_string(), cas.next().unwrap_or_default());
+    let mut wanted = config_map(key, KUBECONFIG_KEY, text);
+    match cluster.get::<ConfigMap>(key)? {
+        None if is_requested => {
+            let label = (MANAGED_BY.0.to_owned(), MANAGED_BY.1.to_owned());
+            wanted.metadata.labels = Some([label].into());
+            plan.push(Action::create(&wanted));
+        }
+        Some(old) if is_ours(&old) && kubeconfig(&old) != kubeconfig(&wanted) => {
+            // The signatures are dropped: kubeadm waits for one that is missing, and fails on one that is wrong.
+            wanted.metadata = old.metadata.clone();
+            plan.push(Action::update(&wanted));
+        }
+        _ => {}
+    }
+    Ok(plan)
+}
+
+/// The address that a kubelet keeps using: `api-address`, or else that of a live server.
+fn address(cluster: &Cluster, settings: &Settings) -> Result<Option<SocketAddr>, Undecodable> {
+    let endpoints = cluster.get::<Endpoints>(&api_service())?;
+    Ok(endpoints.and_then(|endpoints| {
+        let subset = endpoints.subsets.as_ref()?.first()?;
+        let server: IpAddr = subset.addresses.as_ref()?.first()?.ip.parse().ok()?;
+        let port = u16::try_from(subset.ports.as_ref()?.first()?.port).ok()?;
+        Some(SocketAddr::new(
+            settings.api_address.unwrap_or(server),
+            port,
+        ))
+    }))
+}
+
+fn is_ours(info: &ConfigMap) -> bool {
+    let labels = info.metadata.labels.as_ref();
+    let manager = labels.and_then(|labels| labels.get(MANAGED_BY.0));
+    manager.is_some_and(|manager| manager == MANAGED_BY.1)
+}
+
+fn kubeconfig(info: &ConfigMap) -> Option<&String> {
+    info.data.as_ref()?.get(KUBECONFIG_KEY)
+}
+
+/// kubeadm adds its defaults to both, such as the DNS server's address and the kubelet's authentication.
+fn configurations(settings: &Settings, address: SocketAddr) -> [ConfigMap; 2] {
+    let kubeadm = format!(
+        "apiVersion: kubeadm.k8s.io/v1beta4\nkind: ClusterConfiguration\nkubernetesVersion: v{}.{}.0\ncontrolPlaneEndpoint: \"{address}\"\n\
+         networking:\n  dnsDomain: \"{}\"\n  podSubnet: \"{}\"\n  serviceSubnet: \"{}\"\n",
+        release::MAJOR,
+        release::MINOR,
+        settings.cluster_domain,
+        settings.cluster_cidr,
+        settings.service_cidr,
+    );
+    let kubelet = "apiVersion: kubelet.config.k8s.io/v1beta1\nkind: KubeletConfiguration\nserverTLSBootstrap: true\n";
+    let name = |name: &str| ObjectName::new("kube-system", name);
+    [
+        config_map(&name(KUBEADM_CONFIG), "ClusterConfiguration", kubeadm),
+        config_map(&name(KUBELET_CONFIG), "kubelet", kubelet.to_owned()),
+    ]
+}
+
+fn config_map(name: &ObjectName, key: &str, text: String) -> ConfigMap {
+    ConfigMap {
+        metadata: ObjectMeta {
+            name: Some(name.name.clone()),
+            namespace: Some(name.namespace.clone()),
+            ..ObjectMeta::default()
+        },
+        data: Some(BTreeMap::from([(key.to_owned(), text)])),
+        ..ConfigMap::default()
+    }
+}
+
+/// Creates the object, unless one of its name exists.
+fn create<K: Kind>(cluster: &Cluster, object: &K) -> Option<Action> {
+    let metadata = object.metadata();
+    let key = K::resource_type().key(metadata.namespace(), metadata.name());
+    cluster
+        .entry(&key)
+        .is_none()
+        .then(|| Action::create(object))
+}
+
+/// As [`create`], without the label and the annotation of the default policy.
+fn create_policy<K: Kind>(cluster: &Cluster, objects: Vec<K>) -> Vec<Action> {
+    let create_one = |mut object: K| {
+        let metadata = object.metadata_mut();
+        (metadata.labels, metadata.annotations) = (None, None);
+        create(cluster, &object)
+    };
+    objects.into_iter().filter_map(create_one).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::identity::bootstrap_token::tests::token;
+    use crate::testing::plan;
+
+    #[tokio::test]
+    async fn access_is_granted_only_for_a_valid_token_and_only_once() {
+        let servers =
+            "{apiVersion: v1, kind: Endpoints, metadata: {namespace: default, name: kubernetes},
+            subsets: [{addresses: [{ip: 192.0.2.1}], ports: [{port: 6443}]}]}";
+        let config = "{apiVersion: v1, kind: ConfigMap, metadata: {namespace: kube-system, name: kubeadm-config}}";
+        let info = |manager: &str| {
+            format!(
+                "{{apiVersion: v1, kind: ConfigMap, data: {{kubeconfig: outdated}},
+                metadata: {{namespace: kube-public, name: cluster-info, labels: {{app.kubernetes.io/managed-by: {manager}}}}}}}"
+            )
+        };
+        let imported = "{apiVersion: rbac.authorization.k8s.io/v1, kind: ClusterRole, metadata: {name: 'kubeadm:get-nodes'}}";
+        for (mut objects, writes, first) in [
+            (vec![], 0, ""),
+            (vec![token("2026-01-01T00:00:00Z")], 0, ""),
+            (vec![token("").replace("-enabled", "-other")], 0, ""),
+            (vec![token("")], 12, "create configmap kube-system/kubelet"),
+            (vec![token(""), imported.to_owned()], 11, "create"),
+            (
+                vec![token(""), config.to_owned()],
+                1,
+                "create configmap kube-public/",
+            ),
+            (vec![info("caravel")], 1, "update configmap kube-public/"),
+            (vec![info("another")], 0, ""),
+        ] {
+            objects.push(servers.to_owned());
+            let plan = plan(&CONTROLLER, "kube-public/cluster-info", &objects).await;
+            assert_eq!(plan.lines().count(), writes, "{plan}");
+            assert!(plan.starts_with(first), "{plan}");
+        }
+    }
+}
