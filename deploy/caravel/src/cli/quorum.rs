@@ -20,6 +20,9 @@ pub enum TokenCommand {
         /// Description of the token, shown by `caravel token list`.
         #[arg(long, default_value = "")]
         description: String,
+        /// Create a bootstrap token instead, and print the `kubeadm join` command for a stock kubelet.
+        #[arg(long, conflicts_with = "role")]
+        kubeadm: bool,
     },
     /// List join tokens, without their secrets.
     List {

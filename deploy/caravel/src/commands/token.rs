@@ -1,7 +1,10 @@
-//! `caravel token`: manages join tokens, which the cluster stores hashed in Secrets.
+//! `caravel token`: manages join tokens, which the cluster stores hashed in Secrets, and bootstrap tokens.
+
+mod kubeadm;
 
 use crate::cli::{AdminArgs, TokenCommand, TokenRole};
 use anyhow::{Context as _, bail, ensure};
+use caravel_auth::bootstrap_token::{self, BootstrapToken};
 use caravel_auth::join::{self, DESCRIPTION, SECRET_NAMESPACE, SECRET_TYPE, Scope, StoredToken};
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, grpc};
@@ -20,7 +23,13 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
             role,
             ttl_hours,
             description,
+            kubeadm,
         } => {
+            if kubeadm {
+                let command = Box::pin(kubeadm::join_command(&admin, ttl_hours, &description));
+                println!("{}", command.await?);
+                return Ok(());
+            }
             let scope = match role {
                 TokenRole::Node => Scope::Node,
                 TokenRole::Server => Scope::Server,
@@ -29,28 +38,27 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
         }
         TokenCommand::List { admin } => {
             let (_, secrets) = admin_api(&admin).await?;
-            let params = ListParams::default().fields(&format!("type={SECRET_TYPE}"));
-            let all = with_timeout(secrets.list(&params))
-                .await?
-                .context("list join tokens")?;
+            let mut all = Vec::new();
+            for kind in [SECRET_TYPE, bootstrap_token::SECRET_TYPE] {
+                let params = ListParams::default().fields(&format!("type={kind}"));
+                let list = with_timeout(secrets.list(&params)).await?;
+                all.extend(list.context("list join tokens")?.items);
+            }
             println!("{:<14} {:<7} {:<20} DESCRIPTION", "ID", "ROLE", "EXPIRES");
-            for token in all.items.iter().filter_map(StoredToken::from_secret) {
-                let expires = token.expires.map_or_else(
-                    || "never".to_owned(),
-                    |at| format!("in {} min", remaining(at) / 60),
-                );
-                let role = token.scope.to_string();
-                println!(
-                    "{:<14} {role:<7} {expires:<20} {}",
-                    token.id,
-                    plain(&token.description)
-                );
+            for line in all.iter().filter_map(row) {
+                println!("{line}");
             }
         }
         TokenCommand::Delete { admin, id } => {
             let (_, secrets) = admin_api(&admin).await?;
-            let (name, params) = (join::secret_name(&id), DeleteParams::default());
-            match with_timeout(secrets.delete(&name, &params)).await? {
+            let params = DeleteParams::default();
+            let mut deleted =
+                with_timeout(secrets.delete(&join::secret_name(&id), &params)).await?;
+            if matches!(&deleted, Err(kube::Error::Api(status)) if status.code == 404) {
+                let name = bootstrap_token::secret_name(&id);
+                deleted = with_timeout(secrets.delete(&name, &params)).await?;
+            }
+            match deleted {
                 Err(kube::Error::Api(status)) if status.code == 404 => {
                     bail!("there is no join token {id:?}; `caravel token list` shows them")
                 }
@@ -59,6 +67,41 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
             println!("revoked the join token {id}");
         }
     }
+    Ok(())
+}
+
+/// The line of `caravel token list` for a Secret that holds a token.
+fn row(secret: &Secret) -> Option<String> {
+    let lifetime = |expires: Option<u64>| {
+        expires.map_or_else(
+            || "never".to_owned(),
+            |at| format!("in {} min", remaining(at) / 60),
+        )
+    };
+    let (id, role, expires, description) = if let Some(token) = StoredToken::from_secret(secret) {
+        let role = token.scope.to_string();
+        (token.id, role, lifetime(token.expires), token.description)
+    } else {
+        let token = BootstrapToken::from_secret(secret)?;
+        let expires = if token.is_enabled {
+            lifetime(token.expires.map(|at| at.as_second().max(0).unsigned_abs()))
+        } else {
+            "disabled".to_owned()
+        };
+        (token.id, "kubeadm".to_owned(), expires, token.description)
+    };
+    Some(format!(
+        "{id:<14} {role:<7} {expires:<20} {}",
+        plain(&description)
+    ))
+}
+
+fn check_description(description: &str) -> anyhow::Result<()> {
+    ensure!(
+        description.len() <= DESCRIPTION,
+        "--description has {} bytes, at most {DESCRIPTION} are kept",
+        description.len()
+    );
     Ok(())
 }
 
@@ -86,11 +129,7 @@ pub async fn make(
     ttl: std::time::Duration,
     description: &str,
 ) -> anyhow::Result<String> {
-    ensure!(
-        description.len() <= DESCRIPTION,
-        "--description has {} bytes, at most {DESCRIPTION} are kept",
-        description.len()
-    );
+    check_description(description)?;
     let (kubeconfig, secrets) = admin_api(admin).await?;
     let now = caravel_host::clock::machine()
         .duration_since(SystemTime::UNIX_EPOCH)
@@ -108,10 +147,15 @@ pub async fn make(
 }
 
 pub async fn admin_api(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, Api<Secret>)> {
+    let (kubeconfig, client) = admin_client(admin).await?;
+    Ok((kubeconfig, Api::namespaced(client, SECRET_NAMESPACE)))
+}
+
+async fn admin_client(admin: &AdminArgs) -> anyhow::Result<(Kubeconfig, kube::Client)> {
     let kubeconfig = crate::commands::kubeconfig::load::context(admin)?;
     let config = kubeconfig.config();
     let client = connect::client(&config, &grpc::answering(&config).await?)?;
-    Ok((kubeconfig, Api::namespaced(client, SECRET_NAMESPACE)))
+    Ok((kubeconfig, client))
 }
 
 fn remaining(at: u64) -> u64 {
