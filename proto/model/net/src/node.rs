@@ -85,6 +85,17 @@ pub fn is_unmigrated(node: &Node) -> bool {
     old.is_some_and(|old| info.is_none_or(|info| info.kubelet_version == *old))
 }
 
+/// Whether the node runs Caravel, and not a stock kubelet. Every release has `+caravel` in its version. A Node that has
+/// reported no version yet, or that waits for its migration, counts as Caravel's.
+///
+/// The node reports this itself, so it selects a protocol or a remedy, and must never grant anything.
+pub fn is_caravel(node: &Node) -> bool {
+    let status = node.status.as_ref();
+    let info = status.and_then(|status| status.node_info.as_ref());
+    let version = info.map_or("", |info| &info.kubelet_version);
+    version.is_empty() || version.contains("+caravel") || is_unmigrated(node)
+}
+
 pub fn is_ready(node: &Node) -> bool {
     let conditions = node
         .status
@@ -248,6 +259,28 @@ mod tests {
             assert_eq!(format!("{there:?}"), expected, "{peer}");
             let kind = |path: Option<Path>| path.as_ref().map(std::mem::discriminant);
             assert_eq!(kind(there), kind(back), "{peer}");
+        }
+    }
+
+    #[test]
+    fn the_version_tells_a_caravel_node_from_a_stock_kubelet() {
+        for (version, migrated, expected) in [
+            ("v1.37.0+caravel-0.1.0", "", true),
+            ("", "", true),
+            ("v1.34.3", "", false),
+            ("v1.34.3+k3s1", "", false),
+            ("v1.34.3+k3s1", "v1.34.3+k3s1", true),
+        ] {
+            let mut node = Node::default();
+            let annotation = (MIGRATED_KUBELET.to_owned(), migrated.to_owned());
+            node.metadata.annotations = Some([annotation].into());
+            let info = node
+                .status
+                .get_or_insert_default()
+                .node_info
+                .get_or_insert_default();
+            version.clone_into(&mut info.kubelet_version);
+            assert_eq!(is_caravel(&node), expected, "{version}");
         }
     }
 }
