@@ -105,6 +105,7 @@ fn shared(config: &mut Config) -> Result<Shared, ConfigError> {
     let nodes = Nodes {
         store: config.store.clone(),
         dialer: config.dialer.clone(),
+        cluster_cidr: config.admission.cluster_cidr,
     };
     let outbound = Arc::new(Outbound {
         store: config.store.clone(),

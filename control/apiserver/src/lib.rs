@@ -72,7 +72,7 @@ pub use filters::audit::policy::AuditPolicy;
 pub use internal::Internal;
 pub use offline::OfflineServer;
 pub use outbound::kubelet::{KubeletError, target};
-pub use outbound::nodes::DIAL_ERROR;
+pub use outbound::nodes::{DIAL_ERROR, is_stock_kubelet};
 pub use server::ApiServer;
 pub use write::input::Input;
 pub use write::{DeleteOptions, Propagation, Written};

@@ -3,7 +3,7 @@
 use crate::connection::body::Body;
 use crate::internal::Internal;
 use crate::outbound::kubelet;
-use crate::outbound::nodes::unreachable;
+use crate::outbound::nodes::is_stock_kubelet;
 use caravel_api::ApiError;
 use http::{Request, Response, header, request};
 use http_body_util::BodyExt;
@@ -37,12 +37,17 @@ impl Internal {
                 "this server is not the leader of a quorum",
             ));
         }
+        if is_stock_kubelet(&self.loopback.nodes.store.snapshot(), name) {
+            return Err(ApiError::bad_request(format!(
+                "node {name} is a stock kubelet, which lacks Caravel's built-in storage: use a Caravel node, or a CSI driver"
+            )));
+        }
         let endpoint = self.loopback.nodes.address(name)?;
         let host = caravel_net::host_port(&endpoint.host, endpoint.port);
         let request = request.header(header::HOST, host).body(body);
         let request = request.map_err(ApiError::internal)?;
         kubelet::send(&self.loopback.nodes.dialer, &endpoint, request)
             .await
-            .map_err(unreachable)
+            .map_err(|error| self.loopback.nodes.unreachable(name, &error))
     }
 }

@@ -1,4 +1,4 @@
-//! Sends a request to a host, or to a ready endpoint of a Service through that endpoint's node.
+//! Sends a request to a host, or to a ready endpoint of a Service.
 
 use super::tls::Tls;
 use crate::connection::body::{Body, BoxError, full};
@@ -123,10 +123,7 @@ impl Backend {
             };
             let stream = match (&to.node, &self.location) {
                 (Some(node), _) => {
-                    secure(Box::new(
-                        pod_network::through(&outbound.nodes, node, &to.host_port).await?,
-                    ))
-                    .await
+                    secure(pod_network::connect(&outbound.nodes, node, &to.host_port).await?).await
                 }
                 (None, Location::Host(_)) => caravel_http::connect(&to.host_port, secure).await,
                 // A Service's name is in the cluster's domain, so an HTTP proxy is bypassed.

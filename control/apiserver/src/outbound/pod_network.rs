@@ -1,16 +1,22 @@
-//! Connects to pods from a server that has no route to the pod network. It lists a Service's ready
-//! endpoints, and tunnels a connection through an endpoint's node.
+//! Lists a Service's ready endpoints, and connects to pods. A Caravel node tunnels the connection, so
+//! the server needs no route to the pod network. A stock kubelet's pods are dialled directly.
 
 use crate::connection::body::{BoxError, empty};
 use crate::outbound::kubelet;
-use crate::outbound::nodes::Nodes;
+use crate::outbound::nodes::{Nodes, is_stock_kubelet};
 use caravel_api::ObjectName;
 use caravel_store::{Index, Snapshot};
 use http::Request;
-use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use rand::seq::SliceRandom;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// Shorter than a webhook's timeout for one endpoint, so that the error with the remedy arrives.
+const DIRECT_TIMEOUT: Duration = Duration::from_secs(3);
+
+type Stream = Box<dyn caravel_http::Stream>;
 
 static OF_SERVICE: Index<EndpointSlice> = Index::of_meta(|meta| {
     Vec::from_iter(meta.labels.get(caravel_net::SERVICE_NAME_LABEL).cloned())
@@ -51,13 +57,21 @@ pub(crate) fn endpoints(snapshot: &Snapshot, service: &ObjectName, port: &str) -
     found
 }
 
-/// Opens a TCP connection through the node, with HTTP CONNECT. The node connects only to the
-/// addresses of its own pods.
-pub(crate) async fn through(
+/// Opens a TCP connection to a pod of `node`.
+pub(crate) async fn connect(
     nodes: &Nodes,
     node: &str,
     host_port: &str,
-) -> Result<TokioIo<Upgraded>, BoxError> {
+) -> Result<Stream, BoxError> {
+    if is_stock_kubelet(&nodes.store.snapshot(), node) {
+        Box::pin(directly(nodes, node, host_port.parse()?)).await
+    } else {
+        through(nodes, node, host_port).await
+    }
+}
+
+/// Connects with HTTP CONNECT. The node connects only to the addresses of its own pods.
+async fn through(nodes: &Nodes, node: &str, host_port: &str) -> Result<Stream, BoxError> {
     let request = Request::connect(host_port)
         .header("host", host_port)
         .body(empty())?;
@@ -67,5 +81,41 @@ pub(crate) async fn through(
     if !status.is_success() {
         return Err(format!("node {node} did not reach {host_port}: {status}").into());
     }
-    Ok(TokioIo::new(hyper::upgrade::on(response).await?))
+    Ok(Box::new(TokioIo::new(hyper::upgrade::on(response).await?)))
+}
+
+/// A node writes its pods' addresses and its own, and must not direct the server to other hosts. So
+/// the address must be in the pod network, or the node must prove with its certificate that it is there.
+async fn directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<Stream, BoxError> {
+    let ip = to.ip();
+    if !nodes.cluster_cidr.is_some_and(|range| range.contains(ip)) {
+        let own = nodes.address(node)?;
+        let is_own = own.host.parse() == Ok(ip) && {
+            let connection = kubelet::connect(&nodes.dialer, &own).await;
+            let connection = connection.map_err(|error| nodes.unreachable(node, &error))?;
+            connection.names_node && !connection.is_tunnelled
+        };
+        if !is_own {
+            return Err(format!(
+                "node {node} is a stock kubelet, and {ip} is neither its address nor in cluster-cidr: give its CNI plugin that range"
+            )
+            .into());
+        }
+    }
+    let why = match tokio::time::timeout(DIRECT_TIMEOUT, caravel_host::net::connect(to)).await {
+        Ok(Ok(stream)) => {
+            stream.set_nodelay(true)?;
+            return Ok(Box::new(stream));
+        }
+        Ok(Err(error)) if error.kind() == std::io::ErrorKind::ConnectionRefused => {
+            return Err(format!("dial tcp {to}: {error}").into());
+        }
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => "i/o timeout".to_owned(),
+    };
+    Err(format!(
+        "dial tcp {to}: {why}. Node {node} is a stock kubelet, so each server needs a route to its pods: \
+         make the servers nodes too (`caravel up`), add the routes, or run the pod on a Caravel node"
+    )
+    .into())
 }

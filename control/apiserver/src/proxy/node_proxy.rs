@@ -8,7 +8,7 @@ use crate::connection::outbox::Pace;
 use crate::encoding::respond;
 use crate::encoding::respond::text;
 use crate::outbound::kubelet;
-use crate::outbound::nodes::{Nodes, unreachable};
+use crate::outbound::nodes::Nodes;
 use crate::proxy::path::{add_slash, wanted};
 use crate::request::context::RequestContext;
 use crate::request::query::{Query, escape};
@@ -183,9 +183,12 @@ pub(crate) async fn log(
         if options.is_empty() { "" } else { "?" },
         options.join("&")
     );
-    let response = kubelet::get(&nodes.dialer, &endpoint, &path)
+    let skips_verification = context.query.flag("insecureSkipTLSVerifyBackend");
+    let unverified = skips_verification.then(|| nodes.unverified_dialer(&endpoint));
+    let dialer = unverified.as_ref().unwrap_or(&nodes.dialer);
+    let response = kubelet::get(dialer, &endpoint, &path)
         .await
-        .map_err(unreachable)?;
+        .map_err(|error| nodes.unreachable(name, &error))?;
     let status = response.status();
     if status == StatusCode::OK {
         let body = response.into_body().map_err(Into::into).boxed_unsync();
@@ -296,7 +299,7 @@ pub(crate) async fn stream(
     kubelet::forward(&nodes.dialer, &endpoint, &path, request)
         .await
         .map(passed_on)
-        .map_err(unreachable)
+        .map_err(|error| nodes.unreachable(name, &error))
 }
 
 /// Serves `nodes/proxy`.
@@ -335,6 +338,7 @@ pub(crate) async fn proxy(
     } else {
         request.map(|_| empty())
     };
+    let unreachable = |error| nodes.unreachable(&endpoint.name, &error);
     let connection = kubelet::connect(&nodes.dialer, &endpoint).await;
     let (stream, is_tunnelled, (from, until)) = connection
         .map(|connection| {

@@ -1,7 +1,7 @@
 //! Serves `pods/proxy` and `services/proxy`: forwards HTTP to a port of a pod, named as
 //! `[scheme:]name[:port]`.
 //!
-//! The pod's node opens every connection, so an endpoint that a user wrote cannot direct the server
+//! Only a pod's address is dialled, so an endpoint that a user wrote cannot direct the server
 //! to other hosts. The pod receives no credentials. Upstream: `ResourceLocation` in
 //! pkg/registry/core/{pod,service}.
 
@@ -173,7 +173,7 @@ async fn send(
     path: &str,
     request: Request<Body>,
 ) -> Result<Response<Body>, BoxError> {
-    let stream = pod_network::through(nodes, node, &address.to_string()).await?;
+    let stream = pod_network::connect(nodes, node, &address.to_string()).await?;
     let to = Endpoint {
         host: address.ip().to_string(),
         port: address.port(),

@@ -32,5 +32,6 @@ mod samples;
 mod served;
 mod server;
 mod shares;
+mod stock_kubelet;
 mod verbs;
 mod writes;

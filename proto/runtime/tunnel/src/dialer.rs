@@ -7,6 +7,7 @@ use crate::tunnels::{self, Reservation, Tunnels};
 use crate::{Io, multiplex};
 use caravel_host::shares::OverShare;
 use parking_lot::Mutex;
+use rustls::client::danger::ServerCertVerifier;
 use rustls::pki_types::ServerName;
 use std::collections::HashMap;
 use std::io;
@@ -34,6 +35,8 @@ pub struct Node {
 pub struct Connection {
     pub stream: Stream,
     pub is_tunnelled: bool,
+    /// Whether the certificate's subject is the node. A server's certificate has no node as its subject.
+    pub names_node: bool,
     /// The start and the end of the node's certificate, in Unix time.
     pub validity: (i64, i64),
 }
@@ -59,6 +62,19 @@ impl Dialer {
             probed: Arc::default(),
             #[cfg(feature = "test-hooks")]
             fake: None,
+        }
+    }
+
+    /// A clone that checks the nodes' certificates with `verifier`.
+    #[must_use]
+    pub fn with_verifier(&self, verifier: Arc<dyn ServerCertVerifier>) -> Self {
+        let mut config = rustls::ClientConfig::clone(self.tls.config());
+        config.dangerous().set_certificate_verifier(verifier);
+        // A verified connection must not resume one of these sessions.
+        config.resumption = rustls::client::Resumption::disabled();
+        Self {
+            tls: Arc::new(config).into(),
+            ..self.clone()
         }
     }
 
@@ -99,6 +115,7 @@ impl Dialer {
             return Ok(Connection {
                 stream: Box::new(nodes.connect(&node.name)),
                 is_tunnelled: false,
+                names_node: true,
                 validity: (0, u32::MAX.into()),
             });
         }
@@ -148,6 +165,7 @@ impl Dialer {
             let message = format!("this is node {other}, not {}", node.name);
             return Err(io::Error::other(message));
         }
+        let names_node = owner.is_some();
         let validity = leaf.validity();
         let validity = (
             validity.not_before.timestamp(),
@@ -156,6 +174,7 @@ impl Dialer {
         Ok(Connection {
             stream: Box::new(stream),
             is_tunnelled,
+            names_node,
             validity,
         })
     }
