@@ -11,7 +11,7 @@ use k8s_openapi::api::core::v1::Node;
 use super::proxy_endpoints::MAX_NODES;
 use crate::query::summary::Summary;
 
-/// The addresses of a Ready node on which no other program uses the Ingress ports.
+/// The addresses of a Ready Caravel node on which no other program uses the Ingress ports.
 #[derive(PartialEq)]
 pub(super) struct ProxyAddresses {
     /// For each IP family, the node's external IP or else its internal one.
@@ -37,7 +37,7 @@ impl Summary for ProxyAddresses {
         let is_public = !node::addresses(node, "ExternalIP").is_empty()
             || internal.iter().copied().any(is_public_ipv4);
         let has_wireguard = annotation(&node.metadata, node::WIREGUARD_KEY).is_some();
-        (node::is_ready(node) && !is_blocked).then(|| Self {
+        (node::is_ready(node) && node::is_caravel(node) && !is_blocked).then(|| Self {
             addresses: addresses.into_iter().flatten().collect(),
             is_public,
             may_be_behind_nat: has_wireguard && !is_public,
@@ -106,6 +106,22 @@ mod tests {
             let all = Vec::from_iter(nodes.split(' ').map(|node| summary(node, has_wireguard)));
             let found = Vec::from_iter(listed(|| all.iter()).into_iter().map(IpAddr::to_string));
             assert_eq!(found.join(" "), expected, "{nodes}");
+        }
+    }
+
+    #[test]
+    fn a_stock_kubelet_has_no_proxy() {
+        let mut node: Node =
+            from_value(json!({"status": {"conditions": [{"type": "Ready", "status": "True"}]}}))
+                .unwrap();
+        for (version, expected) in [("v1.37.0+caravel-0.1.0", true), ("v1.34.3", false)] {
+            let info = node
+                .status
+                .get_or_insert_default()
+                .node_info
+                .get_or_insert_default();
+            version.clone_into(&mut info.kubelet_version);
+            assert_eq!(ProxyAddresses::of(&node).is_some(), expected, "{version}");
         }
     }
 }

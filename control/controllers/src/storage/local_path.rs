@@ -263,7 +263,7 @@ impl Summary for Schedulable {
     }
 }
 
-/// Whether the node is ready, and is neither cordoned nor tainted against new pods.
+/// Whether the node is a ready Caravel node, and is neither cordoned nor tainted against new pods.
 pub fn takes_pods(node: &Node) -> bool {
     let spec = node.spec.clone().unwrap_or_default();
     let repels = spec
@@ -271,7 +271,10 @@ pub fn takes_pods(node: &Node) -> bool {
         .iter()
         .flatten()
         .any(|taint| taint.effect != "PreferNoSchedule");
-    caravel_net::node::is_ready(node) && !repels && spec.unschedulable != Some(true)
+    caravel_net::node::is_caravel(node)
+        && caravel_net::node::is_ready(node)
+        && !repels
+        && spec.unschedulable != Some(true)
 }
 
 /// Whether the class's `allowedTopologies` permit a node with these labels. All rules of one term must match.

@@ -155,7 +155,7 @@ fn on_a_node(
     plan
 }
 
-/// The labels of a node that is ready.
+/// The labels of a Caravel node that is ready.
 #[derive(PartialEq)]
 struct ReadyNode(BTreeMap<String, String>);
 
@@ -163,7 +163,7 @@ impl Summary for ReadyNode {
     type Kind = Node;
 
     fn of(node: &Node) -> Option<Self> {
-        caravel_net::node::is_ready(node)
+        (caravel_net::node::is_ready(node) && caravel_net::node::is_caravel(node))
             .then(|| Self(node.metadata.labels.clone().unwrap_or_default()))
     }
 }

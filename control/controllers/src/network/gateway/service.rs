@@ -45,7 +45,7 @@ impl Summary for ProxyNode {
     type Kind = Node;
 
     fn of(node: &Node) -> Option<Self> {
-        node::is_ready(node).then(|| Self {
+        (node::is_ready(node) && node::is_caravel(node)).then(|| Self {
             addresses: node::addresses(node, "InternalIP"),
             labels: node.metadata.labels.clone().unwrap_or_default(),
         })
