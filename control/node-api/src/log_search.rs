@@ -126,6 +126,9 @@ fn target(node: &Node) -> Target {
     if conditions.any(|it| it.type_ == "Ready" && it.status == "Unknown") {
         return Err("the node has stopped reporting its status".to_owned());
     }
+    if !caravel_net::node::is_caravel(node) {
+        return Err("a stock kubelet cannot search logs: use `kubectl logs`".to_owned());
+    }
     caravel_apiserver::target(node).map_err(|_| "the node has no address".to_owned())
 }
 

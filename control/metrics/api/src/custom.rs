@@ -149,7 +149,8 @@ impl ComputedApi for CustomMetrics {
         );
         let catalogue = catalogue(&self.adapter, &self.progress)?;
         let objects = wanted.resource_type.group_resource();
-        let missing = || not_found(wanted.metric, &objects);
+        let unscraped = || self.unscraped(&wanted, &of_objects);
+        let missing = || unscraped().unwrap_or_else(|| not_found(wanted.metric, &objects));
         let (entry, label) = catalogue
             .custom(&kinds, wanted.resource_type, wanted.tenant(), wanted.metric)
             .ok_or_else(missing)?;
@@ -183,14 +184,42 @@ impl ComputedApi for CustomMetrics {
                 // Others of many have theirs.
                 _ if wanted.name == "*" => {}
                 Some((sample, None)) => return Err(no_number(wanted.metric, &of, sample.value)),
-                None => return Err(not_found(wanted.metric, &of)),
+                None => return Err(unscraped().unwrap_or_else(|| not_found(wanted.metric, &of))),
             }
+        }
+        if items.is_empty()
+            && let Some(error) = unscraped()
+        {
+            return Err(error);
         }
         Ok(ComputedResponse::list(KIND, items))
     }
 }
 
 impl CustomMetrics {
+    /// Explains a metric that is missing although one of the pods may export it: only Caravel nodes scrape their pods.
+    fn unscraped(&self, wanted: &MetricPath<'_>, selector: &Selector) -> Option<ApiError> {
+        if self.adapter.nodes().is_none() || wanted.resource_type.plural != "pods" {
+            return None;
+        }
+        let range = wanted
+            .resource_type
+            .storage_type()
+            .prefix(Some(wanted.namespace));
+        let snapshot = self.store.snapshot();
+        let node = caravel_host::blocking(|| {
+            let pods = snapshot.select(&range, selector);
+            let named = pods.filter(|pod| wanted.name == "*" || pod.meta.name == wanted.name);
+            let mut nodes = named.filter_map(|pod| pod.meta.node.clone());
+            nodes.find(|node| caravel_apiserver::is_stock_kubelet(&snapshot, node))
+        })?;
+        let mut error = not_found(wanted.metric, "pods");
+        error.message += &format!(
+            ": node {node} is a stock kubelet, which does not scrape its pods. Run them on Caravel nodes, or set prometheus-url on the servers"
+        );
+        Some(error)
+    }
+
     fn names(&self, wanted: &MetricPath<'_>, selector: &Selector) -> Vec<String> {
         let namespace = Some(wanted.namespace).filter(|namespace| !namespace.is_empty());
         let range = wanted.resource_type.storage_type().prefix(namespace);
