@@ -1,10 +1,12 @@
 //! Starts and finishes a CA rotation, each by one write of the authority's record, and reports its progress (docs/adr/029).
 
 use super::{KEY, encoded, stored};
+use caravel_api::storage::annotation;
 use caravel_api::{Key, ObjectMetaExt, Revision};
 use caravel_auth::authority::DEFAULT_ISSUER;
 use caravel_auth::certificate::{TRUSTED_CAS, hashes};
 use caravel_auth::{Authority, AuthorityPem};
+use caravel_net::node::{is_alive, is_caravel};
 use caravel_peers::membership::Membership;
 use caravel_peers::roster;
 use caravel_rpc::cluster::v1::ca_holder::State;
@@ -82,6 +84,12 @@ fn may_finish(
             "these nodes have no certificates from the new CA yet: {nodes}. Start, upgrade or delete them; with --force they must join again"
         ));
     }
+    if let Some(nodes) = named(&status.nodes, |state| state == State::MustRejoin) {
+        return Err(format!(
+            "these stock kubelets do not change their CA by themselves: {nodes}. Join each again (docs/operate/stock-kubelet.md), then run `kubectl annotate node NAME {TRUSTED_CAS}={}`",
+            status.ca
+        ));
+    }
     match locks_out_caller {
         true => Err("your own certificate was issued by the old CA and would be refused: use a fresh copy of a server's /etc/caravel/kubeconfig.yaml".into()),
         false => Ok(()),
@@ -133,6 +141,23 @@ fn state(trusted: &[String], wanted: &[String]) -> State {
     }
 }
 
+/// The progress of a node in a cluster whose CA was rotated. The administrator annotates a stock kubelet.
+fn node_state(node: &Node, wanted: &[String]) -> State {
+    let trusted = annotation(&node.metadata, TRUSTED_CAS).unwrap_or_default();
+    let state = state(
+        &Vec::from_iter(trusted.split(',').map(str::to_owned)),
+        wanted,
+    );
+    if state == State::Current || is_caravel(node) {
+        state
+    } else if wanted.len() == 1 && is_alive(node) {
+        // Its heartbeats need a certificate of the only CA.
+        State::Current
+    } else {
+        State::MustRejoin
+    }
+}
+
 async fn observe(membership: &Membership) -> Result<Observed, Status> {
     let store = membership.store();
     let snapshot = store.fresh_snapshot().await;
@@ -146,18 +171,14 @@ async fn observe(membership: &Membership) -> Result<Observed, Status> {
         join_all(servers.map(|replica| server(membership, &snapshot, replica, &wanted))).await;
     let was_rotated = !pem.cluster_predecessors.cross_certificates.is_empty();
     let nodes = snapshot.all::<Node>(None).map(|node| {
-        let meta = &node.map_err(internal)?.metadata;
-        let trusted = meta
-            .annotations
-            .as_ref()
-            .and_then(|annotations| annotations.get(TRUSTED_CAS));
-        let state = match trusted {
-            _ if !was_rotated => State::Current,
-            Some(list) => state(&Vec::from_iter(list.split(',').map(str::to_owned)), &wanted),
-            None => State::OldCertificates,
+        let node = node.map_err(internal)?;
+        let state = if was_rotated {
+            node_state(&node, &wanted)
+        } else {
+            State::Current
         };
         Ok(CaHolder {
-            name: meta.name().to_owned(),
+            name: node.metadata.name().to_owned(),
             state: state.into(),
         })
     });
@@ -225,7 +246,7 @@ pub(super) fn internal(error: impl Into<anyhow::Error>) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use State::{Current, OldCertificates, OlderRelease, TrustsOldCa, Unreachable};
+    use State::{Current, MustRejoin, OldCertificates, OlderRelease, TrustsOldCa, Unreachable};
 
     fn status(previous: &str, server: State, node: State) -> CaStatusResponse {
         let holder = |state: State| CaHolder {
@@ -267,6 +288,7 @@ mod tests {
             ("old", Current, Current, false, false, None),
             ("", Current, Current, false, true, Some("no CA rotation")),
             ("old", Current, OldCertificates, false, false, Some("nodes")),
+            ("old", Current, MustRejoin, false, false, Some("cas=new")),
             ("old", Current, Current, true, false, Some("your own")),
             ("old", Current, OldCertificates, true, true, None),
             ("old", Unreachable, Current, false, true, Some("servers")),
@@ -295,6 +317,29 @@ mod tests {
             ("", "new", OldCertificates),
         ] {
             assert_eq!(state(&list(trusted), &list(wanted)), expected, "{trusted}");
+        }
+    }
+
+    #[test]
+    fn a_stock_kubelet_is_current_by_its_annotation_or_after_the_rotation() {
+        for (trusted, ready, wanted, expected) in [
+            ("", "True", "new,old", MustRejoin),
+            ("old", "True", "new,old", MustRejoin),
+            ("new", "True", "new,old", Current),
+            ("", "True", "new", Current),
+            ("", "Unknown", "new", MustRejoin),
+        ] {
+            let node = serde_json::json!({"metadata": {"annotations": {TRUSTED_CAS: trusted}},
+                "status": {"conditions": [{"type": "Ready", "status": ready}]}});
+            let mut node: Node = serde_json::from_value(node).unwrap();
+            let info = node
+                .status
+                .get_or_insert_default()
+                .node_info
+                .get_or_insert_default();
+            "v1.34.3".clone_into(&mut info.kubelet_version);
+            let wanted = Vec::from_iter(wanted.split(',').map(str::to_owned));
+            assert_eq!(node_state(&node, &wanted), expected, "{trusted} {ready}");
         }
     }
 }

@@ -43,11 +43,18 @@ pub async fn rotate(admin: &AdminArgs, finish: bool, force: bool, wait: u32) -> 
     let deadline = Instant::now() + Duration::from_secs(wait.into());
     let mut last_printed = String::new();
     loop {
-        let now = match status(admin).await {
-            Ok(status) => pending(&status, finish),
-            Err(error) => Some(describe(&error)),
+        let status = status(admin).await;
+        let now = match &status {
+            Ok(status) => pending(status, finish),
+            Err(error) => Some(describe(error)),
         };
         let Some(now) = now else {
+            let mut nodes = status.iter().flat_map(|status| &status.nodes);
+            if nodes.any(|node| node.state() == State::MustRejoin) {
+                eprintln!(
+                    "stock kubelets must join again (docs/operate/stock-kubelet.md); `caravel certificate ca` lists them"
+                );
+            }
             eprintln!("no server or node is left to wait for");
             return Ok(());
         };
@@ -101,7 +108,7 @@ fn holders(status: &CaStatusResponse) -> impl Iterator<Item = (&'static str, &Ca
 /// with old certificates is locked out and cannot catch up, so it is not waited for.
 fn pending(status: &CaStatusResponse, finished: bool) -> Option<String> {
     let behind = holders(status).filter(|(_, holder)| match holder.state() {
-        State::Current => false,
+        State::Current | State::MustRejoin => false,
         State::OldCertificates => !finished,
         _ => true,
     });
@@ -121,6 +128,7 @@ fn state_name(state: State) -> &'static str {
         State::TrustsOldCa => "TrustsOldCA",
         State::Unreachable => "Unreachable",
         State::OlderRelease => "OlderRelease",
+        State::MustRejoin => "MustRejoin",
         State::Unspecified => "Unknown",
     }
 }
