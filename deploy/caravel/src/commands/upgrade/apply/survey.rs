@@ -5,7 +5,7 @@ use super::plan::Machine;
 use crate::commands::progress::Progress;
 use anyhow::Context as _;
 use caravel_diagnostics::member::is_there;
-use caravel_upgrade::protocol::{Call, Status};
+use caravel_upgrade::protocol::{Call, Obstacle, Status};
 use futures::StreamExt as _;
 use k8s_openapi::api::core::v1::Node;
 use kube::api::ListParams;
@@ -33,9 +33,18 @@ pub async fn machines(client: &Client, skipped: &[String]) -> anyhow::Result<Vec
     let servers = machines.len();
     let nodes = nodes(client).await.context("list the nodes")?;
     let (total, mut progress) = (nodes.len(), Progress::begin());
-    let inspected = nodes.into_iter().map(async |(name, is_ready)| {
+    let inspected = nodes.into_iter().map(async |(name, is_ready, is_caravel)| {
         let status = if skipped.contains(&name) {
             Err(String::new())
+        } else if !is_caravel {
+            Ok(Status {
+                version: "-".to_owned(),
+                obstacle: Some(Obstacle {
+                    intended: true,
+                    message: "it is a stock kubelet".to_owned(),
+                }),
+                ..Status::default()
+            })
         } else {
             inspect(client, Daemon::Node(&name)).await?
         };
@@ -84,8 +93,8 @@ async fn inspect(client: &Client, daemon: Daemon<'_>) -> anyhow::Result<Result<S
     }
 }
 
-/// Returns each node's name, and whether it is Ready.
-async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool)>> {
+/// Returns each node's name, whether it is Ready, and whether it is Caravel's.
+async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool, bool)>> {
     let api = caravel_client::Api::<Node>::all(client.api());
     let mut parameters = ListParams::default().limit(PAGE);
     let mut nodes = Vec::new();
@@ -93,7 +102,8 @@ async fn nodes(client: &Client) -> kube::Result<Vec<(String, bool)>> {
         let page = api.list(&parameters).await?;
         for node in page.items {
             let is_ready = caravel_net::node::is_ready(&node);
-            nodes.push((node.metadata.name.unwrap_or_default(), is_ready));
+            let is_caravel = caravel_net::node::is_caravel(&node);
+            nodes.push((node.metadata.name.unwrap_or_default(), is_ready, is_caravel));
         }
         parameters.continue_token = page.metadata.continue_.filter(|token| !token.is_empty());
         if parameters.continue_token.is_none() {
