@@ -20,6 +20,7 @@ mod orphaned_volumes;
 pub mod quorum;
 mod redact;
 mod site_certificates;
+mod stock_kubelets;
 mod tunnels;
 mod unsupported;
 mod warnings;
@@ -125,6 +126,7 @@ async fn examine(kubeconfig: &Kubeconfig, facts: &facts::Facts) -> (Vec<Finding>
         findings.extend(webhooks::findings(kubeconfig, facts).await);
         findings.extend(Box::pin(warnings::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(tunnels::findings(kubeconfig, facts)).await);
+        findings.extend(Box::pin(stock_kubelets::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(addresses::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(orphaned_volumes::findings(kubeconfig, facts)).await);
         findings.extend(Box::pin(site_certificates::findings(kubeconfig, facts.now)).await);

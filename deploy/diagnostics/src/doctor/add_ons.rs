@@ -54,6 +54,8 @@ const NETWORKS: [&str; 5] = ["flannel", "calico", "antrea", "kube-router", "kube
 
 /// The `pod-network` setting of each node, by node name.
 type Modes = BTreeMap<String, String>;
+/// The mode of a stock kubelet, which has everything that such add-ons expect.
+const STOCK: &str = "stock";
 
 /// Findings by code and subject, so that a workload is reported once for all its pods.
 type Findings = BTreeMap<(&'static str, String), Finding>;
@@ -87,6 +89,9 @@ async fn search(kubeconfig: &Kubeconfig, found: &mut Findings) -> anyhow::Result
 }
 
 fn pod_network(node: Node) -> Option<(String, String)> {
+    if !caravel_net::node::is_caravel(&node) {
+        return Some((node.metadata.name?, STOCK.to_owned()));
+    }
     let mode = node
         .metadata
         .annotations
@@ -134,8 +139,11 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
         }
     };
 
+    let mode = spec.node_name.as_ref().and_then(|node| modes.get(node));
+    let is_on_caravel = mode.is_none_or(|mode| mode != STOCK);
     let mut found = Vec::new();
-    if let Some((path, runtime)) = absent_runtime(&paths, phase == Some("Running")) {
+    if is_on_caravel && let Some((path, runtime)) = absent_runtime(&paths, phase == Some("Running"))
+    {
         let remedy = match NEED_MORE.iter().find(|(image, _)| has_image(image)) {
             Some((_, instead)) => format!("it needs more than the CRI: {instead}"),
             None => format!(
@@ -181,7 +189,7 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
         }
         _ => {}
     }
-    if spec.containers.iter().any(searches_for_kubelet) {
+    if is_on_caravel && spec.containers.iter().any(searches_for_kubelet) {
         let message = "searches for a kubelet process, which Caravel does not have";
         let remedy = "install Longhorn with `csi.kubeletRootDir=/var/lib/kubelet`";
         found.push(notice(

@@ -42,14 +42,14 @@ pub(super) async fn from_all<T: DeserializeOwned>(
     reports
 }
 
-/// Like [`from_all`], for the nodes only.
+/// Like [`from_all`], for the Caravel nodes only.
 pub(super) async fn from_nodes<T: DeserializeOwned>(
     client: &kube::Client,
     facts: &Facts,
     path: &str,
 ) -> Vec<(String, T)> {
     let mut requests = Vec::new();
-    for node in facts.nodes.iter().flatten() {
+    for node in facts.nodes.iter().flatten().filter(|node| node.is_caravel) {
         if node
             .ready
             .as_ref()

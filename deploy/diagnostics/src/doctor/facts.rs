@@ -4,6 +4,7 @@
 
 use crate::certificate::{self, CertificateStatus, Span};
 use crate::{check, member};
+use caravel_api::storage::annotation;
 use caravel_client::Api;
 use caravel_client::{Kubeconfig, connect, describe, grpc};
 use caravel_rpc::cluster::v1::cluster_client::ClusterClient;
@@ -40,6 +41,10 @@ pub struct NodeFacts {
     /// The other conditions that are true, such as DiskPressure.
     pub pressures: Vec<String>,
     pub version: String,
+    /// False for a stock kubelet.
+    pub is_caravel: bool,
+    /// Whether a Caravel node's `pod-network` is `cni`.
+    pub uses_cni: bool,
     /// How many milliseconds the node's clock is ahead of the servers', according to the last
     /// renewal of its Lease. It is accurate to a second, and a slow renewal makes the clock seem
     /// further behind.
@@ -89,6 +94,10 @@ pub struct Facts {
 }
 
 impl Facts {
+    pub fn stock_kubelets(&self) -> impl Iterator<Item = &NodeFacts> {
+        self.nodes.iter().flatten().filter(|node| !node.is_caravel)
+    }
+
     /// The leader's name, if there is another server to transfer the leadership to.
     pub fn replaceable_leader(&self) -> Option<&str> {
         let leader = self.servers.iter().find(|server| {
@@ -249,6 +258,8 @@ fn one_node(
         version: status
             .node_info
             .map_or_else(String::new, |info| info.kubelet_version),
+        is_caravel: caravel_net::node::is_caravel(node),
+        uses_cni: annotation(&node.metadata, caravel_net::node::POD_NETWORK) == Some("cni"),
         ahead_ms,
         certificate,
     }

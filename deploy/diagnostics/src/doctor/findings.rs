@@ -378,6 +378,7 @@ fn versions(facts: &Facts, found: &mut Findings) {
         .nodes
         .iter()
         .flatten()
+        .filter(|node| node.is_caravel)
         .map(|node| node.version.as_str())
         .collect();
     if kubelets.len() > 1 {
@@ -421,11 +422,15 @@ fn nodes(facts: &Facts, found: &mut Findings) {
                 "node-not-ready",
                 &node.name,
                 format!("node {} {word}: {reason} {message}", node.name),
-                node_remedies::not_ready(&status, &message),
+                if node.is_caravel {
+                    node_remedies::not_ready(&status, &message)
+                } else {
+                    node_remedies::stock_not_ready(&status, &message)
+                },
             );
         }
         for pressure in &node.pressures {
-            let remedy = node_remedies::pressure(pressure);
+            let remedy = node_remedies::pressure(pressure, node.is_caravel);
             found.problem(
                 "node-pressure",
                 &node.name,
@@ -457,13 +462,15 @@ fn certificates(facts: &Facts, found: &mut Findings) {
             )
         });
     let nodes = facts.nodes.iter().flatten().filter(|node| is_ready(node));
+    // `node-unreachable` reports a stock kubelet without a certificate.
+    let nodes = nodes.filter(|node| node.is_caravel || node.certificate.is_ok());
     let nodes = nodes.map(|node| {
-        let whose = format!("node {}", node.name);
-        (
-            whose,
-            &node.certificate,
-            "nodes renew their certificates automatically: check its log, and restart it",
-        )
+        let remedy = if node.is_caravel {
+            "nodes renew their certificates automatically: check its log, and restart it"
+        } else {
+            "a stock kubelet's renewal needs your approval: see `kubectl get csr`, and run `kubectl certificate approve NAME`"
+        };
+        (format!("node {}", node.name), &node.certificate, remedy)
     });
     for (whose, span, remedy) in own.chain(servers).chain(nodes) {
         let name = display_name(&whose);
@@ -525,4 +532,4 @@ fn backups(facts: &Facts, found: &mut Findings) {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

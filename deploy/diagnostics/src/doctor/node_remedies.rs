@@ -53,8 +53,22 @@ pub(super) fn not_ready(status: &str, message: &str) -> &'static str {
     )
 }
 
-pub(super) fn pressure(condition: &str) -> &'static str {
+/// As [`not_ready`], for a stock kubelet.
+pub(super) fn stock_not_ready(status: &str, message: &str) -> &'static str {
+    if status == "Unknown" {
+        "check that the machine is on and reaches the server in its /etc/kubernetes/kubelet.conf, then `systemctl status kubelet` there. If it is permanently lost: `kubectl delete node`"
+    } else if message.contains("NetworkPluginNotReady") {
+        "a stock kubelet needs a CNI plugin: install one, or read the logs of its pods (docs/operate/stock-kubelet.md)"
+    } else {
+        "remove the cause on the node; see `journalctl -u kubelet` there"
+    }
+}
+
+pub(super) fn pressure(condition: &str, is_caravel: bool) -> &'static str {
     match condition {
+        "PIDPressure" if !is_caravel => {
+            "limit each pod with the kubelet's podPidsLimit, or raise the sysctl kernel.pid_max"
+        }
         "DiskPressure" => {
             "the node deletes unused images, then evicts the pods that use most; `kubectl get events -A --field-selector reason=Evicted` names them. Give those an ephemeral-storage limit. If none is named, persistent volumes or other files fill the disk: see `du -x` there"
         }

@@ -16,6 +16,7 @@ const PARALLEL: usize = 32;
 const RETRY: Duration = Duration::from_secs(2);
 /// The most nodes that the notice lists by name.
 const NAMED: usize = 5;
+const OR_TUNNEL: &str = ", directly or through a tunnel";
 
 /// A node, a server, and the route between them.
 type Observed = (String, String, Route);
@@ -40,7 +41,18 @@ pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
     let routes = routes.collect::<Vec<_>>().await;
     let setting = tokio::time::timeout(READ_SETTING, Box::pin(addresses::is_encrypted(kubeconfig)));
     let is_encrypted = matches!(setting.await, Ok(Ok(true)));
-    grouped(routes.into_iter().flatten(), is_encrypted)
+    let mut findings = grouped(routes.into_iter().flatten(), is_encrypted);
+    for finding in &mut findings {
+        if facts
+            .stock_kubelets()
+            .any(|node| node.name == finding.subject)
+        {
+            finding.message = finding.message.replacen(OR_TUNNEL, "", 1);
+            "a stock kubelet has no tunnel: let the servers connect to its port 10250, and approve its serving certificate (docs/operate/stock-kubelet.md)"
+                .clone_into(&mut finding.remedy);
+        }
+    }
+    findings
 }
 
 async fn observe(node: String, server: String, client: kube::Client) -> Option<Observed> {
@@ -67,7 +79,7 @@ fn grouped(routes: impl Iterator<Item = Observed>, is_encrypted: bool) -> Vec<Fi
         Finding {
             severity: Severity::Problem,
             code: "node-unreachable",
-            message: format!("{names} cannot reach node {node}, directly or through a tunnel: {why}"),
+            message: format!("{names} cannot reach node {node}{OR_TUNNEL}: {why}"),
             subject: node,
             remedy: "check that its daemon runs, and that it can connect to every server: list their public URLs in its `server`. A node or server of release 0.4.0 or earlier needs the node's port 10250 open".into(),
         }

@@ -38,19 +38,21 @@ fn server(id: u64) -> Server {
     }
 }
 
-fn node(name: &str) -> NodeFacts {
+pub(in crate::doctor) fn node(name: &str) -> NodeFacts {
     NodeFacts {
         name: name.into(),
         address: None,
         ready: Some(("True".into(), "KubeletReady".into(), String::new())),
         pressures: vec![],
         version: "v1".into(),
+        is_caravel: true,
+        uses_cni: false,
         ahead_ms: Some(700),
         certificate: fresh(),
     }
 }
 
-fn healthy() -> Facts {
+pub(in crate::doctor) fn healthy() -> Facts {
     Facts {
         now: NOW,
         members: Ok(vec![]),
@@ -325,4 +327,28 @@ fn the_ca_is_called_so_and_keeps_its_subject() {
     let found = findings(&facts);
     assert!(found[0].message.contains("of the cluster's CA"));
     assert_eq!(found[0].subject, "the cluster's authority");
+}
+
+#[test]
+fn a_stock_kubelet_gets_no_remedy_for_caravel() {
+    let mut facts = healthy();
+    let stock = |name, ready: &str| NodeFacts {
+        is_caravel: false,
+        version: "v1.34.3".into(),
+        ready: Some((ready.into(), String::new(), String::new())),
+        certificate: Ok(Span {
+            from: NOW - YEAR,
+            until: NOW,
+        }),
+        ..node(name)
+    };
+    facts.nodes = Ok(vec![node("a"), stock("b", "True"), stock("c", "Unknown")]);
+    let found = findings(&facts);
+    let codes = Vec::from_iter(found.iter().map(|finding| finding.code));
+    assert_eq!(codes, ["node-not-ready", "certificate-ends"]);
+    assert!(
+        found
+            .iter()
+            .all(|finding| finding.remedy.contains("kubelet"))
+    );
 }

@@ -3,7 +3,7 @@
 
 use crate::doctor::findings::{Finding, Severity};
 use caravel_net::Family;
-use caravel_net::node::{Path, Site, WIREGUARD_KEY};
+use caravel_net::node::{Path, Site, WIREGUARD_KEY, is_caravel};
 use k8s_openapi::api::core::v1::Node;
 use std::collections::BTreeMap;
 
@@ -153,7 +153,15 @@ fn verdict(
     let is_encrypted = observed.is_encrypted() && from != to;
     let is_across_nat =
         from != to && (observed.tunnelled.iter()).any(|node| node == from || node == to);
+    let is_stock = |name: &str| {
+        observed
+            .nodes
+            .get(name)
+            .is_some_and(|node| !is_caravel(node))
+    };
     let (code, what, remedy) = match (kind, path) {
+        ("pod" | "mtu", _) if is_stock(from) || is_stock(to) => ("network-pods", "packets of a stock kubelet's pods are lost".into(), "run one CNI plugin on all nodes, without pod-encryption; see its logs, its MTU, and the ports that it needs between the nodes".into()),
+        ("dns" | "service", _) if is_stock(from) => ("network-service", "Services or cluster DNS do not respond on a stock kubelet".into(), "run kube-proxy there, and check that kube-dns has endpoints (docs/operate/stock-kubelet.md)".into()),
         ("pod" | "mtu", _) if observed.has_plugin(from, to) => ("network-pods", "the CNI plugin's network loses packets between pods".into(), "see the plugin's logs, its MTU, and the ports that it needs between the nodes".into()),
         ("pod" | "node" | "nodeport", _) if is_across_nat && !is_encrypted => ("network-nat", "a node is behind NAT or a firewall, and pod traffic is lost".into(), "set `pod-encryption: wireguard` on the servers, and open their UDP port 51820".into()),
         // Behind NAT, a node's own address is not meant to be reachable.

@@ -1,0 +1,169 @@
+//! Reports the nodes that run a stock kubelet, the settings that cut them off, and their requests that await approval.
+
+use super::facts::Facts;
+use super::findings::{Finding, Severity};
+use super::{addresses, daemons};
+use caravel_client::{Api, Kubeconfig, connect};
+use caravel_registry::certificates::signers::KUBELET_SERVING;
+use caravel_registry::certificates::x509::Request;
+use k8s_openapi::api::certificates::v1::CertificateSigningRequest;
+use kube::api::ListParams;
+use std::time::Duration;
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_REQUESTS: u32 = 2000;
+/// Kubernetes' version skew policy lets a kubelet be this many minor releases older than the API server.
+const MAX_SKEW: u32 = 3;
+const GUIDE: &str = "docs/operate/stock-kubelet.md";
+
+pub async fn findings(kubeconfig: &Kubeconfig, facts: &Facts) -> Vec<Finding> {
+    if facts.stock_kubelets().next().is_none() {
+        return Vec::new();
+    }
+    let setting = timeout(TIMEOUT, Box::pin(addresses::is_encrypted(kubeconfig))).await;
+    let mut found = of_nodes(facts, matches!(setting, Ok(Ok(true))));
+    if let Ok(Ok(requests)) = timeout(TIMEOUT, Box::pin(requests(kubeconfig))).await {
+        let nodes = facts.stock_kubelets();
+        found.extend(nodes.filter_map(|node| pending(&node.name, &requests)));
+    }
+    found
+}
+
+async fn requests(kubeconfig: &Kubeconfig) -> anyhow::Result<Vec<CertificateSigningRequest>> {
+    let client = connect::connect(&kubeconfig.config()).await?;
+    let selector = format!("spec.signerName={KUBELET_SERVING}");
+    let params = ListParams::default().fields(&selector).limit(MAX_REQUESTS);
+    let api = Api::<CertificateSigningRequest>::all(client);
+    Ok(api.list(&params).await?.items)
+}
+
+fn of_nodes(facts: &Facts, is_encrypted: bool) -> Vec<Finding> {
+    let mut found = Vec::new();
+    let mut add = |severity, code, nodes: &[String], what: &str, remedy: String| {
+        let subject = daemons::subject(nodes);
+        if !nodes.is_empty() {
+            found.push(Finding {
+                severity,
+                code,
+                message: format!("{subject}: {what}"),
+                subject,
+                remedy,
+            });
+        }
+    };
+    let all = Vec::from_iter(facts.stock_kubelets().map(|node| node.name.clone()));
+    add(
+        Severity::Notice,
+        "stock-kubelet",
+        &all,
+        "a stock kubelet has no Ingress proxy, load balancer, built-in storage, log search or custom metrics, and only its CNI plugin enforces NetworkPolicy",
+        format!("run the pods that need these on Caravel nodes ({GUIDE})"),
+    );
+    let mut nodes = facts.nodes.iter().flatten();
+    if is_encrypted {
+        add(
+            Severity::Problem,
+            "stock-kubelet-network",
+            &all,
+            "a stock kubelet has no WireGuard key, so its pods reach neither other nodes nor cluster DNS",
+            "set `pod-encryption: none` and `pod-network: cni` on the servers, and use the CNI plugin's encryption".to_owned(),
+        );
+    } else if nodes.any(|node| node.is_caravel && !node.uses_cni) {
+        add(
+            Severity::Warning,
+            "stock-kubelet-network",
+            &all,
+            "a stock kubelet is not part of the built-in pod network, which other nodes use",
+            format!("set `pod-network: cni` on the servers, and install a CNI plugin ({GUIDE})"),
+        );
+    }
+    let skewed = facts
+        .stock_kubelets()
+        .filter(|node| !is_supported(&node.version));
+    add(
+        Severity::Warning,
+        "version-skew",
+        &Vec::from_iter(skewed.map(|node| node.name.clone())),
+        &format!("the kubelet is newer than the API, or more than {MAX_SKEW} minor releases older"),
+        format!(
+            "install a kubelet of at most 1.{}",
+            caravel_api::release::MINOR
+        ),
+    );
+    found
+}
+
+fn is_supported(version: &str) -> bool {
+    let minor = version.split('.').nth(1).unwrap_or_default().parse::<u32>();
+    let own = caravel_api::release::MINOR.parse::<u32>();
+    matches!((minor, own), (Ok(minor), Ok(own)) if minor <= own && own - minor <= MAX_SKEW)
+}
+
+/// Reports the node's newest request if it is undecided. A kubelet replaces its request every 15 minutes or more.
+fn pending(node: &str, requests: &[CertificateSigningRequest]) -> Option<Finding> {
+    let user = Some(format!("system:node:{node}"));
+    let own = requests
+        .iter()
+        .filter(|request| request.spec.username == user);
+    let newest = own.max_by_key(|request| {
+        request
+            .metadata
+            .creation_timestamp
+            .as_ref()
+            .map(|time| time.0)
+    })?;
+    let mut conditions = newest
+        .status
+        .iter()
+        .flat_map(|status| &status.conditions)
+        .flatten();
+    if conditions.next().is_some() {
+        return None;
+    }
+    let request = Request::from_pem(&newest.spec.request.0).ok()?;
+    let mut names = request.dns_names;
+    names.extend(request.ips.iter().map(ToString::to_string));
+    // The node chooses the name, and the remedy is pasted into a shell.
+    let name = newest.metadata.name.as_deref();
+    let name = name.filter(|name| caravel_api::names::dns_subdomain(name).is_empty())?;
+    Some(Finding {
+        severity: Severity::Warning,
+        code: "certificate-request",
+        subject: node.to_owned(),
+        message: format!(
+            "node {node} requests a serving certificate for {}",
+            names.join(", ")
+        ),
+        remedy: format!(
+            "if all of these belong to that machine, run `kubectl certificate approve {name}`"
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::doctor::findings::tests::{healthy, node};
+
+    #[test]
+    fn settings_that_cut_a_stock_kubelet_off_are_reported() {
+        use Severity::{Notice, Problem, Warning};
+        for (version, uses_cni, is_encrypted, expected) in [
+            ("v1.34.3", true, false, vec![Notice]),
+            ("v1.34.3", false, false, vec![Notice, Warning]),
+            ("v1.34.3", false, true, vec![Notice, Problem]),
+            ("v1.33.0", true, false, vec![Notice, Warning]),
+            ("v1.99.0", true, false, vec![Notice, Warning]),
+        ] {
+            let (mut facts, mut own, mut stock) = (healthy(), node("own"), node("stock"));
+            own.uses_cni = uses_cni;
+            (stock.is_caravel, stock.version) = (false, version.to_owned());
+            facts.nodes = Ok(vec![own, stock]);
+            let found = of_nodes(&facts, is_encrypted);
+            assert!(found.iter().all(|finding| finding.subject == "stock"));
+            let severities = Vec::from_iter(found.iter().map(|finding| finding.severity));
+            assert_eq!(severities, expected, "{version}");
+        }
+    }
+}
