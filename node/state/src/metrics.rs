@@ -205,13 +205,7 @@ impl Metrics {
     /// Records an attempt to set up a pod's volumes.
     pub fn mounted(&self, pod: &Pod, began: Instant, succeeded: bool) {
         let status = if succeeded { "success" } else { "fail-unknown" };
-        for plugin in pod
-            .spec
-            .iter()
-            .flat_map(|spec| &spec.volumes)
-            .flatten()
-            .map(plugin)
-        {
+        for plugin in caravel_pod::volumes::used(pod).map(plugin) {
             observe(
                 &self.storage_duration,
                 &["volume_mount", status, plugin],

@@ -12,7 +12,7 @@ use caravel_api::quantity::Quantity;
 use caravel_api::storage::claim_of;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 
-use crate::content::{files, fs_group};
+use crate::content::{Files, files, fs_group};
 use crate::downward::Facts;
 use crate::error::{Cause, VolumeError, io};
 use crate::host_path;
@@ -22,40 +22,51 @@ use crate::{nfs, persistent, writer};
 
 mod huge_pages;
 
+/// An attempt stops after this many failed volumes, because each may have waited for a server.
+const MAX_FAILURES: usize = 8;
+
 /// Sets up all of the Pod's volumes except image volumes, and returns their paths by name. It is
 /// idempotent.
 ///
 /// # Errors
-/// Fails at the first volume that cannot be set up. The caller should retry later.
+/// Lists the volumes that could not be set up, after the others have been. The caller should retry later.
 pub fn setup(
     pod_dir: &Path,
     pod: &Pod,
     objects: &Objects,
     facts: &Facts,
     mounter: &dyn Mounter,
-) -> Result<BTreeMap<String, PathBuf>, VolumeError> {
+) -> Result<BTreeMap<String, PathBuf>, Vec<VolumeError>> {
     let group = fs_group(pod);
-    volumes(pod)
-        .filter(|volume| volume.image.is_none())
-        .map(|volume| {
-            let path = setup_volume(pod_dir, volume, pod, objects, facts, group, mounter)
-                .map_err(|c| c.of(&volume.name))?;
-            Ok((volume.name.clone(), path))
-        })
-        .collect()
+    let mut paths = BTreeMap::new();
+    let mut errors = Vec::new();
+    for volume in volumes(pod).filter(|volume| volume.image.is_none()) {
+        match setup_volume(pod_dir, volume, pod, objects, facts, group, mounter) {
+            Ok(path) => paths.extend([(volume.name.clone(), path)]),
+            Err(cause) => errors.push(cause.of(&volume.name)),
+        }
+        if errors.len() == MAX_FAILURES {
+            break;
+        }
+    }
+    if errors.is_empty() {
+        Ok(paths)
+    } else {
+        Err(errors)
+    }
 }
 
-/// Updates each volume whose files come from API objects. A volume that fails keeps its content,
+/// Updates each volume in use whose files come from API objects. A volume that fails keeps its content,
 /// and its error is returned.
 ///
 /// It skips a volume that is not set up. After a reboot, a Secret's directory exists without its tmpfs, and must stay empty.
 pub fn refresh(pod_dir: &Path, pod: &Pod, objects: &Objects, facts: &Facts) -> Vec<VolumeError> {
     let mut errors = Vec::new();
-    for volume in volumes(pod) {
+    for volume in caravel_pod::volumes::used(pod) {
         let dir = volume_dir(pod_dir, volume);
         if let Some(files) = files(volume, pod, objects, facts)
             && writer::is_written(&dir)
-            && let Err(cause) = files.and_then(|files| writer::write(&dir, &files, fs_group(pod)))
+            && let Err(cause) = files.and_then(|files| write(&dir, &files, fs_group(pod)))
         {
             errors.push(cause.of(&volume.name));
         }
@@ -119,8 +130,17 @@ fn setup_volume(
             .tmpfs(&dir, Some(16 << 20))
             .map_err(io("mount tmpfs on", &dir))?;
     }
-    writer::write(&dir, &files, group)?;
+    write(&dir, &files, group)?;
     Ok(dir)
+}
+
+/// Writes a volume's files. The start of an ephemeral container can do that during a refresh, so writers take turns. The lock is on
+/// the parent directory, which no container can open.
+fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<bool, Cause> {
+    let parent = dir.parent().unwrap_or(dir);
+    let turn = fs::File::open(parent).map_err(io("open", parent))?;
+    turn.lock().map_err(io("lock", parent))?;
+    writer::write(dir, files, group)
 }
 
 pub(crate) fn create(dir: &Path) -> Result<(), Cause> {
@@ -227,8 +247,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pod_dir = dir.path().join("pod");
         let host = dir.path().join("host");
-        let pod: Pod = serde_json::from_value(
-            json!({"metadata": {"name": "p"}, "spec": {"containers": [], "volumes": [
+        let mut pod: Pod = serde_json::from_value(
+            json!({"metadata": {"name": "p"}, "spec": {"containers": [{"volumeMounts": [{"name": "conf"}]}], "volumes": [
                 {"name": "scratch", "emptyDir": {}},
                 {"name": "fast", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}},
                 {"name": "conf", "configMap": {"name": "cm"}},
@@ -242,9 +262,13 @@ mod tests {
         let facts = Facts::default();
         let missing = setup(&pod_dir, &pod, &objects, &facts, &mounter).unwrap_err();
         assert_eq!(
-            missing.to_string(),
-            "MountVolume.SetUp failed for volume \"conf\" : configmap \"cm\" not found"
+            Vec::from_iter(missing.iter().map(ToString::to_string)),
+            [
+                "MountVolume.SetUp failed for volume \"conf\" : configmap \"cm\" not found",
+                "MountVolume.SetUp failed for volume \"keys\" : secret \"s\" not found"
+            ]
         );
+        assert!(host.is_dir());
         let map =
             |value: &str| Arc::new(serde_json::from_value(json!({"data": {"a": value}})).unwrap());
         objects.config_maps.insert("cm".into(), map("1"));
@@ -269,6 +293,10 @@ mod tests {
         assert!(refresh(&pod_dir, &pod, &objects, &facts).is_empty());
         assert_eq!(fs::read_to_string(first["conf"].join("a")).unwrap(), "2");
 
+        // An earlier release has set up the volumes that are not in use too. Their objects are not fetched.
+        pod.spec.as_mut().unwrap().containers.clear();
+        assert!(refresh(&pod_dir, &pod, &Objects::default(), &facts).is_empty());
+
         fs::write(host.join("mine"), "stays").unwrap();
         teardown(&pod_dir, &mounter).unwrap();
         assert!(!pod_dir.exists() && mounter.mounts().is_empty());
@@ -278,7 +306,16 @@ mod tests {
     /// Every volume has the file `file`.
     fn pod_of_all_sources() -> Pod {
         let bundle = json!({"name": "b", "optional": true, "path": "file"});
-        serde_json::from_value(json!({"spec": {"containers": [], "volumes": [
+        let mounts = [
+            "items",
+            "optional-map",
+            "optional-secret",
+            "bundle",
+            "token",
+            "last",
+        ]
+        .map(|name| json!({"name": name}));
+        serde_json::from_value(json!({"spec": {"containers": [{"volumeMounts": mounts}], "volumes": [
             {"name": "items", "configMap": {"name": "a", "items": [{"key": "file", "path": "file"}]}},
             {"name": "optional-map", "configMap": {"name": "b", "optional": true}},
             {"name": "optional-secret", "secret": {"secretName": "b", "optional": true}},

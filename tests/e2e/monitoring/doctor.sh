@@ -36,7 +36,7 @@ spec:
     metadata: {labels: {app: add-on}}
     spec:
       terminationGracePeriodSeconds: 0
-      containers: [{name: main, image: "busybox:1.36", command: [sleep, "600"]}]
+      containers: [{name: main, image: "busybox:1.36", command: [sleep, "600"], volumeMounts: [{name: runtime, mountPath: /a}, {name: cni, mountPath: /b}]}]
       volumes:
       - {name: runtime, hostPath: {path: /run/containerd/containerd.sock, type: Socket}}
       - {name: cni, hostPath: {path: /run/absent/cni/net.d, type: Directory}}

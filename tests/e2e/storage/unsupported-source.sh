@@ -6,7 +6,7 @@ said=$(k create -f - 2>&1 <<< 'apiVersion: v1
 kind: Pod
 metadata: {name: apart}
 spec:
-  containers: [{name: main, image: "busybox:1.36"}]
+  containers: [{name: main, image: "busybox:1.36", volumeMounts: [{name: v, mountPath: /v}]}]
   volumes: [{name: v, projected: {sources: [{podCertificate: {signerName: example.com/s, keyType: ED25519, credentialBundlePath: p}}]}}]') || die "$said"
 [[ $said == *'Warning: spec.volumes[0].projected.sources[0].podCertificate: Caravel does not support'* ]] || die "$said"
 k wait --for=jsonpath='{.status.containerStatuses[0].state.waiting.message}' pod/apart --timeout=30s > /dev/null

@@ -3,7 +3,7 @@
 //! The pod stays Pending, with the reason in its status. If it failed, its controller would create replacements endlessly.
 
 use caravel_pod::apparmor::{Profile, of_container};
-use caravel_pod::{spec, unsupported};
+use caravel_pod::{spec, unsupported, volumes};
 use k8s_openapi::api::core::v1::{Container, Pod};
 
 use crate::container::apparmor::DISABLED;
@@ -28,7 +28,7 @@ pub(crate) fn admit(pod: &Pod, has_apparmor: bool) -> Result<(), Unsupported> {
     {
         return Ok(());
     }
-    if let Some(feature) = unsupported::of_pod(pod) {
+    if let Some(feature) = unsupported::of_pod(&volumes::restrict(pod, volumes::used(pod))) {
         return Err(Unsupported::Feature(feature.to_string()));
     }
     let mut containers = pod.spec.iter().flat_map(spec::containers);
@@ -67,14 +67,17 @@ mod tests {
     fn a_pod_runs_unless_it_depends_on_what_is_missing() {
         let profile = |kind: &str| json!({"securityContext": {"appArmorProfile": {"type": kind}}});
         let with = |kind| json!({"containers": [profile(kind)]});
-        let certificate =
-            json!({"volumes": [{"projected": {"sources": [{"podCertificate": {}}]}}]});
+        let certificate = |mounted: &str| {
+            let volume = json!({"name": "v", "projected": {"sources": [{"podCertificate": {}}]}});
+            json!({"volumes": [volume], "containers": [{"volumeMounts": [{"name": mounted}]}]})
+        };
         for (spec, ran, has_apparmor, runs) in [
             (with("RuntimeDefault"), false, false, true),
             (with("Localhost"), false, false, false),
             (with("Localhost"), false, true, true),
             (with("Localhost"), true, false, true),
-            (certificate, false, true, false),
+            (certificate("v"), false, true, false),
+            (certificate("other"), false, true, true),
         ] {
             let status =
                 json!({"containerStatuses": [{"containerID": ran.then_some("caravel://1")}]});

@@ -10,6 +10,7 @@ use caravel_node_plugins::{Csi, CsiError, claims};
 use caravel_node_state::api::{Api, message};
 use caravel_node_state::pods::Pods;
 use caravel_pod::placement::NodeTerm;
+use caravel_pod::volumes::{restrict, used_with};
 use caravel_volumes::{Claimed, Objects, local_path};
 use k8s_openapi::api::core::v1::{Node, NodeSelectorTerm, PersistentVolume, Pod};
 
@@ -70,10 +71,11 @@ impl Claims {
         Ok(())
     }
 
-    /// Mounts the pod's shared volumes again if one is broken. A container must never get a bare mount point.
-    pub async fn repair_shares(&self, pod: &Pod) -> Result<(), ClaimsError> {
+    /// Mounts the shared volumes that `container` may need again, if one is broken. A container must never get a bare mount point.
+    pub async fn repair_shares(&self, pod: &Pod, container: &str) -> Result<(), ClaimsError> {
         if Box::pin(self.csi.has_broken_share(pod.metadata.uid())).await {
-            Box::pin(self.acquire(pod, &mut Objects::default())).await?;
+            let part = Box::new(restrict(pod, used_with(pod, &|name| name == container)));
+            Box::pin(self.acquire(&part, &mut Objects::default())).await?;
         }
         Ok(())
     }

@@ -83,13 +83,7 @@ fn active(pods: &Pods) -> caravel_exporter::prometheus::Result<Vec<MetricFamily>
         active
             .with_label_values(&[if is_static(&view.uid) { "true" } else { "" }])
             .inc();
-        for volume in view
-            .pod
-            .spec
-            .iter()
-            .flat_map(|spec| &spec.volumes)
-            .flatten()
-        {
+        for volume in caravel_pod::volumes::used_with(&view.pod, &|_| false) {
             let of = |state| volumes.with_label_values(&[metrics::plugin(volume), state]);
             of("desired_state_of_world").inc();
             of("actual_state_of_world").add(view.volumes.contains_key(&volume.name).into());

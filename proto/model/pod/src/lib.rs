@@ -15,3 +15,4 @@ pub mod shared_fs;
 pub mod spec;
 pub mod status;
 pub mod unsupported;
+pub mod volumes;

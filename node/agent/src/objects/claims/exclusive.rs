@@ -4,8 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use caravel_api::ObjectMetaExt;
+use caravel_api::storage::claim_of;
 use caravel_node_state::pods::PodView;
-use caravel_volumes::{Claimed, needs};
+use caravel_pod::volumes::used_with;
+use caravel_volumes::Claimed;
 use k8s_openapi::api::core::v1::Pod;
 use parking_lot::Mutex;
 
@@ -21,10 +23,10 @@ pub(crate) enum ExclusiveError {
     InUse(String),
 }
 
-/// The UIDs of the pods that were allowed to set up their exclusive claims. A pod that has started a container counts as a holder even
-/// without an entry, so nothing is lost when the daemon restarts.
+/// The exclusive claims that pods were allowed to set up, as the pod's UID and the claim's name. A pod that has started a container
+/// holds its claims even without an entry, so nothing is lost when the daemon restarts.
 #[derive(Default)]
-pub(crate) struct ExclusiveClaims(Mutex<BTreeSet<String>>);
+pub(crate) struct ExclusiveClaims(Mutex<BTreeSet<(String, String)>>);
 
 impl ExclusiveClaims {
     /// Takes all of the pod's exclusive claims until it is cleaned up, or none. `pods` lists the node's pods; it returns `None`
@@ -45,28 +47,34 @@ impl ExclusiveClaims {
         let mut holders = self.0.lock();
         let mut pods = pods().ok_or(ExclusiveError::PodsUnknown)?;
         pods.retain(|view| !view.cleaned);
-        holders.retain(|uid| pods.iter().any(|view| view.uid == *uid));
-        pods.retain(|view| holders.contains(&view.uid) || !view.containers.is_empty());
-        let uid = pod.metadata.uid().to_owned();
-        if pods.iter().any(|view| view.uid == uid) {
-            return Ok(());
-        }
+        holders.retain(|(uid, _)| pods.iter().any(|view| view.uid == *uid));
         pods.retain(|view| view.pod.metadata.namespace == pod.metadata.namespace);
+        let uid = pod.metadata.uid();
+        let mut taken = Vec::new();
         for (name, claimed) in exclusive {
-            if pods
-                .iter()
-                .any(|view| needs(&view.pod).claims.contains(name))
-            {
+            let holds = |view: &&Arc<PodView>| {
+                holders.contains(&(view.uid.clone(), name.clone())) || has_mounted(view, name)
+            };
+            let current = Vec::from_iter(pods.iter().filter(holds));
+            if !current.is_empty() && current.iter().all(|view| view.uid != uid) {
                 let volume = claimed
                     .volume
                     .as_ref()
                     .and_then(|volume| volume.metadata.name.as_ref());
                 return Err(ExclusiveError::InUse(volume.unwrap_or(name).clone()));
             }
+            taken.push((uid.to_owned(), name.clone()));
         }
-        holders.insert(uid);
+        holders.extend(taken);
         Ok(())
     }
+}
+
+/// Whether the pod has set up the claim for a container that has started.
+fn has_mounted(view: &PodView, claim: &str) -> bool {
+    !view.containers.is_empty()
+        && used_with(&view.pod, &|name| view.containers.contains_key(name))
+            .any(|volume| claim_of(&view.pod.metadata, volume).as_deref() == Some(claim))
 }
 
 fn is_exclusive(claimed: &Claimed) -> bool {
@@ -130,5 +138,16 @@ mod tests {
         first.containers.insert("c".into(), Default::default());
         assert!(!takes(&all, MODE, &second, &[&first, &second]));
         assert!(takes(&all, MODE, &first, &[&first, &second]));
+    }
+
+    #[test]
+    fn a_running_pod_does_not_hold_a_claim_that_it_only_declares() {
+        let all = ExclusiveClaims::default();
+        let (mut first, second) = (view("1", "a"), view("2", "a"));
+        first.containers.insert("c".into(), Default::default());
+        let spec = Arc::make_mut(&mut first.pod).spec.as_mut().unwrap();
+        spec.containers[0].volume_mounts = None;
+        assert!(takes(&all, MODE, &second, &[&first, &second]));
+        assert!(!takes(&all, MODE, &first, &[&first, &second]));
     }
 }

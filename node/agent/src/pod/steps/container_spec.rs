@@ -88,11 +88,18 @@ impl SpecBuilder {
             .map_err(SpecError::config)?;
         unsupported::admit_ephemeral(pod, container, apparmor::is_enabled(self.node.machine()))
             .map_err(SpecError::config)?;
-        let repaired = self.volumes.claims().repair_shares(pod).await;
+        let repaired = self
+            .volumes
+            .claims()
+            .repair_shares(pod, &container.name)
+            .await;
         repaired.map_err(SpecError::config)?;
+        let mut volumes = request.volumes.clone();
+        let completed = self.volumes.complete(pod, &container.name, &mut volumes);
+        completed.await.map_err(SpecError::config)?;
         let env = self
             .environments
-            .of_container(pod, container, &request.ips, &request.volumes)
+            .of_container(pod, container, &request.ips, &volumes)
             .await
             .map_err(SpecError::config)?;
         let name = container.image.as_deref().unwrap_or_default();
@@ -102,7 +109,10 @@ impl SpecBuilder {
         let directory = self.paths.directory(pod);
         let mut sources = Vec::new();
         for (index, mount) in container.volume_mounts.iter().flatten().enumerate() {
-            sources.push(self.mount_source(request, index, mount, &env).await?);
+            sources.push(
+                self.mount_source(request, &volumes, index, mount, &env)
+                    .await?,
+            );
         }
         let log = self.paths.log_path(pod, &container.name, request.restart);
         let files = self.pod_files(request, &directory, &log).map_err(|error| {
@@ -140,11 +150,7 @@ impl SpecBuilder {
         for device in container.volume_devices.iter().flatten() {
             let missing = || SpecError::config(format!("volume {:?} is not set up", device.name));
             spec.devices.push(caravel_runtime::Device {
-                source: request
-                    .volumes
-                    .get(&device.name)
-                    .ok_or_else(missing)?
-                    .clone(),
+                source: volumes.get(&device.name).ok_or_else(missing)?.clone(),
                 target: spec::absolute(&device.device_path),
                 permissions: spec::device_permissions(pod, &device.name).into(),
                 ..Default::default()
@@ -163,6 +169,7 @@ impl SpecBuilder {
     async fn mount_source(
         &self,
         request: &Start,
+        volumes: &BTreeMap<String, PathBuf>,
         index: usize,
         mount: &VolumeMount,
         env: &Environment,
@@ -175,8 +182,7 @@ impl SpecBuilder {
                 .mount_image(&self.images, pod, name, source)
                 .await
                 .map_err(SpecError::config)?,
-            None => request
-                .volumes
+            None => volumes
                 .get(name)
                 .cloned()
                 .ok_or_else(|| SpecError::config(format!("volume \"{name}\" is not set up")))?,

@@ -9,7 +9,8 @@ use caravel_api::ObjectMetaExt;
 use caravel_host::spawn_blocking;
 use caravel_images::StoreError;
 use caravel_node_state::events::{Events, Kind};
-use caravel_volumes::{Cause, Mounter, VolumeError, image};
+use caravel_pod::volumes::{restrict, used, used_with};
+use caravel_volumes::{Cause, Mounter, Objects, VolumeError, image};
 use k8s_openapi::api::core::v1::{Container, ImageVolumeSource, Pod};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -25,8 +26,8 @@ use crate::pod::plan::PullPolicy;
 pub(crate) enum VolumesError {
     #[error(transparent)]
     Claims(#[from] ClaimsError),
-    #[error(transparent)]
-    SetUp(#[from] VolumeError),
+    #[error("{}", Vec::from_iter(.0.iter().map(ToString::to_string)).join("; "))]
+    SetUp(Vec<VolumeError>),
     #[error(transparent)]
     Image(#[from] StoreError),
     #[error("the image of volume {0:?} is no longer on this machine")]
@@ -65,11 +66,46 @@ impl Volumes {
         }
     }
 
-    /// Sets up every volume except images, and returns their paths by name.
+    /// Sets up the volumes of the init and main containers, except images, and returns their paths by name.
     pub async fn set_up(&self, pod: &Arc<Pod>) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
         Box::pin(self.objects.recall_environments(pod)).await;
-        let mut objects = self.objects.of_volumes(pod).await;
-        let acquired = self.claims.acquire(pod, &mut objects).await;
+        let part = Box::new(restrict(pod, used_with(pod, &|_| false)));
+        self.set_up_only(pod, part).await
+    }
+
+    /// Sets up the volumes that only an ephemeral container uses, and adds them to `paths`. This is part of its start, so that a
+    /// failure holds back no other container: an ephemeral container cannot be removed from its pod.
+    pub async fn complete(
+        &self,
+        pod: &Arc<Pod>,
+        container: &str,
+        paths: &mut BTreeMap<String, PathBuf>,
+    ) -> Result<(), VolumesError> {
+        let needed = used_with(pod, &|name| name == container);
+        let missing = Vec::from_iter(
+            needed.filter(|volume| volume.image.is_none() && !paths.contains_key(&volume.name)),
+        );
+        if !missing.is_empty() {
+            let added = self.set_up_only(pod, Box::new(restrict(pod, missing.into_iter())));
+            paths.extend(Box::pin(added).await?);
+        }
+        Ok(())
+    }
+
+    /// Fetches and watches the objects of all volumes in use.
+    async fn objects(&self, pod: &Pod) -> Objects {
+        let in_use = Box::new(restrict(pod, used(pod)));
+        self.objects.of_volumes(&in_use).await
+    }
+
+    /// `part` is the pod with only the volumes to set up.
+    async fn set_up_only(
+        &self,
+        pod: &Arc<Pod>,
+        part: Box<Pod>,
+    ) -> Result<BTreeMap<String, PathBuf>, VolumesError> {
+        let mut objects = self.objects(pod).await;
+        let acquired = self.claims.acquire(&part, &mut objects).await;
         let facts = self.node.facts(&[]);
         let paths = self.paths.clone();
         let mounter = self.mounter.clone();
@@ -78,12 +114,11 @@ impl Volumes {
             let directory = paths.directory(&pod);
             let result = acquired.map_err(VolumesError::from).and_then(|()| {
                 claims::follow_data_dir(&mut objects.claims, paths.data_dir());
-                caravel_volumes::setup(&directory, &pod, &objects, &facts, &*mounter)
-                    .map_err(VolumesError::from)
+                caravel_volumes::setup(&directory, &part, &objects, &facts, &*mounter)
+                    .map_err(VolumesError::SetUp)
             });
-            if result.is_err() {
-                // Still refresh the other volumes. A restarted daemon sets up the volumes of running pods again, and one failure must not
-                // leave the rest outdated.
+            if result.is_err() || used(&pod).count() != used(&part).count() {
+                // The objects now count as read, so the volumes that were not set up just now must get their changes too.
                 caravel_volumes::refresh(&directory, &pod, &objects, &facts);
             }
             result
@@ -109,7 +144,7 @@ impl Volumes {
 
     /// Updates the volumes whose files come from API objects, and returns a message for each that could not be updated.
     pub async fn refresh(&self, pod: &Arc<Pod>, ips: &[IpAddr]) -> Vec<String> {
-        let objects = self.objects.of_volumes(pod).await;
+        let objects = self.objects(pod).await;
         let directory = self.paths.directory(pod);
         let facts = self.node.facts(ips);
         let pod = pod.clone();
@@ -206,7 +241,7 @@ impl Volumes {
             }
             let found = lookup()?.ok_or_else(|| VolumesError::ImageRemoved(volume.clone()))?;
             image::mount(&directory, &volume, &found.layers, &*mounter)
-                .map_err(|cause| cause.of(&volume).into())
+                .map_err(|cause| VolumesError::SetUp(vec![cause.of(&volume)]))
         })
         .await
     }
