@@ -8,7 +8,6 @@ use std::fs::{self, DirBuilder, Permissions};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use caravel_api::quantity::Quantity;
 use caravel_api::storage::claim_of;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 
@@ -21,9 +20,12 @@ use crate::needs::Objects;
 use crate::{nfs, persistent, writer};
 
 mod huge_pages;
+mod memory;
 
 /// An attempt stops after this many failed volumes, because each may have waited for a server.
 const MAX_FAILURES: usize = 8;
+/// Each file of a Secret takes a page, and twice that during an update. Even a pod with a small memory limit gets this much.
+const MIN_SECRET_BYTES: u64 = 16 << 20;
 
 /// Sets up all of the Pod's volumes except image volumes, and returns their paths by name. It is
 /// idempotent.
@@ -116,7 +118,7 @@ fn setup_volume(
         return nfs::mount(source, &[], &dir, mounter).map(|()| dir);
     }
     if let Some(source) = &volume.empty_dir {
-        return empty_dir(&dir, source, pod, group, mounter).map(|()| dir);
+        return empty_dir(&dir, source, pod, facts, mounter).map(|()| dir);
     }
     let Some(files) = files(volume, pod, objects, facts) else {
         return Err(Cause::Unsupported(kind_name(volume)));
@@ -126,8 +128,11 @@ fn setup_volume(
     create(&dir)?;
     // Secrets and tokens must not be written to disk.
     if volume.secret.is_some() || volume.projected.is_some() {
+        let bytes = memory::of_pod(pod, facts)
+            .unwrap_or(0)
+            .max(MIN_SECRET_BYTES);
         mounter
-            .tmpfs(&dir, Some(16 << 20))
+            .tmpfs(&dir, Some(bytes))
             .map_err(io("mount tmpfs on", &dir))?;
     }
     write(&dir, &files, group)?;
@@ -155,9 +160,10 @@ fn empty_dir(
     dir: &Path,
     source: &EmptyDirVolumeSource,
     pod: &Pod,
-    group: Option<u32>,
+    facts: &Facts,
     mounter: &dyn Mounter,
 ) -> Result<(), Cause> {
+    let group = fs_group(pod);
     let fresh = !dir.exists();
     let unknown =
         |medium: &&str| !matches!(*medium, "" | "Memory") && !medium.starts_with("HugePages");
@@ -192,12 +198,7 @@ fn empty_dir(
         (mounter.file_system(&what, dir)).map_err(io("mount hugetlbfs on", dir))?;
     }
     if source.medium.as_deref() == Some("Memory") {
-        let limit = source
-            .size_limit
-            .as_ref()
-            .and_then(|q| Quantity::parse(&q.0).ok())
-            .map(|q| q.value());
-        let bytes = limit.and_then(|b| u64::try_from(b).ok()).filter(|b| *b > 0);
+        let bytes = memory::of_empty_dir(source, pod, facts);
         mounter
             .tmpfs(dir, bytes)
             .map_err(io("mount tmpfs on", dir))?;
@@ -432,13 +433,43 @@ mod tests {
                 &dir,
                 &source,
                 &Pod::default(),
-                None,
+                &Facts::default(),
                 &FakeMounter::default(),
             )
             .unwrap();
             assert_eq!(
                 fs::metadata(dir).unwrap().permissions().mode() & 0o7777,
                 expected
+            );
+        }
+    }
+
+    #[test]
+    fn volumes_in_memory_follow_the_pods_limit() {
+        let facts = Facts {
+            allocatable_memory: 1 << 30,
+            ..Facts::default()
+        };
+        for (limit, size_limit, empty_dir, secret) in [
+            ("0", "0", 1024, 1024),
+            ("64Mi", "0", 64, 64),
+            ("64Mi", "1Gi", 64, 64),
+            ("2Gi", "0", 1024, 1024),
+            ("8Mi", "1Mi", 1, 16),
+        ] {
+            let container = json!({"resources": {"limits": {"memory": limit}}});
+            let pod = json!({"spec": {"containers": [container], "volumes": [
+                {"name": "a", "emptyDir": {"medium": "Memory", "sizeLimit": size_limit}},
+                {"name": "b", "secret": {"secretName": "s", "optional": true}},
+            ]}});
+            let pod = serde_json::from_value(pod).unwrap();
+            let top = tempfile::tempdir().unwrap();
+            let mounter = FakeMounter::default();
+            setup(top.path(), &pod, &Objects::default(), &facts, &mounter).unwrap();
+            assert_eq!(
+                Vec::from_iter(mounter.mounts().values().cloned()),
+                [empty_dir, secret].map(|mebibytes: u64| format!("tmpfs size={}", mebibytes << 20)),
+                "{limit} {size_limit}"
             );
         }
     }

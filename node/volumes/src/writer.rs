@@ -43,7 +43,11 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
         .map_err(failed("create", &fresh))?;
     for (path, file) in files {
         let target = fresh.join(path);
-        write_file(&fresh, &target, file, group).map_err(failed("write", &target))?;
+        if let Err(error) = write_file(&fresh, &target, file, group) {
+            // The files of each failed attempt would add up, and leave no room for a later one.
+            let _ = caravel_tree::remove(&fresh);
+            return Err(failed("write", &target)(error));
+        }
     }
     let link = dir.join("..data_tmp");
     match fs::remove_file(&link) {
@@ -190,5 +194,12 @@ mod tests {
         assert!(!dir.join(before).exists(), "old files are gone");
         assert!(write(dir, &Files::new(), None).unwrap());
         assert_eq!(visible(dir), "");
+    }
+
+    #[test]
+    fn a_failed_update_leaves_nothing_behind() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(write(dir.path(), &files(&[("a", "1"), ("a/b", "2")]), None).is_err());
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
     }
 }
