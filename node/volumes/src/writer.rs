@@ -33,6 +33,9 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     {
         return Ok(false);
     }
+    if let Some(group) = group {
+        share(dir, group).map_err(failed("set the group of", dir))?;
+    }
     let stamp = caravel_host::clock::machine_now()
         .strftime("..%Y_%m_%d_%H_%M_%S.%9f")
         .to_string();
@@ -85,6 +88,13 @@ pub(crate) fn write(dir: &Path, files: &Files, group: Option<u32>) -> Result<boo
     Ok(true)
 }
 
+/// Gives the directory to the `fsGroup`. With the setgid bit, the directories and links below it inherit the group.
+fn share(dir: &Path, group: u32) -> io::Result<()> {
+    std::os::unix::fs::chown(dir, None, Some(group))?;
+    let mode = fs::metadata(dir)?.permissions().mode();
+    fs::set_permissions(dir, fs::Permissions::from_mode(mode | 0o2550))
+}
+
 fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io::Result<()> {
     if let Some(parent) = target.parent().filter(|p| *p != top) {
         DirBuilder::new()
@@ -98,9 +108,9 @@ fn write_file(top: &Path, target: &Path, file: &File, group: Option<u32>) -> io:
         .mode(file.mode)
         .open(target)?;
     out.write_all(&file.content)?;
-    // Set the mode explicitly, to override the umask. The `fsGroup` may read what the owner may.
+    // Set the mode explicitly, to override the umask. With an `fsGroup`, the owner and the group may read.
     let mode = if group.is_some() {
-        file.mode | ((file.mode & 0o400) >> 3)
+        file.mode | 0o440
     } else {
         file.mode
     };
@@ -201,5 +211,17 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert!(write(dir.path(), &files(&[("a", "1"), ("a/b", "2")]), None).is_err());
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    }
+
+    #[test]
+    fn directories_belong_to_the_fs_group() {
+        use std::os::unix::fs::MetadataExt as _;
+        let dir = tempfile::tempdir().unwrap();
+        let group = fs::metadata(dir.path()).unwrap().gid();
+        write(dir.path(), &files(&[("sub/b", "2")]), Some(group)).unwrap();
+        for name in [".", DATA, "sub"] {
+            let mode = fs::metadata(dir.path().join(name)).unwrap().mode();
+            assert_eq!(mode & 0o2050, 0o2050, "{name}");
+        }
     }
 }
