@@ -69,7 +69,30 @@ pub fn field(pod: &Pod, path: &str, facts: &Facts) -> Result<String, String> {
 
 /// Quotes a value like Go's `%q`.
 fn quoted(value: &str) -> String {
-    format!("{value:?}")
+    let mut text = String::from('"');
+    for character in value.chars() {
+        let code = u32::from(character);
+        if let Some(index) = "\x07\x08\t\n\x0b\x0c\r\"\\".find(character) {
+            text.push('\\');
+            text.push_str(&"abtnvfr\"\\"[index..=index]);
+        } else if is_printable(character) {
+            text.push(character);
+        } else {
+            text.push_str(&match code {
+                ..0x80 => format!("\\x{code:02x}"),
+                0x80..=0xffff => format!("\\u{code:04x}"),
+                _ => format!("\\U{code:08x}"),
+            });
+        }
+    }
+    text.push('"');
+    text
+}
+
+/// Whether this is a letter, mark, number, punctuation, symbol or the ASCII space. `escape_debug` leaves the same characters alone, but
+/// marks only after the start of a string.
+fn is_printable(character: char) -> bool {
+    matches!(character, ' '..='~') || format!("a{character}").escape_debug().count() == 2
 }
 
 /// The value of a `resourceFieldRef`. `current_container` is the default for `containerName`. A
@@ -223,5 +246,16 @@ mod tests {
                 "{container} {name} {divisor}"
             );
         }
+    }
+
+    #[test]
+    fn values_are_quoted_as_in_go() {
+        for text in ["नमस्ते", "\u{301}e\u{301}", "✔\u{fe0f} 🚀", "it's"] {
+            assert_eq!(quoted(text), format!("\"{text}\""));
+        }
+        assert_eq!(
+            quoted("\0\x07\x08\t\n\x0b\x0c\r\x1b\x7f\"\\\u{85}\u{a0}\u{200d}\u{e0001}"),
+            r#""\x00\a\b\t\n\v\f\r\x1b\x7f\"\\\u0085\u00a0\u200d\U000e0001""#
+        );
     }
 }
