@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use caravel_api::Quantity;
 use caravel_pod::qos::class;
 use caravel_pod::resize::RESIZABLE;
-use caravel_pod::resources::{ceiling, requests};
-use caravel_pod::spec::{CRITICAL, priority};
+use caravel_pod::resources::{ceiling, of_containers, requested, requests};
+use caravel_pod::spec::{containers, is_sidecar};
 use caravel_runtime::{Qos, Resources};
 use k8s_openapi::api::core::v1::{Container, PodSpec, ResourceRequirements};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Text;
@@ -171,18 +171,32 @@ pub(crate) fn node(cpu_milli: i64, memory: i64) -> Resources {
 /// The container's `oom_score_adj`. The higher it is, the sooner the kernel kills the container when the machine is out of memory.
 pub(crate) fn oom_score(spec: &PodSpec, container: &Container, machine_memory: i64) -> i32 {
     match qos(spec) {
-        _ if priority(spec) >= CRITICAL => -997,
+        _ if spec.priority_class_name.as_deref() == Some("system-node-critical") => -997,
         Qos::Guaranteed => -997,
         Qos::BestEffort => 1000,
         Qos::Burstable => {
-            let (requests, limits) = amounts(container);
-            let requested = amount(requests, "memory")
-                .or_else(|| amount(limits, "memory"))
-                .map_or(0, |memory| memory.value());
-            let score = 1000 - 1000 * i128::from(requested) / i128::from(machine_memory.max(1));
+            let protected = protected_memory(spec, &container.name);
+            let score = 1000 - 1000 * protected / i128::from(machine_memory.max(1));
             i32::try_from(score.clamp(3, 999)).unwrap_or(999)
         }
     }
+}
+
+/// The bytes that lower a container's OOM score: its request, and an equal share of what the pod requests beyond its containers. A
+/// sidecar counts at least as much as the smallest main container, which depends on it.
+fn protected_memory(spec: &PodSpec, name: &str) -> i128 {
+    let bytes = |amount: Option<Quantity>| amount.map_or(0, |amount| i128::from(amount.value()));
+    let request = |container: &Container| bytes(amount(amounts(container).0, "memory"));
+    let mut own = containers(spec)
+        .find(|own| own.name == name)
+        .map_or(0, request);
+    let mut init = spec.init_containers.iter().flatten();
+    if init.any(|init| init.name == name && is_sidecar(init)) {
+        own = own.max(spec.containers.iter().map(request).min().unwrap_or(0));
+    }
+    let of_pod = bytes(requested(spec.resources.as_ref()).remove("memory"));
+    let spare = (of_pod - bytes(of_containers(spec).remove("memory"))).max(0);
+    own + spare / i128::try_from(containers(spec).count().max(1)).unwrap_or(1)
 }
 
 #[cfg(test)]
@@ -265,5 +279,33 @@ mod tests {
             serde_json::json!([{"name": "a", "resources": {"limits": {"memory": "1Mi"}}}, {"name": "b"}]),
         );
         assert_eq!(pod(&one).memory_limit, None);
+    }
+
+    #[test]
+    fn oom_scores_count_sidecars_and_the_pods_request() {
+        use serde_json::json;
+        let requests = |bytes: u32| json!({"requests": {"memory": bytes.to_string()}});
+        for (policy, class, of_pod, expected) in [
+            ("", "", 0, [990, 800, 700]),
+            ("Always", "", 0, [800, 800, 700]),
+            ("", "", 800, [890, 700, 600]),
+            ("Always", "", 810, [700, 700, 600]),
+            ("", "system-cluster-critical", 0, [990, 800, 700]),
+            ("", "system-node-critical", 0, [-997; 3]),
+        ] {
+            let spec: PodSpec = serde_json::from_value(json!({
+                "priorityClassName": class, "priority": 2_000_000_000,
+                "resources": (of_pod > 0).then(|| requests(of_pod)),
+                "initContainers": [{"name": "a", "restartPolicy": policy, "resources": requests(10)}],
+                "containers": [{"name": "b", "resources": requests(200)}, {"name": "c", "resources": requests(300)}],
+            }))
+            .unwrap();
+            let scores = containers(&spec).map(|container| oom_score(&spec, container, 1000));
+            assert_eq!(
+                Vec::from_iter(scores),
+                expected,
+                "{policy} {class} {of_pod}"
+            );
+        }
     }
 }

@@ -53,6 +53,11 @@ pub fn requests(spec: &PodSpec) -> ResourceList {
     requests_assuming(spec, &ResourceList::new())
 }
 
+/// The requests of the containers alone, without pod-level requests and overhead.
+pub fn of_containers(spec: &PodSpec) -> ResourceList {
+    peak(spec, |container| requested(container.resources.as_ref()))
+}
+
 /// As [`requests`], with `assumed` for each container that does not name a resource.
 pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList {
     let mut total = peak(spec, |container| {
@@ -64,7 +69,7 @@ pub fn requests_assuming(spec: &PodSpec, assumed: &ResourceList) -> ResourceList
     if !of_pod.is_empty() {
         // Use at least the containers' total, or a small pod-level request would hide them from
         // quotas.
-        let mut least = peak(spec, |container| requested(container.resources.as_ref()));
+        let mut least = of_containers(spec);
         least.retain(|name, _| of_pod.contains_key(name));
         merge(&mut of_pod, &least, Quantity::max);
         total.extend(of_pod);
