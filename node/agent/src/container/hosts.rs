@@ -12,6 +12,11 @@ use k8s_openapi::api::core::v1::{Pod, PodSpec};
 const LONGEST_NAME: usize = 63;
 const MAX_SERVERS: usize = 3;
 const MAX_SEARCH: usize = 32;
+/// Some resolvers abort on a longer search domain or search list.
+const LONGEST_DOMAIN: usize = 253;
+const LONGEST_SEARCH: usize = 2048;
+/// The kernel's limit on a host name.
+const LONGEST_HOSTNAME: usize = 64;
 
 /// The node's and the cluster's inputs to a pod's `hosts` and `resolv.conf`.
 #[derive(Clone, Debug)]
@@ -48,6 +53,20 @@ pub(crate) fn hostname(pod: &Pod, dns: &DnsEnvironment<'_>) -> String {
         }
         _ => name,
     }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the host name {0} has more than {LONGEST_HOSTNAME} characters: shorten it, or remove setHostnameAsFQDN"
+)]
+pub(crate) struct LongHostname(String);
+
+/// Returns the host name, if the kernel accepts it.
+pub(crate) fn checked(hostname: String) -> Result<String, LongHostname> {
+    if hostname.len() > LONGEST_HOSTNAME {
+        return Err(LongHostname(hostname));
+    }
+    Ok(hostname)
 }
 
 fn domain(pod: &Pod, dns: &DnsEnvironment<'_>) -> Option<String> {
@@ -158,13 +177,14 @@ fn with_pod_config(mut conf: ResolvConf, spec: &PodSpec) -> ResolvConf {
         let servers = config.nameservers.iter().flatten();
         conf.nameservers
             .extend(servers.filter_map(|server| Nameserver::parse(server)));
-        let searches = config.searches.iter().flatten();
         conf.search
-            .extend(searches.map(|domain| domain.trim_end_matches('.').to_owned()));
+            .extend(config.searches.iter().flatten().cloned());
         for option in config.options.iter().flatten() {
             match (&option.name, &option.value) {
-                (Some(name), Some(value)) => conf.set_option(&format!("{name}:{value}")),
-                (Some(name), None) => conf.set_option(name),
+                (Some(name), Some(value)) if !value.is_empty() => {
+                    conf.set_option(&format!("{name}:{value}"))
+                }
+                (Some(name), _) => conf.set_option(name),
                 (None, _) => {}
             }
         }
@@ -175,7 +195,11 @@ fn with_pod_config(mut conf: ResolvConf, spec: &PodSpec) -> ResolvConf {
     conf.nameservers.truncate(MAX_SERVERS);
     seen.clear();
     conf.search.retain(|domain| seen.insert(domain.clone()));
+    conf.search.retain(|domain| domain.len() <= LONGEST_DOMAIN);
     conf.search.truncate(MAX_SEARCH);
+    while conf.search.join(" ").len() > LONGEST_SEARCH {
+        conf.search.pop();
+    }
     conf
 }
 
@@ -221,6 +245,10 @@ mod tests {
                 r#"{"containers":[],"dnsPolicy":"None","dnsConfig":{"nameservers":["1.1.1.1"],"searches":["a.b"],"options":[{"name":"ndots","value":"2"},{"name":"rotate"}]}}"#,
                 "search a.b\nnameserver 1.1.1.1\noptions ndots:2 rotate\n",
             ),
+            (
+                r#"{"containers":[],"dnsPolicy":"None","dnsConfig":{"searches":[".","a.b."],"options":[{"name":"use-vc","value":""}]}}"#,
+                "search . a.b.\noptions use-vc\n",
+            ),
         ] {
             assert_eq!(resolv_conf(&pod(spec), &AROUND), want, "{spec}");
         }
@@ -263,5 +291,14 @@ mod tests {
         let host = pod(r#"{"containers":[],"hostNetwork":true}"#);
         assert_eq!(hostname(&host, &AROUND), "machine");
         assert!(hosts(&host, &[], &AROUND).contains("(host network).\n127.0.0.1 localhost\n"));
+    }
+
+    #[test]
+    fn names_stay_within_the_limits_of_the_resolver_and_the_kernel() {
+        let searches = Vec::from_iter((0..8).map(|index| format!("{index:0253}")));
+        let spec = serde_json::json!({"dnsConfig": {"searches": searches}});
+        let text = resolv_conf(&pod(&spec.to_string()), &AROUND);
+        assert!(text.contains(&searches[6]) && !text.contains(&searches[7]));
+        assert!(checked("a".repeat(64)).is_ok() && checked("a".repeat(65)).is_err());
     }
 }

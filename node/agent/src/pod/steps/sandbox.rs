@@ -35,6 +35,8 @@ pub(crate) enum SandboxError {
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
     #[error(transparent)]
+    Hostname(#[from] hosts::LongHostname),
+    #[error(transparent)]
     Handler(#[from] HandlerError),
     #[error(transparent)]
     Runtime(#[from] RuntimeError),
@@ -96,7 +98,7 @@ impl Sandboxes {
         unsupported::admit(pod, apparmor::is_enabled(self.node.machine()))?;
         let runtime = handler::runtime(&self.runtimes_dir, &self.api, pod).await?;
         let hostname = hosts::hostname(pod, &self.node.dns(&self.node.host_files()));
-        let mut spec = spec::sandbox(pod, hostname);
+        let mut spec = spec::sandbox(pod, hosts::checked(hostname)?);
         spec.resources.pids = self.max_pids;
         let reserved = &self.node.capacity().huge_pages;
         spec.resources.hugepages = pod
