@@ -23,8 +23,24 @@ const HASH: &str = "kubernetes.io/config.hash";
 /// The first digit of a UID encodes the pod's source, which the runtime does not record.
 const OF_URL: char = 'e';
 const OF_FILE: char = 'f';
-/// The fields through which a pod refers to API objects. Static pods may not use them.
-const REFERENCES: &str = "configMap configMapKeyRef configMapRef ephemeral imagePullSecrets persistentVolumeClaim secret secretKeyRef secretRef serviceAccount serviceAccountName serviceAccountToken";
+/// The fields of a pod's spec that name API objects. Static pods may not use them.
+const REFERENCES: [&str; 4] = [
+    "imagePullSecrets",
+    "resourceClaims",
+    "serviceAccount",
+    "serviceAccountName",
+];
+/// The fields that hold one of several sources, each with the members that need no API object. Any other member is refused, so that a
+/// new kind of source is too.
+const SOURCES: [(&str, &str); 4] = [
+    (
+        "volumes",
+        "name downwardAPI emptyDir hostPath image nfs projected",
+    ),
+    ("sources", "downwardAPI"),
+    ("valueFrom", "fieldRef fileKeyRef resourceFieldRef"),
+    ("envFrom", "prefix"),
+];
 
 /// The static pods that this node should run.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -66,7 +82,16 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
         .as_ref()
         .map(caravel_codec::to_value)
         .unwrap_or_default();
-    if let Some(field) = reference(&spec) {
+    let is_set = |field: &&str| {
+        spec.get(field).is_some_and(|value| {
+            value != "" && value.as_array().is_none_or(|items| !items.is_empty())
+        })
+    };
+    if let Some(field) = REFERENCES
+        .into_iter()
+        .find(is_set)
+        .or_else(|| foreign_source(&spec, None))
+    {
         return Err(InvalidPod::Reference(field.to_owned()));
     }
     let name = format!("{}-{node}", pod.metadata.name());
@@ -95,18 +120,17 @@ fn for_node(mut pod: Pod, node: &str, source: &str) -> Result<Pod, InvalidPod> {
     Ok(pod)
 }
 
-/// The first field in a pod spec that refers to an API object.
-fn reference(value: &Value) -> Option<&str> {
+/// The first source in `value` that may need an API object. `allowed` lists the members that `value` itself may have.
+fn foreign_source<'a>(value: &'a Value, allowed: Option<&str>) -> Option<&'a str> {
     match value {
-        Value::Array(items) => items.iter().find_map(reference),
-        Value::Object(members) => members
-            .iter()
-            .find_map(|(name, member)| match name.as_str() {
-                // The keys of these maps are labels, not field names.
-                "nodeSelector" | "matchLabels" => None,
-                name if REFERENCES.split(' ').any(|field| field == name) => Some(name),
-                _ => reference(member),
-            }),
+        Value::Array(items) => items.iter().find_map(|item| foreign_source(item, allowed)),
+        Value::Object(members) => members.iter().find_map(|(name, member)| {
+            if allowed.is_some_and(|allowed| allowed.split(' ').all(|field| field != name)) {
+                return Some(name.as_str());
+            }
+            let inner = SOURCES.iter().find(|(field, _)| field == name);
+            foreign_source(member, inner.map(|(_, allowed)| *allowed))
+        }),
         _ => None,
     }
 }
@@ -157,5 +181,34 @@ mod tests {
             "n",
         );
         assert!(refusal.unwrap_err().to_string().contains("configMapRef"));
+    }
+
+    #[test]
+    fn only_sources_that_need_no_object_are_accepted() {
+        let projected =
+            |source: &str| json!({"volumes": [{"projected": {"sources": [{source: {}}]}}]});
+        let variable =
+            |source: &str| json!({"initContainers": [{"env": [{"valueFrom": {source: {}}}]}]});
+        for (spec, refused) in [
+            (
+                json!({"volumes": [{"name": "a", "hostPath": {}}], "resourceClaims": []}),
+                None,
+            ),
+            (projected("downwardAPI"), None),
+            (variable("fieldRef"), None),
+            (variable("secretKeyRef"), Some("secretKeyRef")),
+            (projected("clusterTrustBundle"), Some("clusterTrustBundle")),
+            (projected("podCertificate"), Some("podCertificate")),
+            (json!({"volumes": [{"csi": {}}]}), Some("csi")),
+            (json!({"resourceClaims": [{}]}), Some("resourceClaims")),
+            (
+                json!({"serviceAccountName": "a"}),
+                Some("serviceAccountName"),
+            ),
+        ] {
+            let pod = serde_json::from_value(json!({"spec": spec})).unwrap();
+            let refusal = refused.map(|field| InvalidPod::Reference(field.into()));
+            assert_eq!(for_node(pod, "n", "file").err(), refusal);
+        }
     }
 }
