@@ -169,11 +169,14 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     for (name, value) in [
         (header::USER_AGENT, "kube-probe/1.37"),
         (header::ACCEPT, "*/*"),
-        (header::HOST, url.authority()),
+        (header::CONNECTION, "close"),
     ] {
         if headers.entry(&name).or_insert(value.try_into()?).is_empty() {
             headers.remove(name);
         }
+    }
+    if headers.get(header::HOST).is_none_or(HeaderValue::is_empty) {
+        headers.insert(header::HOST, url.authority().try_into()?);
     }
     Ok(headers)
 }
@@ -188,6 +191,7 @@ async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String
         _ => Protocol::Http1,
     };
     if protocol == Protocol::Http2 {
+        request.headers_mut().remove(header::CONNECTION);
         // HTTP/2 has the scheme and the host in the request's target.
         let host = request.headers_mut().remove(header::HOST);
         let host = host
@@ -275,4 +279,18 @@ fn address(
         .or_else(|| ip.map(|ip| ip.to_string()))
         .ok_or(ActionError::NoAddress)?;
     Ok(caravel_net::host_port(&host, port))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_names_its_host_and_closes_its_connection() {
+        let get = serde_json::json!({"port": 80, "httpHeaders": [{"name": "Host", "value": ""}]});
+        let url = Url::parse("http://10.42.0.2:8080/").unwrap();
+        let headers = headers(&url, &serde_json::from_value(get).unwrap()).unwrap();
+        assert_eq!(headers[header::HOST], "10.42.0.2:8080");
+        assert_eq!(headers[header::CONNECTION], "close");
+    }
 }

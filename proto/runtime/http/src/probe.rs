@@ -18,6 +18,9 @@ use crate::Stream;
 
 mod insecure_tls;
 
+/// The limit on the header lines of a response. Go limits only their total size.
+const MAX_HEADERS: usize = 4096;
+
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("dial tcp {address}: connect: {}", go_message(.source))]
@@ -55,8 +58,15 @@ pub async fn exchange<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>
     let stream = TokioIo::new(secure(stream, server_name, protocol).await?);
     match protocol {
         Protocol::Http1 => {
-            let (mut sender, connection) =
-                http1::handshake(stream).await.map_err(ClientError::Http)?;
+            // Servers are tested with Go's client, which capitalizes names and tolerates all of this.
+            let handshake = http1::Builder::new()
+                .title_case_headers(true)
+                .allow_spaces_after_header_name_in_responses(true)
+                .allow_obsolete_multiline_headers_in_responses(true)
+                .ignore_invalid_headers_in_responses(true)
+                .max_headers(MAX_HEADERS)
+                .handshake(stream);
+            let (mut sender, connection) = handshake.await.map_err(ClientError::Http)?;
             drive(connection, sender.send_request(request), read).await
         }
         Protocol::Http2 => {
@@ -111,5 +121,37 @@ pub fn go_message(error: &io::Error) -> String {
         io::ErrorKind::HostUnreachable => "no route to host".into(),
         io::ErrorKind::NetworkUnreachable => "network is unreachable".into(),
         _ => error.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn responses_that_go_accepts_are_accepted() {
+        let many = "A: b\r\n".repeat(1000);
+        for headers in ["A : b\r\n", "A: b\r\n c\r\n", "A B: c\r\n", many.as_str()] {
+            let (ours, mut theirs) = tokio::io::duplex(1 << 16);
+            let server = async {
+                let mut request = [0; 100];
+                let length = theirs.read(&mut request).await.unwrap();
+                let response = format!("HTTP/1.1 200 OK\r\n{headers}Content-Length: 0\r\n\r\n");
+                theirs.write_all(response.as_bytes()).await.unwrap();
+                String::from_utf8_lossy(&request[..length]).into_owned()
+            };
+            let request = Request::get("/")
+                .header("user-agent", "a")
+                .body(Full::default());
+            let read = |response: Response<Incoming>| {
+                std::future::ready(Ok::<_, ClientError>(response.status()))
+            };
+            let client = exchange(ours, None, Protocol::Http1, request.unwrap(), read);
+            let (status, request) = tokio::join!(client, server);
+            assert_eq!(status.unwrap(), 200, "{headers:.20}");
+            assert!(request.contains("User-Agent: a"), "{request}");
+        }
     }
 }
