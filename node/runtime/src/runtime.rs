@@ -32,7 +32,11 @@ pub enum RuntimeError {
     NotRunning(String),
     #[error("container {0} already exists")]
     Exists(String),
-    /// The container's process could not be started, usually because of a user's mistake such as a missing executable or an unknown user.
+    /// Something that the container needs is missing, such as its user or its seccomp profile. It has not run, so the start can be
+    /// repeated. Upstream reason: `CreateContainerError`.
+    #[error("failed to create container: {0}")]
+    Create(String),
+    /// The container's process could not be started, usually because of a user's mistake such as a missing executable.
     /// Upstream reason: `RunContainerError` / `StartError`.
     #[error("failed to start container {id}: {message}")]
     Start { id: String, message: String },

@@ -43,6 +43,8 @@ pub enum Report {
     Started(Started),
     Paused(Process),
     Failed(String),
+    /// The failure came before the container was created.
+    NotCreated(String),
 }
 
 /// The shim's inputs besides the `ContainerSpec`. The daemon writes them to the container's directory.
@@ -133,19 +135,23 @@ fn run(dir: &Path, mut report: File) -> i32 {
             relay.run();
             0
         }
-        Err(message) => {
+        Err(failure) => {
             launch::unmount_root(dir);
             if let Ok(Some(order)) = read_json::<Order>(&dir.join(paths::SANDBOX)) {
                 let _ = Hierarchy::detect().remove(&order.group);
             }
-            send(&mut report, &Report::Failed(message));
+            let message = match failure {
+                launch::Failure::Create(message) => Report::NotCreated(message),
+                launch::Failure::Start(message) => Report::Failed(message),
+            };
+            send(&mut report, &message);
             1
         }
     }
 }
 
 /// Reads the inputs in `dir`, launches the container, and returns the relay that serves it.
-fn begin(dir: &Path) -> Result<(relay::Relay, Started), String> {
+fn begin(dir: &Path) -> Result<(relay::Relay, Started), launch::Failure> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     let me = Process::of(std::process::id() as i32).ok_or("/proc is not mounted")?;
     write_atomic(

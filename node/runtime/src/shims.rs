@@ -227,7 +227,9 @@ impl Shims {
                 sandbox.pid = Some(dir.join("pid"));
                 Ok(())
             }
-            Report::Failed(message) => Err(RuntimeError::Refused(message)),
+            Report::Failed(message) | Report::NotCreated(message) => {
+                Err(RuntimeError::Refused(message))
+            }
             Report::Started(_) => Err(RuntimeError::Refused("unexpected report of pause".into())),
         }
     }
@@ -429,6 +431,7 @@ impl Runtime for Shims {
                 return Ok(started);
             }
             Ok(Report::Failed(message)) => Err(failed(message)),
+            Ok(Report::NotCreated(message)) => Err(RuntimeError::Create(message)),
             Ok(Report::Paused(_)) => Err(failed("unexpected report of the shim".into())),
             Err(error) => Err(error),
         };

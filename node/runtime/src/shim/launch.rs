@@ -50,19 +50,44 @@ pub struct Launched {
     pub streams: Streams,
 }
 
-/// Creates and starts the container. An error is a message for the pod's status.
+/// Why a launch failed, as a message for the pod's status.
+#[derive(Debug, thiserror::Error)]
+pub enum Failure {
+    /// The container cannot be specified, for example without its seccomp profile. As under containerd, it has not run.
+    #[error("{0}")]
+    Create(String),
+    #[error("{0}")]
+    Start(String),
+}
+
+impl From<String> for Failure {
+    fn from(message: String) -> Self {
+        Self::Start(message)
+    }
+}
+
+impl From<&str> for Failure {
+    fn from(message: &str) -> Self {
+        Self::Start(message.to_owned())
+    }
+}
+
+/// Creates and starts the container.
 pub fn launch(
     dir: &Path,
     layer: &Path,
     spec: &ContainerSpec,
     sandbox: &Sandbox,
     group: &str,
-) -> Result<Launched, String> {
+) -> Result<Launched, Failure> {
     confinement::leave_daemon_session();
     for mount in &spec.mounts {
         if mount.propagation != Propagation::Private {
             crate::host::propagation::share(&mount.source).map_err(|error| {
-                format!("path {:?} is not on a shared mount: {error}", mount.source)
+                Failure::Create(format!(
+                    "path {:?} is not on a shared mount: {error}",
+                    mount.source
+                ))
             })?;
         }
     }
@@ -86,7 +111,8 @@ pub fn launch(
     spec.mounts = mount_points::prepare(&rootfs, &spec.mounts)?;
     let spec = &spec;
     check(spec, sandbox)?;
-    let oci = specification(spec, sandbox, group, dir, &rootfs)?;
+    let mut oci = specification(spec, sandbox, group, dir, &rootfs).map_err(Failure::Create)?;
+    prepare_working_directory(spec, sandbox, &rootfs, &mut oci)?;
     let uid = oci
         .process()
         .as_ref()
@@ -322,25 +348,7 @@ fn specification(
             Some(PathBuf::from(format!("/proc/{}/ns/pid", target.pid)))
         }
     };
-    let mut root_may_enter = true;
-    if let Some(cwd) = &spec.cwd {
-        let shm = sandbox
-            .shm
-            .iter()
-            .map(|shm| Mount::bind(shm, "/dev/shm", false));
-        let mounts: Vec<Mount> = shm.chain(spec.mounts.iter().cloned()).collect();
-        match mount_points::make_working_directory(rootfs, &mounts, cwd) {
-            Ok(()) => {}
-            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => root_may_enter = false,
-            Err(error) => {
-                let path = cwd.display();
-                return Err(format!(
-                    "failed to create working directory {path}: {error}"
-                ));
-            }
-        }
-    }
-    let mut oci = oci::build(&Context {
+    oci::build(&Context {
         spec,
         sandbox,
         machine: &machine,
@@ -352,15 +360,38 @@ fn specification(
         oom_score_adj: spec.oom_score_adj.and_then(oom_score::attainable),
         profile,
     })
-    .map_err(|error| error.to_string())?;
-    // libcontainer changes directory as root, which may not enter this one. `Payload` does it later as the container's user.
-    if !root_may_enter
-        && sandbox.spec.runtime.is_none()
-        && let Some(process) = oci.process_mut()
-    {
-        process.set_cwd("/".into());
+    .map_err(|error| error.to_string())
+}
+
+fn prepare_working_directory(
+    spec: &ContainerSpec,
+    sandbox: &Sandbox,
+    rootfs: &Path,
+    oci: &mut oci_spec::runtime::Spec,
+) -> Result<(), String> {
+    let Some(cwd) = &spec.cwd else { return Ok(()) };
+    let shm = sandbox
+        .shm
+        .iter()
+        .map(|shm| Mount::bind(shm, "/dev/shm", false));
+    let mounts: Vec<Mount> = shm.chain(spec.mounts.iter().cloned()).collect();
+    match mount_points::make_working_directory(rootfs, &mounts, cwd) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            // libcontainer changes directory as root, which may not enter this one. `Payload` does it later as the container's user.
+            if sandbox.spec.runtime.is_none()
+                && let Some(process) = oci.process_mut()
+            {
+                process.set_cwd("/".into());
+            }
+            Ok(())
+        }
+        result => result.map_err(|error| {
+            format!(
+                "failed to create working directory {}: {error}",
+                cwd.display()
+            )
+        }),
     }
-    Ok(oci)
 }
 
 /// Mounts the container's overlay. The mount options are limited to one page, so short symlinks replace the layers' many long paths.

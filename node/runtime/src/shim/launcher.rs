@@ -10,11 +10,15 @@ use nix::sys::signal::Signal;
 use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, fork};
 
-use super::launch::{Launched, Streams};
+use super::launch::{Failure, Launched, Streams};
 use crate::host::{allocator, fds};
 
+/// The first byte of an error message tells the kind of [`Failure`].
+const CREATE: char = 'c';
+const START: char = 's';
+
 /// Runs `launch` in a forked child, and returns its result.
-pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Launched, String> {
+pub fn in_child(launch: impl FnOnce() -> Result<Launched, Failure>) -> Result<Launched, Failure> {
     let failed = |error: io::Error| format!("failed to run the launcher: {error}");
     let (ours, theirs) = fds::message_pair().map_err(failed)?;
     // SAFETY: this process has one thread.
@@ -40,7 +44,7 @@ pub fn in_child(launch: impl FnOnce() -> Result<Launched, String>) -> Result<Lau
 }
 
 /// Sends the process with its stream descriptors, or an error message without descriptors.
-fn send(socket: &OwnedFd, result: &Result<Launched, String>) -> io::Result<()> {
+fn send(socket: &OwnedFd, result: &Result<Launched, Failure>) -> io::Result<()> {
     match result {
         Ok(Launched { process, streams }) => {
             let all = [
@@ -52,18 +56,30 @@ fn send(socket: &OwnedFd, result: &Result<Launched, String>) -> io::Result<()> {
             let open: Vec<RawFd> = all.into_iter().flatten().map(|fd| fd.as_raw_fd()).collect();
             fds::send(socket, &serde_json::to_vec(process)?, &open)
         }
-        Err(text) => fds::send(
-            socket,
-            &text.as_bytes()[..text.len().min(fds::MAX_PAYLOAD)],
-            &[],
-        ),
+        Err(failure) => {
+            let text = match failure {
+                Failure::Create(message) => format!("{CREATE}{message}"),
+                Failure::Start(message) => format!("{START}{message}"),
+            };
+            fds::send(
+                socket,
+                &text.as_bytes()[..text.len().min(fds::MAX_PAYLOAD)],
+                &[],
+            )
+        }
     }
 }
 
-fn decode(payload: &[u8], open: Vec<OwnedFd>) -> Result<Launched, String> {
+fn decode(payload: &[u8], open: Vec<OwnedFd>) -> Result<Launched, Failure> {
     let mut open = open.into_iter();
     let streams = match open.len() {
-        0 => return Err(String::from_utf8_lossy(payload).into_owned()),
+        0 => {
+            let text = String::from_utf8_lossy(payload);
+            return Err(match text.strip_prefix(CREATE) {
+                Some(message) => Failure::Create(message.to_owned()),
+                None => text.strip_prefix(START).unwrap_or(&text).into(),
+            });
+        }
         1 => Streams {
             terminal: open.next(),
             ..Streams::default()

@@ -140,7 +140,8 @@ fn attempt(
         &sandbox,
         &own_group,
     );
-    let launched = launched.map_err(|message| {
+    let launched = launched.map_err(|failure| {
+        let message = failure.to_string();
         if message.contains("No space left on device") && message.contains("rootfs") {
             return TrialError::DiskFull(trial.data.clone());
         }

@@ -377,7 +377,13 @@ impl Actor {
                     },
                 );
             }
-            Err(StartError::Run(message)) => {
+            Err(StartError::Run {
+                message,
+                image,
+                image_id,
+            }) => {
+                attempt.image = image;
+                attempt.image_id = image_id;
                 self.seen.failures.remove(&name);
                 attempt.state = ContainerState::Exited(Exit {
                     code: 128,

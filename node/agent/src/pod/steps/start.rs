@@ -19,7 +19,11 @@ pub(crate) enum StartError {
     /// Nothing was created. The container waits with this reason, and the start is retried.
     Spec(SpecError),
     /// The container was created but could not run. This counts as an attempt.
-    Run(String),
+    Run {
+        message: String,
+        image: String,
+        image_id: String,
+    },
 }
 
 pub(crate) struct Running {
@@ -93,15 +97,12 @@ impl Containers {
         if let Some(checkpoint) = checkpoint.filter(|_| result.is_err()) {
             caravel_host::blocking(|| checkpoint.remove());
         }
+        if matches!(result, Ok(_) | Err(RuntimeError::Start { .. })) {
+            let message = format!("Created container: {name}");
+            (self.events).container(&request.pod, name, Kind::Normal, "Created", message);
+        }
         match result {
             Ok(started) => {
-                self.events.container(
-                    &request.pod,
-                    name,
-                    Kind::Normal,
-                    "Created",
-                    format!("Created container: {name}"),
-                );
                 self.events.container(
                     &request.pod,
                     name,
@@ -129,12 +130,17 @@ impl Containers {
                     image_id,
                     stop_signal,
                 }),
-                _ => Err(StartError::Run(format!(
-                    "container {} exists already",
-                    request.id
-                ))),
+                _ => Err(StartError::Run {
+                    message: format!("container {} exists already", request.id),
+                    image,
+                    image_id,
+                }),
             },
             Err(error @ RuntimeError::StartTimeout(_)) => {
+                Err(StartError::Spec(SpecError::create(error)))
+            }
+            Err(error @ RuntimeError::Create(_)) => {
+                self.start_failed.notify_one();
                 Err(StartError::Spec(SpecError::create(error)))
             }
             Err(error) => {
@@ -147,7 +153,11 @@ impl Containers {
                     "Failed",
                     format!("Error: {error}"),
                 );
-                Err(StartError::Run(error.to_string()))
+                Err(StartError::Run {
+                    message: error.to_string(),
+                    image,
+                    image_id,
+                })
             }
         }
     }
