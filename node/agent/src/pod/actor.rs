@@ -440,6 +440,13 @@ impl Actor {
                 StepResult::Wrote(status, result)
             });
         }
+        let previous = self.last.as_ref().or(self.pod.status.as_ref());
+        if new.reason.as_deref() == Some("DeadlineExceeded")
+            && previous.is_none_or(|old| old.reason != new.reason)
+        {
+            let message = new.message.clone().unwrap_or_default();
+            (self.node.events).pod(&self.pod, Kind::Normal, "DeadlineExceeded", message);
+        }
         self.seen.start_time = new.start_time.as_ref().map(|time| time.0);
         self.last = Some(new);
         // A failed pull shows as ErrImagePull at first, and as ImagePullBackOff after `SHOW_PULL_ERROR`.

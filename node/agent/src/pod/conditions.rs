@@ -12,7 +12,7 @@ use crate::pod::termination::DISRUPTION_REASON;
 /// The inputs from which the conditions are computed.
 pub(crate) struct Facts {
     pub phase: Phase,
-    /// Whether the sandbox is ready.
+    /// Whether the sandbox and the volumes are ready.
     pub sandbox: bool,
     /// The names of the init containers that have not completed.
     pub incomplete: Vec<String>,

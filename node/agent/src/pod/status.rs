@@ -90,22 +90,23 @@ pub(crate) fn status(
         &mut added.iter().map(|container| (container, Role::Ephemeral)),
         previous.and_then(|old| old.ephemeral_container_statuses.as_ref()),
     );
-    let unready = main
-        .iter()
-        .flatten()
-        .chain(init.iter().flatten().filter(|status| {
-            spec.init_containers
-                .iter()
-                .flatten()
-                .any(|container| container.name == status.name && order::is_sidecar(container))
-        }));
+    let sidecars = init.iter().flatten().filter(|status| {
+        spec.init_containers
+            .iter()
+            .flatten()
+            .any(|container| container.name == status.name && order::is_sidecar(container))
+    });
+    let unready = sidecars.chain(main.iter().flatten());
     let was_initialized = previous
         .into_iter()
         .flat_map(|status| status.conditions.iter().flatten())
         .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
     let facts = Facts {
         phase,
-        sandbox: seen.sandbox.is_ready() && !seen.cleaned,
+        // A restarted daemon sets up the volumes again, which must not change the condition of a pod that has run.
+        sandbox: seen.sandbox.is_ready()
+            && (seen.volumes.is_ready() || !seen.attempts.is_empty())
+            && !seen.cleaned,
         incomplete: match was_initialized {
             // A pod stays Initialized even if a sidecar stops or its init containers run again.
             true => Vec::new(),

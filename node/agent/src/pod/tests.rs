@@ -548,6 +548,7 @@ fn statuses() {
     let not = "Ready ContainersNotReady containers with unready status: [main]; ContainersReady ContainersNotReady containers with unready status: [main]";
     for (story, pod, seen, now, want) in [
         ("new", one("Always"), Observed::default(), 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not}")),
+        ("without its volumes", one("Always"), Observed { volumes: Stage::Making, ..ready() }, 0, format!("Pending | main ContainerCreating last - x0 | PodReadyToStartContainers; {not}")),
         ("running", one("Always"), with(ready(), "main", vec![running(0)]), 0, "Running | main Running last - x0 ready | ".into()),
         ("unready", one("Always"), unready, 0, format!("Running | main Running last - x0 | {not}")),
         ("waiting for init", init(), with(ready(), "init", vec![running(0)]), 0, format!("Pending | init Running last - x0; main PodInitializing last - x0 | Initialized ContainersNotInitialized containers with incomplete status: [init]; {not}")),
