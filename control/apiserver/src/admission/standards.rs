@@ -437,6 +437,7 @@ mod tests {
             (own, "runAsNonRoot", json!(false), "", "runAsNonRoot != true"),
             (own, "seccompProfile", json!({"type": "Unconfined"}), "seccompProfile", "seccompProfile"),
             (own, "capabilities", json!({"drop": ["ALL"], "add": ["NET_RAW"]}), "non-default capabilities", "unrestricted capabilities"),
+            (own, "capabilities", json!({"drop": ["ALL"], "add": ["CAP_SYS_ADMIN"]}), "non-default capabilities", "unrestricted capabilities"),
         ];
         for (parent, field, value, baseline, restricted) in cases {
             let mut pod = json!({"spec": good});

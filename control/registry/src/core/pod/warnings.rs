@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use k8s_openapi::api::core::v1::{ContainerPort, PodSpec};
+use k8s_openapi::api::core::v1::{Container, ContainerPort, PodSpec};
 
 use crate::validation::error_list::At;
 use crate::validation::node_labels;
@@ -95,6 +95,7 @@ fn containers(spec: &PodSpec, at: &At, warnings: &mut Vec<String>) {
                     ));
                 }
             }
+            warnings.extend(prefixed_capability(container, &at));
             let resources = container.resources.as_ref();
             let (limits, requests) = (
                 resources.and_then(|list| list.limits.as_ref()),
@@ -116,6 +117,20 @@ fn containers(spec: &PodSpec, at: &At, warnings: &mut Vec<String>) {
     }
 }
 
+/// Caravel and CRI-O ignore the prefix `CAP_`, and containerd ignores the whole name. A policy that lists forbidden names may miss it.
+fn prefixed_capability(container: &Container, at: &At) -> Option<String> {
+    let capabilities = container.security_context.as_ref()?.capabilities.as_ref()?;
+    let mut names = capabilities.add.iter().chain(&capabilities.drop).flatten();
+    let name = names.find(|name| {
+        name.get(..4)
+            .is_some_and(|start| start.eq_ignore_ascii_case("CAP_"))
+    })?;
+    Some(format!(
+        "{}: write {name:?} without the prefix CAP_: it takes effect on Caravel's nodes, but not under containerd",
+        at.child("securityContext").child("capabilities").path()
+    ))
+}
+
 fn port_key(port: &ContainerPort) -> (i32, &str) {
     (
         port.container_port,
@@ -132,6 +147,12 @@ mod tests {
     fn questionable_fields_cause_warnings() {
         for (spec, want) in [
             (json!({"containers": [{"name": "a"}]}), None),
+            (
+                json!({"containers": [{"securityContext": {"capabilities": {"add": ["CHOWN", "cap_bpf"]}}}]}),
+                Some(
+                    "spec.containers[0].securityContext.capabilities: write \"cap_bpf\" without the prefix CAP_: it takes effect on Caravel's nodes, but not under containerd",
+                ),
+            ),
             (
                 json!({"containers": [{"name": "a", "env": [{"name": "X"}, {"name": "Y"}, {"name": "X"}]}]}),
                 Some(
