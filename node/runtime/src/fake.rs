@@ -274,6 +274,7 @@ impl Runtime for Fake {
             return Err(RuntimeError::NotRunning(id.to_owned()));
         }
         Ok(Session {
+            kill: None,
             stdin: spec
                 .stdin
                 .then(|| Box::new(tokio::io::sink()) as crate::runtime::Input),

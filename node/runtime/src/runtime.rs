@@ -15,6 +15,9 @@ use crate::state::{
 };
 use crate::trial::TrialError;
 
+/// How long a command that has timed out may take to be killed and to report its exit code.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// Columns and rows of a terminal.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Size {
@@ -81,6 +84,8 @@ pub struct Session {
     pub resize: Option<mpsc::Sender<Size>>,
     /// The process's exit code (128 + signal when killed).
     pub exit: ExitCode,
+    /// Kills an exec'd process, as dropping `exit` does, but lets `exit` report the result.
+    pub kill: Option<Box<dyn FnOnce() + Send>>,
 }
 
 /// The result of a short command, such as a probe or a hook. `output` is stdout followed by stderr, truncated at a limit.
@@ -173,28 +178,39 @@ pub trait Runtime: Send + Sync + 'static {
             kill_children: true,
             ..ExecSpec::default()
         };
-        let run = async {
-            let session = self.exec(id, spec).await?;
-            let mut output = Vec::new();
-            let mut errors = Vec::new();
-            let read = async {
-                tokio::join!(
-                    read_up_to(session.stdout, limit, &mut output),
-                    read_up_to(session.stderr, limit, &mut errors)
-                );
-            };
-            let ((), code) = tokio::join!(read, session.exit);
-            output.extend_from_slice(&errors);
-            output.truncate(limit);
-            Ok(ExecOutput {
-                code: code?,
-                output,
-            })
+        let mut expired = std::pin::pin!(tokio::time::sleep(timeout));
+        let session = tokio::select! {
+            biased;
+            session = self.exec(id, spec) => session?,
+            () = &mut expired => return Err(RuntimeError::Timeout(timeout)),
         };
-        match tokio::time::timeout(timeout, run).await {
-            Ok(result) => result,
-            Err(_) => Err(RuntimeError::Timeout(timeout)),
+        let (mut output, mut errors) = (Vec::new(), Vec::new());
+        let mut exit = session.exit;
+        let mut code = None;
+        let run = async {
+            tokio::join!(
+                read_up_to(session.stdout, limit, &mut output),
+                read_up_to(session.stderr, limit, &mut errors),
+                async { code = Some(exit.as_mut().await) }
+            );
+        };
+        tokio::select! {
+            biased;
+            () = run => {}
+            () = expired => {}
         }
+        // The command may have exited in time, and left a child that holds its output open. As in the kubelet, its exit code counts.
+        if let (true, Some(kill)) = (code.is_none(), session.kill) {
+            kill();
+            let late = tokio::time::timeout(KILL_TIMEOUT, exit).await;
+            code = late
+                .ok()
+                .filter(|code| code.as_ref().is_ok_and(|code| *code != 128 + libc::SIGKILL));
+        }
+        output.extend_from_slice(&errors);
+        output.truncate(limit);
+        let code = code.ok_or(RuntimeError::Timeout(timeout))??;
+        Ok(ExecOutput { code, output })
     }
 }
 

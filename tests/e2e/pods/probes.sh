@@ -16,6 +16,7 @@ image=nginx:1.23 pod https 'volumeMounts: [{name: site, mountPath: /etc/nginx/co
   'volumes: [{name: site, secret: {secretName: site}}]'
 pod probed 'command: [sh, -c, "while :; do sleep 1; done"], readinessProbe: {periodSeconds: 1, exec: {command: [sh, -c,
     "echo >> /probes; (setsid sleep 777 &); sleep 777 | cat; true"]}}'
+pod forking "$idle"', readinessProbe: {exec: {command: [sh, -c, "sleep 778 &"]}}'
 pod redirected 'startupProbe: {httpGet: {port: 81}, periodSeconds: 1, failureThreshold: 60}, command: [sh, -c,
     "while :; do printf \"HTTP/1.0 302 Found\\r\\nLocation: http://elsewhere.invalid/\\r\\n\\r\\nmoved\" | nc -l -p 81; done"]'
 # The probe stops the container, whose hook outlasts the grace period and answers the stop signal.
@@ -36,6 +37,8 @@ ready https
 ok 'HTTPS probes: P-521, and a CBC cipher suite'
 watch_shows 60 'does not implement the grpc health protocol' k get events --field-selector involvedObject.name=h2
 ok "probes reach servers that speak only HTTP/2, or gRPC with TLS"
+ready forking
+ok 'a probe that exits in time succeeds, although its child holds the output open'
 ready redirected
 watch_shows 30 'Probe terminated redirects, Response body: moved' k get events --field-selector reason=ProbeWarning
 ok "the redirect is reported"

@@ -244,6 +244,7 @@ mod tests {
         for is_read in [true, false] {
             let length = 4 * ATTACH_BUFFER as u64;
             let session = cut_off_when_stalled(Session {
+                kill: None,
                 stdin: None,
                 stdout: Some(Box::new(tokio::io::repeat(0).take(length))),
                 stderr: None,

@@ -62,6 +62,7 @@ impl Shims {
             },
         );
         Ok(Session {
+            kill: None,
             stdin: stdin.then(|| Box::new(typed) as Input),
             stdout: Some(Box::new(stdout)),
             stderr: if spec.tty {

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use nix::fcntl::OFlag;
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
+use nix::sys::socket::{AddressFamily, Shutdown, SockFlag, SockType, shutdown, socketpair};
 use nix::unistd::pipe2;
 use oci_spec::runtime::{BoxBuilder, Process as OciProcess, Spec};
 use tokio::io::unix::AsyncFd;
@@ -103,6 +103,7 @@ impl Shims {
         let mut letters = Vec::new();
         let mut given: Vec<OwnedFd> = Vec::new();
         let mut session = Session {
+            kill: None,
             stdin: None,
             stdout: None,
             stderr: None,
@@ -141,6 +142,12 @@ impl Shims {
         fds::send(&ours, &letters, &raw).map_err(broken)?;
         drop(given);
         fds::set_nonblocking(&ours).map_err(broken)?;
+        if spec.kill_children {
+            let control = ours.try_clone().map_err(broken)?;
+            session.kill = Some(Box::new(move || {
+                let _ = shutdown(control.as_raw_fd(), Shutdown::Write);
+            }));
+        }
         let mut helper = Helper {
             control: fds::watch(ours).map_err(broken)?,
             child,

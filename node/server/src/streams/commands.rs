@@ -186,6 +186,7 @@ fn process(session: Session, options: StreamOptions, attach: bool) -> Process {
         stderr,
         resize,
         exit,
+        ..
     } = session;
     let resize = resize.map(|to| {
         let (sizes, mut from) = mpsc::channel::<caravel_streaming::Size>(8);
