@@ -148,6 +148,13 @@ pub(super) fn node(errors: &mut ErrorList, new: &Node, old: Option<&Node>) {
             .into_iter()
             .for_each(|error| errors.push(error));
     }
+    // An update keeps the old status, which Kubernetes then validates.
+    let status = old.unwrap_or(new).status.as_ref();
+    let swap = status.and_then(|status| status.node_info.as_ref()?.swap.as_ref()?.capacity);
+    if let Some(capacity @ ..=0) = swap {
+        let at = STATUS.child("nodeInfo.swap.capacity");
+        errors.invalid(&at, capacity, "must be greater than zero");
+    }
 }
 
 pub(super) fn priority_class(

@@ -163,6 +163,7 @@ fn single_fields() {
         ("LimitRange", "create", limit(json!({"type": "PersistentVolumeClaim", "min": {"storage": "1"}})), ""),
         ("LimitRange", "create", limit(json!({"type": "Pod", "min": {"cpu": "1"}, "max": {"cpu": "2"}, "maxLimitRequestRatio": {"cpu": "3"}})), "max/min"),
         ("Namespace", "finalize", json!({"spec": {"finalizers": ["a"]}}), "spec.finalizers"),
+        ("Node", "create", json!({"status": {"nodeInfo": {"swap": {"capacity": 0}}}}), "swap.capacity"),
         ("Node", "update", json!({"spec": {"podCIDRs": ["10.1.0.0/24", "10.2.0.0/24"]}}), "spec.podCIDRs"),
         ("PodDisruptionBudget", "status", json!({"status": {"expectedPods": -1}}), "status.expectedPods"),
         ("PriorityClass", "create", json!({"preemptionPolicy": ""}), "preemptionPolicy"),
