@@ -146,6 +146,7 @@ WRITES = [
     Rule("deleted-pod", r"Pod delete answer-(object metadata.deletion(GracePeriodSeconds|Timestamp)|generation \S+): .*"),
     Rule("finalized-namespace", r"Namespace delete object exists: null <> .*", when=lambda stored: not stored["spec"].get("finalizers")),
     Rule("attributes-class-protection", r"VolumeAttributesClass \S+ answer-object metadata.finalizers: .* <> .*kubernetes.io/vac-protection.*"),
+    Rule("attributes-class-protection", r"VolumeAttributesClass apply ownership metadata.finalizers: \w+/Apply <> -"),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ (answer-)?object spec.dataSource: {"apiGroup":"[^"].* <> -'),
     Rule("populated-claim", r'PersistentVolumeClaim \S+ verdict spec\S*: 422 .*dataSource: {"apiGroup":"[^"].* <> 200'),
     Rule("empty-collection", r"(StorageClass|ConfigMap|Secret) \S+ verdict (parameters|data|binaryData): 200 <> 422 .*"),
@@ -169,11 +170,13 @@ WRITES = [
     Rule("exported-manifest", r'PersistentVolume(Claim)? apply\S* (answer-)?ownership metadata.finalizers\["kubernetes.io/pvc?-protection"\]: - <> .*'),
     Rule("unused-limits", r"LimitRange \S+ verdict \S+: 20\d <> 422 .*must be a standard resource type or fully qualified.*"),
     Rule("unused-limits", r"ResourceQuota \S+ verdict spec.scope\S+: 20\d <> 422 .*unsupported scope applied to resource.*"),
-    Rule("refusal-order", r"\S+ replace(/status)? verdict metadata.resourceVersion: 422 .* <> 409 .*Precondition failed.*"),
+    Rule("refusal-order", r"\S+ \S+ verdict \S+: 422 .* <> 409 .*Precondition failed.*"),
     Rule("refusal-order", r"\S+ \w+/scale verdict spec.replicas: 422 .* <> 400 .*"),
     Rule("second-deletion", r'(Namespace|Pod) (delete|create/eviction) (answer-)?object metadata.finalizers\S*: .*"(orphan|foregroundDeletion)".*'),
     Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \S+ verdict \S+: 4\d\d .*autoscaling.alpha.kubernetes.io/.* <> 20\d"),
-    Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \w+/status (answer-)?object status.currentCPUUtilizationPercentage: \d+ <> \d+"),
+    Rule("autoscaler-annotations", r"HorizontalPodAutoscaler \w+/status (answer-)?object status.currentCPUUtilizationPercentage: (\d+|-) <> \d+"),
+    Rule("autoscaler-annotations", r"HorizontalPodAutoscaler apply/status (answer-)?object metadata.annotations\S*: - <> .*currentAverageUtilization.*"),
+    Rule("unused-rolling-update", r"DaemonSet \S+ (answer-)?object spec.updateStrategy.rollingUpdate.max\w+: - <> 0"),
     Rule("ingress-claims", r"Ingress \S+ (answer-)?ownership metadata.annotations: .*"),
     Rule("service-cidr-status", r"ServiceCIDR \w+ (answer-)?(object|ownership) status.*"),
     Rule("headless-families", r"Service \S+ (answer-)?object spec.ipFamilies\[order\]: .*"),
@@ -187,6 +190,7 @@ WRITES = [
 ENDING = {
     "created-deleted", "deletion-finalizer", "empty-pod-resources", "finalize-metadata", "finalized-namespace", "headless-families", "null-in-list",
     "emptied-object", "exported-manifest", "keyless-item", "unsupported-volume", "populated-claim", "second-deletion", "service-cidr-status",
+    "unused-rolling-update",
 }  # fmt: skip
 
 

@@ -100,7 +100,8 @@ def is_reset_field(step: Step, difference: Difference) -> bool:
 
 def has_repeated_item(value: Any) -> bool:
     if isinstance(value, list):
-        return len(set(map(compact, value))) < len(value) or any(map(has_repeated_item, value))
+        keys = {item["uid"] if isinstance(item, dict) and "uid" in item else compact(item) for item in value}
+        return len(keys) < len(value) or any(map(has_repeated_item, value))
     return isinstance(value, dict) and any(map(has_repeated_item, value.values()))
 
 
@@ -116,7 +117,7 @@ def has_lost_owners(step: Step, difference: Difference) -> bool:
         return False
     if step.kind.is_custom:
         return is_in_status or has_repeated_item(step.new(step.theirs))
-    return is_in_status and step.write.verb == "strategic" and '"type":null' in compact(step.write.body)
+    return is_in_status and bool(re.search(r'"type":null|"remove","path":"/status/conditions/\d+/type"', compact(step.write.body)))
 
 
 def has_repeated_manager(document: Json | None) -> bool:
@@ -149,6 +150,7 @@ def is_null_in_list(step: Step, difference: Difference) -> bool:
     is_refused = difference.aspect == "verdict" and step.ours.code < 400 and step.theirs.code == 422
     nulls = re.findall(r'"([^"]+)":null', compact(step.write.body))
     is_named = any(difference.path.endswith(f".{key}") or f"[{key}]" in difference.path or f'"{key}"' in difference.theirs for key in nulls)
+    is_named |= is_refused and any(f'"{key}":"0"' in step.theirs.answer["message"] for key in nulls)
     return step.write.verb == "strategic" and is_named and bool(is_zero or is_refused)
 
 
