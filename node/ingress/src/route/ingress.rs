@@ -32,7 +32,7 @@ pub(crate) fn find<'a>(
     });
     let wants_https = || {
         options.force_ssl_redirect && !headers::claims_https(request.head)
-            || options.ssl_redirect && routes.table.secret(request.host).is_some()
+            || options.ssl_redirect && routes.table.has_secret(&owner.namespace, request.host)
     };
     let mut route = Route {
         owner,

@@ -3,10 +3,15 @@
 /// Longer names are not in DNS, and match only the empty one.
 const MAX_LENGTH: usize = 253;
 
+/// Whether a request's host is an IP address. Nobody owns one, so `*.0.2.10` must not match `192.0.2.10`.
+pub fn is_address(host: &str) -> bool {
+    host.starts_with('[') || host.parse::<std::net::Ipv4Addr>().is_ok()
+}
+
 /// `host` may be a wildcard itself.
 pub fn matches(pattern: &str, host: &str) -> bool {
     match pattern.strip_prefix('*') {
-        Some(suffix) => host.len() > suffix.len() && host.ends_with(suffix),
+        Some(suffix) => host.len() > suffix.len() && host.ends_with(suffix) && !is_address(host),
         None => pattern.is_empty() || pattern == host,
     }
 }
@@ -19,7 +24,8 @@ pub fn intersect(one: &str, other: &str) -> bool {
 pub fn candidates(host: &str) -> impl Iterator<Item = &str> {
     let is_name = host.len() <= MAX_LENGTH && !host.starts_with('.');
     let host = if is_name { host } else { "" };
-    let suffixes = host.match_indices('.').map(|(dot, _)| &host[dot..]);
+    let name = if is_address(host) { "" } else { host };
+    let suffixes = name.match_indices('.').map(|(dot, _)| &name[dot..]);
     let exact = Some(host).filter(|host| !host.is_empty());
     exact.into_iter().chain(suffixes).chain([""])
 }
@@ -38,6 +44,9 @@ mod tests {
             ("*.b.test", "b.test", false),
             ("*.b.test", ".b.test", false),
             ("a.test", "", false),
+            ("*.10", "192.0.2.10", false),
+            ("*.10", "a.10", true),
+            ("", "192.0.2.10", true),
         ] {
             assert_eq!(matches(pattern, host), expected, "{pattern} {host}");
             let is_candidate =

@@ -90,7 +90,10 @@ impl<T> Compiled<T> {
         let hostnames = Some(&self.route.hostnames[..]).filter(|all| !all.is_empty());
         let mut entries = Vec::new();
         for parent in &self.route.parents {
-            for name in hostnames.unwrap_or(&any) {
+            // Only the Gateway's own namespace may name an address, which the Gateway API forbids.
+            let is_own = parent.gateway.namespace == self.route.name.namespace;
+            let names = hostnames.unwrap_or(&any).iter();
+            for name in names.filter(|name| is_own || !hostname::is_address(name)) {
                 let host = key((
                     &*parent.uid,
                     &*parent.listener,

@@ -116,7 +116,8 @@ impl SharedPorts {
     /// ones.
     pub fn owner(&self, ingresses: &Table, host: &str) -> Owner<'_> {
         let first = |key: &str| self.claims.get(key)?.get_min();
-        let names = hostname::candidates(host).filter(|name| !name.is_empty());
+        let is_name = |name: &&str| !name.is_empty() && !hostname::is_address(name);
+        let names = hostname::candidates(host).filter(is_name);
         let named = names.filter_map(first).min();
         let Some(ingress) = ingresses.host_claim(host) else {
             return match (named, ingresses.hostless_claim()) {

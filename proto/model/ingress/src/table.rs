@@ -20,6 +20,7 @@ mod shortcut;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
+use caravel_gateway::hostname::is_address;
 use imbl::OrdMap;
 use k8s_openapi::api::networking::v1::Ingress;
 
@@ -248,15 +249,25 @@ impl Table {
         own.find_map(|owner| self.secret_in(Scope::new(namespace, &owner.item.host)))
     }
 
+    /// Whether a request that `namespace` serves is for a host with a TLS Secret. For an IP address, only its own Secrets count.
+    pub fn has_secret(&self, namespace: &str, host: &str) -> bool {
+        if is_address(host) {
+            return self.secret_in(Scope::new(namespace, host)).is_some();
+        }
+        self.secret(host).is_some()
+    }
+
     /// The Secret for hosts that have none of their own.
     pub fn default_secret(&self) -> Option<&ObjectName> {
         self.secret_in(Scope::HOSTLESS)
     }
 
-    /// The owner of the host itself, then that of its wildcard.
+    /// The owner of the host itself, then that of its wildcard. An IP address has none, although `tls` can name one.
     fn named(&self, host: &str) -> impl Iterator<Item = Claimant<'_>> {
-        let wildcard = std::iter::once_with(move || self.wildcard(host));
-        self.owner(host).into_iter().chain(wildcard.flatten())
+        let name = Some(host).filter(|host| !is_address(host));
+        let wildcard = std::iter::once_with(move || self.wildcard(name?));
+        let owner = name.and_then(|name| self.owner(name));
+        owner.into_iter().chain(wildcard.flatten())
     }
 
     /// The exact match or else the longest prefix. Of equal matches, the earlier scope wins.
@@ -291,6 +302,8 @@ mod annotation_tests;
 mod guard_tests;
 #[cfg(test)]
 mod host_tests;
+#[cfg(test)]
+mod isolation_tests;
 #[cfg(test)]
 mod ownership_tests;
 #[cfg(test)]

@@ -11,16 +11,16 @@ use super::*;
 use crate::claims;
 
 #[derive(Default)]
-struct Cluster {
+pub(super) struct Cluster {
     stored: BTreeMap<ObjectName, Ingress>,
-    table: Table,
-    revision: u64,
+    pub table: Table,
+    pub revision: u64,
 }
 
 impl Cluster {
     /// `NAMESPACE/NAME WORD...`: a word is a rule (`host/prefix`, `host/exact$`, or `host` without paths), `default` for a default backend,
     /// `tls=HOST`, `share=NAMESPACES`, `alias=HOST`, `forge=RECORD`, or `old` for an older release's write. Without a word, the Ingress is deleted.
-    fn write(&mut self, line: &str) -> ObjectName {
+    pub fn write(&mut self, line: &str) -> ObjectName {
         let mut words = line.split_whitespace();
         let (namespace, name) = words.next().unwrap().split_once('/').unwrap();
         let key = ObjectName::new(namespace, name);
@@ -79,7 +79,7 @@ impl Cluster {
     }
 }
 
-fn reached<'a>(table: &'a Table, url: &str) -> &'a str {
+pub(super) fn reached<'a>(table: &'a Table, url: &str) -> &'a str {
     let (host, path) = url.split_at(url.find('/').unwrap());
     let backend = table.route(host, path);
     backend.map_or("404", |backend| &backend.ingress.namespace)

@@ -3,6 +3,8 @@
 
 use std::cmp::Reverse;
 
+use caravel_gateway::hostname::is_address;
+
 use super::Table;
 use super::index::Slot;
 use super::route::Route;
@@ -13,10 +15,13 @@ const MAX_ITEMS: usize = 32;
 impl Table {
     /// Returns what [`Table::matched`] would, or `None` if the fast path cannot tell.
     pub(super) fn shortcut(&self, host: &str, path: &str) -> Option<Route<'_>> {
-        let (first, host) = match self.index.first(Slot::host(host)) {
-            Some(owner) if self.wildcard(host).is_none() => (owner, host),
-            None if self.wildcard(host).is_none() => (self.index.first(Slot::Hostless)?, ANY),
-            _ => return None,
+        let name = Some(host).filter(|host| !is_address(host));
+        if name.is_some_and(|name| self.wildcard(name).is_some()) {
+            return None;
+        }
+        let (first, host) = match name.and_then(|name| self.index.first(Slot::host(name))) {
+            Some(owner) => (owner, host),
+            None => (self.index.first(Slot::Hostless)?, ANY),
         };
         if first.rules.items.len() > MAX_ITEMS || !self.index.is_last(first) {
             return None;
