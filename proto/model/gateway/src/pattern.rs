@@ -1,16 +1,17 @@
 //! Tenants' regular expressions, in RE2's syntax.
 //!
-//! Matching takes *steps* in proportion to the pattern's size times the text's length, and keeps no
+//! Matching takes *steps*, at most the pattern's size times the text's length, and keeps no
 //! cache. Both the size of a pattern and the steps for one request are limited.
 
 mod search;
+mod steps;
 mod text;
 
 use std::collections::BTreeMap;
 
 use regex_automata::nfa::thompson::{self, NFA, State, pikevm::PikeVM};
 use regex_automata::util::syntax;
-use regex_automata::{Anchored, Input};
+use regex_syntax::hir::HirKind;
 pub use search::Search;
 pub use text::{is_literal, literal_start, respelled};
 
@@ -27,15 +28,17 @@ pub struct Pattern {
     machine: PikeVM,
     /// The literal prefix of every match.
     prefix: Vec<u8>,
+    /// The longest further literal that every match contains.
+    infix: String,
 }
 
 /// The steps that a request has left.
 pub struct Work(usize);
 
-/// A request's separate allowance of steps for each namespace, so that none can spend another's.
+/// A request's separate allowance of steps for each holder, such as a namespace, so that none can spend another's.
 #[derive(Default)]
-pub struct Shares<'a> {
-    left: BTreeMap<&'a str, Work>,
+pub struct Shares<H> {
+    left: BTreeMap<H, Work>,
     spent: usize,
 }
 
@@ -57,9 +60,9 @@ impl Work {
     }
 }
 
-impl<'a> Shares<'a> {
-    pub fn charge<T>(&mut self, namespace: &'a str, matching: impl FnOnce(&mut Work) -> T) -> T {
-        let work = self.left.entry(namespace).or_default();
+impl<H: Ord> Shares<H> {
+    pub fn charge<T>(&mut self, holder: H, matching: impl FnOnce(&mut Work) -> T) -> T {
+        let work = self.left.entry(holder).or_default();
         if self.spent > MAX_SHARED_WORK {
             work.0 = work.0.min(MIN_SHARE);
         }
@@ -79,7 +82,8 @@ impl Pattern {
             .which_captures(thompson::WhichCaptures::None)
             .nfa_size_limit(Some(MAX_SIZE));
         let mut builder = PikeVM::builder();
-        builder.syntax(syntax::Config::new().unicode(false).utf8(false));
+        let dialect = syntax::Config::new().unicode(false).utf8(false);
+        builder.syntax(dialect);
         builder.thompson(limits);
         // Compile it on its own first, because `a)|(b` would be valid inside the group.
         let built = match builder.build(expression) {
@@ -88,6 +92,7 @@ impl Pattern {
         };
         let with_prefix = |machine: PikeVM| Self {
             prefix: literal_prefix(machine.get_nfa()),
+            infix: literal_infix(expression, &dialect).unwrap_or_default(),
             machine,
         };
         built.map(with_prefix).map_err(|error| {
@@ -109,11 +114,28 @@ impl Pattern {
         if !text.starts_with(&self.prefix) {
             return Ok(false);
         }
-        work.spend(self.machine.get_nfa().states().len() * (text.len() + 1))?;
-        let input = Input::new(text).anchored(Anchored::Yes);
-        let mut cache = self.machine.create_cache();
-        Ok(self.machine.is_match(&mut cache, input))
+        if !self.infix.is_empty() {
+            work.spend((text.len() + self.infix.len()) / 8)?;
+            if str::from_utf8(text).is_ok_and(|text| !text.contains(&self.infix)) {
+                return Ok(false);
+            }
+        }
+        steps::is_match(self.machine.get_nfa(), text, work)
     }
+}
+
+fn literal_infix(expression: &str, dialect: &syntax::Config) -> Option<String> {
+    let parsed = syntax::parse_with(expression, dialect).ok()?;
+    let HirKind::Concat(parts) = parsed.kind() else {
+        return None;
+    };
+    let literals = parts.iter().skip(1).filter_map(|part| match part.kind() {
+        HirKind::Literal(literal) => str::from_utf8(&literal.0).ok(),
+        _ => None,
+    });
+    literals
+        .max_by_key(|literal| literal.len())
+        .map(str::to_owned)
 }
 
 fn literal_prefix(nfa: &NFA) -> Vec<u8> {
@@ -143,7 +165,9 @@ mod tests {
             ("/a|/b", "/a/c", "Ok(false)"),
             ("b", "ab", "Ok(false)"),
             ("(a+)+b", &long[..1000], "Ok(false)"),
-            ("(a?){50}", &long, "Err(TooCostly)"),
+            ("(a*){50}", &long, "Err(TooCostly)"),
+            ("(a?){50}", &long, "Ok(false)"),
+            ("(a*){50}/v1/.*", &long, "Ok(false)"),
             ("^ab(a?){50}", &long, "Ok(false)"),
             ("ab?c|d", "ac", "Ok(true)"),
             ("(?i)ab", "AB", "Ok(true)"),
@@ -161,6 +185,37 @@ mod tests {
                 },
             );
             assert!(found.contains(expected), "{expression}: {found}");
+        }
+    }
+
+    #[test]
+    fn counting_steps_changes_no_result() {
+        use regex_automata::{Anchored, Input};
+        #[rustfmt::skip] // a table
+        let parts = ["a", "/b", "(a|/b|)", ".*", "[^a]+?", "(?i:A)?", r"\b", "^", "(?m:$)", "(a*)*", "|", "[a/]{1,2}"];
+        let texts = [
+            &b""[..],
+            b"a",
+            b"A",
+            b"/b",
+            b"aa",
+            b"a/b",
+            b"/ba",
+            b"a/ba",
+            b"a\n",
+            b"\xff/b",
+        ];
+        for number in 0..parts.len().pow(3) {
+            let digits = [0, 1, 2].map(|place| number / parts.len().pow(place) % parts.len());
+            let expression = digits.map(|digit| parts[digit]).concat();
+            let pattern = Pattern::new(&expression).unwrap();
+            let mut cache = pattern.machine.create_cache();
+            for text in texts {
+                let input = Input::new(text).anchored(Anchored::Yes);
+                let expected = pattern.machine.is_match(&mut cache, input);
+                let found = pattern.matches(text, &mut Work::default());
+                assert_eq!(found, Ok(expected), "{expression} {text:?}");
+            }
         }
     }
 }

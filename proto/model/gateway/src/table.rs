@@ -205,7 +205,9 @@ impl<T> Table<T> {
                     let matches = if matcher.is_unconditional() {
                         Ok(true)
                     } else {
-                        shares.charge(namespace, |work| matcher.matches(request, work))
+                        // Guards have their own share, so that no other rule can leave them undecided.
+                        let holder = (namespace, !is_closed && rule.is_guard());
+                        shares.charge(holder, |work| matcher.matches(request, work))
                     };
                     let found = Found {
                         compiled,

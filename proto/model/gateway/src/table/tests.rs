@@ -79,7 +79,7 @@ fn a_request_that_is_too_costly_does_not_fall_through_to_a_wider_route() {
     table.insert(&route(
         "guarded",
         &[],
-        json!({"path": {"regex": "/(a?){50}.*"}}),
+        json!({"path": {"regex": "/(a*){50}.*"}}),
     ));
     assert_eq!(find(&table, "GET a.test /aa"), Ok(Some("guarded")));
     let long = format!("GET a.test /{}", "a".repeat(60_000));
@@ -123,12 +123,36 @@ fn a_namespace_spends_only_its_own_steps() {
     ] {
         let mut table = Table::default();
         table.insert(&route("own", &[], json!({"path": {"regex": "/x+"}})));
-        let costly = regex_route(namespace, "/(a?){50}", backends);
+        let costly = regex_route(namespace, "/(x*){50}[yz]", backends);
         table.insert(&Arc::new(Compiled::new(costly, |_| "costly").unwrap()));
         assert_eq!(
             find(&table, &format!("GET a.test /{}", "x".repeat(4000))),
             expected
         );
+    }
+}
+
+#[test]
+fn guards_that_do_not_match_refuse_nothing_for_another_namespace() {
+    let service = json!([{"weight": 1, "service": 0}]);
+    for expression in [
+        ".*/[a-z]{1,120}/v1",
+        "(.?){100}/v1/.*",
+        "[a-z/]{1,120}[A-Z]",
+    ] {
+        let mut table = Table::default();
+        table.insert(&route("own", &[], json!({})));
+        let mut others = vec![regex_route("b", expression, json!([])); 50];
+        // These rules are not guards. They use up their share before the guards are tried.
+        others.push(Route {
+            created: -2,
+            ..regex_route("b", "(.*){100}[A-Z]", service.clone())
+        });
+        for other in others {
+            table.insert(&Arc::new(Compiled::new(other, |_| "other").unwrap()));
+        }
+        let request = format!("GET a.test /page-{}", "0".repeat(2000));
+        assert_eq!(find(&table, &request), Ok(Some("own")), "{expression}");
     }
 }
 

@@ -27,7 +27,7 @@ impl Table {
         let mut shares = Shares::default();
         let found =
             Vec::from_iter(users.iter().filter_map(|user| {
-                shares.charge(user, |work| self.search(user, host, path, work))
+                shares.charge(*user, |work| self.search(user, host, path, work))
             }));
         let bytes = decoded(path);
         // A refusal may come from an expression for another path.

@@ -1,0 +1,42 @@
+//! Runs a pattern's automaton, and charges only for the states that the text reaches. The library's own search cannot be stopped, so
+//! it would have to be paid for in advance, with every state at every byte.
+
+use regex_automata::nfa::thompson::{NFA, State};
+
+use super::{TooCostly, Work};
+
+/// Whether the automaton matches from the start of `text`.
+pub(super) fn is_match(nfa: &NFA, text: &[u8], work: &mut Work) -> Result<bool, TooCostly> {
+    work.spend(nfa.states().len() / 8)?;
+    // The position at which each state was last reached.
+    let mut reached = vec![usize::MAX; nfa.states().len()];
+    let (mut current, mut following) = (vec![nfa.start_anchored()], Vec::new());
+    let mut position = 0;
+    while !current.is_empty() {
+        while let Some(state) = current.pop() {
+            if std::mem::replace(&mut reached[state.as_usize()], position) == position {
+                continue;
+            }
+            work.spend(1)?;
+            match nfa.state(state) {
+                State::ByteRange { trans } => {
+                    following.extend(trans.matches(text, position).then_some(trans.next));
+                }
+                State::Sparse(sparse) => following.extend(sparse.matches(text, position)),
+                State::Dense(dense) => following.extend(dense.matches(text, position)),
+                State::Look { look, next } => {
+                    let holds = nfa.look_matcher().matches(*look, text, position);
+                    current.extend(holds.then_some(*next));
+                }
+                State::Union { alternates } => current.extend_from_slice(alternates),
+                State::BinaryUnion { alt1, alt2 } => current.extend([*alt1, *alt2]),
+                State::Capture { next, .. } => current.push(*next),
+                State::Fail => {}
+                State::Match { .. } => return Ok(true),
+            }
+        }
+        std::mem::swap(&mut current, &mut following);
+        position += 1;
+    }
+    Ok(false)
+}
