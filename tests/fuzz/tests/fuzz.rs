@@ -150,6 +150,16 @@ fn request_paths() {
     );
 }
 
+#[test]
+fn client_hellos() {
+    let start = b"\x16\x03\x01\0\x39\x01\0\0\x35\x03\x01";
+    let end = b"\0\0\x02\0\x2f\x01\0\0\x0a\0\0\0\x06\0\x04\0\0\x01a";
+    let seed = [&start[..], &[0; 32], end].concat();
+    let server_name = caravel_gateway::client_hello::server_name;
+    assert_eq!(server_name(&seed).as_deref(), Some("a"));
+    fuzz("client-hellos", 8, &[seed], |bytes| _ = server_name(bytes));
+}
+
 /// Any pod sends queries to cluster DNS.
 #[test]
 fn dns_queries() {

@@ -7,9 +7,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use caravel_gateway::client_hello;
 use caravel_gateway::config::Mode;
 use rustls::ServerConfig;
-use rustls::server::{Accepted, Acceptor};
+use rustls::server::{Accepted, AcceptedAlert, Acceptor};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::time::{Instant, timeout_at};
 use tokio_rustls::server::StartHandshake;
@@ -49,6 +50,22 @@ pub(super) async fn accept(
 ) -> Option<(Box<dyn Io>, Handshake)> {
     let deadline = Instant::now() + HANDSHAKE;
     let (hello, bytes) = timeout_at(deadline, read_hello(&mut client)).await.ok()??;
+    let hello = match hello {
+        Ok(hello) => hello,
+        Err(mut alert) => {
+            // The backend of a passed connection may accept what rustls refuses, such as TLS 1.0.
+            let host = client_hello::server_name(&bytes);
+            let service = host.and_then(|host| choose(connection, &host, ingresses));
+            if let Some(Service::Passthrough(tunnel)) = service {
+                tunnel.run(connection, Box::new(client), &bytes).await;
+            } else {
+                let mut record = Vec::new();
+                alert.write_all(&mut record).ok()?;
+                _ = client.write_all(&record).await;
+            }
+            return None;
+        }
+    };
     let host = hello
         .client_hello()
         .server_name()
@@ -125,8 +142,8 @@ fn choose(connection: &Connection, host: &str, ingresses: &Arc<ServerConfig>) ->
     })
 }
 
-/// Reads the ClientHello, and returns it with the bytes that were read.
-async fn read_hello(client: &mut Socket) -> Option<(Accepted, Vec<u8>)> {
+/// Reads the ClientHello. Returns it or the alert that refuses it, with the bytes that were read.
+async fn read_hello(client: &mut Socket) -> Option<(Result<Accepted, AcceptedAlert>, Vec<u8>)> {
     let (mut acceptor, mut bytes) = (Acceptor::default(), Vec::with_capacity(2048));
     while bytes.len() < MAX_HELLO {
         let before = bytes.len();
@@ -141,13 +158,8 @@ async fn read_hello(client: &mut Socket) -> Option<(Accepted, Vec<u8>)> {
         }
         match acceptor.accept() {
             Ok(None) => {}
-            Ok(Some(hello)) => return Some((hello, bytes)),
-            Err((_, mut alert)) => {
-                bytes.clear();
-                alert.write_all(&mut bytes).ok()?;
-                _ = client.write_all(&bytes).await;
-                break;
-            }
+            Ok(Some(hello)) => return Some((Ok(hello), bytes)),
+            Err((_, alert)) => return Some((Err(alert), bytes)),
         }
     }
     None

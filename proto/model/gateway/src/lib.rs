@@ -3,6 +3,7 @@
 //! Pure. The leader's controller writes a [`config::Config`] for each object, and the nodes' proxies route by them.
 
 pub mod budget;
+pub mod client_hello;
 pub mod config;
 pub mod cors;
 pub mod filters;

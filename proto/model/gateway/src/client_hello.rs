@@ -1,0 +1,46 @@
+//! Reads the server name of a TLS ClientHello, and judges nothing else in it (RFC 8446, 4.1.2; RFC 6066, 3). For a connection that is
+//! passed through, only the backend decides which versions and algorithms are acceptable.
+
+const HANDSHAKE_RECORD: u8 = 22;
+const CLIENT_HELLO: u8 = 1;
+const SERVER_NAME: [u8; 2] = [0, 0];
+const HOST_NAME: u8 = 0;
+
+/// The server name in lower case, which is empty if there is none. `None` unless `bytes` start with a whole ClientHello.
+pub fn server_name(mut bytes: &[u8]) -> Option<String> {
+    let mut messages = Vec::new();
+    while let Some([HANDSHAKE_RECORD, _, _]) = take(&mut bytes, 3)
+        && let Some(fragment) = vector(&mut bytes, 2)
+    {
+        messages.extend_from_slice(fragment);
+    }
+    let mut hello = vector(&mut messages.strip_prefix(&[CLIENT_HELLO])?, 3)?;
+    // Skip the version and the random bytes, then the session, the cipher suites and the compression methods.
+    take(&mut hello, 34)?;
+    for width in [1, 2, 1] {
+        vector(&mut hello, width)?;
+    }
+    let mut extensions = vector(&mut hello, 2).unwrap_or_default();
+    while let Some(kind) = take(&mut extensions, 2) {
+        let mut content = vector(&mut extensions, 2)?;
+        if kind == SERVER_NAME {
+            let mut entry = vector(&mut content, 2)?.strip_prefix(&[HOST_NAME])?;
+            let name = str::from_utf8(vector(&mut entry, 2)?).ok()?;
+            return Some(name.to_ascii_lowercase());
+        }
+    }
+    Some(String::new())
+}
+
+fn take<'a>(bytes: &mut &'a [u8], length: usize) -> Option<&'a [u8]> {
+    let (taken, rest) = bytes.split_at_checked(length)?;
+    *bytes = rest;
+    Some(taken)
+}
+
+/// Takes bytes that follow their length, which has `width` bytes.
+fn vector<'a>(bytes: &mut &'a [u8], width: usize) -> Option<&'a [u8]> {
+    let digits = take(bytes, width)?.iter();
+    let length = digits.fold(0, |length, digit| (length << 8) | usize::from(*digit));
+    take(bytes, length)
+}
