@@ -1,7 +1,7 @@
 //! Validates requests, and rewrites the headers of requests and responses that are forwarded. Pure.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use caravel_gateway::path;
 use caravel_ingress_rules::Variables;
@@ -93,8 +93,28 @@ pub(crate) fn check(head: &mut Parts) -> Result<Authority, &'static str> {
         .next()
         .and_then(|host| host.as_bytes().try_into().ok());
     let host: Option<Authority> = named.or(host);
-    host.filter(|host| hosts.next().is_none() && !host.as_str().contains('@'))
+    host.filter(|host| hosts.next().is_none() && is_host_and_port(host))
         .ok_or("the request must have one valid Host header\n")
+}
+
+/// Whether the authority is a host with at most a numeric port (RFC 9110, 7.2). `Authority` also admits `a.test:b.test`, which a
+/// backend might take for another host than the router does.
+fn is_host_and_port(authority: &Authority) -> bool {
+    let (text, host) = (authority.as_str(), authority.host());
+    let is_host = match host.strip_prefix('[') {
+        // A zone may follow the address.
+        Some(rest) => {
+            let address = rest.split(['%', ']']).next();
+            address.is_some_and(|address| address.parse::<Ipv6Addr>().is_ok())
+        }
+        None => !host.is_empty() && !host.contains('['),
+    };
+    let is_port = |rest: &str| {
+        let digits = rest.strip_prefix(':');
+        rest.is_empty()
+            || digits.is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_digit()))
+    };
+    is_host && text.strip_prefix(host).is_some_and(is_port)
 }
 
 /// Whether a load balancer in front claims to have terminated TLS. A client that forges this only
@@ -178,8 +198,9 @@ pub(crate) fn forward(
     let mut dropped = Vec::new();
     for (name, value) in headers.iter_mut() {
         match name.as_str() {
-            // CGI-style servers read `Proxy` as the variable HTTP_PROXY. The proxy itself answers `Expect`.
-            "forwarded" | "proxy" | "expect" => dropped.push(name.clone()),
+            // CGI-style servers read `Proxy` as the variable HTTP_PROXY. The proxy itself answers `Expect`,
+            // and drops the fields that `Trailer` announces.
+            "forwarded" | "proxy" | "expect" | "trailer" => dropped.push(name.clone()),
             // Some applications trust this header, because ingress-nginx always sets it.
             "x-scheme" => *value = scheme.clone(),
             text if is_forwarding_header(text) && (!client.is_forwarded || text.contains('_')) => {
@@ -313,6 +334,16 @@ mod tests {
             ("/", &[host, host], None),
             ("/", &[("host", "user@a.test")], None),
             ("/", &[("host", "a.test/b")], None),
+            ("/", &[("host", "a.test@a.test")], None),
+            ("/", &[("host", "a.test:b.test")], None),
+            ("/", &[("host", "a.test:+80")], None),
+            ("http://a.test:b.test/", &[host], None),
+            ("/", &[("host", ":80")], None),
+            ("/", &[("host", "a.test:")], Some("a.test")),
+            ("/", &[("host", "[::1]:80")], Some("[::1]")),
+            ("/", &[("host", "[::1]b.test")], None),
+            ("/", &[("host", "[b.test]")], None),
+            ("/", &[("host", "a[b.test]")], None),
             ("*", &[host], None),
             ("http://b.test/a/../b", &[host], Some("b.test")),
             ("/a/../../b", &[host], None),

@@ -28,6 +28,9 @@ use crate::{proxy, spawn};
 
 const PING_PERIOD: Duration = Duration::from_secs(75);
 const PING_TIMEOUT: Duration = Duration::from_secs(60);
+/// The most requests that may arrive together with their cancellations. A client may cancel all its streams and their replacements.
+/// More are a flood (CVE-2023-44487), which closes the connection.
+const MAX_CANCELLED: usize = 2 * MAX_STREAMS;
 const CONNECTION_WINDOW: u32 = 1 << 20;
 /// The windows of a connection with a large upload. A stream then carries 80 MB/s at a round-trip
 /// time of 50 ms.
@@ -37,6 +40,7 @@ const WIDE_CONNECTION_WINDOW: u32 = 5 << 20;
 pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) -> Option<()> {
     let handshake = Builder::new()
         .max_concurrent_streams(MAX_STREAMS as u32)
+        .max_pending_accept_reset_streams(MAX_CANCELLED)
         .initial_window_size(STREAM_WINDOW as u32)
         .initial_connection_window_size(CONNECTION_WINDOW)
         .max_send_buffer_size(MAX_BUFFER)
