@@ -1,4 +1,4 @@
-//! Wrappers for streamed bodies, which enforce a size limit and an idle timeout.
+//! Wrappers for streamed bodies, which enforce a size limit and an idle timeout. A body is idle only while the other direction is too.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -11,9 +11,10 @@ use http_body::{Frame, SizeHint};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Full};
 use parking_lot::Mutex;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::backlog::Backlog;
+use crate::timeouts::STALL;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 pub(crate) type Body = UnsyncBoxBody<Bytes, BoxError>;
@@ -34,10 +35,19 @@ pub(crate) enum Cut {
 /// The progress of a request's body and of its response's, used for timeouts.
 #[derive(Clone, Copy)]
 pub(crate) struct Progress {
+    /// When a head or a frame last passed, in either direction.
     pub last_frame: Instant,
+    pub has_response: bool,
     /// Whether the proxy is waiting for the body's sender, rather than for its receiver.
     pub awaits_sender: bool,
     pub cut: Option<Cut>,
+}
+
+impl Progress {
+    pub fn note_response(&mut self) {
+        self.last_frame = Instant::now();
+        self.has_response = true;
+    }
 }
 
 pub(crate) struct Limits {
@@ -45,14 +55,17 @@ pub(crate) struct Limits {
     pub timeout: Duration,
     pub progress: Arc<Mutex<Progress>>,
     pub backlog: Backlog,
-    /// If false, the body ends before its trailers.
-    pub keeps_trailers: bool,
+    /// A request's body ends before its trailers. Some backends merge them into the headers, where they would bypass every check and
+    /// change of the head.
+    pub is_request: bool,
 }
 
 struct Limited<B, T> {
     inner: B,
     limits: Limits,
-    /// The idle timer, which runs while the next frame is awaited.
+    /// Since when the next frame is awaited.
+    waiting_since: Option<Instant>,
+    /// The idle timer. It is moved only when it fires, so that frames need not touch it.
     timer: Option<Pin<Box<Sleep>>>,
     /// An error to return from the next poll.
     error: Option<BoxError>,
@@ -92,7 +105,7 @@ pub(crate) fn holding(body: Body, held: impl Send + 'static) -> Body {
 
 /// Wraps a body so that it fails if it is still being read at `deadline`.
 pub(crate) fn until(inner: Body, deadline: Instant) -> Body {
-    Until(inner, Box::pin(tokio::time::sleep_until(deadline))).boxed_unsync()
+    Until(inner, Box::pin(sleep_until(deadline))).boxed_unsync()
 }
 
 struct Until(Body, Pin<Box<Sleep>>);
@@ -129,6 +142,7 @@ pub(crate) fn limited(
     Limited {
         inner,
         limits,
+        waiting_since: None,
         timer: None,
         error: None,
         _held: held,
@@ -137,25 +151,42 @@ pub(crate) fn limited(
 }
 
 impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T> Limited<B, T> {
+    /// Completes once neither direction has moved for the timeout.
+    fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let limits = &self.limits;
+        let since = *self.waiting_since.get_or_insert_with(|| {
+            limits.progress.lock().awaits_sender = true;
+            Instant::now()
+        });
+        let timer =
+            (self.timer).get_or_insert_with(|| Box::pin(sleep_until(since + limits.timeout)));
+        loop {
+            ready!(timer.as_mut().poll(context));
+            let progress = *limits.progress.lock();
+            let mut deadline = since.max(progress.last_frame) + limits.timeout;
+            // A silent backend is for the response's timer to notice, and a client has longer to read.
+            if limits.is_request && progress.has_response {
+                deadline += STALL;
+            }
+            if deadline <= timer.deadline() {
+                return Poll::Ready(());
+            }
+            timer.as_mut().reset(deadline);
+        }
+    }
+
     fn poll_next(
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, BoxError>> {
-        let limits = &mut self.limits;
-        limits.backlog.release();
+        self.limits.backlog.release();
         let Poll::Ready(frame) = Pin::new(&mut self.inner).poll_frame(context) else {
-            let timer = self.timer.get_or_insert_with(|| {
-                limits.progress.lock().awaits_sender = true;
-                Box::pin(sleep(limits.timeout))
-            });
-            return timer
-                .as_mut()
-                .poll(context)
-                .map(|()| Err(Cut::Stalled.into()));
+            return self.poll_idle(context).map(|()| Err(Cut::Stalled.into()));
         };
-        self.timer = None;
+        self.waiting_since = None;
+        let limits = &mut self.limits;
         let mut frame = frame.transpose().map_err(Into::<BoxError>::into)?;
-        frame = frame.filter(|frame| frame.is_data() || limits.keeps_trailers);
+        frame = frame.filter(|frame| frame.is_data() || !limits.is_request);
         if let Some(data) = frame.as_mut().and_then(Frame::data_mut) {
             limits.bytes = limits
                 .bytes
@@ -188,11 +219,14 @@ impl<B: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Unpin, T: Unpin> 
             .as_ref()
             .err()
             .map(|error| error.downcast_ref().copied().unwrap_or(Cut::Broken));
-        *self.limits.progress.lock() = Progress {
+        let mut progress = self.limits.progress.lock();
+        *progress = Progress {
             last_frame: Instant::now(),
             awaits_sender: false,
             cut,
+            ..*progress
         };
+        drop(progress);
         if matches!(cut, Some(Cut::Broken)) {
             // Delay the error by one poll, so that the connection can first write the data that it
             // has. An error would discard it.

@@ -19,10 +19,8 @@ use crate::gateway::{Frontend, Mirrors};
 use crate::headers::{self, Client};
 use crate::shares::Account;
 use crate::state::{Current, State};
+use crate::timeouts::STALL;
 use crate::worker::Worker;
-
-/// How long a client may leave a response unread, beyond the request's own timeout.
-pub(crate) const STALL: Duration = Duration::from_secs(60);
 
 /// The state that all connections share.
 #[derive(Default)]
@@ -159,8 +157,10 @@ impl Connection {
     /// Starts tracking a request's progress. It counts as open until the last reference to the
     /// result is dropped.
     pub fn track(&self, timeout: Duration) -> Arc<Mutex<Progress>> {
+        self.account.stall_limit.follow(timeout);
         let progress = Arc::new(Mutex::new(Progress {
             last_frame: Instant::now(),
+            has_response: false,
             awaits_sender: false,
             cut: None,
         }));
@@ -172,19 +172,18 @@ impl Connection {
 
     pub fn activity(&self, now: Instant) -> Activity {
         let mut requests = self.requests.lock();
+        // The time at which a request has ended is not recorded, so the connection is idle from now on.
+        if !requests.open.is_empty() {
+            requests.last_busy = Some(now);
+        }
+        requests.open.retain(|(other, _)| other.strong_count() > 0);
         let open = requests.open.iter();
         let deadlines = open.filter_map(|(progress, timeout)| {
             Some(progress.upgrade()?.lock().last_frame + *timeout)
         });
         match (deadlines.min(), requests.last_busy) {
-            (Some(first), _) if first + STALL < now => {
-                requests.last_busy = Some(now);
-                Activity::Stalled
-            }
-            (Some(_), _) => {
-                requests.last_busy = Some(now);
-                Activity::Busy
-            }
+            (Some(first), _) if first + STALL < now => Activity::Stalled,
+            (Some(_), _) => Activity::Busy,
             (None, Some(last)) => Activity::Idle(now - last),
             (None, None) => Activity::Silent,
         }
@@ -221,6 +220,7 @@ mod tests {
         assert_eq!(after(70), Activity::Busy);
         assert_eq!(after(71), Activity::Stalled);
         drop(request);
-        assert_eq!(after(76), Activity::Idle(Duration::from_secs(5)));
+        assert_eq!(after(76), Activity::Idle(Duration::ZERO));
+        assert_eq!(after(81), Activity::Idle(Duration::from_secs(5)));
     }
 }

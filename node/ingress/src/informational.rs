@@ -6,7 +6,9 @@ use std::sync::Arc;
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
+use crate::body::Progress;
 use crate::headers;
 use crate::shares::size_of_headers;
 
@@ -38,10 +40,13 @@ impl Informational {
         }
     }
 
-    /// Queues the informational responses that a backend sends for `request`.
-    pub fn collect<B>(&self, request: &mut Request<B>) {
-        let queue = self.0.clone();
+    /// Queues the informational responses that a backend sends for `request`. Each counts as progress.
+    pub fn collect<B>(&self, request: &mut Request<B>, progress: &Arc<Mutex<Progress>>) {
+        let (queue, progress) = (self.0.clone(), Arc::downgrade(progress));
         hyper::ext::on_informational(request, move |sent| {
+            if let Some(progress) = progress.upgrade() {
+                progress.lock().last_frame = Instant::now();
+            }
             let mut queue = queue.lock();
             let left = queue
                 .bytes_left

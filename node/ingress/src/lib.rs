@@ -45,6 +45,7 @@ mod socket;
 mod source;
 mod spawn;
 mod state;
+mod timeouts;
 mod traffic;
 mod upstreams;
 mod wakes;

@@ -8,11 +8,14 @@ mod dial;
 mod failure;
 mod http1;
 mod http2;
+#[cfg(test)]
+pub(crate) mod in_memory;
 mod response;
 
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 
 use http::{Request, Response};
 use http_body::Body as _;
@@ -38,6 +41,8 @@ pub(crate) struct Target<'a> {
     pub is_http2: bool,
     /// If true, NetworkPolicies do not recognize the connection as the proxy's. Only for HTTP/1.1.
     pub is_anonymous: bool,
+    /// The request's timeout, if it may be longer than the default.
+    pub timeout: Duration,
 }
 
 pub(crate) struct Pool {
@@ -56,6 +61,7 @@ impl<'a> Target<'a> {
             tls,
             is_http2: false,
             is_anonymous: false,
+            timeout: Duration::ZERO,
         }
     }
 
@@ -64,6 +70,7 @@ impl<'a> Target<'a> {
             address: self.pods.addresses[index],
             tls: self.tls,
             is_anonymous: self.is_anonymous,
+            timeout: self.timeout,
         }
     }
 

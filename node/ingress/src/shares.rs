@@ -23,6 +23,8 @@ use http::{HeaderMap, Uri};
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use crate::timeouts::StallLimit;
+
 /// The most client connections. An idle one takes about 36 KiB with TLS.
 const CONNECTIONS: usize = 10_240;
 /// The memory for requests, and for the data that their clients or backends have not read yet.
@@ -81,6 +83,7 @@ pub(crate) struct Backends(Arc<Memory>);
 pub(crate) struct Account {
     /// Cancelled when the connection must close, which stops every task that serves it.
     pub end: CancellationToken,
+    pub stall_limit: StallLimit,
     memory: Arc<Memory>,
     holder: Holder,
     bytes: Permit<Holder>,
@@ -182,6 +185,7 @@ impl Memory {
         self.changed();
         Ok(Arc::new(Account {
             end,
+            stall_limit: StallLimit::default(),
             memory: self.clone(),
             holder,
             bytes,

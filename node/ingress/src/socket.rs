@@ -1,15 +1,17 @@
 //! A TCP connection to a client or a pod. It reports reads and blocked writes to its account, which
-//! estimates the buffers of hyper and rustls from them.
+//! estimates the buffers of hyper and rustls from them, and passes the account's stall limit to the kernel.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::shares::{Account, MAX_BUFFER};
+use crate::timeouts::{self, UNRESPONSIVE};
 
 /// Up to this size, a copy and `send` cost less than `writev`.
 const MAX_COPIED: usize = 1024;
@@ -25,6 +27,8 @@ pub(crate) struct Socket {
     stream: TcpStream,
     account: Arc<Account>,
     is_blocked: bool,
+    /// The limit that the kernel has.
+    stall_limit: Duration,
 }
 
 impl Socket {
@@ -36,6 +40,7 @@ impl Socket {
             stream,
             account,
             is_blocked: false,
+            stall_limit: UNRESPONSIVE,
             reads_after_reset: false,
         }
     }
@@ -45,6 +50,10 @@ impl Socket {
         written: Poll<io::Result<usize>>,
         length: usize,
     ) -> Poll<io::Result<usize>> {
+        let limit = self.account.stall_limit.get();
+        if std::mem::replace(&mut self.stall_limit, limit) != limit {
+            _ = timeouts::set_stall_limit(&socket2::SockRef::from(&self.stream), limit);
+        }
         let is_blocked = written.is_pending();
         if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
             self.account.set_blocked(is_blocked);
@@ -110,5 +119,38 @@ impl AsyncWrite for Socket {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::AsyncWriteExt as _;
+
+    use super::*;
+    use crate::shares::Backends;
+
+    #[tokio::test]
+    async fn the_kernel_waits_as_long_as_the_longest_request_and_keeps_probing() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let stream = caravel_host::net::connect(listener.local_addr().unwrap());
+        let stream = stream.await.unwrap();
+        timeouts::detect_dead_peer(&socket2::SockRef::from(&stream)).unwrap();
+        let mut socket = Socket::new(stream, Backends::default().admit("a").unwrap());
+        for (timeout, expected) in [
+            (5, Some(120)),
+            (600, Some(660)),
+            (60, Some(660)),
+            (86_400, None),
+        ] {
+            socket
+                .account
+                .stall_limit
+                .follow(Duration::from_secs(timeout));
+            socket.write_all(b"x").await.unwrap();
+            let options = socket2::SockRef::from(&socket.stream);
+            let limit = options.tcp_user_timeout().unwrap();
+            assert_eq!(limit, expected.map(Duration::from_secs), "{timeout}");
+            assert!(options.keepalive().unwrap());
+        }
     }
 }

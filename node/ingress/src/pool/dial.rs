@@ -32,6 +32,8 @@ pub(super) struct Peer<'a> {
     pub address: SocketAddr,
     pub tls: Option<&'a BackendTls>,
     pub is_anonymous: bool,
+    /// The request's timeout.
+    pub timeout: Duration,
 }
 
 impl Peer<'_> {
@@ -45,6 +47,10 @@ impl Peer<'_> {
         protocol: Option<&[u8]>,
         account: &Arc<Account>,
     ) -> Result<Box<dyn Io>, Failure> {
+        #[cfg(test)]
+        if let Some(stream) = super::in_memory::connect(self.address) {
+            return Ok(Box::new(stream));
+        }
         let stream = self
             .tcp()
             .await
@@ -82,6 +88,7 @@ impl Peer<'_> {
         )
         .await??;
         stream.set_nodelay(true)?;
+        crate::timeouts::detect_dead_peer(&SockRef::from(&stream))?;
         SockRef::from(&stream).set_recv_buffer_size(RECEIVE_BUFFER)?;
         Ok(stream)
     }

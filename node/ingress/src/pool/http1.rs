@@ -95,6 +95,7 @@ impl Idle {
                     Some(connection) => (connection, true),
                     None => (Box::pin(Connection::open(pod, admit()?)).await?, false),
                 };
+            connection.account.stall_limit.follow(pod.timeout);
             let response = {
                 let request = take_request(request)?;
                 connection.account.sent_head(

@@ -94,6 +94,7 @@ impl Connections {
         request: &mut Option<Request<Body>>,
     ) -> Result<(Response<Incoming>, Arc<Stream>), Failure> {
         let (mut sender, stream) = self.stream(pod, admit).await?;
+        stream.account.stall_limit.follow(pod.timeout);
         let stream = Arc::new(stream);
         let sent = sender.try_send_request(
             take_request(request)?.map(|body| body::holding(body, stream.clone())),
@@ -204,6 +205,7 @@ async fn connect(
         address,
         tls: tls.as_ref(),
         is_anonymous: false,
+        timeout: Duration::ZERO,
     };
     let stream = pod.connect(Some(b"h2"), &account).await?;
     let (sender, mut connection) = builder
@@ -294,6 +296,7 @@ mod tests {
             address,
             tls: None,
             is_anonymous: false,
+            timeout: Duration::ZERO,
         };
         let backends = crate::shares::Backends::default();
         let admit = || backends.admit("a");

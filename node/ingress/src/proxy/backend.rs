@@ -78,12 +78,11 @@ impl Call<'_> {
             timeout: route.timeout,
             progress: progress.clone(),
             backlog,
-            keeps_trailers: true,
+            is_request: false,
         };
         if !body.is_end_stream() {
-            // Some backends merge trailers into the headers, where they would bypass every check and change of the head.
             let upload = Limits {
-                keeps_trailers: false,
+                is_request: true,
                 ..limits(route.options.max_body, admission.backlog)
             };
             body = body::limited(body, upload, ());
@@ -104,13 +103,13 @@ impl Call<'_> {
             tls: destination.tls.as_ref(),
             is_http2: speaks_http2 && upgrade.is_none(),
             is_anonymous: false,
+            timeout: route.timeout,
         };
-        let mut sent = pin!(
-            connection
-                .worker
-                .pool
-                .send(&target, self.prepare(head, body, upgrade.as_ref())?)
-        );
+        let mut sent = pin!({
+            let mut request = self.prepare(head, body, upgrade.as_ref())?;
+            exchange.informational.collect(&mut request, &progress);
+            connection.worker.pool.send(&target, request)
+        });
         // The deadline moves with each frame, so that a long upload does not count as a silent
         // backend.
         let deadline = || progress.lock().last_frame + route.timeout;
@@ -129,6 +128,7 @@ impl Call<'_> {
             }
         };
 
+        progress.lock().note_response();
         let (pod, backend) = (response.body().pod, response.body().account.clone());
         if upstream.external.is_none()
             && pods.preference.is_none_or(|preferred| preferred.pod != pod)
@@ -218,7 +218,6 @@ impl Call<'_> {
         if let Some(upgrade) = upgrade {
             upgrade.offer(request.headers_mut());
         }
-        exchange.informational.collect(&mut request);
         Ok(request)
     }
 

@@ -2,6 +2,7 @@
 //! timeout.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, header};
@@ -55,6 +56,7 @@ impl Upgrade {
         spawn::serving(connection.account.clone(), async move {
             connection.account.upgraded();
             backend.upgraded();
+            backend.stall_limit.follow(Duration::MAX);
             if let Ok((client, pod)) = tokio::try_join!(self.client, pod) {
                 let (mut client, mut pod) = (TokioIo::new(client), TokioIo::new(pod));
                 let copy = tokio::io::copy_bidirectional(&mut client, &mut pod);

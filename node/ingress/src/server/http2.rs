@@ -21,13 +21,13 @@ use super::http2_upload::Upload;
 use super::linger::Unread;
 use super::stream::ClientStream;
 use crate::body::{self, Body};
-use crate::connection::{Connection, STALL};
+use crate::connection::Connection;
 use crate::informational::Informational;
 use crate::shares::{MAX_BUFFER, MAX_STREAMS, STREAM_WINDOW, size_of_headers};
+use crate::timeouts::{STALL, StallLimit};
 use crate::{proxy, spawn};
 
 const PING_PERIOD: Duration = Duration::from_secs(75);
-const PING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most requests that may arrive together with their cancellations. A client may cancel all its streams and their replacements.
 /// More are a flood (CVE-2023-44487), which closes the connection.
 const MAX_CANCELLED: usize = 2 * MAX_STREAMS;
@@ -52,7 +52,10 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
     // The charge for the wide windows. A window cannot be revoked, so it lasts as long as the
     // connection.
     let mut wide_windows = None;
-    let mut pings = pin!(keep_alive(session.ping_pong()?));
+    let mut pings = pin!(keep_alive(
+        session.ping_pong()?,
+        &connection.account.stall_limit
+    ));
     loop {
         let accept = poll_fn(|context| {
             if pings.as_mut().poll(context).is_ready() {
@@ -81,10 +84,11 @@ pub(super) async fn serve(stream: ClientStream, connection: &Arc<Connection>) ->
 
 /// Pings the client, and returns when it does not answer. TCP keepalive only reaches a load
 /// balancer in front, and does not detect a frozen process.
-async fn keep_alive(mut pings: PingPong) -> Option<()> {
+async fn keep_alive(mut pings: PingPong, limit: &StallLimit) -> Option<()> {
     loop {
         sleep(PING_PERIOD).await;
-        timeout(PING_TIMEOUT, pings.ping(Ping::opaque()))
+        // A client that reads nothing does not see the ping either.
+        timeout(limit.get(), pings.ping(Ping::opaque()))
             .await
             .ok()?
             .ok()?;

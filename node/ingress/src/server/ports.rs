@@ -12,7 +12,7 @@ use caravel_client::Api;
 use caravel_ingress_rules::traffic::LISTENERS;
 use k8s_openapi::api::core::v1::{Event, EventSource, ObjectReference};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
-use socket2::{Socket, TcpKeepalive, Type};
+use socket2::{Socket, Type};
 use tokio::net::TcpListener;
 use tokio::time::{sleep, timeout};
 
@@ -22,8 +22,6 @@ const BACKLOG: i32 = 4096;
 const RETRY: Duration = Duration::from_secs(2);
 /// The number of attempts between two Events, which expire after an hour.
 const REPORT_EVERY: u64 = 900;
-/// The kernel closes the connection of a client that has vanished, or that reads nothing, after this time.
-const UNRESPONSIVE: Duration = Duration::from_secs(120);
 
 pub(super) struct Port {
     pub listener: TcpListener,
@@ -114,12 +112,7 @@ fn bound(address: SocketAddr) -> io::Result<Socket> {
         socket.set_reuse_port(true)?;
         socket.set_nonblocking(true)?;
         socket.set_tcp_nodelay(true)?;
-        socket.set_tcp_keepalive(
-            &TcpKeepalive::new()
-                .with_time(UNRESPONSIVE / 2)
-                .with_interval(UNRESPONSIVE / 8),
-        )?;
-        socket.set_tcp_user_timeout(Some(UNRESPONSIVE))
+        crate::timeouts::detect_dead_peer(socket)
     };
     if matches!(address.port(), super::HTTP | super::HTTPS) {
         return caravel_privileges::sockets::bind(address, Type::STREAM, configure);

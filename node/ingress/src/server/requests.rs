@@ -19,8 +19,6 @@ const CHECK: Duration = Duration::from_secs(10);
 /// While draining, a busy client learns from its next response that the connection will close. It
 /// gets this long for that before the connection is closed gracefully.
 const DRAIN_CHECK: Duration = Duration::from_secs(2);
-/// The extra time for the end of the last response to leave the buffers.
-const FLUSH: Duration = Duration::from_secs(60);
 
 pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Option<()> {
     let first_check = Instant::now() + CHECK;
@@ -65,10 +63,14 @@ async fn supervise(connection: &Connection, mut check: Instant, is_http2: bool) 
             Activity::Busy => Duration::ZERO,
             Activity::Idle(time) => time,
         };
-        if idle > KEEP_ALIVE + FLUSH {
+        // The end of the last response may still be in the buffers.
+        if idle > connection.account.stall_limit.get() {
             return;
         }
-        if idle > KEEP_ALIVE || draining.is_cancelled() || connection.state().is_none() {
+        if idle < KEEP_ALIVE {
+            check = check.min(now + (KEEP_ALIVE - idle));
+        }
+        if idle >= KEEP_ALIVE || draining.is_cancelled() || connection.state().is_none() {
             connection.close();
         }
     }

@@ -193,6 +193,7 @@ impl Tunnel {
         };
         let (mut pod, account, _open) = opened.inspect_err(log).ok()?;
         account.upgraded();
+        account.stall_limit.follow(Duration::MAX);
         let copy = async {
             pod.write_all(hello).await?;
             tokio::io::copy_bidirectional(&mut client, &mut pod).await
