@@ -74,6 +74,7 @@ pub(crate) struct Connection {
     pub port: u16,
     pub handshake: Option<Handshake>,
     is_closing: AtomicBool,
+    may_release_buffers: AtomicBool,
     pub worker: Arc<Worker>,
     pub shared: Arc<Shared>,
     pub account: Arc<Account>,
@@ -114,6 +115,7 @@ impl Connection {
             port,
             handshake: None,
             is_closing: false.into(),
+            may_release_buffers: true.into(),
             worker,
             shared,
             account,
@@ -146,6 +148,16 @@ impl Connection {
 
     pub fn is_closing(&self) -> bool {
         self.is_closing.load(Relaxed)
+    }
+
+    /// Whether the HTTP/1 buffers are released when the connection is next idle. That is allowed at its start and once after each
+    /// activity check, so a busy connection rarely pays for new ones.
+    pub fn may_release_buffers(&self) -> bool {
+        self.may_release_buffers.load(Relaxed)
+    }
+
+    pub fn allow_release(&self, is_allowed: bool) {
+        self.may_release_buffers.store(is_allowed, Relaxed);
     }
 
     /// Records that a request has arrived, and returns the current time.

@@ -6,6 +6,7 @@ mod http1;
 mod http2;
 mod http2_upload;
 mod linger;
+mod phase;
 mod ports;
 mod proxy_protocol;
 mod requests;

@@ -1,6 +1,7 @@
 //! Starts this crate's tasks. Those for clients' connections, HTTP/2 streams and backends exit with
 //! their connection. A few others watch the cluster and report load.
 
+use std::pin::pin;
 use std::sync::Arc;
 
 use crate::shares::Account;
@@ -23,9 +24,10 @@ pub(crate) fn serving(account: Arc<Account>, work: impl Future + Send + 'static)
     // The future is boxed, or the task would store it twice.
     let work = Box::pin(work);
     connection(async move {
+        let revoked = pin!(account.end.cancelled());
         tokio::select! {
             biased;
-            () = rarely(account.end.cancelled()) => {}
+            () = rarely(revoked) => {}
             _ = work => {}
         }
     });

@@ -2,7 +2,7 @@
 //! every request, and most of its futures have nothing to do.
 
 use std::future::poll_fn;
-use std::pin::pin;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::task::{Context, Poll, Wake, Waker};
@@ -66,17 +66,16 @@ impl Relay {
 }
 
 /// Wraps a future that is rarely woken, so that it is not polled along with a busy one in the same
-/// task.
-pub(crate) async fn rarely<F: Future>(future: F) -> F::Output {
-    let (relay, mut future) = (Relay::default(), pin!(future));
-    poll_fn(|task| {
+/// task. The caller pins it, because an `async fn` would store it twice.
+pub(crate) fn rarely<F: Future + Unpin>(mut future: F) -> impl Future<Output = F::Output> {
+    let relay = Relay::default();
+    poll_fn(move |task| {
         if !relay.is_due(task.waker()) {
             return Poll::Pending;
         }
         relay.signal.task.register(task.waker());
-        future.as_mut().poll(&mut relay.context())
+        Pin::new(&mut future).poll(&mut relay.context())
     })
-    .await
 }
 
 #[cfg(test)]

@@ -192,9 +192,10 @@ impl Connection {
             .map_err(|error| Failure::http(pod.address, error))?;
         let end = account.end.clone();
         let io = async move {
+            let revoked = pin!(end.cancelled());
             tokio::select! {
                 biased;
-                () = rarely(end.cancelled()) => {}
+                () = rarely(revoked) => {}
                 _ = connection.with_upgrades() => {}
             }
         };

@@ -1,34 +1,75 @@
-//! Serves a client's HTTP/1 connection.
+//! Serves a client's HTTP/1 connection. hyper keeps 16 KiB of buffers and cannot release them, so an idle connection is taken from it,
+//! and given to a new instance when the next request arrives.
 
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::task::Poll;
 
-use http::{HeaderValue, Request, Response, header};
+use http::{HeaderValue, Request, Response, StatusCode, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use hyper::body::Incoming;
 use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use tokio::io::AsyncWriteExt as _;
 
 use super::linger::Unread;
+use super::phase::{Phase, Reported, Stage};
 use super::stream::ClientStream;
-use crate::body::{self, Body};
+use crate::body;
 use crate::connection::Connection;
 use crate::informational::Informational;
 use crate::shares::{MAX_BUFFER, size_of_headers};
 use crate::{headers, proxy};
 
+/// Why hyper has returned the stream.
+enum Ending {
+    Closed,
+    Idle,
+}
+
 /// Serves requests until the connection ends. Returns the stream if its last response was sent, so
 /// that the caller can drain what the client is still sending.
 pub(super) async fn serve(
-    stream: ClientStream,
+    mut stream: ClientStream,
     connection: &Arc<Connection>,
 ) -> Option<ClientStream> {
+    loop {
+        let ending;
+        (stream, ending) = Box::pin(serve_until_idle(stream, connection)).await?;
+        if matches!(ending, Ending::Closed) {
+            return Some(stream);
+        }
+        let next_request = poll_fn(|context| {
+            if connection.is_closing() {
+                Poll::Ready(None)
+            } else if stream.unread.is_empty() {
+                stream.poll_more(context)
+            } else {
+                Poll::Ready(Some(()))
+            }
+        });
+        if next_request.await.is_none() {
+            stream.shutdown().await.ok()?;
+            return Some(stream);
+        }
+    }
+}
+
+async fn serve_until_idle(
+    mut stream: ClientStream,
+    connection: &Arc<Connection>,
+) -> Option<(ClientStream, Ending)> {
     let informational = stream.informational.clone();
-    // The future is boxed, or hyper would reserve its memory even while the connection is idle.
-    let service = service_fn(|request| Box::pin(respond(connection, &informational, request)));
+    let phase = stream.phase.get_or_insert_default().clone();
+    phase.reset();
+    let service = service_fn(|request: Request<Incoming>| {
+        phase.note_request(!request.body().is_end_stream());
+        // The future is boxed, or hyper would reserve its memory even between requests.
+        Box::pin(respond(connection, &informational, &phase, request))
+    });
     let mut served = Builder::new()
         .preserve_header_case(true)
         .title_case_headers(true)
@@ -36,22 +77,41 @@ pub(super) async fn serve(
         .serve_connection(TokioIo::new(stream), service)
         .with_upgrades();
     let ended = poll_fn(|context| {
-        if connection.is_closing() {
+        let is_closing = connection.is_closing();
+        if is_closing {
             Pin::new(&mut served).graceful_shutdown();
         }
-        Pin::new(&mut served).poll(context)
+        let mut polled = Pin::new(&mut served).poll(context);
+        let may_release = connection.may_release_buffers();
+        if polled.is_pending() && may_release && phase.stage() == Stage::Flushed {
+            // Let hyper try to read the next request.
+            polled = Pin::new(&mut served).poll(context);
+        }
+        match polled {
+            Poll::Ready(Err(error)) if !error.is_parse() => Poll::Ready(None),
+            Poll::Ready(_) => Poll::Ready(Some(Ending::Closed)),
+            Poll::Pending if may_release && phase.stage() == Stage::Idle => {
+                connection.allow_release(false);
+                Poll::Ready(Some(Ending::Idle))
+            }
+            // hyper would wait for the rest of a head that it takes for the connection's first.
+            Poll::Pending if is_closing && phase.stage() == Stage::Fresh => Poll::Ready(None),
+            Poll::Pending => Poll::Pending,
+        }
     });
-    if ended.await.is_err_and(|error| !error.is_parse()) {
-        return None;
-    }
-    Some(served.into_parts()?.io.into_inner())
+    let ending = ended.await?;
+    let parts = served.into_parts()?;
+    let mut stream = parts.io.into_inner();
+    stream.unread = [&parts.read_buf[..], &stream.unread[..]].concat();
+    Some((stream, ending))
 }
 
 async fn respond(
     connection: &Arc<Connection>,
     informational: &Informational,
+    phase: &Arc<Phase>,
     request: Request<Incoming>,
-) -> Result<Response<Body>, &'static str> {
+) -> Result<Response<Reported>, &'static str> {
     let state = connection.state().ok_or("the port is no longer served")?;
     let (version, mut unread) = (request.version(), None);
     let request = request.map(|incoming| {
@@ -95,5 +155,7 @@ async fn respond(
     connection
         .account
         .sent_head(size_of_headers(headers), false);
-    Ok(response)
+    // A tunnel's response never ends.
+    let phase = (response.status() != StatusCode::SWITCHING_PROTOCOLS).then(|| phase.clone());
+    Ok(response.map(|body| Reported { body, phase }))
 }

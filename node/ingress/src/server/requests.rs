@@ -1,8 +1,11 @@
 //! Serves HTTP on a connection, and closes it if it stays silent, is idle, stops reading, or the process drains.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::FutureExt as _;
+use futures::future::Either;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use super::stream::ClientStream;
@@ -25,20 +28,19 @@ pub(super) async fn serve(io: Box<dyn Io>, connection: Arc<Connection>) -> Optio
     let (stream, is_http2) = timeout_at(first_check, ClientStream::detect(io))
         .await
         .ok()??;
-    let served = async {
-        if is_http2 {
-            Box::pin(http2::serve(stream, &connection)).await;
-            return None;
-        }
-        Box::pin(http1::serve(stream, &connection)).await
+    let served = if is_http2 {
+        Either::Left(Box::pin(http2::serve(stream, &connection)).map(|_| None))
+    } else {
+        Either::Right(Box::pin(http1::serve(stream, &connection)))
     };
+    let supervised = pin!(supervise(&connection, first_check, is_http2));
     // Poll `supervise` first, so that the protocol notices a close in the same poll.
     let stream = tokio::select! {
         biased;
-        () = rarely(supervise(&connection, first_check, is_http2)) => None,
+        () = rarely(supervised) => None,
         stream = served => stream,
     };
-    linger::close(stream?).await;
+    Box::pin(linger::close(stream?)).await;
     Some(())
 }
 
@@ -56,6 +58,7 @@ async fn supervise(connection: &Connection, mut check: Instant, is_http2: bool) 
         let now = Instant::now();
         check = now + CHECK;
         connection.account.release_reserve();
+        connection.allow_release(true);
         let idle = match connection.activity(now) {
             // HTTP/2 resets only the stalled stream.
             Activity::Stalled if is_http2 => Duration::ZERO,

@@ -1,44 +1,72 @@
 //! Wraps a client's byte stream for HTTP. It replays the bytes that were read to detect the HTTP
-//! version, and writes HTTP/1.1's informational responses, which hyper's server cannot send.
+//! version, and writes what hyper's server cannot send: informational responses, and the text of its own 400.
 
+use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use super::phase::Phase;
 use crate::informational::Informational;
 use crate::socket::Io;
 
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2";
+const UNPARSABLE: &str =
+    "the request is not valid HTTP, or its target has a character that must be percent-encoded\n";
 
 pub(super) struct ClientStream {
     io: Box<dyn Io>,
-    unread: Vec<u8>,
+    pub unread: Vec<u8>,
     unwritten: Vec<u8>,
     pub informational: Informational,
+    /// Only for HTTP/1.
+    pub phase: Option<Arc<Phase>>,
 }
 
 impl ClientStream {
     /// Reads the first bytes, and returns the stream and whether the client speaks HTTP/2.
-    pub async fn detect(mut io: Box<dyn Io>) -> Option<(Self, bool)> {
-        let mut unread = Vec::with_capacity(1024);
-        while HTTP2_PREFACE.starts_with(&unread) {
-            io.read_buf(&mut unread)
-                .await
-                .ok()
-                .filter(|read| *read > 0)?;
+    pub async fn detect(io: Box<dyn Io>) -> Option<(Self, bool)> {
+        let mut stream = Self {
+            io,
+            unread: Vec::new(),
+            unwritten: Vec::new(),
+            informational: Informational::default(),
+            phase: None,
+        };
+        while HTTP2_PREFACE.starts_with(&stream.unread) {
+            poll_fn(|context| stream.poll_more(context)).await?;
         }
-        let is_http2 = unread.starts_with(HTTP2_PREFACE);
-        Some((
-            Self {
-                io,
-                unread,
-                unwritten: Vec::new(),
-                informational: Informational::default(),
-            },
-            is_http2,
-        ))
+        let is_http2 = stream.unread.starts_with(HTTP2_PREFACE);
+        Some((stream, is_http2))
+    }
+
+    /// Reads more bytes for the replay, and holds no buffer while it waits. Yields `None` at the end of the stream.
+    pub fn poll_more(&mut self, context: &mut Context<'_>) -> Poll<Option<()>> {
+        let mut buffer = [0; 1024];
+        let mut buffer = ReadBuf::new(&mut buffer);
+        let read = ready!(Pin::new(&mut self.io).poll_read(context, &mut buffer));
+        self.unread.extend_from_slice(buffer.filled());
+        Poll::Ready(read.ok().filter(|()| !buffer.filled().is_empty()))
+    }
+
+    /// Records a write. If `data` is hyper's 400 for a request that it cannot parse, queues that with a text, and returns true.
+    fn replaces(&mut self, data: &[u8]) -> bool {
+        if self.phase.as_ref().is_some_and(|phase| phase.note_write())
+            && let Ok(head) = str::from_utf8(data)
+            && head.get(8..13) == Some(" 400 ")
+            && let Some((start, end)) = head.split_once("Content-Length: 0")
+        {
+            let length = UNPARSABLE.len();
+            let fields =
+                format!("Content-Type: text/plain; charset=utf-8\r\nContent-Length: {length}");
+            self.unwritten
+                .extend([start, &fields, end, UNPARSABLE].concat().bytes());
+            return true;
+        }
+        false
     }
 
     fn poll_unwritten(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -59,7 +87,11 @@ impl AsyncRead for ClientStream {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         if self.unread.is_empty() {
-            return Pin::new(&mut self.io).poll_read(context, buffer);
+            let read = Pin::new(&mut self.io).poll_read(context, buffer);
+            if let Some(phase) = self.phase.as_ref().filter(|_| read.is_pending()) {
+                phase.note_waiting_read();
+            }
+            return read;
         }
         let (start, rest) = self
             .unread
@@ -76,6 +108,9 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         data: &[u8],
     ) -> Poll<io::Result<usize>> {
+        if self.replaces(data) {
+            return Poll::Ready(Ok(data.len()));
+        }
         ready!(self.poll_unwritten(context))?;
         Pin::new(&mut self.io).poll_write(context, data)
     }
@@ -85,6 +120,11 @@ impl AsyncWrite for ClientStream {
         context: &mut Context<'_>,
         data: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        if let Some(first) = data.first()
+            && self.replaces(first)
+        {
+            return Poll::Ready(Ok(first.len()));
+        }
         ready!(self.poll_unwritten(context))?;
         Pin::new(&mut self.io).poll_write_vectored(context, data)
     }
@@ -111,7 +151,11 @@ impl AsyncWrite for ClientStream {
             self.unwritten.extend(b"\r\n");
         }
         ready!(self.poll_unwritten(context))?;
-        Pin::new(&mut self.io).poll_flush(context)
+        ready!(Pin::new(&mut self.io).poll_flush(context))?;
+        if let Some(phase) = &self.phase {
+            phase.note_flush();
+        }
+        Poll::Ready(Ok(()))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {

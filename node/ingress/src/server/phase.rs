@@ -1,0 +1,108 @@
+//! Infers from the outside when hyper is between two HTTP/1 requests, which it does not expose.
+//!
+//! ```text
+//! Fresh -request-> Responding -the last response is dropped, then a flush-> Flushed -a read has to wait-> Idle
+//! ```
+//!
+//! Any write leads back to `Responding`. hyper does not read once it has decided to close, so an idle connection is a persistent one.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+
+use bytes::Bytes;
+use http_body::{Frame, SizeHint};
+use parking_lot::Mutex;
+
+use crate::body::{Body, BoxError};
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Stage {
+    #[default]
+    Fresh,
+    Responding,
+    Flushed,
+    Idle,
+}
+
+#[derive(Default)]
+pub(super) struct Phase(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    stage: Stage,
+    /// The requests whose responses hyper has not dropped yet.
+    open: usize,
+    /// Whether the latest request has a body. A read may then be for that body, so the connection never counts as idle.
+    has_body: bool,
+}
+
+/// A response's body, whose end is reported to `phase`.
+pub(super) struct Reported {
+    pub body: Body,
+    pub phase: Option<Arc<Phase>>,
+}
+
+impl Phase {
+    pub fn stage(&self) -> Stage {
+        self.0.lock().stage
+    }
+
+    pub fn reset(&self) {
+        *self.0.lock() = State::default();
+    }
+
+    pub fn note_request(&self, has_body: bool) {
+        let mut state = self.0.lock();
+        state.stage = Stage::Responding;
+        state.open += 1;
+        state.has_body = has_body;
+    }
+
+    /// Returns whether the write comes between requests, as hyper's own responses do.
+    pub fn note_write(&self) -> bool {
+        std::mem::replace(&mut self.0.lock().stage, Stage::Responding) != Stage::Responding
+    }
+
+    pub fn note_flush(&self) {
+        let mut state = self.0.lock();
+        if state.stage == Stage::Responding && state.open == 0 {
+            state.stage = Stage::Flushed;
+        }
+    }
+
+    pub fn note_waiting_read(&self) {
+        let mut state = self.0.lock();
+        if state.stage == Stage::Flushed && !state.has_body {
+            state.stage = Stage::Idle;
+        }
+    }
+}
+
+impl http_body::Body for Reported {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
+}
+
+impl Drop for Reported {
+    fn drop(&mut self) {
+        if let Some(phase) = &self.phase {
+            phase.0.lock().open -= 1;
+        }
+    }
+}
