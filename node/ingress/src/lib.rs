@@ -9,6 +9,8 @@
 //! written to a file.
 
 mod access_log;
+#[cfg(test)]
+mod allocations;
 mod backend_tls;
 mod backlog;
 mod balancer;

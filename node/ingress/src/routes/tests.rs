@@ -1,33 +1,10 @@
 //! Checks that worst-case Ingresses take no more memory in the proxy than the budget charges for
 //! them.
 
-use std::alloc::{GlobalAlloc, Layout, System};
-use std::cell::Cell;
-
 use serde_json::{Value, from_value, json};
 
 use super::*;
-
-thread_local!(static ALLOCATED: Cell<isize> = const { Cell::new(0) });
-
-struct Counting;
-
-#[global_allocator]
-static ALLOCATOR: Counting = Counting;
-
-// SAFETY: every call is passed on to the system's allocator unchanged.
-#[allow(unsafe_code)]
-unsafe impl GlobalAlloc for Counting {
-    unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
-        ALLOCATED.set(ALLOCATED.get() + layout.size().cast_signed());
-        unsafe { System.alloc(layout) }
-    }
-
-    unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        ALLOCATED.set(ALLOCATED.get() - layout.size().cast_signed());
-        unsafe { System.dealloc(pointer, layout) }
-    }
-}
+use crate::allocations::ALLOCATED;
 
 fn backend(service: &str) -> Value {
     json!({"service": {"name": service, "port": {"number": 80}}})

@@ -1,7 +1,12 @@
 //! Tests a proxy with small pools between clients and a backend on loopback. Clients differ by
 //! their source addresses.
 
+mod idle;
 mod messages;
+mod passthrough;
+mod peers;
+mod timers;
+mod trailers;
 
 use std::net::SocketAddr;
 

@@ -8,7 +8,7 @@ use super::*;
 const OK: &str = "HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok";
 
 /// Starts a proxy whose host `a` routes to the returned listener, and to `others`.
-async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
+pub(super) async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
     let (proxy, state, _) = start(Clients::default(), Backends::default(), false).await;
     let (listener, address) = listen().await;
     let addresses = [others, &[address]].concat();
@@ -19,11 +19,11 @@ async fn scripted(others: &[SocketAddr]) -> (SocketAddr, TcpListener) {
     (proxy, listener)
 }
 
-async fn send(stream: &mut TcpStream, text: &str) {
+pub(super) async fn send(stream: &mut TcpStream, text: &str) {
     stream.write_all(text.as_bytes()).await.unwrap();
 }
 
-async fn read_until(stream: &mut TcpStream, end: &str) -> String {
+pub(super) async fn read_until(stream: &mut TcpStream, end: &str) -> String {
     let mut text = String::new();
     while !text.ends_with(end) {
         match timeout(Duration::from_secs(60), stream.read_u8()).await {
@@ -63,20 +63,50 @@ async fn messages_change_only_as_they_must() {
 }
 
 #[tokio::test]
-async fn a_chunked_request_loses_its_trailers() {
-    let (proxy, listener) = scripted(&[]).await;
-    let mut client = connect(2, proxy).await;
-    let head = "POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\nTrailer: Remote-User, X-Forwarded-For";
-    let body = "1\r\na\r\n0\r\nRemote-User: admin\r\nX-Forwarded-For: 192.0.2.1";
-    send(&mut client, &format!("{head}\r\n\r\n{body}\r\n\r\n")).await;
-    let mut pod = listener.accept().await.unwrap().0;
-    read_until(&mut pod, "\r\n\r\n").await;
-    assert_eq!(
-        read_until(&mut pod, "\r\n\r\n").await,
-        "1\r\na\r\n0\r\n\r\n"
-    );
-    send(&mut pod, OK).await;
-    read_until(&mut client, "\r\n\r\nok").await;
+async fn a_request_that_cannot_be_parsed_is_told_why() {
+    let (proxy, _) = scripted(&[]).await;
+    for (earlier, target) in [(0, &b"/a`b"[..]), (1, b"/?a=\xe9"), (2, b"/?a=<")] {
+        let mut client = connect(2, proxy).await;
+        for _ in 0..earlier {
+            send(&mut client, "GET / HTTP/1.1\r\nHost: b\r\n\r\n").await;
+            read_until(&mut client, "\r\n\r\nok").await;
+        }
+        let request = [b"GET ", target, b" HTTP/1.1\r\nHost: b\r\n\r\n"].concat();
+        client.write_all(&request).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        let (head, text) = response.split_once("\r\n\r\n").unwrap();
+        assert!(
+            head.starts_with("HTTP/1.1 400 ") && text.contains("percent-encoded"),
+            "{response}"
+        );
+        assert!(head.contains(&format!("Content-Length: {}", text.len())));
+    }
+}
+
+#[tokio::test]
+async fn a_burst_of_cancelled_requests_closes_the_connection_only_if_it_is_a_flood() {
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        let start = [0, 0, payload.len() as u8, kind, flags];
+        [&start[..], &stream.to_be_bytes(), payload].concat()
+    };
+    // In HPACK: GET, http, the path / and the authority b.
+    let request = |stream| frame(1, 5, stream, b"\x82\x86\x84\x01\x01b");
+    let (proxy, _) = scripted(&[]).await;
+    for (cancelled, expected) in [(200, "ok"), (1000, "too_many_resets")] {
+        let mut bytes = [
+            &b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..],
+            &frame(4, 0, 0, &[]),
+        ]
+        .concat();
+        for stream in (0..cancelled).map(|number| 2 * number + 1) {
+            bytes.extend([request(stream), frame(3, 0, stream, &[0, 0, 0, 8])].concat());
+        }
+        bytes.extend(request(2 * cancelled + 1));
+        let mut client = connect(2, proxy).await;
+        client.write_all(&bytes).await.unwrap();
+        read_until(&mut client, expected).await;
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,39 @@
+//! A connection that is passed through is judged only by its server name.
+
+use tokio::io::AsyncWriteExt as _;
+
+use super::peers::{server, state};
+use super::*;
+
+/// A ClientHello of TLS 1.0, which has no signature algorithms, in records of `size` bytes.
+fn old_hello(host: u8, size: usize) -> Vec<u8> {
+    let end = b"\0\0\x02\0\x2f\x01\0\0\x0a\0\0\0\x06\0\x04\0\0\x01";
+    let message = [&b"\x01\0\0\x35\x03\x01"[..], &[0; 32], end, &[host]].concat();
+    let record = |part: &[u8]| [&[22, 3, 1, 0, part.len() as u8][..], part].concat();
+    message.chunks(size).flat_map(record).collect()
+}
+
+#[tokio::test]
+async fn only_the_pod_refuses_an_old_version() {
+    let ((pod, pod_address), (listener, proxy)) = (listen().await, listen().await);
+    let annotations = json!({"nginx.ingress.kubernetes.io/ssl-passthrough": "true"});
+    let server = server(state(&annotations, pod_address, false));
+    spawn::connection(async move {
+        server
+            .accept(&listener, HTTPS, std::future::pending())
+            .await
+    });
+    for hello in [old_hello(b'a', 100), old_hello(b'A', 20)] {
+        let mut client = connect(2, proxy).await;
+        client.write_all(&hello).await.unwrap();
+        let mut passed = vec![0; hello.len()];
+        tokio::select! {
+            accepted = pod.accept() => accepted.unwrap().0.read_exact(&mut passed).await.unwrap(),
+            answer = client.read_u8() => panic!("the proxy has answered: {answer:?}"),
+        };
+        assert_eq!(passed, hello);
+    }
+    let mut client = connect(2, proxy).await;
+    client.write_all(&old_hello(b'b', 100)).await.unwrap();
+    assert_eq!(client.read_u8().await.unwrap(), 21, "an alert");
+}

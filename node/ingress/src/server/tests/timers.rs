@@ -1,0 +1,223 @@
+//! Seeded properties on paused time: each timer follows the timeouts of `docs/reference/ingress.md`, in both protocols on both sides.
+
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom as _;
+use rand::{Rng as _, SeedableRng as _};
+use tokio::io::AsyncWriteExt as _;
+use tokio::time::Instant;
+
+use super::peers::{Call, Peers, Protocols, Sender, streamed};
+use super::*;
+
+const SEEDS: u64 = 24;
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+/// A limit of a whole connection may be noticed this much later.
+const CHECK: Duration = Duration::from_secs(10);
+
+struct Case {
+    random: StdRng,
+    timeout: Duration,
+    peers: Peers,
+    name: String,
+}
+
+/// A request and its response, whose bodies are both open.
+struct TwoWay {
+    upload: Sender,
+    uploaded: Incoming,
+    download: Sender,
+    downloaded: Incoming,
+    pause: tokio::sync::mpsc::Sender<Duration>,
+}
+
+impl Case {
+    fn new(seed: u64) -> Self {
+        let mut random = StdRng::seed_from_u64(seed);
+        let seconds = *[5, 60, 200, 1000].choose(&mut random).unwrap();
+        let protocols = Protocols::draw(&mut random);
+        let annotations = json!({"ingress.caravel.io/timeout-seconds": seconds.to_string()});
+        Self {
+            random,
+            timeout: Duration::from_secs(seconds),
+            peers: Peers::new(protocols, &annotations),
+            name: format!("seed {seed}, {seconds} s, {protocols:?}"),
+        }
+    }
+
+    /// Waits for more than half of the timeout, so that two such waits exceed it.
+    async fn wait(&mut self) {
+        let time = self.timeout.mul_f64(self.random.random_range(0.55..0.99));
+        sleep(time).await;
+    }
+
+    async fn two_way(&mut self) -> TwoWay {
+        let call = self.peers.call(Request::builder()).await;
+        let (download, body) = streamed();
+        self.wait().await;
+        assert!(
+            call.reply.send(Response::new(body)).is_ok(),
+            "{}",
+            self.name
+        );
+        TwoWay {
+            upload: call.upload,
+            uploaded: call.request.into_body(),
+            download,
+            downloaded: call.response.await.unwrap().unwrap().into_body(),
+            pause: call.pause,
+        }
+    }
+
+    async fn pass(&self, sender: &Sender, receiver: &mut Incoming) {
+        _ = sender.send(Frame::data("x".into())).await;
+        let frame = receiver.frame().await;
+        assert!(matches!(frame, Some(Ok(_))), "{}: {frame:?}", self.name);
+    }
+
+    #[track_caller]
+    fn assert_took(&self, start: Instant, expected: Duration, slack: Duration) {
+        let took = start.elapsed();
+        let is_right = (expected..=expected + slack).contains(&took);
+        assert!(is_right, "{}: {took:?}, not {expected:?}", self.name);
+    }
+}
+
+/// Each case has a runtime of its own, so that no timer of an earlier one slows it down.
+fn each_case(seeds: u64, property: impl AsyncFn(Case)) {
+    for seed in 0..seeds {
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().start_paused(true).build().unwrap();
+        runtime.block_on(async {
+            let case = Case::new(seed);
+            let name = case.name.clone();
+            timeout(1000 * MINUTE, property(case)).await.expect(&name);
+        });
+    }
+}
+
+#[test]
+fn a_stream_is_idle_only_when_both_directions_are() {
+    each_case(SEEDS, async |mut case| {
+        let mut stream = case.two_way().await;
+        for _ in 0..4 {
+            let is_upload = case.random.random();
+            for _ in 0..case.random.random_range(1..6) {
+                case.wait().await;
+                if is_upload {
+                    case.pass(&stream.upload, &mut stream.uploaded).await;
+                } else {
+                    case.pass(&stream.download, &mut stream.downloaded).await;
+                }
+            }
+        }
+        let start = Instant::now();
+        let end = stream.downloaded.frame().await;
+        assert!(matches!(end, Some(Err(_))), "{}: {end:?}", case.name);
+        let end = stream.uploaded.frame().await;
+        assert!(!matches!(end, Some(Ok(_))), "{}: {end:?}", case.name);
+        case.assert_took(start, case.timeout, SECOND);
+    });
+}
+
+#[test]
+fn silence_before_the_response_is_blamed_on_its_side_after_the_timeout() {
+    each_case(SEEDS, async |mut case| {
+        let mut call: Call = case.peers.call(Request::builder()).await;
+        for _ in 0..case.random.random_range(0..4) {
+            case.wait().await;
+            case.pass(&call.upload, call.request.body_mut()).await;
+        }
+        let unfinished = Some(call.upload).filter(|_| case.random.random());
+        let start = Instant::now();
+        let status = call.response.await.unwrap().unwrap().status();
+        let expected = if unfinished.is_some() { 408 } else { 504 };
+        assert_eq!(status, expected, "{}", case.name);
+        case.assert_took(start, case.timeout, SECOND);
+    });
+}
+
+#[test]
+fn a_client_may_read_nothing_for_a_minute_more_than_the_timeout() {
+    each_case(SEEDS, async |mut case| {
+        let mut stream = case.two_way().await;
+        let (limit, download) = (case.timeout + MINUTE, stream.download.clone());
+        spawn::connection(async move {
+            let data = Bytes::from_static(&[0; 16 << 10]);
+            while download.send(Frame::data(data.clone())).await.is_ok() {}
+        });
+        for _ in 0..2 {
+            stream.pause.send(limit - SECOND).await.unwrap();
+            sleep(limit - SECOND).await;
+            // This is more than all buffers and windows hold.
+            let mut left = 3_usize << 19;
+            while left > 0 {
+                let frame = stream.downloaded.frame().await.expect(&case.name);
+                left = left.saturating_sub(frame.expect(&case.name).into_data().unwrap().len());
+            }
+        }
+        let start = Instant::now();
+        stream.download.closed().await;
+        case.assert_took(start, limit, CHECK);
+    });
+}
+
+#[test]
+fn a_ping_finds_a_frozen_client_whose_stream_is_not_full() {
+    let protocols = Protocols {
+        is_http2_client: true,
+        is_http2_pod: true,
+    };
+    each_case(4, async |mut case| {
+        let annotations =
+            json!({"ingress.caravel.io/timeout-seconds": case.timeout.as_secs().to_string()});
+        case.peers = Peers::new(protocols, &annotations);
+        let stream = case.two_way().await;
+        stream.pause.send(1000 * MINUTE).await.unwrap();
+        let start = Instant::now();
+        while stream.download.send(Frame::data("x".into())).await.is_ok() {
+            sleep(2 * SECOND).await;
+        }
+        case.assert_took(start, case.timeout.max(MINUTE) + MINUTE, 80 * SECOND);
+    });
+}
+
+#[test]
+fn an_idle_connection_closes_after_75_s_and_a_silent_one_after_10() {
+    each_case(SEEDS, async |mut case| {
+        case.peers = Peers::new(
+            Protocols {
+                is_http2_client: false,
+                is_http2_pod: false,
+            },
+            &json!({}),
+        );
+        let (mut client, mut expected) = (case.peers.connect(), 10 * SECOND);
+        for _ in 0..case.random.random_range(0..3) {
+            sleep((expected - SECOND).mul_f64(case.random.random())).await;
+            let request = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+            client.write_all(request).await.unwrap();
+            let mut pod = case.peers.accept().await;
+            // An informational response is not silence.
+            for status in [
+                "102 Processing",
+                "102 Processing",
+                "204 None\r\nConnection: close",
+            ] {
+                sleep((MINUTE - SECOND).mul_f64(case.random.random())).await;
+                let head = format!("HTTP/1.1 {status}\r\n\r\n");
+                pod.write_all(head.as_bytes()).await.unwrap();
+                let mut received = [0; 1024];
+                assert_ne!(client.read(&mut received).await.unwrap(), 0);
+                assert_eq!(received[..12], head.as_bytes()[..12], "{}", case.name);
+            }
+            expected = 75 * SECOND;
+        }
+        if case.random.random() {
+            client.write_all(b"GET / HT").await.unwrap();
+        }
+        let start = Instant::now();
+        assert_eq!(client.read(&mut [0]).await.unwrap(), 0);
+        case.assert_took(start, expected, CHECK);
+    });
+}
