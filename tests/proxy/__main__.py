@@ -10,17 +10,18 @@ from random import Random
 
 from . import cases, listed, scenarios  # noqa: F401 (the import registers the scenarios)
 from .compare import Verdict, judge
+from .peers import grpc
 from .peers.backend import Backend
 from .peers.message import Request
 from .play import Play, Target
-from .sites import NGINX_PORTS, SERVICES, SITES
+from .sites import GRPC, NGINX_PORTS, SERVICES, SITES
 
 # A path of each object, and its status and Service once the object is served.
 COMMON = {"/": "200 root", "/admin": "200 admin", "/admin/deep": "200 deep", "/exact": "200 exact", "/dead": "502"}
 READY = {
     "plain": COMMON,
     "gateway": COMMON,
-    "annotated": COMMON | {"/private": "401", "/denied": "403"},
+    "annotated": COMMON | {"/private": "401", "/denied": "403", "/brief": "200 root", "/grpc": "200 grpc", "/brief-grpc": "200 grpc"},
     "rewriting": {"/": "200 root", "/old": "200 admin"},
 }
 
@@ -57,7 +58,7 @@ def main() -> int:
     parser.add_argument("--node", required=True, help="the proxies' address")
     parser.add_argument("--delayed", action="store_true", help="only the cases for the link with delay")
     parser.add_argument("--self-check", action="store_true", help="compare nginx with itself, to find races in the cases")
-    parser.add_argument("--one-site", action="store_true", help="play each case on one of its sites, as the seed decides")
+    parser.add_argument("--one-site", action="store_true", help="play each case on one of its sites, as the seed decides, and none that is timed")
     parser.add_argument("--first-seed", type=int, default=1)
     parser.add_argument("--seeds", type=int, default=1)
     parser.add_argument("only", nargs="*", help="patterns of cases, such as 'path/*'")
@@ -66,7 +67,9 @@ def main() -> int:
     if not names:
         parser.error("no case matches")
 
-    backend = Backend(options.backend, SERVICES)
+    backend = Backend()
+    backend.listen(options.backend, SERVICES, Backend.serve)
+    backend.listen(options.backend, GRPC, grpc.serve)
     if not options.delayed:
         wait_until_served(backend, Target(options.node, NGINX_PORTS, "plain.test", is_nginx=True), COMMON)
         for site, paths in READY.items():
@@ -75,7 +78,10 @@ def main() -> int:
     with ThreadPoolExecutor(24 if options.delayed else 8) as pool:
         for seed in range(options.first_seed, options.first_seed + options.seeds):
             chosen = [case for case in cases.of_seed(seed, options.one_site) if case.name in names]
+            chosen = [case for case in chosen if not (case.scenario.timed and options.one_site)]
             chosen = [case for case in chosen if case.scenario.delayed or not options.delayed]
+            # Those that take seconds start first.
+            chosen.sort(key=lambda case: not case.scenario.timed)
             for case, verdict in zip(chosen, pool.map(lambda case: judge(backend, options.node, case, options.self_check), chosen), strict=True):
                 played += 1
                 if verdict.differences:

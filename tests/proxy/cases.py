@@ -18,6 +18,7 @@ class Scenario:
     protocols: tuple[str, ...]
     sites: tuple[str, ...]
     delayed: bool
+    timed: bool
 
 
 @dataclass(frozen=True)
@@ -37,17 +38,19 @@ SCENARIOS: list[Scenario] = []
 
 
 def scenario(
-    variants: Iterable[str] | int, protocols: str = "h1 h2", sites: str = "plain annotated gateway", delayed: bool = False
+    variants: Iterable[str] | int, protocols: str = "h1 h2", sites: str = "plain annotated gateway", delayed: bool = False, timed: bool = False
 ) -> Callable[[Script], Script]:
     """Registers a script, which takes all its choices from `play.random`, and none in the backend's thread.
 
     `variants` are names, or a number of random ones. The protocol h1 is http or https, as the seed decides. A scenario in which the
-    order of events matters is `delayed`: it also runs over the link with delay.
+    order of events matters is `delayed`: it also runs over the link with delay. One that outlasts a timeout is `timed`: it takes seconds,
+    and a starved machine can fail it.
     """
     names = tuple(map(str, range(variants)) if isinstance(variants, int) else variants)
 
     def register(script: Script) -> Script:
-        SCENARIOS.append(Scenario(script.__name__.replace("_", "-"), script, names, tuple(protocols.split()), tuple(sites.split()), delayed))
+        name = script.__name__.replace("_", "-")
+        SCENARIOS.append(Scenario(name, script, names, tuple(protocols.split()), tuple(sites.split()), delayed, timed))
         return script
 
     return register

@@ -38,6 +38,7 @@ def header(side: str, *lines: tuple[str, str]) -> View:
 
 
 RESET = {"client.status": "none"}
+KEPT = {"backend.body": "b'!............'", "client.body": "b'!'", "client.trailer.grpc-status": "grpc-status: 0"}
 UPGRADE = "backend.header.upgrade backend.header.connection backend.header.http2-settings"
 HOP_BY_HOP = "The header is for one connection only (RFC 9110 7.6.1)."
 BACKEND_DECIDES = "It cannot change the route or the framing, so the backend decides."
@@ -47,8 +48,8 @@ ESCALATED = "The h2 library treats a field that it cannot decode as a connection
 ENTRIES = [
     Entry("path escaped-slash", "An escaped slash separates no segments (RFC 3986 2.2).", sees={"backend.service": "root"}),
     Entry("path dots-escaped-slash dots-parameter dots-backslash", "Only some backends would see a dot segment.", like="dots-above-root"),
-    Entry("path query-quotes/h1 angles/h1 latin-1-raw/h1", NOT_A_URI, like="dots-above-root"),
-    Entry("path query-quotes/h2 angles/h2 latin-1-raw/h2", NOT_A_URI, lacks="backend client", sees=RESET),
+    Entry("path query-quotes/h1 query-latin-1/h1 angles/h1 backtick/h1 latin-1-raw/h1", NOT_A_URI, like="dots-above-root"),
+    Entry("path query-quotes/h2 query-latin-1/h2 angles/h2 backtick/h2 latin-1-raw/h2", NOT_A_URI, lacks="backend client", sees=RESET),
     Entry("path fragment", "A request target has no fragment (RFC 9112 3.2).", like="prefix"),
     Entry("path bad-escape", BACKEND_DECIDES, like="empty-query", sees=forwards("GET /a%zz")),
     Entry("path short-escape", BACKEND_DECIDES, like="empty-query", sees=forwards("GET /a%")),
@@ -71,11 +72,13 @@ ENTRIES = [
     Entry("trailers response-undeclared/h1 response-unasked/h1", DISCARDED, lacks="client.trailer"),
     Entry("expect waits/h2 backend-ignores/h2", "The client waits for it in HTTP/2 too (RFC 9110 10.1.1).", sees={"client.interim": "100"}),
     Entry("duplex full", "A response may start early (RFC 9110 7.5). nginx then stops sending the request.", like="half"),
+    Entry("long-stream backend-listens", "A stream that is busy in one direction is not idle. nginx times out on the backend.", sees=KEPT),
     Entry("tunnel half-close", "A tunnel passes a half-close on, as TCP does.", sees={"client.until-closed": "b'farewell'"}),
     Entry("declined-upgrade h2c h2c-in-list tls", "Requests inside that tunnel would pass no rule.", lacks=UPGRADE),
     Entry("declined-upgrade 1.0", "HTTP/1.0 has no upgrades (RFC 9110 7.8).", lacks=UPGRADE),
 
     Entry("raw-request no-colon bad-name control two-spaces host-with-user", "It is malformed (RFC 9112 2.2, 3, 3.2).", like="nul"),
+    Entry("raw-request host-as-port", "A port is a number (RFC 9112 3.2).", like="nul"),
     Entry("raw-request version-1.2 version-3", "hyper takes a version that HTTP/1 does not have for malformed.", like="nul"),
     Entry("raw-request huge", "That status is for large headers (RFC 6585 5).", sees={"client.status": "431"}),
     Entry("raw-request coding-gzip coding-unknown", "The manual gives 400 for any body of uncertain length.", like="chunks-twice"),
@@ -112,7 +115,7 @@ def server_header(_: Exchange, seen: View) -> View:
 
 def title_case(exchange: Exchange, seen: View) -> View:
     """Names have no case in HTTP/2. An HTTP/1 backend gets the usual spelling, on which some rely."""
-    if not exchange.received.start.startswith("HTTP/2") or "backend.request" not in seen:
+    if not exchange.received.start.startswith("HTTP/2") or not seen.get("backend.request", "").endswith("HTTP/1.1"):
         return seen
     sent = {name.lower() for name, _ in exchange.request.headers} - view.WRITTEN_IN_REQUESTS
     lines = [line.partition(": ") for name in sent for line in seen.get(f"backend.header.{name}", "").split("\n") if line]
@@ -123,7 +126,7 @@ def dot_segments(_: Exchange, seen: View) -> View:
     """The backend gets the path that was matched, so it cannot resolve it differently. All else keeps its spelling."""
     if "backend.request" not in seen:
         return seen
-    method, target, _version = seen["backend.request"].split(" ")
+    method, target, version = seen["backend.request"].split(" ")
     path, mark, query = target.partition("?")
     resolved = ""
     for segment in path.split("/")[1:]:
@@ -132,7 +135,7 @@ def dot_segments(_: Exchange, seen: View) -> View:
         elif unquote(segment) != ".":
             resolved += f"/{segment}"
     slash = "/" if unquote(path.rpartition("/")[2]) in (".", "..") else ""
-    return seen | forwards(f"{method} {resolved}{slash}{mark}{query}")
+    return seen | {"backend.request": f"{method} {resolved}{slash}{mark}{query} {version}"}
 
 
 def interim_responses(exchange: Exchange, seen: View) -> View:
@@ -143,8 +146,9 @@ def interim_responses(exchange: Exchange, seen: View) -> View:
 
 
 def trailers(exchange: Exchange, seen: View) -> View:
-    """Caravel forwards those of a response (RFC 9110 6.5), which nginx drops. Both drop those of a request."""
-    return seen | view.trailers("client", exchange.response.trailers)
+    """Caravel forwards those of a response (RFC 9110 6.5), as nginx does for gRPC. Both drop those of a request, but nginx still announces them."""
+    is_complete = exchange.received.state == "complete" and "client.body" in seen
+    return view.without(seen, "backend.header.trailer") | view.trailers("client", exchange.response.trailers if is_complete else ())
 
 
 # These apply to every case, before its entries.

@@ -91,8 +91,13 @@ class Play:
             last.notes["connection"] = f"closed after {extra[:80]!r}" if extra else "closed"
             return
         received = self.fetch(Request(), Response(body=b"probe")).received
-        del self.backend.expected[self.exchanges.pop().token]
+        self.forget(self.exchanges[-1])
         last.notes["connection"] = "usable" if received.body == b"probe" else received.start or "lost"
+
+    def forget(self, exchange: Exchange) -> None:
+        """Leaves it out of the comparison."""
+        self.exchanges.remove(exchange)
+        del self.backend.expected[exchange.token]
 
     def settle(self) -> None:
         """Waits until the backend has finished with every request that has reached it."""

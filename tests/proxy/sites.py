@@ -10,6 +10,8 @@ from urllib.parse import quote
 
 # The Service that a request arrives at tells which rule it has matched.
 SERVICES = {"root": 9000, "admin": 9001, "deep": 9002, "exact": 9003, "office": 9004}
+# This one speaks HTTP/2.
+GRPC = {"grpc": 9005}
 # Nothing listens there.
 DEAD = {"dead": 9009}
 Rule = tuple[str, str, str]
@@ -21,11 +23,18 @@ RULES: list[Rule] = [
     ("Prefix", "/büro", "office"),
     ("Prefix", "/dead", "dead"),
 ]
+# The timeout of the paths whose streams outlast it, in seconds.
+BRIEF = 4
+BRIEF_ANNOTATIONS = {"proxy-read-timeout": str(BRIEF), "proxy-send-timeout": str(BRIEF)}
+BRIEF_DIRECTIVES = "".join(f"{name}_timeout {BRIEF}s; " for name in ("client_body", "proxy_read", "proxy_send", "grpc_read", "grpc_send"))
 # Further paths of the annotated site: ingress-nginx's annotations, and the directives that it makes of them.
 ANNOTATED = {
     "limited": ({"proxy-body-size": "64k"}, "client_max_body_size 64k;"),
     "denied": ({"whitelist-source-range": "192.0.2.0/24"}, "allow 192.0.2.0/24; deny all;"),
     "impatient": ({"proxy-read-timeout": "1", "proxy-send-timeout": "1"}, "proxy_read_timeout 1s;"),
+    "brief": (BRIEF_ANNOTATIONS, BRIEF_DIRECTIVES),
+    "grpc": ({"backend-protocol": "GRPC"}, ""),
+    "brief-grpc": ({"backend-protocol": "GRPC", **BRIEF_ANNOTATIONS}, BRIEF_DIRECTIVES),
     "private": (
         {"auth-type": "basic", "auth-secret": "users", "auth-realm": "site"},
         "auth_basic site; auth_basic_user_file users; include headers.conf; proxy_set_header Authorization '';",
@@ -73,12 +82,16 @@ def gateway() -> list[object]:
     ]
 
 
+def annotated_rule(name: str) -> Rule:
+    return ("Prefix", f"/{name}", "grpc" if name.endswith("grpc") else "root")
+
+
 def objects(backend: str) -> list[object]:
     return [
-        *(item for name, port in (SERVICES | DEAD).items() for item in service(name, backend, port)),
+        *(item for name, port in (SERVICES | GRPC | DEAD).items() for item in service(name, backend, port)),
         ingress("plain", "plain", RULES, {}),
         ingress("annotated", "annotated", RULES, {"upstream-hash-by": "$request_uri", "proxy-read-timeout": "300"}),
-        *(ingress(name, "annotated", [("Prefix", f"/{name}", "root")], annotations) for name, (annotations, _) in ANNOTATED.items()),
+        *(ingress(name, "annotated", [annotated_rule(name)], annotations) for name, (annotations, _) in ANNOTATED.items()),
         ingress("rewriting", "rewriting", [("ImplementationSpecific", REWRITTEN, "admin")], {"rewrite-target": REWRITE_TARGET}),
         ingress("not-rewritten", "rewriting", RULES[:1], {}),
         *gateway(),
@@ -88,12 +101,13 @@ def objects(backend: str) -> list[object]:
 def locations(rule: Rule, directives: str = "") -> str:
     kind, path, to = rule
     matches = [f"= {path}"] if kind == "Exact" else [f"= {path}", f"{path.rstrip('/')}/"]
-    return "".join(f"location {match} {{ {directives} proxy_pass http://{to}; }}\n" for match in matches)
+    passing = "grpc_pass grpc" if to in GRPC else "proxy_pass http"
+    return "".join(f"location {match} {{ {directives} {passing}://{to}; }}\n" for match in matches)
 
 
 def nginx_sites(backend: str) -> str:
     common = "".join(map(locations, RULES))
-    annotated = "".join(locations(("Prefix", f"/{name}", "root"), directives) for name, (_, directives) in ANNOTATED.items())
+    annotated = "".join(locations(annotated_rule(name), directives) for name, (_, directives) in ANNOTATED.items())
     rewrite = f'location ~* "^{REWRITTEN}" {{ rewrite "(?i){REWRITTEN}" {REWRITE_TARGET} break; proxy_pass http://admin; }}\n'
     servers = {
         "_": "return 404;",
@@ -103,6 +117,8 @@ def nginx_sites(backend: str) -> str:
     }
     plain, tls = NGINX_PORTS
     lines = [f"upstream {name} {{ server {backend}:{port} max_fails=0; keepalive 32; }}" for name, port in (SERVICES | DEAD).items()]
+    # Without keepalive, since nginx fails a call if a frame for the previous one arrives late.
+    lines += [f"upstream {name} {{ server {backend}:{port} max_fails=0; }}" for name, port in GRPC.items()]
     lines += [f"server {{ listen {plain}; listen {tls} ssl http2; server_name {names};\n{body} }}" for names, body in servers.items()]
     return "\n".join(lines)
 

@@ -19,8 +19,15 @@ class Responder:
     def __init__(self, wire: Wire, exchange: Exchange, request: Received) -> None:
         self.wire, self.request = wire, request
         self.response, self.notes = exchange.response, exchange.notes
-        self.read = http1.Body(wire, request, is_response=False).read
+        self.body = http1.Body(wire, request, is_response=False)
         self.has_body = not request.start.startswith("HEAD ") and self.response.status[:3] not in ("101", "204", "304")
+
+    def read(self, size: int | None = None) -> None:
+        """Until `size` bytes of the body have arrived in all, or to its end."""
+        self.body.read(size)
+
+    def abort(self) -> None:
+        self.wire.leave("reset")
 
     def send_head(self) -> None:
         response = self.response
@@ -64,17 +71,19 @@ Handler = Callable[[Responder], None]
 
 
 class Backend:
-    def __init__(self, address: str, ports: dict[str, int]) -> None:
+    def __init__(self) -> None:
         self.expected: dict[str, tuple[Exchange, Handler, list[str]]] = {}
         # Requests that no client has sent, as when a proxy takes a body for a request.
         self.strays: list[str] = []
+
+    def listen(self, address: str, ports: dict[str, int], serve: Callable[["Backend", socket.socket, str], None]) -> None:
+        def accept(listener: socket.socket, service: str) -> None:
+            while True:
+                threading.Thread(target=serve, args=(self, listener.accept()[0], service), daemon=True).start()
+
         for service, port in ports.items():
             listener = socket.create_server((address, port), backlog=1024)
-            threading.Thread(target=self.accept, args=(listener, service), daemon=True).start()
-
-    def accept(self, listener: socket.socket, service: str) -> None:
-        while True:
-            threading.Thread(target=self.serve, args=(listener.accept()[0], service), daemon=True).start()
+            threading.Thread(target=accept, args=(listener, service), daemon=True).start()
 
     def serve(self, connection: socket.socket, service: str) -> None:
         wire = Wire(connection, "backend", [])

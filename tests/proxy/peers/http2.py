@@ -13,22 +13,27 @@ DATA, HEADERS, RST_STREAM, SETTINGS, PING, GOAWAY, WINDOW_UPDATE, CONTINUATION =
 END_STREAM, ACK, END_HEADERS = 1, 1, 4
 INITIAL_WINDOW_SIZE, CANCEL = 4, 8
 MAX_FRAME, DEFAULT_WINDOW = 16_384, 65_535
+PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 
-class Http2Connection:
+class Frames:
+    """The framing, which is the same for a client and a server."""
+
     def __init__(self, wire: Wire) -> None:
         self.wire = wire
         self.encoder, self.decoder = hpack.Encoder(), hpack.Decoder(1 << 20)
-        self.streams: dict[int, Http2Stream] = {}
-        self.window = self.initial_window = DEFAULT_WINDOW
-        self.is_closed = False
         wire.logs_bytes = False
-        wire.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+
+    def greet(self) -> None:
         self.write(SETTINGS, 0, 0, b"")
         self.write(WINDOW_UPDATE, 0, 0, (1 << 30).to_bytes(4))
 
+    @staticmethod
+    def frame(kind: int, flags: int, stream: int, payload: bytes) -> bytes:
+        return len(payload).to_bytes(3) + struct.pack("!BBI", kind, flags, stream) + payload
+
     def write(self, kind: int, flags: int, stream: int, payload: bytes) -> None:
-        self.wire.write(len(payload).to_bytes(3) + struct.pack("!BBI", kind, flags, stream) + payload)
+        self.wire.write(self.frame(kind, flags, stream, payload))
 
     def read_frame(self) -> tuple[int, int, int, bytes]:
         size, kind, flags, stream = struct.unpack("!3sBBI", self.wire.read(9))
@@ -36,6 +41,16 @@ class Http2Connection:
         if kind in (HEADERS, CONTINUATION) and not flags & END_HEADERS:
             payload += self.read_frame()[3]
         return kind, flags, stream, payload
+
+
+class Http2Connection(Frames):
+    def __init__(self, wire: Wire) -> None:
+        super().__init__(wire)
+        self.streams: dict[int, Http2Stream] = {}
+        self.window = self.initial_window = DEFAULT_WINDOW
+        self.is_closed = False
+        wire.write(PREFACE)
+        self.greet()
 
     def receive(self) -> None:
         try:
@@ -114,7 +129,6 @@ class Http2Stream(Stream):
     def cancel(self) -> None:
         self.log("sends RST_STREAM")
         self.connection.write(RST_STREAM, 0, self.id, CANCEL.to_bytes(4))
-        self.connection.wire.flush()
 
     def receive(self, kind: int, flags: int, payload: bytes) -> None:
         ends = kind in (DATA, HEADERS) and bool(flags & END_STREAM)

@@ -19,6 +19,7 @@ BAD_CHUNKS = {"size": b"zz\r\n", "negative": b"-1\r\n", "overflow": b"1" + b"0" 
 def depart(play: Play, stream: Stream, how: str) -> None:
     if how == "half-close" and isinstance(stream, Http2Stream):
         stream.cancel()
+        play.wire.flush()
         play.settle()
         play.probe()
     else:

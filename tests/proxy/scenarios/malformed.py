@@ -51,6 +51,7 @@ REQUEST_STARTS = {
     "empty-host": "POST / HTTP/1.1\r\nHost:\r\n",
     "two-hosts": f"POST / HTTP/1.1\r\n{HOST}Host: other.test\r\n",
     "host-with-path": "POST / HTTP/1.1\r\nHost: {host}/a\r\n",
+    "host-as-port": "POST / HTTP/1.1\r\nHost: {host}:other.test\r\n",
     "host-with-user": "POST / HTTP/1.1\r\nHost: a@{host}\r\n",
     "two-authorizations": f"POST / HTTP/1.1\r\n{HOST}Authorization: a\r\nAuthorization: b\r\n",
     "unknown-expectation": f"POST / HTTP/1.1\r\n{HOST}Expect: more\r\n",

@@ -18,7 +18,7 @@ PATHS = {
     "parameter": "/admin;a=b", "backslash": "/admin\\deep", "delimiters": "/a/!$&'()*+,;=:@~", "brackets": '/a/[]{}|^"', "angles": "/a/<>`",
     "bad-escape": "/a%zz", "short-escape": "/a%", "escaped-nul": "/a%00", "escaped-newline": "/a%0D%0Ab", "fragment": "/admin#a",
     "empty-query": "/a?", "query": "/a?b=%zz&c[]={d}|^`\\?+%00", "query-quotes": '/a?b="<c>"', "query-utf-8": "/a?b=\xc3\xbc",
-    "long": "/admin/" + "a" * 7000,
+    "long": "/admin/" + "a" * 7000, "backtick": "/a`b", "query-latin-1": "/a?b=\xfc",
 }
 REWRITES = {
     "bare": "/old", "query": "/old/a?b=%2F", "upper-case": "/OLD/A", "no-match": "/older", "space": "/old/a%20b", "question": "/old/a%3Fb",
