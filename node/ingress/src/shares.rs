@@ -25,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::timeouts::StallLimit;
 
-/// The most client connections. An idle one takes about 36 KiB with TLS.
+/// The most client connections. One that keeps its buffers takes about 36 KiB with TLS.
 const CONNECTIONS: usize = 10_240;
 /// The memory for requests, and for the data that their clients or backends have not read yet.
 const CLIENT_BYTES: usize = 160 << 20;
