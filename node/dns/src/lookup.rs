@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use hickory_proto::op::ResponseCode;
-use hickory_proto::rr::rdata::{A, AAAA, CNAME, PTR, SOA, SRV, TXT};
+use hickory_proto::rr::rdata::{A, AAAA, CNAME, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 
 use crate::hosts::Hosts;
@@ -101,6 +101,12 @@ impl View {
             let is_ours = rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'));
             return (!is_ours).then_some(Answer::NotOurs);
         };
+        // A node's address keeps the node's name, although it is an endpoint of Services too.
+        if asked == QueryType::Ptr
+            && let Some(node) = self.nodes.answer(&name, asked)
+        {
+            return Some(node);
+        }
         Some(match zone.answer(&name, asked) {
             unknown @ (Answer::NotOurs | Answer::NoName) => {
                 self.nodes.answer(&name, asked).unwrap_or(unknown)
@@ -109,11 +115,11 @@ impl View {
         })
     }
 
-    /// Returns the glue records: the addresses of the targets of SRV records.
+    /// Returns the glue records: the addresses of the targets of SRV and NS records.
     fn glue(&self, data: &[Data]) -> Vec<Record> {
         let mut targets = Vec::new();
         for value in data.iter().filter(|_| data.len() <= MAX_GLUE) {
-            if let Data::Srv { target, .. } = value {
+            if let Data::Srv { target, .. } | Data::Ns(target) = value {
                 targets.push(target);
             }
         }
@@ -141,6 +147,8 @@ fn asked(question: &Question) -> QueryType {
         RecordType::PTR => QueryType::Ptr,
         RecordType::TXT => QueryType::Txt,
         RecordType::CNAME => QueryType::Cname,
+        RecordType::NS => QueryType::Ns,
+        RecordType::SOA => QueryType::Soa,
         _ => QueryType::Other,
     }
 }
@@ -154,6 +162,8 @@ fn record(name: &Name, data: &Data) -> Option<Record> {
         Data::A(ip) => RData::A(A(*ip)),
         Data::Aaaa(ip) => RData::AAAA(AAAA(*ip)),
         Data::Cname(target) => RData::CNAME(CNAME(absolute(target)?)),
+        Data::Ns(target) => RData::NS(NS(absolute(target)?)),
+        Data::Soa => return soa(name.to_lowercase().to_ascii().trim_end_matches('.')),
         Data::Ptr(target) => RData::PTR(PTR(absolute(target)?)),
         Data::Srv { port, target } => RData::SRV(SRV::new(0, 100, *port, absolute(target)?)),
         Data::Txt(text) => RData::TXT(TXT::try_from(text.clone()).ok()?),

@@ -1,22 +1,35 @@
 //! The DNS records of one Service, from the Service and its EndpointSlices. Pure.
 
-use std::collections::{BTreeSet, HashMap, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use caravel_endpoints::ServiceIndex;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Port {
+    pub name: String,
+    /// The protocol in lower case.
+    pub protocol: String,
+    pub number: u16,
+}
+
+/// A cluster IP, or an address of a ready endpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Host {
+    /// The label below the Service's name. It is empty for a cluster IP.
+    pub label: Arc<str>,
+    pub ip: IpAddr,
+    pub ports: Arc<[Port]>,
+}
+
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Records {
-    pub addresses: Vec<IpAddr>,
-    /// Each port's name, its protocol in lower case, and its number.
-    pub ports: BTreeSet<(String, String, u16)>,
     pub external: Option<String>,
-    pub headless: bool,
-    /// The endpoints of a headless Service, by hostname.
-    pub hosts: HashMap<String, Vec<IpAddr>>,
+    /// The hosts, sorted by label, so that the cluster IPs come first.
+    pub hosts: Vec<Host>,
 }
 
 impl Records {
@@ -39,78 +52,83 @@ impl Records {
         let spec = service.spec.as_ref()?;
         let mut records = Self::default();
         if spec.type_.as_deref() == Some("ExternalName") {
-            records.external = spec.external_name.clone();
-        } else {
-            let ips = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
-            records.addresses = ips.filter_map(|ip| ip.parse().ok()).collect();
-            records.addresses.dedup();
-            records.addresses.truncate(2);
-            records.headless = spec.cluster_ip.as_deref() == Some("None");
+            // An IP address cannot be the target of a CNAME record.
+            let is_name = |name: &String| name.parse::<IpAddr>().is_err();
+            records.external = spec.external_name.clone().filter(is_name);
+            return Some(records);
         }
-        if records.headless {
-            slices.for_each(|slice| records.add_slice(slice));
-            let mut seen = HashSet::new();
-            records.addresses.retain(|ip| seen.insert(*ip));
-        } else {
-            for port in spec.ports.iter().flatten() {
-                records.add_port(
-                    port.name.as_deref(),
-                    port.protocol.as_deref(),
-                    Some(port.port),
-                );
-            }
+        let ports: Arc<[Port]> = (spec.ports.iter().flatten())
+            .filter_map(|port| Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port))
+            .collect();
+        let listed = spec.cluster_ips.as_deref();
+        for ip in listed.unwrap_or(spec.cluster_ip.as_slice()) {
+            records.hosts.extend(ip.parse().ok().map(|ip| Host {
+                label: "".into(),
+                ip,
+                ports: ports.clone(),
+            }));
         }
+        slices.for_each(|slice| records.add_slice(slice));
+        records
+            .hosts
+            .sort_by(|a, b| (&a.label, a.ip).cmp(&(&b.label, b.ip)));
+        records.hosts.shrink_to_fit();
         Some(records)
     }
 
-    /// Returns the PTR records. `name` is the Service's fully qualified name.
-    pub fn pointers(&self, name: &str) -> Vec<(IpAddr, String)> {
-        if !self.headless {
-            return self
-                .addresses
-                .iter()
-                .map(|ip| (*ip, name.to_owned()))
-                .collect();
-        }
-        let hosts = self.hosts.iter();
-        let pointers =
-            hosts.flat_map(|(host, ips)| ips.iter().map(move |ip| (*ip, format!("{host}.{name}"))));
-        pointers.collect()
+    pub fn with_label(&self, label: &str) -> &[Host] {
+        let start = self.hosts.partition_point(|host| &*host.label < label);
+        let end = self.hosts.partition_point(|host| &*host.label <= label);
+        &self.hosts[start..end]
     }
 
-    fn add_port(&mut self, name: Option<&str>, protocol: Option<&str>, number: Option<i32>) {
-        if let Some(number) = number.and_then(|number| u16::try_from(number).ok()) {
-            let protocol = protocol.unwrap_or("TCP").to_lowercase();
-            self.ports
-                .insert((name.unwrap_or_default().to_owned(), protocol, number));
+    /// Returns the hosts of the Service's own name: its cluster IPs, or all endpoints if it is headless.
+    pub fn own_hosts(&self) -> &[Host] {
+        match self.with_label("") {
+            [] => &self.hosts,
+            cluster_ips => cluster_ips,
         }
     }
 
     fn add_slice(&mut self, slice: &EndpointSlice) {
-        for port in slice.ports.iter().flatten() {
-            self.add_port(port.name.as_deref(), port.protocol.as_deref(), port.port);
-        }
+        let ports: Arc<[Port]> = (slice.ports.iter().flatten())
+            .filter_map(|port| {
+                Port::new(port.name.as_deref(), port.protocol.as_deref(), port.port?)
+            })
+            .collect();
         for endpoint in slice.endpoints.iter().flatten() {
-            if endpoint
-                .conditions
-                .as_ref()
-                .and_then(|conditions| conditions.ready)
-                == Some(false)
-            {
+            let conditions = endpoint.conditions.as_ref();
+            if conditions.and_then(|conditions| conditions.ready) == Some(false) {
                 continue;
             }
-            for ip in endpoint
-                .addresses
-                .iter()
-                .filter_map(|ip| ip.parse::<IpAddr>().ok())
-            {
-                let dashed = || ip.to_string().replace(['.', ':'], "-");
-                let host = endpoint.hostname.clone().unwrap_or_else(dashed);
-                self.addresses.push(ip);
-                self.hosts.entry(host).or_default().push(ip);
+            let hostname = endpoint.hostname.as_deref().filter(|name| !name.is_empty());
+            for ip in endpoint.addresses.iter().filter_map(|ip| ip.parse().ok()) {
+                self.hosts.push(Host {
+                    label: hostname.map_or_else(|| dashed(ip).into(), Arc::from),
+                    ip,
+                    ports: ports.clone(),
+                });
             }
         }
     }
+}
+
+impl Port {
+    fn new(name: Option<&str>, protocol: Option<&str>, number: i32) -> Option<Self> {
+        Some(Self {
+            name: name.unwrap_or_default().to_owned(),
+            protocol: protocol.unwrap_or("TCP").to_lowercase(),
+            number: number.try_into().ok()?,
+        })
+    }
+}
+
+/// Returns the label of an endpoint without a hostname. A label must not start or end with a hyphen (RFC 1123).
+fn dashed(ip: IpAddr) -> String {
+    let label = ip.to_string().replace(['.', ':'], "-");
+    let before = if label.starts_with('-') { "0" } else { "" };
+    let after = if label.ends_with('-') { "0" } else { "" };
+    format!("{before}{label}{after}")
 }
 
 #[cfg(test)]

@@ -47,6 +47,8 @@ fn resolver(nameservers: &[SocketAddr], stub: Option<SocketAddr>) -> Resolver {
     ];
     let mut nodes = Hosts::default();
     nodes.add("node-1", [192, 0, 2, 11].into());
+    // This address is also an endpoint of `many`.
+    nodes.add("node-2", [10, 42, 0, 7].into());
     let mut view = View::new("cluster.local");
     view.zone = Some(Arc::new(Zone::build("cluster.local", &services, &slices)));
     view.settings = Arc::new(Settings::parse(&data.into()));
@@ -164,6 +166,7 @@ async fn each_name_is_answered_by_its_source() {
             ("node-1", A, "NoError 192.0.2.11"),
             ("node-1", AAAA, "NoError"),
             ("11.2.0.192.in-addr.arpa", PTR, "NoError node-1."),
+            ("7.0.42.10.in-addr.arpa", PTR, "NoError node-2."),
             ("nas.home", A, "NoError 192.0.2.9"),
             ("db.corp", A, "NoError 192.0.2.2"),
             ("Example.test", A, "NoError 192.0.2.1"),

@@ -3,15 +3,18 @@
 //! Follows <https://github.com/kubernetes/dns/blob/master/docs/specification.md> and, where that is
 //! silent, CoreDNS' kubernetes plugin.
 
-use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 
 use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::records::Records;
+use crate::records::{Host, Port, Records};
+
+/// The namespace and name of the Service whose address is that of the zone's nameserver.
+const NAMESERVER: (&str, &str) = ("kube-system", "kube-dns");
 
 /// One record's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -22,8 +25,12 @@ pub enum Data {
     Aaaa(Ipv6Addr),
     /// The canonical name of an alias.
     Cname(String),
+    /// The name of the zone's nameserver.
+    Ns(String),
     /// The name for a reverse lookup.
     Ptr(String),
+    /// The zone's start of authority.
+    Soa,
     /// A port and the name of its host.
     Srv { port: u16, target: String },
     /// Text.
@@ -52,6 +59,8 @@ pub enum QueryType {
     Ptr,
     Txt,
     Cname,
+    Ns,
+    Soa,
     /// Any other type.
     Other,
 }
@@ -63,7 +72,8 @@ pub struct Zone {
     services: HashMap<ObjectName, Records>,
     /// The number of Services in each namespace.
     namespaces: HashMap<String, usize>,
-    pointers: HashMap<IpAddr, BTreeSet<String>>,
+    /// Each host's address and label, and its Service's fully qualified name.
+    pointers: BTreeSet<(IpAddr, Arc<str>, Arc<str>)>,
 }
 
 impl Zone {
@@ -99,24 +109,18 @@ impl Zone {
 
     /// Replaces or removes the records of one Service.
     pub(crate) fn set(&mut self, service: ObjectName, records: Option<Records>) {
-        let full = format!("{}.{}.svc.{}", service.name, service.namespace, self.domain);
+        let full = Arc::<str>::from(self.full_name(&service.namespace, &service.name));
+        let pointer = |host: &Host| (host.ip, host.label.clone(), full.clone());
         let mut count = self.namespaces.remove(&service.namespace).unwrap_or(0);
         if let Some(old) = self.services.remove(&service) {
             count -= 1;
-            for (ip, name) in old.pointers(&full) {
-                if let Entry::Occupied(mut names) = self.pointers.entry(ip) {
-                    names.get_mut().remove(&name);
-                    if names.get().is_empty() {
-                        names.remove();
-                    }
-                }
+            for host in &old.hosts {
+                self.pointers.remove(&pointer(host));
             }
         }
         if let Some(new) = records {
             count += 1;
-            for (ip, name) in new.pointers(&full) {
-                self.pointers.entry(ip).or_default().insert(name);
-            }
+            self.pointers.extend(new.hosts.iter().map(pointer));
             self.services.insert(service.clone(), new);
         }
         if count > 0 {
@@ -127,16 +131,14 @@ impl Zone {
     /// Answers a question. `name` must be in lower case, without a trailing dot.
     pub fn answer(&self, name: &str, asked: QueryType) -> Answer {
         if let Some(ip) = reverse(name) {
-            return match self.pointers.get(&ip) {
-                Some(names) if asked == QueryType::Ptr => {
-                    Answer::Found(names.iter().cloned().map(Data::Ptr).collect())
-                }
-                Some(_) => Answer::NoData,
-                None => Answer::NotOurs,
-            };
+            let names = self.names_of(ip);
+            if names.is_empty() {
+                return Answer::NotOurs;
+            }
+            return found_if(asked == QueryType::Ptr, || names);
         }
         let inside = match name.strip_suffix(self.domain.as_str()) {
-            Some("") => return Answer::NoData,
+            Some("") => return self.apex(asked),
             Some(rest) => match rest.strip_suffix('.') {
                 Some(rest) => rest,
                 None => return Answer::NotOurs,
@@ -148,113 +150,106 @@ impl Zone {
             ["dns-version"] => {
                 found_if(asked == QueryType::Txt, || vec![Data::Txt("1.1.0".into())])
             }
-            ["svc" | "pod"] => Answer::NoData,
-            [namespace, "svc" | "pod"] => match self.namespaces.contains_key(namespace) {
-                true => Answer::NoData,
-                false => Answer::NoName,
-            },
+            ["ns", "dns"] if matches!(asked, QueryType::A | QueryType::Aaaa) => {
+                self.service_answer(NAMESERVER.0, NAMESERVER.1, &[], asked)
+            }
+            ["svc" | "pod" | "dns"] | [_, "pod"] | ["ns", "dns"] => Answer::NoData,
+            [namespace, "svc"] if self.namespaces.contains_key(namespace) => Answer::NoData,
             [dashes, _namespace, "pod"] => match parse_dashed_ip(dashes) {
                 Some(ip) => addresses(&[ip], asked),
                 None => Answer::NoName,
             },
-            [name, namespace, "svc"] => match self.service(namespace, name) {
-                Some(service_records) => {
-                    self.service_answer(service_records, name, namespace, asked)
-                }
-                None => Answer::NoName,
-            },
-            [port, protocol, name, namespace, "svc"]
-                if port.starts_with('_') && protocol.starts_with('_') =>
-            {
-                match self.service(namespace, name) {
-                    Some(service_records) => self.srv(
-                        service_records,
-                        name,
-                        namespace,
-                        Some((&port[1..], &protocol[1..])),
-                        asked,
-                    ),
-                    None => Answer::NoName,
-                }
-            }
-            [host, name, namespace, "svc"] => {
-                match self
-                    .service(namespace, name)
-                    .and_then(|service_records| service_records.hosts.get(host))
-                {
-                    Some(ips) => addresses(ips, asked),
-                    None => Answer::NoName,
-                }
+            [ref below @ .., name, namespace, "svc"] => {
+                self.service_answer(namespace, name, below, asked)
             }
             _ => Answer::NoName,
         }
     }
 
-    fn service(&self, namespace: &str, name: &str) -> Option<&Records> {
-        self.services.get(&ObjectName::new(namespace, name))
+    fn full_name(&self, namespace: &str, name: &str) -> String {
+        format!("{name}.{namespace}.svc.{}", self.domain)
     }
 
-    fn service_answer(
-        &self,
-        service_records: &Records,
-        name: &str,
-        namespace: &str,
-        asked: QueryType,
-    ) -> Answer {
-        match (&service_records.external, asked) {
-            (Some(external), QueryType::A | QueryType::Aaaa | QueryType::Cname) => {
-                Answer::Found(vec![Data::Cname(external.trim_end_matches('.').to_owned())])
+    fn apex(&self, asked: QueryType) -> Answer {
+        match asked {
+            QueryType::Soa => Answer::Found(vec![Data::Soa]),
+            QueryType::Ns => {
+                Answer::Found(vec![Data::Ns(self.full_name(NAMESERVER.0, NAMESERVER.1))])
             }
-            (Some(_), _) => Answer::NoData,
-            // As in CoreDNS, a headless Service without endpoints does not exist.
-            (None, _) if service_records.headless && service_records.addresses.is_empty() => {
-                Answer::NoName
-            }
-            (None, QueryType::Srv) => self.srv(service_records, name, namespace, None, asked),
-            (None, _) => addresses(&service_records.addresses, asked),
+            _ => Answer::NoData,
         }
     }
 
-    fn srv(
+    /// Returns the PTR records of an address. A cluster IP has only its Service's name, although any
+    /// other Service may list it as an endpoint.
+    fn names_of(&self, ip: IpAddr) -> Vec<Data> {
+        let mut names = Vec::new();
+        let from = self.pointers.range((ip, Arc::from(""), Arc::from(""))..);
+        for (_, label, service) in from.take_while(|pointer| pointer.0 == ip) {
+            names.push(Data::Ptr(host_name(label, service)));
+            if label.is_empty() {
+                break;
+            }
+        }
+        names
+    }
+
+    /// Answers for a Service's name, or for the labels `below` it: an endpoint's, or a port's and its protocol's.
+    fn service_answer(
         &self,
-        service_records: &Records,
-        name: &str,
         namespace: &str,
-        wanted: Option<(&str, &str)>,
+        name: &str,
+        below: &[&str],
         asked: QueryType,
     ) -> Answer {
-        let ports: Vec<u16> = service_records
-            .ports
-            .iter()
-            .filter(|(port, protocol, _)| wanted.is_none_or(|(p, t)| port == p && protocol == t))
-            .map(|(_, _, number)| *number)
-            .collect();
-        if ports.is_empty() {
+        let Some(records) = self.services.get(&ObjectName::new(namespace, name)) else {
+            return Answer::NoName;
+        };
+        if let (Some(external), []) = (&records.external, below) {
+            let is_followed = matches!(asked, QueryType::A | QueryType::Aaaa | QueryType::Cname);
+            let target = external.trim_end_matches('.').to_owned();
+            return found_if(is_followed, || vec![Data::Cname(target)]);
+        }
+        let (hosts, wanted) = match *below {
+            [] => (records.own_hosts(), None),
+            [label] => (records.with_label(label), None),
+            [port, protocol] => {
+                let wanted = [port, protocol].map(|label| label.strip_prefix('_').unwrap_or(label));
+                (records.own_hosts(), Some(wanted))
+            }
+            _ => return Answer::NoName,
+        };
+        let is_wanted =
+            |port: &Port| wanted.is_none_or(|wanted| wanted == [&*port.name, &*port.protocol]);
+        let has_port = |host: &&Host| wanted.is_none() || host.ports.iter().any(is_wanted);
+        let hosts = Vec::from_iter(hosts.iter().filter(has_port));
+        // As in CoreDNS, a headless Service without endpoints does not exist.
+        if hosts.is_empty() {
             return Answer::NoName;
         }
         if asked != QueryType::Srv {
-            return Answer::NoData;
+            let ips = BTreeSet::from_iter(hosts.iter().map(|host| host.ip));
+            return addresses(&Vec::from_iter(ips), asked);
         }
-        let base = format!("{name}.{namespace}.svc.{}", self.domain);
-        let mut targets: Vec<String> = match service_records.headless {
-            true => service_records
-                .hosts
-                .keys()
-                .map(|host| format!("{host}.{base}"))
-                .collect(),
-            false => vec![base],
+        let mut targets = BTreeSet::new();
+        for host in hosts {
+            let ports = host.ports.iter().filter(|port| is_wanted(port));
+            targets.extend(ports.map(|port| (&*host.label, port.number)));
+        }
+        let service = self.full_name(namespace, name);
+        let record = |&(label, port): &(&str, u16)| Data::Srv {
+            port,
+            target: host_name(label, &service),
         };
-        targets.sort();
-        let records = targets
-            .iter()
-            .flat_map(|target| {
-                ports.iter().map(|port| Data::Srv {
-                    port: *port,
-                    target: target.clone(),
-                })
-            })
-            .collect();
-        Answer::Found(records)
+        found_if(!targets.is_empty(), || targets.iter().map(record).collect())
+    }
+}
+
+fn host_name(label: &str, service: &str) -> String {
+    if label.is_empty() {
+        service.to_owned()
+    } else {
+        format!("{label}.{service}")
     }
 }
 
@@ -311,92 +306,4 @@ pub(crate) fn reverse(name: &str) -> Option<IpAddr> {
 }
 
 #[cfg(test)]
-mod tests {
-    use serde_json::json;
-
-    use super::*;
-
-    fn zone() -> Zone {
-        let services: Vec<Service> = [
-            json!({"metadata": {"namespace": "ns", "name": "web"}, "spec": {"clusterIP": "10.43.0.5", "ports": [{"name": "http", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}]}}),
-            json!({"metadata": {"namespace": "ns", "name": "db"}, "spec": {"clusterIP": "None"}}),
-            json!({"metadata": {"namespace": "ns", "name": "bare"}, "spec": {"clusterIP": "None"}}),
-            json!({"metadata": {"namespace": "ns", "name": "ext"}, "spec": {"type": "ExternalName", "externalName": "example.org."}}),
-        ]
-        .map(|v| serde_json::from_value(v).unwrap())
-        .into();
-        let slices: Vec<EndpointSlice> = [json!({
-            "metadata": {"namespace": "ns", "name": "db-1", "labels": {"kubernetes.io/service-name": "db"}}, "addressType": "IPv4",
-            "ports": [{"name": "sql", "port": 5432, "protocol": "TCP"}],
-            "endpoints": [{"addresses": ["10.42.1.3"], "hostname": "db-0"}, {"addresses": ["10.42.1.4"]},
-                {"addresses": ["10.42.1.5"], "conditions": {"ready": false}}]})]
-        .map(|v| serde_json::from_value(v).unwrap())
-        .into();
-        Zone::build("cluster.local", &services, &slices)
-    }
-
-    #[test]
-    fn names() {
-        use QueryType::*;
-        let zone = zone();
-        let show = |answer| match answer {
-            Answer::Found(data) => data
-                .into_iter()
-                .map(|d| match d {
-                    Data::A(ip) => ip.to_string(),
-                    Data::Aaaa(ip) => ip.to_string(),
-                    Data::Cname(n) => format!("cname {n}"),
-                    Data::Ptr(n) => format!("ptr {n}"),
-                    Data::Srv { port, target } => format!("{target}:{port}"),
-                    Data::Txt(t) => t,
-                })
-                .collect::<Vec<_>>()
-                .join(" "),
-            other => format!("{other:?}"),
-        };
-        for (name, asked, expected) in [
-            ("web.ns.svc.cluster.local", A, "10.43.0.5"),
-            ("web.ns.svc.cluster.local", Aaaa, "NoData"),
-            ("web.other.svc.cluster.local", A, "NoName"),
-            ("none.ns.svc.cluster.local", A, "NoName"),
-            ("db.ns.svc.cluster.local", A, "10.42.1.3 10.42.1.4"),
-            ("bare.ns.svc.cluster.local", A, "NoName"),
-            ("db-0.db.ns.svc.cluster.local", A, "10.42.1.3"),
-            ("10-42-1-4.db.ns.svc.cluster.local", A, "10.42.1.4"),
-            ("10-42-1-5.db.ns.svc.cluster.local", A, "NoName"),
-            (
-                "_http._tcp.web.ns.svc.cluster.local",
-                Srv,
-                "web.ns.svc.cluster.local:80",
-            ),
-            ("_http._udp.web.ns.svc.cluster.local", Srv, "NoName"),
-            (
-                "_sql._tcp.db.ns.svc.cluster.local",
-                Srv,
-                "10-42-1-4.db.ns.svc.cluster.local:5432 db-0.db.ns.svc.cluster.local:5432",
-            ),
-            ("ext.ns.svc.cluster.local", A, "cname example.org"),
-            ("10-42-7-7.ns.pod.cluster.local", A, "10.42.7.7"),
-            ("nonsense.ns.pod.cluster.local", A, "NoName"),
-            ("ns.svc.cluster.local", A, "NoData"),
-            ("other.svc.cluster.local", A, "NoName"),
-            ("cluster.local", A, "NoData"),
-            ("dns-version.cluster.local", Txt, "1.1.0"),
-            (
-                "5.0.43.10.in-addr.arpa",
-                Ptr,
-                "ptr web.ns.svc.cluster.local",
-            ),
-            (
-                "3.1.42.10.in-addr.arpa",
-                Ptr,
-                "ptr db-0.db.ns.svc.cluster.local",
-            ),
-            ("9.9.9.9.in-addr.arpa", Ptr, "NotOurs"),
-            ("www.example.org", A, "NotOurs"),
-            ("notcluster.local", A, "NotOurs"),
-        ] {
-            assert_eq!(show(zone.answer(name, asked)), expected, "{name} {asked:?}");
-        }
-    }
-}
+mod tests;

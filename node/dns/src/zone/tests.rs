@@ -1,0 +1,104 @@
+//! Tests the zone's answers for each form of name.
+
+use serde_json::{Value, from_value, json};
+
+use super::*;
+
+fn zone() -> Zone {
+    let service = |namespace: &str, name: &str, spec: Value| -> Service {
+        from_value(json!({"metadata": {"namespace": namespace, "name": name}, "spec": spec}))
+            .unwrap()
+    };
+    let slice = |service: &str, ports: Value, endpoints: Value| -> EndpointSlice {
+        let labels = json!({"kubernetes.io/service-name": service});
+        let metadata = json!({"namespace": "ns", "labels": labels});
+        from_value(json!({"metadata": metadata, "addressType": "IPv4", "ports": ports, "endpoints": endpoints})).unwrap()
+    };
+    #[rustfmt::skip] // a table
+    let services = [
+        service("ns", "web", json!({"clusterIP": "10.43.0.5", "ports": [{"name": "http", "port": 80}, {"name": "dns", "port": 53, "protocol": "UDP"}]})),
+        service("ns", "db", json!({"clusterIP": "None"})),
+        service("ns", "bare", json!({"clusterIP": "None"})),
+        service("ns", "six", json!({"clusterIP": "None"})),
+        service("ns", "ext", json!({"type": "ExternalName", "externalName": "example.org."})),
+        service("ns", "numeric", json!({"type": "ExternalName", "externalName": "192.0.2.1"})),
+        service("kube-system", "kube-dns", json!({"clusterIP": "10.43.0.10"})),
+    ];
+    #[rustfmt::skip] // a table
+    let slices = [
+        slice("db", json!([{"name": "sql", "port": 5432}]), json!([{"addresses": ["10.42.1.3"], "hostname": "db-0"},
+            {"addresses": ["10.42.1.5"], "conditions": {"ready": false}}])),
+        slice("db", json!([{"name": "sql", "port": 5433}]), json!([{"addresses": ["10.42.1.4"]}])),
+        slice("web", json!([{"name": "http", "port": 8080}]), json!([{"addresses": ["10.42.2.2"], "hostname": "web-0"},
+            {"addresses": ["10.42.2.3"]}, {"addresses": ["10.43.0.10"]}])),
+        slice("six", json!([{"port": 80}]), json!([{"addresses": ["2001:db8::"]}, {"addresses": ["::2:1"]}])),
+        slice("ext", json!([]), json!([{"addresses": ["10.42.3.2"], "hostname": "left"}])),
+    ];
+    Zone::build("c", &services, &slices)
+}
+
+fn show(answer: Answer) -> String {
+    let Answer::Found(data) = answer else {
+        return format!("{answer:?}");
+    };
+    let texts = data.into_iter().map(|value| match value {
+        Data::A(ip) => ip.to_string(),
+        Data::Aaaa(ip) => ip.to_string(),
+        Data::Cname(text) | Data::Ns(text) | Data::Ptr(text) | Data::Txt(text) => text,
+        Data::Soa => "SOA".to_owned(),
+        Data::Srv { port, target } => format!("{target}:{port}"),
+    });
+    Vec::from_iter(texts).join(" ")
+}
+
+#[test]
+fn names() {
+    use QueryType::*;
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("web.ns.svc.c", A, "10.43.0.5"),
+        ("web.ns.svc.c", Aaaa, "NoData"),
+        ("web.other.svc.c", A, "NoName"),
+        ("none.ns.svc.c", A, "NoName"),
+        ("web-0.web.ns.svc.c", A, "10.42.2.2"),
+        ("10-42-2-3.web.ns.svc.c", A, "10.42.2.3"),
+        ("10-42-2-2.web.ns.svc.c", A, "NoName"),
+        ("web-0.web.ns.svc.c", Srv, "web-0.web.ns.svc.c:8080"),
+        ("db.ns.svc.c", A, "10.42.1.3 10.42.1.4"),
+        ("bare.ns.svc.c", A, "NoName"),
+        ("db-0.db.ns.svc.c", A, "10.42.1.3"),
+        ("10-42-1-4.db.ns.svc.c", A, "10.42.1.4"),
+        ("10-42-1-5.db.ns.svc.c", A, "NoName"),
+        ("_http._tcp.web.ns.svc.c", Srv, "web.ns.svc.c:80"),
+        ("_http._tcp.web.ns.svc.c", A, "10.43.0.5"),
+        ("_http._udp.web.ns.svc.c", Srv, "NoName"),
+        ("x._http._tcp.web.ns.svc.c", Srv, "NoName"),
+        ("_sql._tcp.db.ns.svc.c", Srv, "10-42-1-4.db.ns.svc.c:5433 db-0.db.ns.svc.c:5432"),
+        ("six.ns.svc.c", Srv, "0--2-1.six.ns.svc.c:80 2001-db8--0.six.ns.svc.c:80"),
+        ("2001-db8--0.six.ns.svc.c", Aaaa, "2001:db8::"),
+        ("ext.ns.svc.c", A, "example.org"),
+        ("left.ext.ns.svc.c", A, "NoName"),
+        ("numeric.ns.svc.c", A, "NoName"),
+        ("10-42-7-7.ns.pod.c", A, "10.42.7.7"),
+        ("nonsense.ns.pod.c", A, "NoName"),
+        ("other.pod.c", A, "NoData"),
+        ("ns.svc.c", A, "NoData"),
+        ("other.svc.c", A, "NoName"),
+        ("c", A, "NoData"),
+        ("c", Soa, "SOA"),
+        ("c", Ns, "kube-dns.kube-system.svc.c"),
+        ("ns.dns.c", A, "10.43.0.10"),
+        ("dns-version.c", Txt, "1.1.0"),
+        ("5.0.43.10.in-addr.arpa", Ptr, "web.ns.svc.c"),
+        ("10.0.43.10.in-addr.arpa", Ptr, "kube-dns.kube-system.svc.c"),
+        ("3.1.42.10.in-addr.arpa", Ptr, "db-0.db.ns.svc.c"),
+        ("2.2.42.10.in-addr.arpa", Ptr, "web-0.web.ns.svc.c"),
+        ("9.9.9.9.in-addr.arpa", Ptr, "NotOurs"),
+        ("www.example.org", A, "NotOurs"),
+        ("notc", A, "NotOurs"),
+    ];
+    let zone = zone();
+    for (name, asked, expected) in cases {
+        assert_eq!(show(zone.answer(name, asked)), expected, "{name} {asked:?}");
+    }
+}
