@@ -15,7 +15,6 @@ use caravel_net::node;
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use k8s_openapi::api::core::v1::{ConfigMap, Node};
-use kube::runtime::WatchStreamExt;
 use kube::runtime::watcher::{self, Event};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -126,25 +125,16 @@ impl<K: kube::Resource, T: PartialEq> Reduced<K, T> {
 }
 
 /// Publishes all reduced objects whenever one changes.
-async fn follow<K: kube::Resource + Send + 'static, T: PartialEq>(
+async fn follow<K: kube::Resource + k8s_openapi::Resource + Send + 'static, T: PartialEq>(
     events: BoxStream<'static, watcher::Result<Event<K>>>,
     reduce: fn(&K) -> T,
     publish: impl Fn(&BTreeMap<String, T>),
 ) {
-    let mut events = events.default_backoff().boxed();
+    let mut events = caravel_endpoints::events(events);
     let mut objects = Reduced::new(reduce);
-    let mut is_failing = false;
     while let Some(event) = events.next().await {
-        match event.map(|event| objects.apply(event)) {
-            Ok(true) => {
-                is_failing = false;
-                blocking(|| publish(&objects.current));
-            }
-            Err(error) if !is_failing => {
-                is_failing = true;
-                tracing::warn!(%error, "watch interrupted");
-            }
-            Ok(false) | Err(_) => {}
+        if objects.apply(event) {
+            blocking(|| publish(&objects.current));
         }
     }
 }

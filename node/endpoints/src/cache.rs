@@ -2,12 +2,16 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use caravel_api::{ObjectMetaExt, ObjectName};
+use caravel_host::Backoff;
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use kube::runtime::WatchStreamExt as _;
 use kube::runtime::watcher::{self, Event};
+
+/// The maximum is far below kube's 30 s, because routes and allow lists are stale until a watch resumes.
+const RETRY: Backoff = Backoff::new(Duration::from_millis(800), Duration::from_secs(3)).jittered();
 
 pub struct Change<K> {
     pub name: ObjectName,
@@ -88,14 +92,46 @@ pub(crate) fn name_of(object: &impl kube::Resource) -> ObjectName {
     ObjectName::new(meta.namespace().to_owned(), meta.name().to_owned())
 }
 
-/// The events of a watcher. Errors are logged, and retried with a backoff.
+/// The events of a watcher. It is retried after an error, and the first of consecutive errors is logged.
 pub fn events<K: k8s_openapi::Resource + Send + 'static>(
     watcher: BoxStream<'static, watcher::Result<Event<K>>>,
 ) -> impl Stream<Item = Event<K>> + Send + Unpin {
-    let events = watcher.default_backoff().filter_map(|event| {
-        let event =
-            event.inspect_err(|error| tracing::warn!(kind = K::KIND, %error, "cannot watch"));
-        std::future::ready(event.ok())
-    });
+    let events =
+        futures::stream::unfold((watcher, 0_u32), |(mut watcher, mut failures)| async move {
+            loop {
+                match watcher.next().await? {
+                    // This event precedes every attempt to list, so it does not show a success.
+                    Ok(Event::Init) => return Some((Event::Init, (watcher, failures))),
+                    Ok(event) => return Some((event, (watcher, 0))),
+                    Err(error) if failures == 0 => {
+                        tracing::warn!(kind = K::KIND, %error, "cannot watch")
+                    }
+                    Err(_) => {}
+                }
+                failures = failures.saturating_add(1);
+                tokio::time::sleep(RETRY.delay(failures)).await;
+            }
+        });
     events.boxed()
+}
+
+#[cfg(test)]
+mod tests {
+    use k8s_openapi::api::core::v1::Service;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failing_watch_is_retried_every_few_seconds() {
+        let attempts = (0..20).flat_map(|_| {
+            [
+                Ok(Event::<Service>::Init),
+                Err(watcher::Error::NoResourceVersion),
+            ]
+        });
+        let start = tokio::time::Instant::now();
+        let watcher = futures::stream::iter(attempts).boxed();
+        assert_eq!(events(watcher).count().await, 20);
+        assert!((25..=60).contains(&start.elapsed().as_secs()));
+    }
 }
