@@ -15,6 +15,8 @@ pub(super) struct NodeNetwork {
     pub name: String,
     /// Whether Services may be published on the node's addresses.
     pub is_usable: bool,
+    /// Whether a label keeps the node from serving load balancers.
+    pub is_excluded: bool,
     /// At most one address of each IP family.
     pub public_addresses: Vec<IpAddr>,
     pub internal_addresses: Vec<IpAddr>,
@@ -39,6 +41,7 @@ impl Summary for NodeNetwork {
             name: node.metadata.name.clone()?,
             // A node of an older release has no segments, and would take a port without checking that it is free.
             is_usable: node::is_ready(node) && !node::is_excluded(node) && segments.is_some(),
+            is_excluded: node::is_excluded(node),
             public_addresses: public.into_iter().flatten().collect(),
             internal_addresses: node::addresses(node, "InternalIP"),
             segments: segments.unwrap_or_default(),

@@ -172,24 +172,27 @@ fn may_share(a: &Request, b: &Request, address: IpAddr) -> bool {
         && a.ports.is_disjoint(&b.ports)
 }
 
-/// Reports an address that no node announces. With `Local`, only a node that has an endpoint announces it, and only on
-/// the address's own network segment.
+/// Reports an address that no node announces. If some nodes are on its network segment, only those announce it. With
+/// `Local`, a node also needs an endpoint.
 fn unannounced(request: &Request, nodes: &[&NodeNetwork], address: IpAddr) -> Option<Problem> {
-    let with_endpoints = request
-        .endpoint_nodes
-        .as_ref()
-        .filter(|names| !names.is_empty())?;
-    let on_segment = || {
-        nodes.iter().filter(|node| {
-            node.segments
-                .iter()
-                .any(|segment| segment.contains(&address))
-        })
+    let is_on_segment = |node: &NodeNetwork| {
+        let mut segments = node.segments.iter();
+        segments.any(|segment| segment.contains(&address))
     };
-    on_segment().next()?;
-    let mut names = on_segment().map(|node| &node.name);
-    let why = format!(
-        "externalTrafficPolicy is Local, and no node on the network segment of {address} has an endpoint"
-    );
-    (!names.any(|name| with_endpoints.contains(name))).then_some(("NotAnnounced", why))
+    let has_segment = nodes.iter().any(|node| is_on_segment(node));
+    let mut candidates = nodes.to_vec();
+    candidates.retain(|node| !has_segment || is_on_segment(node));
+    if let Some(names) = (request.endpoint_nodes.as_ref()).filter(|names| !names.is_empty()) {
+        candidates.retain(|node| names.contains(&node.name));
+    }
+    let why = if candidates.is_empty() {
+        has_segment.then(|| format!(
+            "externalTrafficPolicy is Local, and no node on the network segment of {address} has an endpoint"
+        ))
+    } else {
+        candidates.iter().all(|node| node.is_excluded).then(|| format!(
+            "every node that could announce {address} has the label node.kubernetes.io/exclude-from-external-load-balancers"
+        ))
+    };
+    why.map(|why| ("NotAnnounced", why))
 }

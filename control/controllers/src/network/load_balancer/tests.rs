@@ -131,6 +131,25 @@ async fn without_a_pool_services_get_the_nodes_that_have_the_port_free() {
 }
 
 #[tokio::test]
+async fn an_address_that_only_excluded_nodes_could_announce_is_reported() {
+    let on_segment = |number, labels: Value| {
+        let mut node = node(number, "True", "");
+        node["metadata"]["annotations"]["network.caravel.io/segments"] = json!("192.0.2.0/24");
+        node["metadata"]["labels"] = labels;
+        node
+    };
+    let label = json!({"node.kubernetes.io/exclude-from-external-load-balancers": ""});
+    let objects = [
+        service("a", 80, json!({})),
+        on_segment(4, label),
+        on_segment(5, json!({})),
+    ];
+    let pool = Some("192.0.2.10-192.0.2.11");
+    assert_eq!(outcome(pool, &objects[..2]).await, "a: 10 NotAnnounced");
+    assert_eq!(outcome(pool, &objects).await, "a: 10");
+}
+
+#[tokio::test]
 async fn a_pool_gives_each_service_its_own_address() {
     let plain = |name| service(name, 22, json!({}));
     let at = |name, port, last: u8| {
