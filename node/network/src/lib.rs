@@ -33,6 +33,7 @@ pub mod services;
 mod spawn;
 mod syntax;
 pub mod sysctl;
+pub mod tuning;
 pub mod tunnel;
 
 pub use attacher::Attacher;

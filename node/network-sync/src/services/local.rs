@@ -35,7 +35,9 @@ impl LocalRules {
     /// Applies these rules alone, for a standalone node.
     pub fn sync(&self, proxy: &mut ServiceProxy<Nft>) -> Result<(), FirewallError> {
         let (host_ports, _) = self.host_ports();
-        proxy.sync(&self.machine(None), &host_ports)?;
+        if proxy.sync(&self.machine(None), &host_ports)? {
+            caravel_network::tuning::raise_defaults();
+        }
         route_loopback(
             &self.settings.bridge,
             host_ports.iter().any(|port| port.pod.is_ipv4()),

@@ -78,6 +78,7 @@ struct State {
     outages: Outages,
     declined: Declined,
     is_announced: bool,
+    is_tuned: bool,
     failures: u32,
 }
 
@@ -125,6 +126,7 @@ impl ServiceRules {
             outages: Outages::default(),
             declined: Declined::default(),
             is_announced: false,
+            is_tuned: false,
             failures: 0,
         }
     }
@@ -153,6 +155,9 @@ impl ServiceRules {
             let has_table = result.is_ok() || proxy.check(machine.cluster_cidr).unwrap_or(false);
             (result, has_table)
         });
+        if result.is_ok() && !std::mem::replace(&mut state.is_tuned, true) {
+            blocking(caravel_network::tuning::raise_defaults);
+        }
         for problem in proxy.take_problems() {
             let about = kube::Resource::object_ref(&*problem.service, &());
             self.events.warn(about, problem.reason, problem.message);

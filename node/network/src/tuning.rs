@@ -1,0 +1,117 @@
+//! Raises the kernel's defaults that are too low for a node, as kube-proxy and the kubelet do.
+//! `docs/reference/nodes.md` has the decision on each of their settings.
+//!
+//! No value is ever lowered. Settings of the whole machine are changed only from its initial
+//! namespaces, so never by a node in a lab or a container.
+
+use std::fs;
+use std::io;
+use std::path::Path;
+
+/// Each setting of the network namespace, with its minimum.
+const OF_NAMESPACE: [(&str, u64); 3] = [
+    // Only packet counters show that a connection to an unreachable node is silent (ADR 89).
+    ("net/netfilter/nf_conntrack_acct", 1),
+    // A packet outside the window would skip NAT, and its receiver would reset the connection.
+    ("net/netfilter/nf_conntrack_tcp_be_liberal", 1),
+    ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", 3600),
+];
+
+/// The links of the initial PID and user namespaces, whose inode numbers are fixed.
+const INITIAL: [(&str, &str); 2] = [("pid", "pid:[4026531836]"), ("user", "user:[4026531837]")];
+/// This setting exists only in the initial network namespace.
+const OF_INITIAL_NETWORK: &str = "net/core/netdev_max_backlog";
+
+fn of_machine(cores: usize) -> [(&'static str, u64); 3] {
+    let flows = (32_768 * cores as u64).clamp(131_072, 1_048_576);
+    [
+        ("net/netfilter/nf_conntrack_max", flows),
+        ("net/netfilter/nf_conntrack_buckets", flows / 4),
+        ("vm/overcommit_memory", 1),
+    ]
+}
+
+/// Raises the settings, and logs those that cannot be written. Conntrack's settings exist only once
+/// a rule has loaded its module.
+pub fn raise_defaults() {
+    let cores = std::thread::available_parallelism().map_or(1, usize::from);
+    raise_all(Path::new("/proc"), cores);
+}
+
+fn raise_all(proc: &Path, cores: usize) {
+    let mut settings = OF_NAMESPACE.to_vec();
+    if is_initial(proc) {
+        settings.extend(of_machine(cores));
+    }
+    for (name, minimum) in settings {
+        if let Err(error) = raise(&proc.join("sys").join(name), minimum) {
+            tracing::warn!(%error, "cannot raise the sysctl {} to {minimum}", name.replace('/', "."));
+        }
+    }
+}
+
+fn is_initial(proc: &Path) -> bool {
+    let is_own = |(kind, link): &(&str, &str)| {
+        fs::read_link(proc.join("self/ns").join(kind)).is_ok_and(|own| own == Path::new(link))
+    };
+    INITIAL.iter().all(is_own) && proc.join("sys").join(OF_INITIAL_NETWORK).exists()
+}
+
+fn raise(path: &Path, minimum: u64) -> io::Result<()> {
+    let text = fs::read_to_string(path)?;
+    if text.trim().parse::<u64>().map_err(io::Error::other)? < minimum {
+        fs::write(path, minimum.to_string())?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_only_rise_and_those_of_the_machine_only_from_its_initial_namespaces() {
+        let names = [
+            "net/netfilter/nf_conntrack_tcp_timeout_close_wait",
+            "net/netfilter/nf_conntrack_max",
+            "vm/overcommit_memory",
+        ];
+        // Columns: the kind of namespace that is not the initial one, the cores, and the values before and after.
+        #[rustfmt::skip] // a table
+        let cases = [
+            ("", 1, [60, 8192, 0], [3600, 131_072, 1]),
+            ("", 8, [60, 8192, 0], [3600, 262_144, 1]),
+            ("", 64, [7200, 2_000_000, 2], [7200, 2_000_000, 2]),
+            ("net", 1, [60, 8192, 0], [3600, 8192, 0]),
+            ("pid", 1, [60, 8192, 0], [3600, 8192, 0]),
+            ("user", 1, [60, 8192, 0], [3600, 8192, 0]),
+        ];
+        for (other, cores, before, after) in cases {
+            let proc = tempfile::tempdir().unwrap();
+            let path = |name: &str| proc.path().join(name);
+            for directory in ["self/ns", "sys/net/core", "sys/net/netfilter", "sys/vm"] {
+                fs::create_dir_all(path(directory)).unwrap();
+            }
+            for (kind, link) in INITIAL {
+                let link = if kind == other { "other" } else { link };
+                std::os::unix::fs::symlink(link, path("self/ns").join(kind)).unwrap();
+            }
+            if other != "net" {
+                fs::write(path("sys").join(OF_INITIAL_NETWORK), "1000").unwrap();
+            }
+            let files = names.map(|name| path("sys").join(name));
+            for (file, value) in files.iter().zip(before) {
+                fs::write(file, format!("{value}\n")).unwrap();
+            }
+            raise_all(proc.path(), cores);
+            let read = |file| {
+                fs::read_to_string(file)
+                    .unwrap()
+                    .trim()
+                    .parse::<u64>()
+                    .unwrap()
+            };
+            assert_eq!(files.map(read), after, "{other} {cores}");
+        }
+    }
+}
