@@ -61,6 +61,10 @@ impl Failures {
         *self.unreachable.lock() = pods.into();
     }
 
+    pub fn unreachable(&self) -> Box<[SocketAddr]> {
+        self.unreachable.lock().clone()
+    }
+
     /// Completes once the pod's node is unreachable. It polls, so that fast requests take no lock
     /// that workers share.
     pub async fn until_unreachable(&self, pod: SocketAddr) {

@@ -8,23 +8,28 @@ use http::HeaderValue;
 use http::request::Parts;
 
 use super::exchange::Exchange;
-use crate::balancer::Preference;
+use crate::balancer::{Pods, Preference};
 
 pub(super) fn preference(
     exchange: &Exchange<'_>,
     head: &Parts,
-    pods: &[SocketAddr],
+    pods: &Pods<'_>,
 ) -> Option<Preference> {
     let (features, request) = (exchange.route.features()?, exchange.request(head));
     let Some(affinity) = &features.affinity else {
         let key = features.hash_by.as_ref()?.expand(&request, &[])?;
         return Some(Preference {
-            pod: pod_for(&key, pods)?,
+            pod: pod_for(&key, pods.addresses)?,
             is_strict: true,
         });
     };
+    // While its pod's node is unreachable, a client gets a substitute and keeps its cookie.
+    let substitute = || {
+        let avoided = affinity.pod(&request, &pods.failures?.unreachable())?;
+        pod_for(&avoided.to_string(), pods.addresses)
+    };
     Some(Preference {
-        pod: affinity.pod(&request, pods)?,
+        pod: affinity.pod(&request, pods.addresses).or_else(substitute)?,
         is_strict: !affinity.changes_on_failure,
     })
 }

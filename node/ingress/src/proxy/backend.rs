@@ -66,7 +66,7 @@ impl Call<'_> {
             None
         };
         let mut pods = awaited.as_deref().map_or_else(|| upstream.pods(), Pods::at);
-        pods.preference = affinity::preference(exchange, &head, pods.addresses);
+        pods.preference = affinity::preference(exchange, &head, &pods);
 
         let is_http2_client = head.version == Version::HTTP_2;
         let speaks_http2 = upstream.h2c || destination.is_grpc || headers::is_grpc(&head);
