@@ -313,6 +313,7 @@ impl Network {
             nodes_changed,
             facts: self.facts.clone(),
             rules_changed: self.rules_changed.clone(),
+            node_events: self.node_events(),
         };
         Component::restarting("peer-probes", inputs, PeerProbes::run).auxiliary()
     }

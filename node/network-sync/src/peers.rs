@@ -1,6 +1,8 @@
 //! Probes the other nodes, and tells the Service rules and the Ingress proxy which are unreachable
 //! (ADR 89). It works without an API server.
 
+mod report;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{DirBuilder, Permissions};
 use std::io::{self, ErrorKind, Write as _};
@@ -19,12 +21,14 @@ use caravel_network::ipam::gateway;
 use caravel_network::liveness::{Detector, Icmp, ROUND, Tcp};
 use futures::FutureExt as _;
 use k8s_openapi::api::core::v1::Node;
-use kube::runtime::reflector::Store;
+use kube::runtime::reflector::{ObjectRef, Store};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::settings::Settings;
 use crate::shared::facts::{Facts, publish};
+use crate::shared::warnings::{NodeEvents, Warnings};
+use report::{Report, Silence};
 
 /// The unreachable nodes' names as a JSON list, in the Ingress proxy's working directory. The
 /// daemon also reads it after a restart.
@@ -51,6 +55,7 @@ pub(crate) struct PeerProbes {
     pub nodes_changed: Arc<Notify>,
     pub facts: Arc<Facts>,
     pub rules_changed: Arc<Notify>,
+    pub node_events: NodeEvents,
 }
 
 impl PeerProbes {
@@ -94,6 +99,8 @@ impl PeerProbes {
         let mut tcp = Tcp::new(own);
         let mut published = None;
         let mut _notice = None;
+        let mut report = Report::default();
+        let mut warnings = Warnings::default();
         loop {
             if self.nodes_changed.notified().now_or_never().is_some() {
                 addresses = self.addresses();
@@ -106,6 +113,12 @@ impl PeerProbes {
             let (answers, is_complete) = icmp.answers();
             for from in answers.into_iter().chain(tcp.answers()) {
                 detector.answered(from);
+            }
+            for node in std::mem::take(&mut *self.facts.alive_nodes.lock()) {
+                if let Some(address) = addresses.get(&node) {
+                    tracing::info!(%node, "a node misses its probes, but its pods respond");
+                    detector.contradicted(*address);
+                }
             }
             if is_complete {
                 let messages = detector.round();
@@ -130,6 +143,10 @@ impl PeerProbes {
                     }
                 }
             }
+            let silent = || self.silent_ready_nodes(&detector, &addresses);
+            if let Some(lasting) = report.update(silent, Instant::now()) {
+                warnings.set(&self.node_events, report::REASON, lasting);
+            }
             let next_round = Instant::now() + ROUND;
             while Instant::now() < next_round
                 && let Ok(hints) = timeout_at(next_round, icmp.hints()).await
@@ -140,6 +157,22 @@ impl PeerProbes {
                 sleep(HINT_PAUSE).await;
             }
         }
+    }
+
+    fn silent_ready_nodes(
+        &self,
+        detector: &Detector,
+        addresses: &Addresses,
+    ) -> BTreeMap<String, Silence> {
+        let avoided = detector.unreachable().map(|ip| (ip, Silence::Avoided));
+        let blocked = detector.blocked().map(|ip| (ip, Silence::Blocked));
+        let silent = BTreeMap::from_iter(avoided.chain(blocked));
+        let if_ready = |(name, address): (&String, &IpAddr)| {
+            let silence = *silent.get(address)?;
+            let peer = self.nodes.get(&ObjectRef::new(name))?;
+            node::is_ready(&peer).then(|| (name.clone(), silence))
+        };
+        addresses.iter().filter_map(if_ready).collect()
     }
 
     fn own_address(&self, addresses: &Addresses) -> Option<IpAddr> {

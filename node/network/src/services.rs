@@ -42,10 +42,9 @@ pub use diff::RuleDiff;
 pub use host_ports::HostPort;
 pub use machine::{DnsPorts, Machine, Occupied};
 pub use nft::Nft;
-pub use outages::{Action, Outages};
 pub use proxy::ServiceProxy;
-pub use reset::LostPods;
-pub use ruleset::UdpRoutes;
+pub use reset::{Cluster, Connections, Released};
+pub use ruleset::{UdpEndpoints, UdpRoutes};
 pub use table::Problem;
 pub use usage::Usage;
 
@@ -67,8 +66,8 @@ pub enum FirewallError {
 pub trait Firewall: Send {
     /// Applies the change as one transaction.
     fn apply(&mut self, change: &RuleDiff) -> Result<(), FirewallError>;
-    /// Deletes the conntrack entries of UDP flows to these destinations, unless they lead to one of
-    /// the listed endpoints.
+    /// Deletes the conntrack entries of UDP flows to these destinations, unless they lead to a usable
+    /// endpoint. Those that lead to an avoided one are restored once it is usable again.
     fn forget_stale(&mut self, routes: &UdpRoutes) -> std::io::Result<()>;
     /// Whether Caravel's table exists. Another program may have flushed the ruleset.
     fn present(&mut self, family: caravel_net::Family) -> Result<bool, FirewallError>;

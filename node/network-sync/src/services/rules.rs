@@ -4,12 +4,12 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use caravel_host::blocking;
 use caravel_net::{Cidrs, Port, node};
 use caravel_network::announce::Announcements;
-use caravel_network::services::{Action, Catalog, DnsPorts, LostPods, Machine, Nft, Outages};
+use caravel_network::services::{Catalog, Cluster, Connections, DnsPorts, Machine, Nft};
 use caravel_network::{Monitor, ServiceProxy};
 use caravel_node_state::annotations::Annotations;
 use caravel_node_state::changes::{Changed, Changes};
@@ -75,7 +75,7 @@ struct State {
     health_ports: HealthPorts,
     busy_ports: BusyPorts,
     machines: Machines,
-    outages: Outages,
+    connections: Connections,
     declined: Declined,
     is_announced: bool,
     is_tuned: bool,
@@ -92,6 +92,7 @@ impl ServiceRules {
             if let Some(machine) = self.machine() {
                 self.reconcile(&mut state, &netlink, machine);
             }
+            let outage_period = state.connections.period().filter(|_| state.failures == 0);
             tokio::select! {
                 () = self.rules_changed.notified() => sleep(DEBOUNCE).await,
                 Ok(()) = dns_ports.changed() => {}
@@ -102,7 +103,7 @@ impl ServiceRules {
                 }
                 () = sleep(RETRY * state.failures.min(5)), if state.failures > 0 => {}
                 () = sleep(busy_ports::PERIOD), if state.busy_ports.is_watching() => {}
-                () = sleep(Outages::PERIOD), if state.outages.is_waiting() && state.failures == 0 => {}
+                () = sleep(outage_period.unwrap_or_default()), if outage_period.is_some() => {}
                 _ = timer.tick() => check(&mut state.proxy, self.settings.cluster_cidr),
             }
         }
@@ -123,7 +124,7 @@ impl ServiceRules {
             health_ports: HealthPorts::default(),
             busy_ports: BusyPorts::default(),
             machines: Machines::default(),
-            outages: Outages::default(),
+            connections: Connections::default(),
             declined: Declined::default(),
             is_announced: false,
             is_tuned: false,
@@ -219,7 +220,8 @@ impl ServiceRules {
     }
 
     /// Redirects or resets connections to the pods of unreachable nodes, once the rules avoid those
-    /// pods. Returns whether that may have changed the table.
+    /// pods, and tells the peer probes which of those nodes are alive. Returns whether the table has
+    /// changed.
     fn release_connections(
         &self,
         state: &mut State,
@@ -232,24 +234,15 @@ impl ServiceRules {
             let ranges = node::pod_ranges(&node).filter(|_| !self.settings.has_plugin_network());
             Some(ranges.map_or_else(Vec::new, |ranges| ranges.iter().collect()))
         };
-        let plan = state.outages.plan(
-            &machine.unreachable_nodes,
-            ranges_of,
-            has_new_rules,
-            Instant::now(),
-        );
-        for (&action, nodes) in &plan {
-            match blocking(|| LostPods::new(nodes, &state.proxy.catalog, machine).apply(action)) {
-                Ok(count @ 1..) if action == Action::Reset => {
-                    tracing::info!(count, ?nodes, "reset connections to unreachable nodes")
-                }
-                Ok(_) => {}
-                Err(error) => {
-                    tracing::warn!(%error, ?action, "connections to unreachable nodes may hang")
-                }
-            }
-        }
-        plan.contains_key(&Action::Reset)
+        let cluster = Cluster {
+            catalog: &state.proxy.catalog,
+            machine,
+            ranges_of: &ranges_of,
+            slices: &|| self.slices.state(),
+        };
+        let released = blocking(|| state.connections.release(&cluster, has_new_rules));
+        self.facts.alive_nodes.lock().extend(released.alive);
+        released.has_changed_table
     }
 
     /// Returns `None` until all inputs have synced, so that incomplete rules never replace the previous daemon's.

@@ -8,6 +8,7 @@ use std::sync::atomic::AtomicBool;
 use caravel_net::Cidrs;
 use caravel_network::encryption::{Answers, BridgeAddresses};
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 #[derive(Default)]
@@ -34,6 +35,8 @@ pub(crate) struct Facts {
     pub answers: watch::Sender<Arc<Answers>>,
     /// The nodes that no longer answer this node's probes.
     pub unreachable_nodes: watch::Sender<Arc<BTreeSet<String>>>,
+    /// The unreachable nodes whose pods still exchange packets with this node. The peer probes take them out.
+    pub alive_nodes: Mutex<BTreeSet<String>>,
 }
 
 /// Sets the value, and returns whether it changed. Subscribers are woken only then.

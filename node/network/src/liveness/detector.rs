@@ -10,7 +10,7 @@
 //! ```text
 //! 1 probe is unanswered     the peer is suspect, and is probed by TCP too
 //! 4 probes are unanswered   the neighbours get a hint
-//! 6 probes are unanswered   the peer is unreachable, until it answers again
+//! 6 probes are unanswered   the peer is unreachable, until it answers or is contradicted
 //! ```
 
 use std::collections::BTreeMap;
@@ -48,7 +48,7 @@ const BUDGETS: [(State, usize); 4] = [
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Message {
-    /// An ICMP echo request. A peer that has stopped answering those is also probed by TCP, and either answer counts.
+    /// An ICMP echo request. A peer that has missed one is also probed by TCP, and either answer counts.
     Probe {
         to: IpAddr,
         with_tcp: bool,
@@ -61,8 +61,8 @@ pub enum Message {
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
-    /// The peer has never answered. A firewall may be the cause, so it does not count as
-    /// unreachable.
+    /// The peer has never answered, or not since its verdict was contradicted. A firewall may be
+    /// the cause, so it does not count as unreachable.
     #[default]
     Unknown,
     Reachable,
@@ -133,6 +133,24 @@ impl Detector {
     pub fn unreachable(&self) -> impl Iterator<Item = IpAddr> {
         let probed = self.due.keys().copied();
         probed.filter(|address| self.peers[address].state == State::Unreachable)
+    }
+
+    /// Returns the peers that miss their probes, and yet do not count as unreachable.
+    pub fn blocked(&self) -> impl Iterator<Item = IpAddr> {
+        self.due.keys().copied().filter(|address| {
+            let peer = &self.peers[address];
+            peer.state == State::Unknown && peer.unanswered >= UNREACHABLE_AFTER
+        })
+    }
+
+    /// Ends the verdict on a peer that is known to be alive. Its probes must be blocked, so it
+    /// cannot become unreachable again before it has answered one.
+    pub fn contradicted(&mut self, address: IpAddr) {
+        let peer = self.peers.get_mut(&address);
+        if let Some(peer) = peer.filter(|peer| peer.state == State::Unreachable) {
+            peer.state = State::Unknown;
+            peer.unanswered = 0;
+        }
     }
 
     pub fn answered(&mut self, from: IpAddr) {
@@ -207,9 +225,9 @@ impl Detector {
                 State::Unknown => 1 << (peer.unanswered / 4).min(7),
             };
             let needs_hint = peer.state != State::Unknown && HINT_AFTER.contains(&peer.unanswered);
+            let with_tcp = peer.unanswered > 0 || peer.state == State::Unreachable;
             peer.unanswered = peer.unanswered.saturating_add(1);
             self.due.insert(to, self.round + pause);
-            let with_tcp = matches!(peer.state, State::Suspect | State::Unreachable);
             messages.push(Message::Probe { to, with_tcp });
             if needs_hint {
                 messages.extend(self.spread(to));

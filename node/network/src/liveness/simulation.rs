@@ -205,6 +205,35 @@ fn a_restored_verdict_ends_although_pings_are_blocked() {
 }
 
 #[test]
+fn a_death_is_noticed_although_pings_were_blocked_from_the_start() {
+    let mut cluster = Cluster::new(3);
+    cluster.blocks_icmp = true;
+    cluster.run(2000);
+    cluster.dead.insert(1);
+    cluster.run(2250);
+    cluster.assert_all_know_the_dead();
+}
+
+#[test]
+fn a_contradicted_verdict_returns_only_after_an_answer() {
+    let mut detector = Detector::new(address(0));
+    detector.set_peers((0..2).map(address));
+    // The numbers of unreachable and of blocked peers after some unanswered rounds.
+    let later = |detector: &mut Detector| {
+        (0..40).for_each(|_| drop(detector.round()));
+        (detector.unreachable().count(), detector.blocked().count())
+    };
+    assert_eq!(later(&mut detector), (0, 1));
+    for _ in 0..2 {
+        detector.answered(address(1));
+        detector.contradicted(address(1));
+        assert_eq!(later(&mut detector), (1, 0));
+        detector.contradicted(address(1));
+        assert_eq!(later(&mut detector), (0, 1));
+    }
+}
+
+#[test]
 fn a_peer_is_unreachable_only_if_it_has_answered_before() {
     let mut cluster = Cluster::new(30);
     cluster.dead.insert(3);

@@ -9,6 +9,9 @@
 //! @sticky               tcp . 10.43.0.5 . 80 . 10.42.2.2   : 10.42.2.2 . 8080
 //! ```
 //!
+//! While an endpoint's node is unreachable, its element of `sticky` leads to another endpoint. Its
+//! clients still remember its IP, so they return to it afterwards.
+//!
 //! nft cannot use the result of one lookup in the key of another, so the packet's destination
 //! address carries the IP between them. Conntrack still knows the original address, and the DNAT
 //! overwrites the field.
@@ -128,11 +131,26 @@ impl Sticky {
     }
 
     /// Adds the endpoints of the destination `key`, and returns the verdict that picks among them.
-    pub fn add(self, rules: &mut RuleSet, key: &str, endpoints: &[&Endpoint]) -> String {
+    /// `endpoints` must not be empty.
+    pub fn add(
+        self,
+        rules: &mut RuleSet,
+        key: &str,
+        endpoints: &[&Endpoint],
+        avoided: &[Endpoint],
+    ) -> String {
         let (draw, listed) = (
             self.picker.named("draw"),
             format!("sticky{}", self.picker.kind()),
         );
+        for ip in avoided.iter().map(|endpoint| endpoint.address.ip()) {
+            let substitute = endpoints[caravel_net::number(ip) as usize % endpoints.len()].address;
+            rules.element(
+                &listed,
+                format!("{key} . {ip}"),
+                format!("{} . {}", substitute.ip(), substitute.port()),
+            );
+        }
         for (index, Endpoint { address, .. }) in endpoints.iter().enumerate() {
             let ip = address.ip();
             rules.element(&draw, format!("{key} . {index}"), ip.to_string());

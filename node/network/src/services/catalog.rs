@@ -1,6 +1,7 @@
 //! Each Service with its EndpointSlices, and which of them have changed since the rules were last compiled.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use caravel_api::ObjectName;
@@ -211,6 +212,12 @@ impl Inputs {
         service.is_some_and(|service| {
             balancer::is_balanced(service) || !external_ips(service).is_empty()
         })
+    }
+
+    pub(super) fn cluster_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let spec = self.service.iter().flat_map(|service| &service.spec);
+        let written = spec.flat_map(|spec| spec.cluster_ips.iter().flatten());
+        written.filter_map(|ip| ip.parse().ok())
     }
 
     pub(super) fn slices(&self, family: Family) -> impl Iterator<Item = &EndpointSlice> {

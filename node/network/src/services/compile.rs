@@ -1,6 +1,6 @@
 //! Compiles one Service and its EndpointSlices into rules for the table of one IP family. Pure.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use super::catalog::{Inputs, namespace};
 use super::endpoints::{Endpoint, by_port, choose, serving};
 use super::machine::Machine;
 use super::picker::Picker;
-use super::ruleset::{Role, RuleSet, Shared, Sticky};
+use super::ruleset::{Role, RuleSet, Shared, Sticky, UdpEndpoints};
 use super::{affinity, budget, frontends, sources};
 use crate::syntax::Syntax as _;
 
@@ -30,8 +30,10 @@ struct Builder<'a> {
     id: String,
     protocol: String,
     endpoints: Vec<Endpoint>,
+    /// The endpoints on unreachable nodes, if there are others.
+    avoided: Vec<Endpoint>,
     /// The endpoints' addresses, if the port is UDP.
-    udp: Option<Arc<BTreeSet<SocketAddr>>>,
+    udp: Option<Arc<UdpEndpoints>>,
     max_endpoints: usize,
 }
 
@@ -78,9 +80,9 @@ pub(super) fn compile(
             continue;
         };
         let name = written.name.as_deref().unwrap_or_default();
-        let endpoints = match (key, name) {
+        let [endpoints, avoided] = match (key, name) {
             ("default/kubernetes", "https") if family.has(machine.api.ip()) => {
-                vec![Endpoint::on_this_node(machine.api)]
+                [vec![Endpoint::on_this_node(machine.api)], Vec::new()]
             }
             _ => {
                 let listed = slices.get(&(name, port.protocol));
@@ -101,10 +103,14 @@ pub(super) fn compile(
             spec,
             pods,
             id: format!("{key}/{protocol}/{}", port.number),
-            udp: (protocol == "udp")
-                .then(|| Arc::new(endpoints.iter().map(|endpoint| endpoint.address).collect())),
+            udp: (protocol == "udp").then(|| {
+                let [usable, avoided] = [&endpoints, &avoided]
+                    .map(|all| all.iter().map(|endpoint| endpoint.address).collect());
+                Arc::new(UdpEndpoints { usable, avoided })
+            }),
             protocol,
             endpoints,
+            avoided,
             max_endpoints,
         };
         for (&ip, &role) in addresses.iter().filter(|entry| owns(*entry.0, port)) {
@@ -165,7 +171,9 @@ impl Builder<'_> {
             seconds: seconds.unwrap_or(10800),
             picker,
         };
-        Some(sticky.add(self.rules, key, &chosen))
+        let room = if local { 0 } else { self.max_endpoints - count };
+        let avoided = &self.avoided[..room.min(self.avoided.len())];
+        Some(sticky.add(self.rules, key, &chosen, avoided))
     }
 
     /// Returns the name of a chain with these rules. A new one is named after this port.

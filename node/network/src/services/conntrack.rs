@@ -1,21 +1,17 @@
-//! Deletes conntrack entries through ctnetlink: UDP flows to a former endpoint, the flows of a
-//! deleted pod's IP, and selected TCP flows.
-//!
-//! UDP flows are never closed, so a client that keeps its source port would be sent to a dead pod
-//! forever. Upstream: pkg/proxy/conntrack. Numbers: linux/netfilter/nfnetlink_conntrack.h.
+//! Reads and deletes conntrack entries through ctnetlink: the flows of a deleted pod's IP, and
+//! selected TCP flows. `udp` moves UDP flows. Numbers: linux/netfilter/nfnetlink_conntrack.h.
+
+pub(super) mod udp;
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 
-use caravel_net::Family;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
     sockopt,
 };
 use nix::sys::time::TimeVal;
-
-use super::ruleset::UdpRoutes;
 
 const GET: u16 = 0x101;
 const DELETE: u16 = 0x102;
@@ -24,6 +20,12 @@ const NESTED: u16 = 0x8000;
 const HEADERS: usize = 20;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const ZONE: u16 = 18;
+/// The attributes with the counters of the original and of the reply direction.
+const COUNTERS: [u16; 2] = [9, 10];
+const COUNTER_PACKETS: u16 = 1;
+const STATUS_ASSURED: u32 = 4;
 const TUPLE_IP: u16 = 1;
 const TUPLE_PROTOCOL: u16 = 2;
 const PROTOCOL_NUMBER: u16 = 1;
@@ -33,7 +35,7 @@ const TCP_STATE: [u16; 3] = [4, 1, 1];
 const SOURCE: (u16, u16) = (1, 2);
 const DESTINATION: (u16, u16) = (2, 3);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Tuple {
     pub source: SocketAddr,
     pub destination: SocketAddr,
@@ -44,42 +46,44 @@ pub(super) enum TcpState {
     Connecting,
     /// Open in at least one direction.
     Open,
+    Closed,
 }
 
+#[derive(Clone, Copy)]
 pub(super) struct TcpFlow {
     pub original: Tuple,
     pub reply: Tuple,
     pub state: TcpState,
+    /// Whether the handshake has completed.
+    pub is_assured: bool,
+    /// The packets that the client and the server have sent. A flow that is older than
+    /// `nf_conntrack_acct=1` has no counters.
+    pub packets: [Option<u64>; 2],
 }
 
-/// Calls `select` for each TCP flow that is not closed, and deletes those for which it returns
-/// true.
+/// Calls `select` for each TCP flow, and deletes those for which it returns true.
 pub(super) fn forget_tcp(mut select: impl FnMut(&TcpFlow) -> bool) -> io::Result<()> {
-    forget(|flow| {
-        let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
-            // SYN_SENT; then SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
-            [1] => TcpState::Connecting,
-            [2..=5] => TcpState::Open,
-            _ => return None,
-        };
-        let tuple = |direction| {
-            let tuple = attribute(flow, direction)?;
-            Some(Tuple {
-                source: socket_address(tuple, libc::IPPROTO_TCP, SOURCE)?,
-                destination: socket_address(tuple, libc::IPPROTO_TCP, DESTINATION)?,
-            })
-        };
-        let parsed = TcpFlow {
-            original: tuple(TUPLE_ORIGINAL)?,
-            reply: tuple(TUPLE_REPLY)?,
-            state,
-        };
-        attribute(flow, TUPLE_ORIGINAL).filter(|_| select(&parsed))
-    })
+    forget(|flow| tcp_flow(flow).is_some_and(|flow| select(&flow)))
 }
 
-pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
-    forget(|flow| stale(flow, routes))
+fn tcp_flow(flow: &[u8]) -> Option<TcpFlow> {
+    let state = match TCP_STATE.into_iter().try_fold(flow, attribute)? {
+        // SYN_SENT; then SYN_RECV, ESTABLISHED, FIN_WAIT and CLOSE_WAIT.
+        [1] => TcpState::Connecting,
+        [2..=5] => TcpState::Open,
+        _ => TcpState::Closed,
+    };
+    let packets = COUNTERS.map(|direction| {
+        let count = attribute(attribute(flow, direction)?, COUNTER_PACKETS)?;
+        Some(u64::from_be_bytes(count.try_into().ok()?))
+    });
+    Some(TcpFlow {
+        original: tuple(flow, TUPLE_ORIGINAL, libc::IPPROTO_TCP)?,
+        reply: tuple(flow, TUPLE_REPLY, libc::IPPROTO_TCP)?,
+        state,
+        is_assured: status(flow) & STATUS_ASSURED != 0,
+        packets,
+    })
 }
 
 /// Removes every flow to or from `ip`. Established flows bypass NetworkPolicies, so a new pod must not inherit them.
@@ -88,83 +92,117 @@ pub(super) fn forget_stale(routes: &UdpRoutes) -> io::Result<()> {
 /// When the kernel does not list its flows.
 pub fn forget_address(ip: IpAddr) -> io::Result<()> {
     forget(|flow| {
-        let tuples = [
-            attribute(flow, TUPLE_ORIGINAL)?,
-            attribute(flow, TUPLE_REPLY)?,
-        ];
-        let involved = tuples
-            .iter()
-            .any(|tuple| address(tuple, SOURCE.0) == Some(ip));
-        involved.then_some(tuples[0])
+        let mut tuples = [TUPLE_ORIGINAL, TUPLE_REPLY].into_iter();
+        tuples.any(|which| {
+            attribute(flow, which).and_then(|tuple| address(tuple, SOURCE.0)) == Some(ip)
+        })
     })
 }
 
-/// Dumps the conntrack table, and deletes each flow for which `select` returns its original tuple.
-fn forget(mut select: impl FnMut(&[u8]) -> Option<&[u8]>) -> io::Result<()> {
-    let socket = socket(
-        AddressFamily::Netlink,
-        SockType::Raw,
-        SockFlag::SOCK_CLOEXEC,
-        SockProtocol::NetlinkNetFilter,
-    )?;
-    setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(5, 0))?;
-    let fd = socket.as_raw_fd();
-    send(
-        fd,
-        &message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]),
-        MsgFlags::empty(),
-    )?;
-    let (mut buffer, mut deletions) = (vec![0; 64 * 1024], Vec::new());
-    'dump: loop {
-        let length = recv(fd, &mut buffer, MsgFlags::empty())?;
-        let mut rest = &buffer[..length];
-        while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
-            match i32::from(u16::from_ne_bytes([e, f])) {
-                libc::NLMSG_DONE => break 'dump,
-                libc::NLMSG_ERROR => {
-                    return Err(io::Error::other("the kernel refused to list its flows"));
-                }
-                _ => {}
+/// Dumps the conntrack table, and deletes each flow for which `select` returns true.
+fn forget(mut select: impl FnMut(&[u8]) -> bool) -> io::Result<()> {
+    let netlink = Netlink::open()?;
+    let mut deletions = Vec::new();
+    netlink.dump(|family, flow| {
+        if let Some(tuple) = attribute(flow, TUPLE_ORIGINAL).filter(|_| select(flow)) {
+            let mut key = encode(TUPLE_ORIGINAL | NESTED, tuple);
+            if let Some(zone) = attribute(flow, ZONE) {
+                key.extend(encode(ZONE, zone));
             }
-            let length = u32::from_ne_bytes([a, b, c, d]) as usize;
-            let flow = rest
-                .get(HEADERS..length)
-                .ok_or(io::ErrorKind::InvalidData)?;
-            if let Some(tuple) = select(flow) {
-                let head = [
-                    (tuple.len() as u16 + 4).to_ne_bytes(),
-                    (TUPLE_ORIGINAL | NESTED).to_ne_bytes(),
-                ];
-                let family = rest[HEADERS - 4];
-                deletions.push(message(
-                    DELETE,
-                    0,
-                    family,
-                    &[head.as_flattened(), tuple].concat(),
-                ));
-            }
-            rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+            deletions.push((family, key));
         }
-    }
-    for deletion in deletions {
-        send(fd, &deletion, MsgFlags::empty())?;
+    })?;
+    for (family, key) in deletions {
+        netlink.delete(family, &key)?;
     }
     Ok(())
 }
 
-/// Returns the original tuple of a UDP flow whose backend is no longer an endpoint of its
-/// destination.
-fn stale<'a>(flow: &'a [u8], routes: &UdpRoutes) -> Option<&'a [u8]> {
-    let original = attribute(flow, TUPLE_ORIGINAL)?;
-    let to = socket_address(original, libc::IPPROTO_UDP, DESTINATION)?;
-    let endpoints = routes.get(&to).or_else(|| {
-        routes.get(&SocketAddr::new(
-            Family::of(to.ip()).unspecified(),
-            to.port(),
-        ))
-    })?;
-    let endpoint = socket_address(attribute(flow, TUPLE_REPLY)?, libc::IPPROTO_UDP, SOURCE)?;
-    (!endpoints.contains(&endpoint)).then_some(original)
+struct Netlink(OwnedFd);
+
+impl Netlink {
+    fn open() -> io::Result<Self> {
+        let socket = socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            SockFlag::SOCK_CLOEXEC,
+            SockProtocol::NetlinkNetFilter,
+        )?;
+        setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(5, 0))?;
+        Ok(Self(socket))
+    }
+
+    /// Calls `visit` with the address family and the attributes of each flow, except those in
+    /// other programs' zones.
+    fn dump(&self, mut visit: impl FnMut(u8, &[u8])) -> io::Result<()> {
+        let fd = self.0.as_raw_fd();
+        let request = message(GET, libc::NLM_F_DUMP, libc::AF_UNSPEC as u8, &[]);
+        send(fd, &request, MsgFlags::empty())?;
+        let mut buffer = vec![0; 64 * 1024];
+        loop {
+            let length = recv(fd, &mut buffer, MsgFlags::empty())?;
+            let mut rest = &buffer[..length];
+            while let Some(&[a, b, c, d, e, f]) = rest.first_chunk() {
+                match i32::from(u16::from_ne_bytes([e, f])) {
+                    libc::NLMSG_DONE => return Ok(()),
+                    libc::NLMSG_ERROR => {
+                        return Err(io::Error::other("the kernel refused to list its flows"));
+                    }
+                    _ => {}
+                }
+                let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+                let flow = rest
+                    .get(HEADERS..length)
+                    .ok_or(io::ErrorKind::InvalidData)?;
+                if attribute(flow, ZONE).is_none_or(|zone| zone == udp::PARKED) {
+                    visit(rest[HEADERS - 4], flow);
+                }
+                rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
+            }
+        }
+    }
+
+    /// Deletes a flow, unless it has expired. `key` must have a tuple, or the kernel deletes all flows.
+    fn delete(&self, family: u8, key: &[u8]) -> io::Result<()> {
+        match self.request(DELETE, 0, family, key) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    fn request(&self, kind: u16, flags: i32, family: u8, attributes: &[u8]) -> io::Result<()> {
+        let fd = self.0.as_raw_fd();
+        let request = message(kind, flags | libc::NLM_F_ACK, family, attributes);
+        send(fd, &request, MsgFlags::empty())?;
+        // The error number follows the netlink header.
+        let mut response = [0; 20];
+        recv(fd, &mut response, MsgFlags::empty())?;
+        let [.., a, b, c, d] = response;
+        match i32::from_ne_bytes([a, b, c, d]) {
+            0 => Ok(()),
+            code => Err(io::Error::from_raw_os_error(-code)),
+        }
+    }
+}
+
+fn status(flow: &[u8]) -> u32 {
+    let bits = attribute(flow, STATUS).and_then(|bits| bits.try_into().ok());
+    bits.map_or(0, u32::from_be_bytes)
+}
+
+fn tuple(flow: &[u8], direction: u16, protocol: i32) -> Option<Tuple> {
+    let tuple = attribute(flow, direction)?;
+    Some(Tuple {
+        source: socket_address(tuple, protocol, SOURCE)?,
+        destination: socket_address(tuple, protocol, DESTINATION)?,
+    })
+}
+
+fn encode(kind: u16, value: &[u8]) -> Vec<u8> {
+    let length = (value.len() + 4) as u16;
+    let mut bytes = [&length.to_ne_bytes()[..], &kind.to_ne_bytes(), value].concat();
+    bytes.resize(bytes.len().next_multiple_of(4), 0);
+    bytes
 }
 
 fn socket_address(
@@ -250,7 +288,7 @@ mod tests {
                 let count = std::cell::Cell::new(0);
                 forget(|_| {
                     count.set(count.get() + 1);
-                    None
+                    false
                 })
                 .unwrap();
                 count.get()

@@ -66,13 +66,13 @@ pub(super) fn by_port<'a>(slices: impl Iterator<Item = &'a EndpointSlice>) -> Sl
     all
 }
 
-/// Returns the endpoints of one port that are ready, or terminating but still serving. Those on
-/// unreachable nodes are used only if there are no others.
+/// Returns the endpoints of one port that are ready, or terminating but still serving: those to use,
+/// and those to avoid. An endpoint on an unreachable node is avoided, unless there are no others.
 pub(crate) fn serving(
     slices: &[(&EndpointSlice, u16)],
     machine: &Machine,
     family: Family,
-) -> Vec<Endpoint> {
+) -> [Vec<Endpoint>; 2] {
     let mut chosen = Vec::new();
     let mut unreachable = Vec::new();
     for &(slice, number) in slices {
@@ -113,11 +113,13 @@ pub(crate) fn serving(
         }
     }
     if chosen.is_empty() {
-        chosen = unreachable;
+        chosen = std::mem::take(&mut unreachable);
     }
-    chosen.sort();
-    chosen.dedup();
-    chosen
+    [chosen, unreachable].map(|mut endpoints| {
+        endpoints.sort();
+        endpoints.dedup();
+        endpoints
+    })
 }
 
 /// Picks the endpoints that receive traffic. The traffic policy `Local` is a hard filter. Among the

@@ -6,7 +6,7 @@ use caravel_net::{Family, Port};
 
 use super::machine::Machine;
 use super::picker::{label, translate};
-use super::ruleset::{RuleSet, Shared};
+use super::ruleset::{RuleSet, Shared, UdpEndpoints};
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostPort {
@@ -27,7 +27,11 @@ pub(super) fn compile(ports: &[HostPort], machine: &Machine, family: Family) -> 
         let chain = format!("host/{protocol}/{number}/{}", label(*pod));
         if protocol == "udp" {
             let to = SocketAddr::new(host_ip.unwrap_or(family.unspecified()), number);
-            rules.udp.insert(to, std::sync::Arc::new([*pod].into()));
+            let endpoints = UdpEndpoints {
+                usable: [*pod].into(),
+                ..UdpEndpoints::default()
+            };
+            rules.udp.insert(to, endpoints.into());
         }
         rules.shared.insert(Shared::Hairpin(pod.ip()));
         rules

@@ -33,7 +33,7 @@ impl Firewall for Nft {
     }
 
     fn forget_stale(&mut self, routes: &super::UdpRoutes) -> std::io::Result<()> {
-        super::conntrack::forget_stale(routes)
+        super::conntrack::udp::reconcile(routes)
     }
 
     fn present(&mut self, family: Family) -> Result<bool, FirewallError> {

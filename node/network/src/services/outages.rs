@@ -1,4 +1,10 @@
-//! Decides when the TCP connections to an unreachable node's pods are redirected or reset. Pure.
+//! Decides when the TCP connections to an unreachable node's pods are sampled, redirected or reset. Pure.
+
+#[cfg(test)]
+mod flow_tests;
+pub(super) mod last_endpoints;
+pub(super) mod lost;
+pub(super) mod traffic;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -13,24 +19,28 @@ const REDIRECT_FOR: Duration = Duration::from_secs(120);
 /// When to verify connections after a node has returned. A rebooted machine needs time to give its
 /// pods their addresses again.
 const VERIFY_AFTER: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
+/// The minimum time between two samples, each of which dumps the conntrack table.
+const MIN_PERIOD: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Action {
+pub(super) enum Action {
     /// Deletes the conntrack entries of unanswered SYNs, so that a retransmission picks a new
     /// endpoint.
     Redirect,
-    /// Resets the open connections. It happens only once per outage, so later connections work if
-    /// only the probes are blocked.
+    /// Samples the packet counters of the connections. It accompanies the next two actions.
+    Sample,
+    /// Resets the silent connections whose client has another endpoint to connect to.
     Reset,
+    /// Resets all silent connections, because the Node was deleted.
+    ResetAll,
     /// Makes each client send a segment, to which a pod that has lost the connection replies with a
     /// reset.
     Verify,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
-    Waiting,
-    Reset,
+    Unreachable,
     Returned { verified: usize },
 }
 
@@ -45,17 +55,13 @@ struct Outage {
 pub(super) type Ranges = BTreeMap<String, Vec<IpNet>>;
 
 #[derive(Default)]
-pub struct Outages {
+pub(super) struct Outages {
     nodes: BTreeMap<String, Outage>,
     owes_redirect: bool,
-    last_redirect: Option<Instant>,
+    last_sample: Option<Instant>,
 }
 
 impl Outages {
-    /// The interval at which to call `plan` while [`Self::is_waiting`]. It is also the minimum time
-    /// between redirects, each of which dumps the conntrack table.
-    pub const PERIOD: Duration = Duration::from_secs(1);
-
     /// Returns the nodes for each action that is due. `ranges_of` returns `None` for a deleted Node.
     pub fn plan(
         &mut self,
@@ -65,26 +71,25 @@ impl Outages {
         now: Instant,
     ) -> BTreeMap<Action, Ranges> {
         for node in unreachable {
-            if matches!(
-                self.nodes.get(node).map(|outage| outage.phase),
-                None | Some(Phase::Returned { .. })
-            ) {
+            let known = self.nodes.get(node);
+            if known.is_none_or(|outage| outage.phase != Phase::Unreachable) {
                 let outage = Outage {
-                    phase: Phase::Waiting,
+                    phase: Phase::Unreachable,
                     since: now,
                     ranges: ranges_of(node).unwrap_or_default(),
                 };
                 self.nodes.insert(node.clone(), outage);
             }
         }
-        self.owes_redirect |= has_new_rules && !unreachable.is_empty();
-        let redirects = self.owes_redirect
-            && self
-                .last_redirect
-                .is_none_or(|last| now >= last + Self::PERIOD);
-        if redirects {
-            self.owes_redirect = false;
-            self.last_redirect = Some(now);
+        let is_recent = |node: &String| now < self.nodes[node].since + REDIRECT_FOR;
+        self.owes_redirect =
+            (self.owes_redirect || has_new_rules) && unreachable.iter().any(is_recent);
+        let next_sample = self.last_sample.zip(self.period(now));
+        let samples = !unreachable.is_empty()
+            && next_sample.is_none_or(|(last, period)| now >= last + period);
+        let redirects = samples && std::mem::take(&mut self.owes_redirect);
+        if samples {
+            self.last_sample = Some(now);
         }
         let mut plan = BTreeMap::<_, Ranges>::new();
         self.nodes.retain(|node, outage| {
@@ -93,50 +98,55 @@ impl Outages {
                 since,
                 ranges,
             } = outage;
-            let mut add = |action| {
-                plan.entry(action)
-                    .or_default()
-                    .insert(node.clone(), ranges.clone())
+            let mut add = |action, is_due: bool| {
+                if is_due {
+                    let nodes = plan.entry(action).or_default();
+                    nodes.insert(node.clone(), ranges.clone());
+                }
             };
-            let is_unreachable = unreachable.contains(node);
-            if redirects && is_unreachable && now < *since + REDIRECT_FOR {
-                add(Action::Redirect);
-            }
             match phase {
-                Phase::Reset => return is_unreachable,
-                Phase::Waiting if !is_unreachable && ranges_of(node).is_some() => {
+                Phase::Unreachable if unreachable.contains(node) => {
+                    add(Action::Redirect, redirects && now < *since + REDIRECT_FOR);
+                    add(Action::Sample, samples);
+                    add(Action::Reset, samples && now >= *since + RESET_AFTER);
+                }
+                Phase::Unreachable if ranges_of(node).is_none() => {
+                    add(Action::Sample, true);
+                    add(Action::ResetAll, true);
+                    return false;
+                }
+                Phase::Unreachable => {
                     *phase = Phase::Returned { verified: 0 };
                     *since = now;
                 }
-                Phase::Waiting if !is_unreachable || now >= *since + RESET_AFTER => {
-                    add(Action::Reset);
-                    *phase = Phase::Reset;
-                    return is_unreachable;
-                }
                 Phase::Returned { verified } if now >= *since + VERIFY_AFTER[*verified] => {
-                    add(Action::Verify);
+                    add(Action::Verify, true);
                     *verified += 1;
                     return *verified < VERIFY_AFTER.len();
                 }
-                Phase::Waiting | Phase::Returned { .. } => {}
+                Phase::Returned { .. } => {}
             }
             true
         });
         plan
     }
 
-    pub fn is_waiting(&self) -> bool {
-        self.owes_redirect
-            || self
-                .nodes
-                .values()
-                .any(|outage| !matches!(outage.phase, Phase::Reset))
+    /// Returns the interval at which to call `plan`, unless nothing is left to do. It grows with
+    /// the age of the latest outage.
+    pub fn period(&self, now: Instant) -> Option<Duration> {
+        let period = |outage: &Outage| match (now - outage.since).as_secs() {
+            _ if self.owes_redirect => MIN_PERIOD,
+            0..15 => MIN_PERIOD,
+            15..600 => Duration::from_secs(10),
+            _ => Duration::from_secs(60),
+        };
+        self.nodes.values().map(period).min()
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::Action::{Redirect, Reset, Verify};
+    use super::Action::{Redirect, Reset, ResetAll, Sample, Verify};
     use super::*;
 
     #[test]
@@ -151,43 +161,47 @@ mod tests {
             now,
         );
         let plan = outages.plan(&BTreeSet::new(), |_| None, false, now);
-        assert_eq!(plan[&Reset]["two"], ranges);
+        assert_eq!(plan[&ResetAll]["two"], ranges);
     }
 
     #[test]
-    fn only_a_long_outage_resets_connections_and_only_once() {
+    fn only_a_long_outage_resets_connections() {
         // Columns: the time in seconds, whether the node is unreachable, whether the rules changed,
-        // the expected actions, and whether more are to come.
+        // the expected actions, and the seconds until the next call.
         #[rustfmt::skip] // a table
         let steps = [
-            (0, false, true, &[][..], false),
-            (1, true, true, &[Redirect], true),
-            (1, true, true, &[], true),
-            (2, true, false, &[Redirect], true),
-            (8, false, true, &[], true),
-            (13, false, false, &[Verify], true),
-            (38, false, false, &[Verify], false),
-            (40, true, false, &[], true),
-            (41, false, false, &[], true),
-            (42, true, false, &[], true),
-            (49, true, false, &[], true),
-            (50, true, false, &[Reset], false),
-            (90, true, true, &[Redirect], false),
-            (200, true, true, &[], false),
-            (201, false, true, &[], false),
+            (0, false, true, &[][..], None),
+            (1, true, true, &[Redirect, Sample], Some(1)),
+            (1, true, true, &[], Some(1)),
+            (2, true, false, &[Redirect, Sample], Some(1)),
+            (8, false, true, &[], Some(1)),
+            (13, false, false, &[Verify], Some(1)),
+            (38, false, false, &[Verify], None),
+            (40, true, false, &[Sample], Some(1)),
+            (41, false, false, &[], Some(1)),
+            (42, true, false, &[Sample], Some(1)),
+            (49, true, false, &[Sample], Some(1)),
+            (50, true, false, &[Sample, Reset], Some(1)),
+            (58, true, false, &[], Some(10)),
+            (59, true, true, &[Redirect, Sample, Reset], Some(10)),
+            (200, true, false, &[Sample, Reset], Some(10)),
+            (202, true, true, &[], Some(10)),
+            (700, true, false, &[Sample, Reset], Some(60)),
+            (701, false, true, &[], Some(1)),
+            (706, false, false, &[Verify], Some(1)),
         ];
         let start = Instant::now();
         let mut outages = Outages::default();
-        for (second, is_unreachable, has_new_rules, actions, is_waiting) in steps {
+        for (second, is_unreachable, has_new_rules, actions, period) in steps {
+            let now = start + Duration::from_secs(second);
             let nodes = BTreeSet::from_iter(is_unreachable.then(|| "two".to_owned()));
-            let plan = outages.plan(
-                &nodes,
-                |_| Some(Vec::new()),
-                has_new_rules,
-                start + Duration::from_secs(second),
-            );
+            let plan = outages.plan(&nodes, |_| Some(Vec::new()), has_new_rules, now);
             assert_eq!(Vec::from_iter(plan.into_keys()), actions, "{second}");
-            assert_eq!(outages.is_waiting(), is_waiting, "{second}");
+            assert_eq!(
+                outages.period(now),
+                period.map(Duration::from_secs),
+                "{second}"
+            );
         }
     }
 }

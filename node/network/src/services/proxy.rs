@@ -83,7 +83,7 @@ impl<F: Firewall> ServiceProxy<F> {
         if !udp.is_empty()
             && let Err(error) = self.firewall.forget_stale(&udp)
         {
-            tracing::warn!(%error, "UDP flows to former endpoints not removed");
+            tracing::warn!(%error, "UDP flows may not have followed their endpoints");
         }
         self.tables = tables;
         self.problems = problems;

@@ -5,100 +5,155 @@
 //! entry has been deleted, so the ACK counts as a new flow, and the rule for the set `lost` rejects
 //! it with a valid reset.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use caravel_net::Family;
 use ipnet::IpNet;
+use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use super::conntrack::{self, TcpFlow, TcpState, Tuple};
-use super::outages::{Action, Ranges};
+use super::conntrack::{self, TcpState, Tuple};
+use super::outages::last_endpoints::LastEndpoints;
+use super::outages::lost::LostPods;
+use super::outages::traffic::{Sample, Traffic};
+use super::outages::{Action, Outages, Ranges};
 use super::{Catalog, Firewall as _, Machine, Nft, RuleDiff};
 use crate::raw;
 use crate::syntax::Syntax as _;
 
-/// The pods on a set of unreachable nodes.
-pub struct LostPods {
-    ranges: Vec<IpNet>,
-    /// Pairs of a cluster IP and a lost endpoint of its Service. The endpoint's IP alone proves
-    /// nothing, because a tenant can list any address under any node.
-    endpoints: BTreeSet<(IpAddr, IpAddr)>,
+/// The inputs of [`Connections::release`].
+pub struct Cluster<'a> {
+    pub catalog: &'a Catalog,
+    pub machine: &'a Machine,
+    /// Returns a node's pod ranges, or `None` if the Node was deleted.
+    pub ranges_of: &'a dyn Fn(&str) -> Option<Vec<IpNet>>,
+    /// Returns all EndpointSlices. The catalog lacks those of headless Services.
+    pub slices: &'a dyn Fn() -> Vec<Arc<EndpointSlice>>,
 }
 
-impl LostPods {
-    pub fn new(nodes: &Ranges, catalog: &Catalog, machine: &Machine) -> Self {
-        let mut endpoints = BTreeSet::new();
-        for inputs in catalog.all.values() {
-            let spec = inputs.service.iter().flat_map(|service| &service.spec);
-            let cluster_ips = spec.flat_map(|spec| spec.cluster_ips.iter().flatten());
-            for cluster_ip in cluster_ips.filter_map(|ip| ip.parse().ok()) {
-                let lost = inputs.endpoints(Family::of(cluster_ip)).filter(|endpoint| {
-                    endpoint
-                        .node_name
-                        .as_ref()
-                        .is_some_and(|node| nodes.contains_key(node))
-                });
-                endpoints.extend(lost.filter_map(|endpoint| {
-                    Some((cluster_ip, endpoint.addresses.first()?.parse().ok()?))
-                }));
+#[derive(Default)]
+pub struct Released {
+    /// The unreachable nodes with whose pods packets pass in both directions.
+    pub alive: BTreeSet<String>,
+    /// Whether the table `caravel` was changed.
+    pub has_changed_table: bool,
+}
+
+/// The connections with the pods of unreachable nodes.
+#[derive(Default)]
+pub struct Connections {
+    outages: Outages,
+    traffic: Traffic,
+}
+
+impl Connections {
+    /// Returns the interval at which to call [`Self::release`], unless nothing is left to do.
+    pub fn period(&self) -> Option<Duration> {
+        self.outages.period(Instant::now())
+    }
+
+    /// Takes the actions that are due. The rules must already avoid the unreachable nodes.
+    pub fn release(&mut self, cluster: &Cluster<'_>, has_new_rules: bool) -> Released {
+        let unreachable = &cluster.machine.unreachable_nodes;
+        let plan = self.outages.plan(
+            unreachable,
+            cluster.ranges_of,
+            has_new_rules,
+            Instant::now(),
+        );
+        let mut released = Released::default();
+        for (&action, nodes) in &plan {
+            let lost = || LostPods::new(nodes, cluster.catalog, cluster.machine);
+            let result = match action {
+                Action::Redirect => redirect(&lost()),
+                Action::Sample => self.sample(&lost(), nodes).and_then(|sample| {
+                    let doomed = to_reset(&sample, &plan, cluster);
+                    released.alive = sample.alive;
+                    released.has_changed_table = !doomed.is_empty();
+                    reset(&doomed)
+                }),
+                Action::Reset | Action::ResetAll => Ok(()),
+                Action::Verify => verify(&lost()),
+            };
+            if let Err(error) = result {
+                tracing::warn!(%error, ?action, "connections to unreachable nodes may hang");
             }
         }
-        let is_remote = |range: &IpNet| {
-            let own = machine.gateway(Family::of(range.addr()));
-            machine.cluster_cidr.iter().any(|all| all.contains(range))
-                && own.is_some_and(|own| !range.contains(&own))
-        };
-        Self {
-            ranges: nodes
-                .values()
-                .flatten()
-                .copied()
-                .filter(is_remote)
-                .collect(),
-            endpoints,
-        }
+        self.traffic.retain(unreachable);
+        released
     }
 
-    /// Applies the action, and returns the number of affected connections. A reset changes the
-    /// table `caravel`.
-    pub fn apply(&self, action: Action) -> io::Result<usize> {
-        let state = match action {
-            Action::Redirect => TcpState::Connecting,
-            Action::Reset | Action::Verify => TcpState::Open,
-        };
-        let mut survivors = Vec::new();
+    fn sample(&mut self, lost: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
+        let mut sample = Sample::default();
         conntrack::forget_tcp(|flow| {
-            let survivor = self.survivor(flow).filter(|_| flow.state == state);
-            survivors.extend(survivor);
-            survivor.is_some() && action == Action::Redirect
+            self.traffic.visit(flow, lost, &mut sample);
+            false
         })?;
-        if action == Action::Reset && !survivors.is_empty() {
-            // Add the rule first, or a retransmission would recreate the conntrack entry.
-            Nft.apply(&rejection(&survivors))
-                .map_err(io::Error::other)?;
-            conntrack::forget_tcp(|flow| flow.state == state && self.survivor(flow).is_some())?;
-        }
-        if action != Action::Redirect {
-            challenge(&survivors)?;
-        }
-        Ok(survivors.len())
+        self.traffic.finish(nodes.keys().cloned(), &mut sample);
+        Ok(sample)
     }
+}
 
-    /// If one end of the flow is a lost pod, returns the tuple with which the other end sends.
-    fn survivor(&self, flow: &TcpFlow) -> Option<Tuple> {
-        let is_lost = |ip: IpAddr| self.ranges.iter().any(|range| range.contains(&ip));
-        let server = flow.reply.source.ip();
-        if is_lost(server)
-            || self
-                .endpoints
-                .contains(&(flow.original.destination.ip(), server))
-        {
-            Some(flow.original)
-        } else {
-            is_lost(flow.original.source.ip()).then_some(flow.reply)
-        }
+/// Returns the original tuple and the surviving end's tuple of each connection to reset.
+fn to_reset(
+    sample: &Sample,
+    plan: &BTreeMap<Action, Ranges>,
+    cluster: &Cluster<'_>,
+) -> Vec<(Tuple, Tuple)> {
+    let is_due = |action, node: &str| {
+        plan.get(&action)
+            .is_some_and(|nodes| nodes.contains_key(node))
+    };
+    let mut due = Vec::from_iter(&sample.silent);
+    due.retain(|(_, end)| is_due(Action::Reset, &end.node) || is_due(Action::ResetAll, &end.node));
+    if due.is_empty() {
+        return Vec::new();
     }
+    let servers = due.iter().map(|(flow, _)| flow.reply.source.ip()).collect();
+    let last = LastEndpoints::new(
+        &servers,
+        &(cluster.slices)(),
+        cluster.catalog,
+        cluster.machine,
+    );
+    due.retain(|(flow, end)| is_due(Action::ResetAll, &end.node) || !last.contains(flow));
+    let tuples = due
+        .iter()
+        .map(|(flow, end)| (flow.original, end.survivor(flow)));
+    tuples.collect()
+}
+
+fn redirect(lost: &LostPods) -> io::Result<()> {
+    conntrack::forget_tcp(|flow| flow.state == TcpState::Connecting && lost.end(flow).is_some())
+}
+
+fn reset(connections: &[(Tuple, Tuple)]) -> io::Result<()> {
+    if connections.is_empty() {
+        return Ok(());
+    }
+    let (originals, survivors): (HashSet<Tuple>, Vec<Tuple>) = connections.iter().copied().unzip();
+    // Add the rule first, or a retransmission would recreate the conntrack entry.
+    Nft.apply(&rejection(&survivors))
+        .map_err(io::Error::other)?;
+    conntrack::forget_tcp(|flow| originals.contains(&flow.original))?;
+    tracing::info!(
+        count = survivors.len(),
+        "reset connections to unreachable nodes"
+    );
+    challenge(&survivors)
+}
+
+fn verify(lost: &LostPods) -> io::Result<()> {
+    let mut survivors = Vec::new();
+    conntrack::forget_tcp(|flow| {
+        let end = lost.end(flow).filter(|_| flow.state == TcpState::Open);
+        survivors.extend(end.map(|end| end.survivor(flow)));
+        false
+    })?;
+    challenge(&survivors)
 }
 
 fn rejection(survivors: &[Tuple]) -> RuleDiff {
@@ -155,43 +210,4 @@ fn syn_ack(from: SocketAddr, to: SocketAddr) -> Vec<u8> {
         SocketAddr::V6(_) => &[0x60, 0, 0, 0, 0, LENGTH, TCP, HOPS],
     };
     [header, &addresses, &segment].concat()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_connections_with_a_lost_pod_have_a_survivor() {
-        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
-        let lost = LostPods {
-            ranges: vec!["10.42.2.0/24".parse().unwrap()],
-            endpoints: [(ip("10.43.0.5"), ip("192.0.2.2"))].into(),
-        };
-        #[rustfmt::skip] // a table
-        let cases = [
-            ("through a Service", "10.42.1.2", "10.43.0.6", "10.42.2.2", Some("10.42.1.2")),
-            ("from the lost pod", "10.42.2.2", "10.42.1.3", "10.42.1.3", Some("10.42.1.3")),
-            ("a living endpoint", "10.42.1.2", "10.43.0.5", "10.42.3.2", None),
-            ("a hostNetwork endpoint", "10.42.1.2", "10.43.0.5", "192.0.2.2", Some("10.42.1.2")),
-            ("listed only by another Service", "10.42.1.2", "10.43.0.6", "192.0.2.2", None),
-            ("between the machines", "192.0.2.1", "192.0.2.2", "192.0.2.2", None),
-        ];
-        let tuple = |source, destination| Tuple {
-            source: (ip(source), 1).into(),
-            destination: (ip(destination), 1).into(),
-        };
-        for (case, client, dialed, server, expected) in cases {
-            let flow = TcpFlow {
-                original: tuple(client, dialed),
-                reply: tuple(server, client),
-                state: TcpState::Open,
-            };
-            assert_eq!(
-                lost.survivor(&flow).map(|tuple| tuple.source.ip()),
-                expected.map(ip),
-                "{case}"
-            );
-        }
-    }
 }

@@ -5,7 +5,14 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 /// The endpoints of each UDP destination. A node port has the unspecified address.
-pub type UdpRoutes = BTreeMap<SocketAddr, Arc<BTreeSet<SocketAddr>>>;
+pub type UdpRoutes = BTreeMap<SocketAddr, Arc<UdpEndpoints>>;
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct UdpEndpoints {
+    pub(super) usable: BTreeSet<SocketAddr>,
+    /// The endpoints on unreachable nodes, if there are others.
+    pub(super) avoided: BTreeSet<SocketAddr>,
+}
 
 /// Why a Service has an address and port. If several Services claim the same, the earlier variant
 /// wins.

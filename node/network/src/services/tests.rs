@@ -11,7 +11,7 @@ use super::{DnsPorts, Firewall, HostPort, Machine, Nft, Occupied, ServiceProxy};
 
 mod limits;
 
-fn machine() -> Machine {
+pub(super) fn machine() -> Machine {
     Machine {
         node: "one".into(),
         masquerades_pods: true,
@@ -58,7 +58,7 @@ fn machine() -> Machine {
 }
 
 /// `more` adds to the spec, or replaces parts of it.
-fn service(name: &str, more: Value) -> Value {
+pub(super) fn service(name: &str, more: Value) -> Value {
     let mut spec = json!({"clusterIP": "10.43.0.5", "ports": [{"port": 80}]});
     spec.as_object_mut()
         .unwrap()
@@ -76,7 +76,7 @@ fn balancer(reason: &str, ips: &[&str], more: Value) -> Value {
 }
 
 /// An address in 10.42.1.0/24 or fd42:0:0:1::/64 is on this node. With a `-` it terminates and still serves.
-fn slice(service: &str, addresses: &[&str]) -> Value {
+pub(super) fn slice(service: &str, addresses: &[&str]) -> Value {
     let endpoint = |written: &&str| {
         let ip = written.trim_start_matches('-');
         let node = if ip.contains(".1.") || ip.contains(":1:") {
@@ -207,6 +207,28 @@ fn endpoints_on_an_unreachable_node_are_used_only_as_the_last() {
         proxy.sync(&machine(), &[]).unwrap();
         assert_eq!(proxy.firewall, before, "{listed:?}");
     }
+}
+
+#[test]
+fn a_sticky_client_of_an_unreachable_node_gets_a_substitute_and_keeps_its_endpoint() {
+    let mut proxy = ServiceProxy::new(FakeFirewall::default());
+    let sticky = service("a", json!({"sessionAffinity": "ClientIP"}));
+    let endpoints = slice("a", &["10.42.1.2", "10.42.2.2"]);
+    sync(&mut proxy, &[sticky, endpoints], &[]);
+    let before = proxy.firewall.clone();
+    let cut_off = Machine {
+        unreachable_nodes: Arc::new(["two".to_owned()].into()),
+        ..machine()
+    };
+    proxy.sync(&cut_off, &[]).unwrap();
+    let maps = &proxy.firewall.tables["ip"].maps;
+    assert_eq!(
+        maps["sticky"]["tcp . 10.43.0.5 . 80 . 10.42.2.2"],
+        "10.42.1.2 . 8080"
+    );
+    assert_eq!(Vec::from_iter(maps["draw/1"].values()), ["10.42.1.2"]);
+    proxy.sync(&machine(), &[]).unwrap();
+    assert_eq!(proxy.firewall, before);
 }
 
 fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {

@@ -1,0 +1,103 @@
+//! Decides what to report about the peers that are Ready, and yet do not answer this node's probes. Pure.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+pub(super) const REASON: &str = "PeerProbesFailing";
+const PERIOD: Duration = Duration::from_secs(2);
+/// A dead node is NotReady before this time has passed, and a new one has been probed.
+const REPORT_AFTER: Duration = Duration::from_secs(60);
+const MAX_NAMES: usize = 5;
+const REMEDY: &str = "check the pod network with `caravel doctor --network`, and allow ICMP echo or TCP port 9 \
+    between the nodes, or set disable-peer-probes";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Silence {
+    /// The peer counts as unreachable.
+    Avoided,
+    /// The peer does not count as unreachable, so its death would not be noticed.
+    Blocked,
+}
+
+#[derive(Default)]
+pub(super) struct Report {
+    silent_since: BTreeMap<String, Instant>,
+    last_update: Option<Instant>,
+}
+
+impl Report {
+    /// Returns the messages with their remedies, or `None` if no update is due.
+    pub fn update(
+        &mut self,
+        silent: impl FnOnce() -> BTreeMap<String, Silence>,
+        now: Instant,
+    ) -> Option<Vec<(String, String)>> {
+        if self.last_update.is_some_and(|last| now < last + PERIOD) {
+            return None;
+        }
+        self.last_update = Some(now);
+        let mut lasting = silent();
+        self.silent_since
+            .retain(|node, _| lasting.contains_key(node));
+        lasting.retain(|node, _| {
+            now >= *self.silent_since.entry(node.clone()).or_insert(now) + REPORT_AFTER
+        });
+        let effects = [
+            (Silence::Avoided, "its Services avoid their pods"),
+            (
+                Silence::Blocked,
+                "its traffic would leave them only at NotReady",
+            ),
+        ];
+        let mut messages = Vec::new();
+        for (kind, effect) in effects {
+            let nodes = lasting.iter().filter(|(_, silence)| **silence == kind);
+            let mut names = Vec::from_iter(nodes.map(|(name, _)| name.as_str()));
+            if names.len() > MAX_NAMES {
+                names.truncate(MAX_NAMES);
+                names.push("and more");
+            }
+            if !names.is_empty() {
+                let names = names.join(", ");
+                let message =
+                    format!("Ready nodes do not answer this node's probes, so {effect} ({names})");
+                messages.push((message, REMEDY.to_owned()));
+            }
+        }
+        Some(messages)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Silence::{Avoided, Blocked};
+    use super::*;
+
+    #[test]
+    fn a_ready_peer_is_reported_after_a_minute_of_silence() {
+        #[rustfmt::skip] // a table
+        let steps = [
+            (0, Some(Avoided), ""),
+            (50, None, ""),
+            (70, Some(Avoided), ""),
+            (120, Some(Avoided), ""),
+            (130, Some(Avoided), "its Services avoid their pods (two)"),
+            (140, Some(Blocked), "its traffic would leave them only at NotReady (two)"),
+            (150, None, ""),
+        ];
+        let start = Instant::now();
+        let mut report = Report::default();
+        for (second, silence, expected) in steps {
+            let silent = || BTreeMap::from_iter(silence.map(|silence| ("two".to_owned(), silence)));
+            let messages = report
+                .update(silent, start + Duration::from_secs(second))
+                .unwrap();
+            let effect = messages
+                .first()
+                .and_then(|(text, _)| text.split(" so ").nth(1));
+            assert_eq!(effect.unwrap_or_default(), expected, "{second}");
+        }
+    }
+}

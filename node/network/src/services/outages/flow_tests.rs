@@ -1,0 +1,174 @@
+//! Tests which connections are reset, and which show that their node is alive.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use serde_json::{from_value, json};
+
+use super::last_endpoints::LastEndpoints;
+use super::lost::{LostEnd, LostPods};
+use super::traffic::{Sample, Traffic};
+use crate::services::conntrack::{TcpFlow, TcpState, Tuple};
+use crate::services::tests::{machine, service, slice};
+use crate::services::{Catalog, Machine};
+
+fn ip(text: &str) -> IpAddr {
+    text.parse().unwrap()
+}
+
+fn flow(client: &str, dialed: &str, server: &str) -> TcpFlow {
+    let tuple = |source, destination| Tuple {
+        source: (ip(source), 1).into(),
+        destination: (ip(destination), 1).into(),
+    };
+    TcpFlow {
+        original: tuple(client, dialed),
+        reply: tuple(server, client),
+        state: TcpState::Open,
+        is_assured: true,
+        packets: [Some(1); 2],
+    }
+}
+
+fn lost() -> LostPods {
+    let host_network = LostEnd {
+        node: "two".into(),
+        is_server: true,
+        is_evidence: false,
+    };
+    LostPods {
+        ranges: vec![("10.42.2.0/24".parse().unwrap(), "two".into())],
+        endpoints: [((ip("10.43.0.5"), ip("192.0.2.2")), host_network)].into(),
+    }
+}
+
+#[test]
+fn only_connections_with_a_lost_pod_have_a_survivor() {
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("through a Service", "10.42.1.2", "10.43.0.6", "10.42.2.2", Some("10.42.1.2")),
+        ("from the lost pod", "10.42.2.2", "10.42.1.3", "10.42.1.3", Some("10.42.1.3")),
+        ("a living endpoint", "10.42.1.2", "10.43.0.5", "10.42.3.2", None),
+        ("a hostNetwork endpoint", "10.42.1.2", "10.43.0.5", "192.0.2.2", Some("10.42.1.2")),
+        ("listed only by another Service", "10.42.1.2", "10.43.0.6", "192.0.2.2", None),
+        ("between the machines", "192.0.2.1", "192.0.2.2", "192.0.2.2", None),
+    ];
+    for (case, client, dialed, server, expected) in cases {
+        let flow = flow(client, dialed, server);
+        let survivor = lost().end(&flow).map(|end| end.survivor(&flow).source.ip());
+        assert_eq!(survivor, expected.map(ip), "{case}");
+    }
+}
+
+#[test]
+fn any_packet_prevents_resets_and_only_an_exchange_ends_the_verdict() {
+    let idle = flow("10.42.1.9", "10.43.0.6", "10.42.2.9");
+    let pod = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let host = flow("10.42.1.2", "10.43.0.5", "192.0.2.2");
+    let unanswered = TcpFlow {
+        is_assured: false,
+        ..pod
+    };
+    // Each character is a sample: the server's packets so far, `?` without counters, or `-` while
+    // the flow does not exist. The results are the silent flows, with `idle`, and whether the node is alive.
+    #[rustfmt::skip] // a table
+    let cases = [
+        ("silence", pod, "1111111", 2, false),
+        ("one packet", pod, "1122222", 0, false),
+        ("retransmissions", pod, "12345556666666", 0, false),
+        ("a stream", pod, "123456", 0, true),
+        ("a new handshake", pod, "--1", 0, true),
+        ("a new flow without a handshake", unanswered, "--0", 1, false),
+        ("no counters", pod, "???", 1, false),
+        ("a stream from the host's network", host, "123456", 1, false),
+        ("a new handshake with the host's network", host, "--1", 1, false),
+    ];
+    for (case, flow, samples, silent, is_alive) in cases {
+        let mut traffic = Traffic::default();
+        let mut sample = Sample::default();
+        for (sent, received) in (0..).zip(samples.chars()) {
+            sample = Sample::default();
+            traffic.visit(&idle, &lost(), &mut sample);
+            if received != '-' {
+                let packets = [Some(sent), received.to_digit(10).map(u64::from)];
+                traffic.visit(&TcpFlow { packets, ..flow }, &lost(), &mut sample);
+            }
+            traffic.finish(["two".to_owned()].into_iter(), &mut sample);
+        }
+        let found = (sample.silent.len(), !sample.alive.is_empty());
+        assert_eq!(found, (silent, is_alive), "{case}");
+
+        traffic.retain(&BTreeSet::new());
+        sample = Sample::default();
+        traffic.visit(&pod, &lost(), &mut sample);
+        assert!(
+            sample.alive.is_empty() && sample.silent.is_empty(),
+            "{case}"
+        );
+    }
+}
+
+#[test]
+fn a_reused_port_says_nothing_about_the_lost_node() {
+    let old = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let idle = flow("10.42.1.9", "10.43.0.6", "10.42.2.2");
+    let elsewhere = flow("10.42.1.2", "10.43.0.6", "10.42.3.2");
+    let unanswered = TcpFlow {
+        state: TcpState::Connecting,
+        is_assured: false,
+        ..old
+    };
+    for (new, received_per_sample) in [(elsewhere, 2), (unanswered, 0)] {
+        let mut traffic = Traffic::default();
+        let mut sample = Sample::default();
+        for index in 0..9 {
+            let packets = [Some(index), Some(index * received_per_sample)];
+            let reused = if index == 0 {
+                old
+            } else {
+                TcpFlow { packets, ..new }
+            };
+            sample = Sample::default();
+            traffic.visit(&idle, &lost(), &mut sample);
+            traffic.visit(&reused, &lost(), &mut sample);
+            traffic.finish(["two".to_owned()].into_iter(), &mut sample);
+        }
+        assert_eq!((sample.silent.len(), sample.alive.len()), (1, 0));
+    }
+}
+
+#[test]
+fn a_connection_is_kept_if_its_service_has_no_other_endpoint() {
+    let machine = Machine {
+        unreachable_nodes: Arc::new(["two".to_owned()].into()),
+        ..machine()
+    };
+    let mut catalog = Catalog::default();
+    let service = service("a", json!({"clusterIPs": ["10.43.0.5"]}));
+    catalog.replace_services(vec![Arc::new(from_value(service).unwrap())]);
+    let [near, far] = ["10.42.1.2", "10.42.2.2"];
+    let through_a = flow(near, "10.43.0.5", far);
+    let direct = flow(near, far, far);
+    let inbound = flow(far, near, near);
+    // Columns: the endpoints of the Service `a`, those of a headless one, the flow, and whether it is kept.
+    #[rustfmt::skip] // a table
+    let cases = [
+        (&[far][..], &[][..], through_a, true),
+        (&[far, "10.42.2.3"], &[], through_a, true),
+        (&[far, near], &[], through_a, false),
+        (&[far, near], &[far], through_a, false),
+        (&[far, near], &[far], direct, true),
+        (&[], &[far, near], direct, false),
+        (&[], &[], direct, false),
+        (&[near, "10.42.1.3"], &[], inbound, true),
+        (&[near, far], &[], inbound, false),
+    ];
+    for (of_a, of_headless, flow, is_kept) in cases {
+        let slices = [slice("a", of_a), slice("headless", of_headless)]
+            .map(|slice| Arc::new(from_value(slice).unwrap()));
+        let servers = [flow.reply.source.ip()].into();
+        let last = LastEndpoints::new(&servers, &slices, &catalog, &machine);
+        assert_eq!(last.contains(&flow), is_kept, "{of_a:?} {of_headless:?}");
+    }
+}
