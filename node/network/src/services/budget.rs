@@ -10,6 +10,7 @@ use caravel_net::{Family, Port, balancer};
 use k8s_openapi::jiff::Timestamp;
 
 use super::catalog::{Inputs, Key, namespace};
+use super::endpoints::is_ready;
 use super::machine::Machine;
 use super::{frontends, reserved, sources};
 
@@ -26,12 +27,23 @@ const RANGE: usize = 8;
 const ENDPOINTS_PER_UNIT: usize = 8;
 
 /// The most endpoints of one port. `MAX_ELEMENTS` limits their total over all addresses and ports
-/// of a Service. Further endpoints are left out.
+/// of a Service. Each node leaves out other endpoints.
 const MAX_ENDPOINTS: usize = 1000;
 const MAX_ELEMENTS: usize = 100_000;
 
 pub(super) fn endpoints_of_port(ports: usize, addresses: usize) -> usize {
     (MAX_ELEMENTS / (ports * (addresses + 1)).max(1)).clamp(1, MAX_ENDPOINTS)
+}
+
+/// Returns the limit on the endpoints of one port, if the Service has more ready ones.
+pub(super) fn exceeded_limit(inputs: &Inputs, machine: &Machine, family: Family) -> Option<usize> {
+    let service = inputs.service.as_deref()?;
+    let addresses = frontends::addresses(service, machine, family).len();
+    let limit = endpoints_of_port(Port::of_service(service).count(), addresses);
+    let ready = inputs
+        .endpoints(family)
+        .filter(|endpoint| is_ready(endpoint));
+    (addresses > 0 && machine.proxies_services && ready.count() > limit).then_some(limit)
 }
 
 /// Estimates the cost of a Service. It is 0 if the Service gets no rules.

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use k8s_openapi::api::core::v1::ServiceSpec;
 
 use super::catalog::{Inputs, namespace};
-use super::endpoints::{Endpoint, by_port, choose, serving};
+use super::endpoints::{Endpoint, by_port, choose, keep_share, serving};
 use super::machine::Machine;
 use super::picker::Picker;
 use super::ruleset::{Role, RuleSet, Shared, Sticky, UdpEndpoints};
@@ -26,6 +26,7 @@ struct Builder<'a> {
     /// chain.
     chains: &'a mut BTreeMap<Vec<String>, String>,
     spec: &'a ServiceSpec,
+    node: &'a str,
     pods: IpNet,
     id: String,
     protocol: String,
@@ -101,6 +102,7 @@ pub(super) fn compile(
             rules: &mut rules,
             chains: &mut chains,
             spec,
+            node: &machine.node,
             pods,
             id: format!("{key}/{protocol}/{}", port.number),
             udp: (protocol == "udp").then(|| {
@@ -150,7 +152,7 @@ impl Builder<'_> {
             local,
             self.spec.traffic_distribution.as_deref(),
         );
-        chosen.truncate(self.max_endpoints);
+        keep_share(&mut chosen, self.max_endpoints, self.node);
         let is_sticky = self.spec.session_affinity.as_deref() == Some("ClientIP");
         if is_sticky {
             affinity::keep_distinct(&mut chosen);

@@ -1,6 +1,7 @@
 //! Selects the endpoints of a Service port that receive traffic. Pure.
 
 use std::collections::HashMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::net::SocketAddr;
 
 use caravel_net::Family;
@@ -141,4 +142,15 @@ pub(crate) fn choose<'a>(
     allowed
         .filter(|endpoint| Some(rank(endpoint)) == best)
         .collect()
+}
+
+/// Keeps at most `limit` endpoints. Each node keeps others, so that all endpoints get traffic, and
+/// it keeps the same ones when further endpoints come and go.
+pub(super) fn keep_share(endpoints: &mut Vec<&Endpoint>, limit: usize, node: &str) {
+    if endpoints.len() > limit {
+        let hasher = BuildHasherDefault::<DefaultHasher>::default();
+        endpoints.sort_by_cached_key(|endpoint| hasher.hash_one((node, endpoint.address)));
+        endpoints.truncate(limit);
+        endpoints.sort();
+    }
 }

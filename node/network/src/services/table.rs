@@ -11,7 +11,7 @@ use caravel_net::external::Record;
 use caravel_net::{Family, Port};
 use k8s_openapi::api::core::v1::Service;
 
-use super::budget::Ledger;
+use super::budget::{Ledger, exceeded_limit};
 use super::catalog::{Catalog, Inputs, Key};
 use super::compile::compile;
 use super::host_ports::{self, HostPort};
@@ -107,6 +107,8 @@ impl Table {
             let (claims, conflict) = self.claims_of(key, now(key), machine);
             gone.extend(old_claims);
             come.extend(claims);
+            let problem = self.too_many_endpoints(then(key), now(key), machine);
+            self.problems.extend(problem);
             let (reason, message, is_new) = if ledger.is_refused(key) {
                 let message = format!(
                     "The Services of this namespace are too large for node {}: this one gets no traffic there",
@@ -167,6 +169,19 @@ impl Table {
             }
         }
         (old, new)
+    }
+
+    /// Reports a Service that has just exceeded the limit on endpoints.
+    fn too_many_endpoints(&self, old: &Inputs, new: &Inputs, machine: &Machine) -> Option<Problem> {
+        let limit = exceeded_limit(new, machine, self.family)
+            .filter(|_| exceeded_limit(old, &self.machine, self.family).is_none())?;
+        Some(Problem {
+            service: new.service.clone()?,
+            reason: "TooManyEndpoints",
+            message: format!(
+                "Each node routes a port of this Service to only {limit} of its endpoints"
+            ),
+        })
     }
 
     /// Returns the Services whose rules may differ because `machine` has changed.

@@ -41,6 +41,34 @@ fn costly(host: u8, ranges: usize) -> Value {
 }
 
 #[test]
+fn beyond_the_limit_each_node_routes_to_other_endpoints() {
+    let ips =
+        Vec::from_iter((0..1500).map(|index| format!("10.42.{}.{}", 2 + index / 250, index % 250)));
+    let mut endpoints = slice("a", &Vec::from_iter(ips.iter().map(String::as_str)));
+    endpoints["metadata"]["name"] = json!("a");
+    let mut proxy = proxy(&[service("a", json!({})), endpoints]);
+    let reasons = Vec::from_iter(
+        proxy
+            .take_problems()
+            .into_iter()
+            .map(|problem| problem.reason),
+    );
+    assert_eq!(reasons, ["TooManyEndpoints"]);
+    let mut used = std::collections::BTreeSet::new();
+    for node in 0..16 {
+        let node = format!("node-{node}");
+        proxy.sync(&Machine { node, ..machine() }, &[]).unwrap();
+        assert!(proxy.take_problems().is_empty());
+        used.extend(
+            proxy.firewall.tables["ip"].maps["pick/1000"]
+                .values()
+                .cloned(),
+        );
+    }
+    assert_eq!(used.len(), 1500);
+}
+
+#[test]
 fn no_frontend_takes_a_reserved_port_or_a_pods_address() {
     #[rustfmt::skip] // a table
     let cases = [
