@@ -81,7 +81,7 @@ async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool
         // The pods of another node share its address, so an address over its share loses its oldest connection.
         let evicted = CancellationToken::new();
         if let Ok(permit) = pool.take_replacing(source.ip(), 1, evicted.clone()) {
-            let responding = respond(stream, check.borrow().clone());
+            let responding = respond(stream, source.ip(), check.borrow().clone());
             connections.spawn(async move {
                 evicted.run_until_cancelled(responding).await;
                 drop(permit);
@@ -90,19 +90,20 @@ async fn accept(listener: TcpListener, check: watch::Receiver<HealthCheck>, pool
     }
 }
 
-async fn respond(stream: TcpStream, check: HealthCheck) {
-    let status = if check.ready > 0 {
+async fn respond(stream: TcpStream, client: IpAddr, check: HealthCheck) {
+    let ready = check.ready_for(client);
+    let status = if ready > 0 {
         StatusCode::OK
     } else {
         StatusCode::SERVICE_UNAVAILABLE
     };
     let service = json!({"namespace": check.namespace, "name": check.name});
-    let body =
-        json!({"service": service, "localEndpoints": check.ready, "serviceProxyHealthy": true})
-            .to_string();
+    let body = json!({"service": service, "localEndpoints": ready, "serviceProxyHealthy": true})
+        .to_string();
     let handler = service_fn(move |_| {
         let response = Response::builder()
             .status(status)
+            .header("x-load-balancing-endpoint-weight", ready)
             .header(header::CONTENT_TYPE, "application/json");
         std::future::ready(response.body(body.clone()))
     });
@@ -125,7 +126,7 @@ mod tests {
         let check = HealthCheck {
             namespace: "ns".into(),
             name: "a".into(),
-            ready: 1,
+            ready: vec![(caravel_net::Family::V4, 1)],
         };
         let mut running = JoinSet::new();
         running.spawn(accept(listener, watch::channel(check).1, Pool::new(1)));
@@ -138,6 +139,7 @@ mod tests {
         let mut response = String::new();
         client.read_to_string(&mut response).await.unwrap();
         assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(response.contains("endpoint-weight: 1"), "{response}");
         assert!(
             silent.into_std().unwrap().peek(&mut [0]).is_ok(),
             "it is closed already"

@@ -31,8 +31,17 @@ pub struct Inputs {
 pub struct HealthCheck {
     pub namespace: String,
     pub name: String,
-    /// Ready endpoints on this node.
-    pub ready: usize,
+    /// The number of ready endpoints on this node in each IP family of the Service, the primary one first.
+    pub ready: Vec<(Family, usize)>,
+}
+
+impl HealthCheck {
+    /// Returns the count for the client's IP family, or else for the primary one.
+    pub fn ready_for(&self, client: IpAddr) -> usize {
+        let mut counts = self.ready.iter();
+        let own = counts.find(|(family, _)| family.has(client.to_canonical()));
+        own.or(self.ready.first()).map_or(0, |(_, count)| *count)
+    }
 }
 
 #[derive(Default)]
@@ -190,14 +199,21 @@ impl Catalog {
     pub fn health_checks(&self, node: &str) -> BTreeMap<u16, HealthCheck> {
         let check = |(service, inputs): (&Service, &Inputs)| {
             let port = u16::try_from(service.spec.as_ref()?.health_check_node_port?).ok()?;
-            let all = inputs.endpoints(balancer::families(service)[0]);
-            let here = all.filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
+            let count = |family| {
+                let has_ports =
+                    |slice: &&EndpointSlice| slice.ports.iter().flatten().next().is_some();
+                let slices = inputs.slices(family).filter(has_ports);
+                let all = slices.flat_map(|slice| slice.endpoints.iter().flatten());
+                let here = all.filter(|endpoint| endpoint.node_name.as_deref() == Some(node));
+                let ready = here.filter(|endpoint| super::endpoints::is_ready(endpoint));
+                // An endpoint may be in several slices.
+                let ips = BTreeSet::from_iter(ready.map(|endpoint| endpoint.addresses.first()));
+                (family, ips.len())
+            };
             let check = HealthCheck {
                 namespace: service.metadata.namespace.clone()?,
                 name: service.metadata.name.clone()?,
-                ready: here
-                    .filter(|endpoint| super::endpoints::is_ready(endpoint))
-                    .count(),
+                ready: balancer::families(service).into_iter().map(count).collect(),
             };
             (port > 0).then_some((port, check))
         };

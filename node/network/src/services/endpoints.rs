@@ -45,7 +45,7 @@ pub(super) fn is_ready(endpoint: &v1::Endpoint) -> bool {
 pub(super) fn is_draining(endpoint: &v1::Endpoint) -> bool {
     let conditions = endpoint.conditions.as_ref();
     conditions.is_some_and(|conditions| {
-        conditions.serving == Some(true) && conditions.terminating == Some(true)
+        conditions.serving != Some(false) && conditions.terminating == Some(true)
     })
 }
 
@@ -124,13 +124,14 @@ pub(crate) fn serving(
 }
 
 /// Picks the endpoints that receive traffic. The traffic policy `Local` is a hard filter. Among the
-/// rest, ready endpoints are preferred, and then those that `trafficDistribution` prefers.
+/// rest, ready endpoints are preferred, and among those the ones that `trafficDistribution` prefers.
 pub(crate) fn choose<'a>(
     all: &'a [Endpoint],
     only_local: bool,
     distribution: Option<&str>,
 ) -> Vec<&'a Endpoint> {
     let rank = |endpoint: &Endpoint| {
+        let distribution = distribution.filter(|_| endpoint.ready);
         (
             endpoint.ready,
             endpoint.local && distribution == Some("PreferSameNode"),

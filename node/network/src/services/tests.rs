@@ -245,15 +245,24 @@ fn cases() -> Vec<(&'static str, Vec<Value>, &'static str)> {
     api["metadata"]["namespace"] = json!("default");
     let mut dns = slice("a", &["10.42.1.1"]);
     dns["ports"][0]["port"] = json!(53);
+    let mut terminating = far();
+    terminating["endpoints"][0]["conditions"] = json!({"ready": false, "terminating": true});
     let node_port = json!([{"port": 80, "nodePort": 30080}]);
     let refused = "refused: tcp . 10.43.0.5 . 80 goto no-endpoint";
     let to_far = "pick/1: tcp . 10.43.0.5 . 80 . 0 10.42.2.2 . 8080\nservices: tcp . 10.43.0.5 . 80 goto pick/1";
     #[rustfmt::skip] // a table
     let cases = vec![
         ("no endpoint is refused", vec![plain()], refused),
+        ("an endpoint serves unless it says otherwise", vec![plain(), terminating], to_far),
         ("a cluster IP needs no chain", vec![plain(), far()], to_far),
         ("only ending endpoints serve on", vec![plain(), slice("a", &["-10.42.2.2"])], to_far),
         ("ready endpoints come first", vec![plain(), slice("a", &["10.42.2.2", "-10.42.2.3"])], to_far),
+        ("terminating endpoints share the traffic, wherever they are",
+            vec![service("a", json!({"trafficDistribution": "PreferSameNode"})), slice("a", &["-10.42.1.2", "-10.42.2.2"])], "\
+hairpins: 10.42.1.2 . 10.42.1.2
+pick/2: tcp . 10.43.0.5 . 80 . 0 10.42.1.2 . 8080
+pick/2: tcp . 10.43.0.5 . 80 . 1 10.42.2.2 . 8080
+services: tcp . 10.43.0.5 . 80 goto pick/2"),
         ("headless has no rules", vec![service("a", json!({"clusterIP": "None"})), far()], ""),
         ("an external name has no rules", vec![service("a", json!({"type": "ExternalName"}))], ""),
         ("DNS is answered here", vec![service("a", json!({"clusterIP": "10.43.0.10"}))], ""),
@@ -462,8 +471,12 @@ fn changes_lead_to_the_same_tables_as_a_fresh_start() {
 
 #[test]
 fn a_flushed_table_comes_back_and_health_checks_count_local_endpoints() {
-    let spec = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 31000});
+    let spec = json!({"externalTrafficPolicy": "Local", "healthCheckNodePort": 31000, "ipFamilies": ["IPv4", "IPv6"]});
+    let mut without_ports = slice("a", &["10.42.1.4"]);
+    without_ports["ports"] = json!([]);
     let objects = [
+        without_ports,
+        slice("a", &["10.42.1.2"]),
         balancer("PoolAddress", &[], spec),
         slice("a", &["10.42.1.2", "-10.42.1.3", "10.42.2.2"]),
     ];
@@ -473,7 +486,12 @@ fn a_flushed_table_comes_back_and_health_checks_count_local_endpoints() {
     assert!(!proxy.check(machine().cluster_cidr).unwrap());
     assert!(sync(&mut proxy, &objects, &[]));
     assert_eq!(proxy.firewall, before);
-    assert_eq!(proxy.catalog.health_checks("one")[&31000].ready, 1);
+    let check = &proxy.catalog.health_checks("one")[&31000];
+    let clients = ["192.0.2.9", "::ffff:192.0.2.9", "2001:db8::9"];
+    assert_eq!(
+        clients.map(|client| check.ready_for(client.parse().unwrap())),
+        [1, 1, 0]
+    );
 }
 
 #[test]
