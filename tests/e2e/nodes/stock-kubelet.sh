@@ -123,6 +123,14 @@ for kind in pods services; do gives stock api /api/v1/namespaces/default/$kind/s
 kubectl delete validatingwebhookconfiguration hook > /dev/null
 ok 'a server with a route calls webhooks and proxies to pods there, and one without says what it needs'
 
+kubectl create -f - > /dev/null << END
+{apiVersion: v1, kind: Node, metadata: {name: wrong},
+  status: {addresses: [{type: InternalIP, address: $(address server-1)}], daemonEndpoints: {kubeletEndpoint: {Port: 6443}}}}
+END
+shows "is not that node's" api /api/v1/nodes/wrong/proxy/version
+kubectl delete node wrong > /dev/null
+ok "the proxy of a Node that reports a server's address does not reach that server"
+
 shows 'cannot search logs' "$CARAVEL" logs
 shows 'does not scrape its pods' api /apis/custom.metrics.k8s.io/v1beta1/namespaces/default/pods/stock/requests
 shows 'skip: it is a stock kubelet' "$CARAVEL" upgrade apply --dry-run "$CARAVEL"

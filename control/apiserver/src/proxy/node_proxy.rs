@@ -340,15 +340,16 @@ pub(crate) async fn proxy(
     };
     let unreachable = |error| nodes.unreachable(&endpoint.name, &error);
     let connection = kubelet::connect(&nodes.dialer, &endpoint).await;
-    let (stream, is_tunnelled, (from, until)) = connection
-        .map(|connection| {
-            (
-                connection.stream,
-                connection.is_tunnelled,
-                connection.validity,
-            )
-        })
-        .map_err(unreachable)?;
+    let connection = connection.map_err(unreachable)?;
+    // A node can also write a server's address and port, where this request would be an administrator's.
+    if !connection.names_node {
+        return Err(ApiError::bad_request(format!(
+            "the certificate at the address of node {:?} is not that node's",
+            wanted.name
+        )));
+    }
+    let (stream, is_tunnelled) = (connection.stream, connection.is_tunnelled);
+    let (from, until) = connection.validity;
     let response = kubelet::forward_over(stream, &(&endpoint).into(), &path, request).await;
     let mut response = response.map_err(unreachable)?;
     // These headers tell `caravel doctor`, which may have no route to the node, how it was reached
