@@ -41,6 +41,7 @@ eventually 30 shows web.example.com inside private 'timeout 3 wget -qO- "http://
 eventually 30 shows refused inside private 'timeout 3 wget -qO- "http://'"$web"':81"'
 health=$(k get pod web -o jsonpath='{.status.hostIP}'):$(k get service web -o jsonpath='{.spec.healthCheckNodePort}')
 eventually 30 shows '"localEndpoints":1' inside private "timeout 3 wget -qO- http://$health"
+is "$(lab exec node-1 -- cat /proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait)" 3600
 ok "a pod reaches itself by its Service, other ports are refused, and the health check port answers"
 
 # syslogd keeps its source port. Nobody listens: the kernel counts the datagrams.
