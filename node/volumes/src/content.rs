@@ -23,6 +23,31 @@ pub struct File {
 /// Files by their path inside the volume.
 pub type Files = BTreeMap<String, File>;
 
+/// The limit on a volume's files. One key can be projected to many paths, and the node's daemon pays for the memory.
+pub(crate) const MAX_BYTES: u64 = 128 << 20;
+const PAGE: u64 = 4096;
+
+/// Counts the bytes of a volume's files while they are made, in whole pages.
+#[derive(Default)]
+struct Size(u64);
+
+impl Size {
+    fn add(&mut self, file: &File) -> Result<(), Cause> {
+        self.0 += (file.content.len() as u64).max(1).next_multiple_of(PAGE);
+        if self.0 > MAX_BYTES {
+            return Err(Cause::TooLarge);
+        }
+        Ok(())
+    }
+}
+
+fn collect(files: impl Iterator<Item = Result<(String, File), Cause>>) -> Result<Files, Cause> {
+    let mut size = Size::default();
+    files
+        .map(|entry| entry.and_then(|(path, file)| size.add(&file).map(|()| (path, file))))
+        .collect()
+}
+
 /// Returns the volume's files, or `None` for a volume of another type.
 pub fn files(
     volume: &Volume,
@@ -62,6 +87,7 @@ pub fn files(
     let projected = volume.projected.as_ref()?;
     let mode = Access::DEFAULT.with(projected.default_mode, projected.default_user);
     let mut all = Files::new();
+    let mut size = Size::default();
     for source in projected.sources.iter().flatten() {
         let part = if let Some(s) = &source.config_map {
             config_map(&s.name, s.items.as_deref(), s.optional, mode, objects)
@@ -85,7 +111,11 @@ pub fn files(
         } else {
             Err(Cause::Unsupported("podCertificate projection".into()))
         };
-        match part {
+        let count = |part: Files| {
+            let counted = part.values().try_for_each(|file| size.add(file));
+            counted.map(|()| part)
+        };
+        match part.and_then(count) {
             Ok(part) => all.extend(part),
             Err(cause) => return Some(Err(cause)),
         }
@@ -191,21 +221,22 @@ fn select_items(
         user,
     };
     match items {
-        None | Some([]) => Ok(data
-            .iter()
-            .map(|(key, content)| ((*key).to_owned(), file(content, mode)))
-            .collect()),
-        Some(items) => items
-            .iter()
-            .filter_map(|item| match data.get(item.key.as_str()) {
-                Some(content) => {
-                    let mode = mode.with(item.mode, item.user);
-                    Some(inside(&item.path).map(|path| (path, file(content, mode))))
-                }
-                None if optional => None,
-                None => Some(Err(missing(item.key.clone()))),
-            })
-            .collect(),
+        None | Some([]) => collect(
+            data.iter()
+                .map(|(key, content)| Ok(((*key).to_owned(), file(content, mode)))),
+        ),
+        Some(items) => collect(
+            items
+                .iter()
+                .filter_map(|item| match data.get(item.key.as_str()) {
+                    Some(content) => {
+                        let mode = mode.with(item.mode, item.user);
+                        Some(inside(&item.path).map(|path| (path, file(content, mode))))
+                    }
+                    None if optional => None,
+                    None => Some(Err(missing(item.key.clone()))),
+                }),
+        ),
     }
 }
 
@@ -215,26 +246,22 @@ fn downward_api(
     pod: &Pod,
     facts: &Facts,
 ) -> Result<Files, Cause> {
-    items
-        .into_iter()
-        .flatten()
-        .map(|item| {
-            let value = match (&item.field_ref, &item.resource_field_ref) {
-                (Some(field), _) => downward::field(pod, &field.field_path, facts),
-                (None, Some(resource)) => downward::resource(pod, None, resource, facts),
-                (None, None) => Err("neither fieldRef nor resourceFieldRef is set".to_owned()),
-            };
-            let Access { mode, user } = mode.with(item.mode, item.user);
-            Ok((
-                inside(&item.path)?,
-                File {
-                    content: value.map_err(Cause::Field)?.into_bytes(),
-                    mode,
-                    user,
-                },
-            ))
-        })
-        .collect()
+    collect(items.into_iter().flatten().map(|item| {
+        let value = match (&item.field_ref, &item.resource_field_ref) {
+            (Some(field), _) => downward::field(pod, &field.field_path, facts),
+            (None, Some(resource)) => downward::resource(pod, None, resource, facts),
+            (None, None) => Err("neither fieldRef nor resourceFieldRef is set".to_owned()),
+        };
+        let Access { mode, user } = mode.with(item.mode, item.user);
+        Ok((
+            inside(&item.path)?,
+            File {
+                content: value.map_err(Cause::Field)?.into_bytes(),
+                mode,
+                user,
+            },
+        ))
+    }))
 }
 
 fn token(
@@ -426,6 +453,20 @@ mod tests {
             )
             .unwrap();
             assert_eq!((files["t"].mode, files["t"].user), expected);
+        }
+    }
+
+    #[test]
+    fn a_volumes_files_are_bounded() {
+        let source = |count: u64| {
+            let items = (0..count).map(|index| json!({"key": "a", "path": index.to_string()}));
+            json!({"configMap": {"name": "cm", "items": Vec::from_iter(items)}})
+        };
+        let most = MAX_BYTES / PAGE;
+        let projected = json!({"projected": {"sources": [source(most), source(1)]}});
+        assert!(show(source(most)).starts_with("0=1:644"));
+        for volume in [source(most + 1), projected] {
+            assert_eq!(show(volume), Cause::TooLarge.to_string());
         }
     }
 }

@@ -98,6 +98,9 @@ pub enum Cause {
     /// The service account token could not be fetched.
     #[error("failed to fetch token: {0}")]
     Token(String),
+    /// The files of a ConfigMap, Secret, downward API or projected volume exceed their limit.
+    #[error("its files take more than 128 MiB, counting at least 4 KiB for each")]
+    TooLarge,
     /// A path would escape the volume.
     #[error("invalid path {0:?}: must be relative and must not contain '..'")]
     BadPath(String),

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use caravel_api::storage::claim_of;
 use k8s_openapi::api::core::v1::{EmptyDirVolumeSource, Pod, Volume};
 
-use crate::content::{Files, files, fs_group};
+use crate::content::{Files, MAX_BYTES, files, fs_group};
 use crate::downward::Facts;
 use crate::error::{Cause, VolumeError, io};
 use crate::host_path;
@@ -130,7 +130,7 @@ fn setup_volume(
     if volume.secret.is_some() || volume.projected.is_some() {
         let bytes = memory::of_pod(pod, facts)
             .unwrap_or(0)
-            .max(MIN_SECRET_BYTES);
+            .clamp(MIN_SECRET_BYTES, 2 * MAX_BYTES);
         mounter
             .tmpfs(&dir, Some(bytes))
             .map_err(io("mount tmpfs on", &dir))?;
@@ -451,10 +451,10 @@ mod tests {
             ..Facts::default()
         };
         for (limit, size_limit, empty_dir, secret) in [
-            ("0", "0", 1024, 1024),
+            ("0", "0", 1024, 256),
             ("64Mi", "0", 64, 64),
             ("64Mi", "1Gi", 64, 64),
-            ("2Gi", "0", 1024, 1024),
+            ("2Gi", "0", 1024, 256),
             ("8Mi", "1Mi", 1, 16),
         ] {
             let container = json!({"resources": {"limits": {"memory": limit}}});
