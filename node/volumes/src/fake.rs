@@ -166,6 +166,27 @@ mod tests {
         let private = MsFlags::MS_REC | MsFlags::MS_PRIVATE;
         mount(None::<&str>, "/", None::<&str>, private, None::<&str>).unwrap();
         suite(KernelMounter);
+
+        let top = tempfile::tempdir().unwrap();
+        let target = top.path().join("local");
+        let source =
+            serde_json::from_value(serde_json::json!({"path": top.path().join("disk")})).unwrap();
+        std::fs::create_dir(top.path().join("disk")).unwrap();
+        KernelMounter.tmpfs(&top.path().join("disk"), None).unwrap();
+        let pod = k8s_openapi::api::core::v1::Pod::default();
+        crate::local::mount(
+            &source,
+            &["noexec".into()],
+            (&pod, false),
+            &target,
+            &KernelMounter,
+        )
+        .unwrap();
+        let entry = KernelMounter.entry(&target).unwrap();
+        assert!(entry.has("noexec") && entry.has("nosuid"), "{entry:?}");
+        for name in ["local", "disk"] {
+            KernelMounter.unmount(&top.path().join(name)).unwrap();
+        }
     }
 
     #[test]

@@ -5,7 +5,7 @@ use nix::mount::MsFlags;
 use crate::mount_options;
 use crate::mount_table::MountEntry;
 
-/// The options that protect data or the node. A bind mount of a directory ignores all of them, and a FUSE client the last two.
+/// The options that protect data or the node. A bind mount of a directory and a FUSE client ignore the last two.
 const PROTECTIONS: [(&str, MsFlags); 6] = [
     ("ro", MsFlags::MS_RDONLY),
     ("nosuid", MsFlags::MS_NOSUID),

@@ -9,14 +9,15 @@ use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
 use k8s_openapi::api::core::v1::{LocalVolumeSource, Pod};
+use nix::mount::MsFlags;
 
 use crate::device::{self, Device};
 use crate::error::{Cause, io};
 use crate::mounter::Mounter;
-use crate::ownership;
+use crate::{mount_options, ownership};
 
-/// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. `options`
-/// apply to a block device only.
+/// Mounts the volume at `target` and applies `fsGroup`, blocking until both are done. Of the `options`, a
+/// directory gets only the flags that a bind mount can have.
 pub(crate) fn mount(
     source: &LocalVolumeSource,
     options: &[String],
@@ -54,7 +55,11 @@ pub(crate) fn mount(
             (mounter.bind(from.as_fd(), target)).map_err(io("bind", target))?;
         }
     }
-    if read_only {
+    let (flags, _) = mount_options::split(options);
+    if !is_device && !flags.is_empty() {
+        (mounter.restrict(target, flags)).map_err(io("apply mountOptions to", target))?;
+    }
+    if read_only || flags.contains(MsFlags::MS_RDONLY) {
         return Ok(());
     }
     let top = if is_device { target } else { path };

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, StatVfsMountFlags, StatxAttributes, StatxFlags, statx};
 
 use crate::clients::Clients;
 use crate::deadline::{self, Operation};
@@ -43,6 +43,11 @@ pub trait Mounter: Send + Sync {
     /// The topmost mount at `target`, from the kernel's mount table. The fake has none.
     fn entry(&self, _target: &Path) -> Option<MountEntry> {
         None
+    }
+
+    /// Adds `flags` to those of the bind mount at `target`. The fake has no flags.
+    fn restrict(&self, _target: &Path, _flags: MsFlags) -> io::Result<()> {
+        Ok(())
     }
 
     /// Like `unmount`, for a file system whose release may block.
@@ -97,6 +102,27 @@ impl Mounter for KernelMounter {
 
     fn entry(&self, target: &Path) -> Option<MountEntry> {
         mount_table::find(target).ok()?
+    }
+
+    fn restrict(&self, target: &Path, mut flags: MsFlags) -> io::Result<()> {
+        // A remount clears the flags that it does not name.
+        let inherited = rustix::fs::statvfs(target)?.f_flag;
+        for (present, flag) in [
+            (StatVfsMountFlags::RDONLY, MsFlags::MS_RDONLY),
+            (StatVfsMountFlags::NOSUID, MsFlags::MS_NOSUID),
+            (StatVfsMountFlags::NODEV, MsFlags::MS_NODEV),
+            (StatVfsMountFlags::NOEXEC, MsFlags::MS_NOEXEC),
+        ] {
+            flags.set(flag, flags.contains(flag) || inherited.contains(present));
+        }
+        let flags = flags | MsFlags::MS_REMOUNT | MsFlags::MS_BIND;
+        Ok(mount(
+            None::<&str>,
+            target,
+            None::<&str>,
+            flags,
+            None::<&str>,
+        )?)
     }
 
     fn supports_quotas(&self, parent: &File) -> bool {
