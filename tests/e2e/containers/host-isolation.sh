@@ -28,6 +28,12 @@ ok "safe kernel settings hold in the pod and nowhere else"
 is "$(k exec tuned -- sh -c 'touch /settings/mine 2>&1 || true')" 'touch: /settings/mine: Read-only file system'
 ok 'a configMap is for reading'
 
+# Only cgroup v1 shows its rules.
+if [[ -d /sys/fs/cgroup/devices ]]; then
+  lacks 'c 5:1 ' k exec tuned -- cat /sys/fs/cgroup/devices/devices.list
+  ok "a container may not open the machine's console"
+fi
+
 # find fails on the directories that it may not read, so /etc/passwd shows that it ran.
 readable=$(lab exec "$node" -- setpriv --reuid=65534 --regid=65534 --clear-groups \
   find /var/lib/kubelet /run/caravel /var/lib/caravel/node /etc/passwd -type f -readable 2> /dev/null || true)

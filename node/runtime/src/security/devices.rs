@@ -48,22 +48,32 @@ const fn mknod_any(kind: u32) -> Rule {
     }
 }
 
-/// The rules that every container gets, as libcontainer has them for version 1. Any device node may be created, but not opened.
+/// The rules that every container gets, as under runc. Any device node may be created, but not opened.
 const DEFAULT_RULES: &[Rule] = &[
     mknod_any(CHARACTER),
     mknod_any(BLOCK),
-    // null, zero, full, random, urandom; tty, console, ptmx; pts; net/tun
+    // null, zero, full, random, urandom; tty, ptmx; pts; net/tun
     character(1, Some(3)),
     character(1, Some(5)),
     character(1, Some(7)),
     character(1, Some(8)),
     character(1, Some(9)),
     character(5, Some(0)),
-    character(5, Some(1)),
     character(5, Some(2)),
     character(136, None),
     character(10, Some(200)),
 ];
+
+/// Denies the machine's console in the cgroup v1 `directory`, unless `rules` allow it. libcontainer allows it to every container.
+pub fn deny_console(directory: &Path, rules: &[Rule]) -> io::Result<()> {
+    let is_console =
+        |rule: &Rule| (rule.kind, rule.major, rule.minor) == (CHARACTER, Some(5), Some(1));
+    let file = directory.join("devices.deny");
+    if rules.iter().any(is_console) || !file.exists() {
+        return Ok(());
+    }
+    std::fs::write(file, "c 5:1 rwm")
+}
 
 /// The container's allowlist, or `None` if it may use every device.
 pub fn rules(oci: &Spec) -> Option<Vec<Rule>> {

@@ -272,17 +272,20 @@ fn create(
     Ok((pid.as_raw(), Created::Here(Box::new(container), diagnosis)))
 }
 
-/// Attaches the device filter on cgroup version 2. On version 1, libcontainer has already applied the rules.
+/// Attaches the device filter on cgroup version 2. On version 1, libcontainer has already applied the rules, and one more.
 fn restrict_devices(oci: &oci_spec::runtime::Spec, group: &str) -> io::Result<()> {
     let hierarchy = Hierarchy::detect();
-    let (Hierarchy::V2 { .. }, Some(rules)) = (&hierarchy, devices::rules(oci)) else {
+    let Some(rules) = devices::rules(oci) else {
         return Ok(());
     };
     if !devices::has_all_users(&std::fs::read_to_string("/proc/self/uid_map")?) {
         return Ok(());
     }
     match hierarchy.directory("devices", group) {
-        Some(directory) => devices::fence(&directory, &rules),
+        Some(directory) if matches!(hierarchy, Hierarchy::V2 { .. }) => {
+            devices::fence(&directory, &rules)
+        }
+        Some(directory) => devices::deny_console(&directory, &rules),
         None => Ok(()),
     }
 }
