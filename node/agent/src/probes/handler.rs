@@ -157,6 +157,11 @@ pub(crate) async fn http_get(
     })
 }
 
+fn host_and_port(url: &Url) -> String {
+    let port = url.port_or_known_default().unwrap_or(80);
+    format!("{}:{port}", url.host_str().unwrap_or_default())
+}
+
 /// Builds the request's headers. The pod's own headers replace the defaults of the same name.
 fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
     let mut headers = HeaderMap::new();
@@ -176,7 +181,7 @@ fn headers(url: &Url, get: &HTTPGetAction) -> Result<HeaderMap, http::Error> {
         }
     }
     if headers.get(header::HOST).is_none_or(HeaderValue::is_empty) {
-        headers.insert(header::HOST, url.authority().try_into()?);
+        headers.insert(header::HOST, host_and_port(url).try_into()?);
     }
     Ok(headers)
 }
@@ -205,8 +210,7 @@ async fn get_once(url: &Url, get: &HTTPGetAction) -> Result<(Page, Option<String
         })?;
     }
     let host = url.host_str().unwrap_or_default();
-    let address = format!("{host}:{}", url.port_or_known_default().unwrap_or(80));
-    let stream = client::dial(&address).await?;
+    let stream = client::dial(&host_and_port(url)).await?;
     let server_name = (url.scheme() == "https")
         .then(|| ServerName::try_from(host.trim_matches(['[', ']']).to_owned()))
         .transpose()?;
@@ -288,9 +292,9 @@ mod tests {
     #[test]
     fn a_request_names_its_host_and_closes_its_connection() {
         let get = serde_json::json!({"port": 80, "httpHeaders": [{"name": "Host", "value": ""}]});
-        let url = Url::parse("http://10.42.0.2:8080/").unwrap();
+        let url = Url::parse("http://10.42.0.2:80/").unwrap();
         let headers = headers(&url, &serde_json::from_value(get).unwrap()).unwrap();
-        assert_eq!(headers[header::HOST], "10.42.0.2:8080");
+        assert_eq!(headers[header::HOST], "10.42.0.2:80");
         assert_eq!(headers[header::CONNECTION], "close");
     }
 }

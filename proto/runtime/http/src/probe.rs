@@ -17,6 +17,7 @@ use tokio::net::TcpStream;
 use crate::Stream;
 
 mod insecure_tls;
+mod request_first;
 
 /// The limit on the header lines of a response. Go limits only their total size.
 const MAX_HEADERS: usize = 4096;
@@ -55,7 +56,8 @@ pub async fn exchange<T, E: From<ClientError>, F: Future<Output = Result<T, E>>>
     request: Request<Full<Bytes>>,
     read: impl FnOnce(Response<Incoming>) -> F,
 ) -> Result<T, E> {
-    let stream = TokioIo::new(secure(stream, server_name, protocol).await?);
+    let stream = secure(stream, server_name, protocol).await?;
+    let stream = TokioIo::new(request_first::RequestFirst::new(stream));
     match protocol {
         Protocol::Http1 => {
             // Servers are tested with Go's client, which capitalizes names and tolerates all of this.
@@ -153,5 +155,16 @@ mod tests {
             assert_eq!(status.unwrap(), 200, "{headers:.20}");
             assert!(request.contains("User-Agent: a"), "{request}");
         }
+    }
+
+    #[tokio::test]
+    async fn a_server_may_respond_before_the_request() {
+        let (ours, mut theirs) = tokio::io::duplex(1024);
+        theirs.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+        let read = |response: Response<Incoming>| {
+            std::future::ready(Ok::<_, ClientError>(response.status()))
+        };
+        let status = exchange(ours, None, Protocol::Http1, Request::default(), read).await;
+        assert_eq!(status.unwrap(), 200);
     }
 }
