@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A missed probe is no proof of death: firewalls that start later, blocked probes, last endpoints, and what returns after a verdict.
-# long: 170
+# long: 150
 # tags: own-lab
 # shellcheck disable=SC2154 # own_lab sets $work
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
@@ -86,7 +86,7 @@ declare -A firewalls=(
     chain forward { type filter hook forward priority 0; policy drop; ip saddr 10.42.0.0/16 accept; ip daddr 10.42.0.0/16 accept; }; }'"
   [firewalld]="nft 'table inet host { chain input { type filter hook input priority 10; $own; icmp type echo-request drop; ip saddr 10.42.0.0/16 accept;
     reject with icmpx admin-prohibited; }; chain forward { type filter hook forward priority 10; ct state established,related accept;
-    ct status dnat accept; ip saddr 10.42.0.0/16 accept; reject with icmpx admin-prohibited; }; }'"
+    ct status dnat accept; ip saddr 10.42.0.0/16 accept; ip daddr 10.42.0.0/16 accept; reject with icmpx admin-prohibited; }; }'"
 )
 for name in "${!firewalls[@]}"; do
   before=$(verdicts)

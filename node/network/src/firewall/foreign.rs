@@ -126,9 +126,18 @@ impl Chain {
             let family = Family::of(pods.addr());
             let ip = family.ip();
             if self.belongs_to_firewalld() {
-                commands.push(format!(
-                    "firewall-cmd --permanent --zone=trusted --add-source={pods}"
-                ));
+                // The zone covers packets from pods, and the policy those from other nodes to pods.
+                let name = family.name().to_lowercase();
+                let rule = format!("rule family={name} destination address={pods} accept");
+                let options = [
+                    format!("--zone=trusted --add-source={pods}"),
+                    "--new-policy=caravel".to_owned(),
+                    "--policy=caravel --add-ingress-zone=ANY".to_owned(),
+                    "--policy=caravel --add-egress-zone=ANY".to_owned(),
+                    format!("--policy=caravel --add-rich-rule='{rule}'"),
+                ];
+                commands
+                    .extend(options.map(|options| format!("firewall-cmd --permanent {options}")));
                 continue;
             }
             if table.starts_with(&format!("{} ", family.other().ip())) {
@@ -209,7 +218,9 @@ mod tests {
         #[rustfmt::skip] // a table
         let cases = [
             ("inet firewalld", "filter_FORWARD", Hook::Forward, "reject with icmpx admin-prohibited", true,
-                "`firewall-cmd --permanent --zone=trusted --add-source=10.42.0.0/16 && firewall-cmd --reload`"),
+                "`firewall-cmd --permanent --zone=trusted --add-source=10.42.0.0/16 && "),
+            ("inet firewalld", "filter_FORWARD", Hook::Forward, "reject with icmpx admin-prohibited", true,
+                "'rule family=ipv4 destination address=10.42.0.0/16 accept' && firewall-cmd --reload`"),
             ("inet filter", "input", Hook::Input, "type filter hook input priority filter; policy drop;", true,
                 "`nft insert rule inet filter input ip saddr 10.42.0.0/16 ip daddr 10.43.0.10 accept`, and"),
             ("inet filter", "forward", Hook::Forward, "ip saddr 10.42.0.0/16 accept\ncounter drop", false,
