@@ -5,12 +5,14 @@ use crate::connection::body::{BoxError, empty};
 use crate::outbound::kubelet;
 use crate::outbound::nodes::{Nodes, is_stock_kubelet};
 use caravel_api::ObjectName;
+use caravel_codec::tape::{Node, Tape};
 use caravel_store::{Index, Snapshot};
 use http::Request;
 use hyper_util::rt::TokioIo;
+use k8s_openapi::api::core::v1::Pod;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use rand::seq::SliceRandom;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 /// Shorter than a webhook's timeout for one endpoint, so that the error with the remedy arrives.
@@ -20,6 +22,20 @@ type Stream = Box<dyn caravel_http::Stream>;
 
 static OF_SERVICE: Index<EndpointSlice> = Index::of_meta(|meta| {
     Vec::from_iter(meta.labels.get(caravel_net::SERVICE_NAME_LABEL).cloned())
+});
+
+/// The pods that have not terminated, by their addresses.
+static PODS_BY_IP: Index<Pod> = Index::of_entry(|pod| {
+    let tape = Tape::new(&pod.json);
+    let Some(status) = tape.as_ref().and_then(|tape| tape.root().get("status")) else {
+        return Vec::new();
+    };
+    if let Some("Succeeded" | "Failed") = status.get("phase").and_then(Node::string) {
+        return Vec::new();
+    }
+    let listed = status.get("podIPs").into_iter().flat_map(Node::children);
+    let ips = listed.filter_map(|item| item.get("ip")?.string()?.parse::<IpAddr>().ok());
+    ips.map(|ip| ip.to_canonical().to_string()).collect()
 });
 
 pub(crate) struct Address {
@@ -85,10 +101,23 @@ async fn through(nodes: &Nodes, node: &str, host_port: &str) -> Result<Stream, B
 }
 
 /// A node writes its pods' addresses and its own, and must not direct the server to other hosts. So
-/// the address must be in the pod network, or the node must prove with its certificate that it is there.
+/// the address must be in the pod network and belong to no other node's pod, or the node must prove
+/// with its certificate that it is there.
 async fn directly(nodes: &Nodes, node: &str, to: SocketAddr) -> Result<Stream, BoxError> {
     let ip = to.ip();
-    if !nodes.cluster_cidr.is_some_and(|range| range.contains(ip)) {
+    if nodes.cluster_cidr.is_some_and(|range| range.contains(ip)) {
+        // The first lookup builds the index.
+        let is_taken = caravel_host::blocking(|| {
+            let snapshot = nodes.store.snapshot();
+            let mut pods = snapshot.lookup(&PODS_BY_IP, None, &ip.to_canonical().to_string());
+            pods.any(|pod| pod.meta.node.as_deref() != Some(node))
+        });
+        if is_taken {
+            return Err(
+                format!("node {node} reports {ip}, which a pod of another node has").into(),
+            );
+        }
+    } else {
         let own = nodes.address(node)?;
         let is_own = own.host.parse() == Ok(ip) && {
             let connection = kubelet::connect(&nodes.dialer, &own).await;

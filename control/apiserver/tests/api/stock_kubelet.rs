@@ -26,14 +26,24 @@ async fn a_pod_is_dialled_directly_but_only_in_the_pod_network() {
             lines.get_mut().write_all(response).await.unwrap();
         }
     });
-    for (range, expected) in [("127.0.0.0/16", 200), ("10.42.0.0/16", 503)] {
+    for (range, others_phase, refusal) in [
+        ("127.0.0.0/16", "Succeeded", None),
+        ("127.0.0.0/16", "Running", Some("another node")),
+        ("10.42.0.0/16", "Succeeded", Some("cluster-cidr")),
+    ] {
         let store = Store::memory().await.unwrap();
         let info = json!({"kubeletVersion": "v1.34.3"});
         let addresses = json!([{"type": "InternalIP", "address": "192.0.2.2"}]);
         let node = json!({"metadata": {"name": "a", "uid": "a"}, "status": {"nodeInfo": info, "addresses": addresses}});
         let pod = json!({"metadata": {"namespace": "default", "name": "p", "uid": "p"},
             "spec": {"nodeName": "a", "containers": []}, "status": {"podIP": "127.0.0.1"}});
-        for (path, object) in [("nodes/a", node), ("pods/default/p", pod)] {
+        let other = json!({"metadata": {"namespace": "other", "name": "q", "uid": "q"},
+            "spec": {"nodeName": "b", "containers": []}, "status": {"phase": others_phase, "podIPs": [{"ip": "127.0.0.1"}]}});
+        for (path, object) in [
+            ("nodes/a", node),
+            ("pods/default/p", pod),
+            ("pods/other/q", other),
+        ] {
             let key = Key::from(format!("/registry/core/{path}"));
             let object = Encoded::new(object.to_string()).unwrap();
             store.commit(Txn::create(key, object)).await.unwrap();
@@ -43,7 +53,7 @@ async fn a_pod_is_dialled_directly_but_only_in_the_pod_network() {
         let api = ApiServer::new(config).unwrap();
         let path = format!("/api/v1/namespaces/default/pods/p:{port}/proxy/a");
         let (code, body) = ask(&api, "GET", &path, "").await;
-        assert_eq!(code, expected, "{body}");
-        assert_eq!(body.to_string().contains("cluster-cidr"), expected == 503);
+        assert_eq!(code, refusal.map_or(200, |_| 503), "{body}");
+        assert!(body.to_string().contains(refusal.unwrap_or("")), "{body}");
     }
 }
