@@ -1,4 +1,4 @@
-//! Decides whether a request that was made with a bootstrap token may be approved automatically (ADR 107).
+//! Decides whether a request that was made with a bootstrap token may be approved and signed (ADR 107).
 //!
 //! Upstream approves it for any node name, so that a token obtains the Secrets of any node.
 

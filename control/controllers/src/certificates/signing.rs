@@ -58,8 +58,19 @@ fn reconcile(
     let request = Request::from_pem(&spec.request.0)
         .and_then(|request| signers::check(signer, &request, usages).map(|()| request))
         .and_then(|request| check_requester(spec).map(|()| request));
+    // Whoever approves a token's request by hand does not see the name in it, so this check applies then too.
+    let user = spec.username.as_deref().unwrap_or_default();
+    let denial = match (&request, user.strip_prefix(USER_PREFIX), signer) {
+        (Ok(request), Some(id), signers::KUBELET_CLIENT) => {
+            let node = signers::node_name(request).unwrap_or_default();
+            let why = bootstrap::denial(cluster, issuer, id, node, context.now)?;
+            why.map(|why| format!("node {node:?}: {why}"))
+        }
+        _ => None,
+    };
     let mut next = (*object).clone();
     if has("Approved") {
+        let request = request.and_then(|request| denial.map_or(Ok(request), Err));
         let requested = spec
             .expiration_seconds
             .map(|seconds| Duration::from_secs(seconds.unsigned_abs().into()));
@@ -71,24 +82,16 @@ fn reconcile(
             Err(why) => add(&mut next, "Failed", "SignerValidationFailure", why),
         }
         plan.push(Action::update_status(&next));
+    } else if let Some(why) = denial {
+        add(&mut next, "Denied", "BootstrapDenied", why);
+        plan.push(Action::approve(&next));
     } else if let (Ok(request), signers::KUBELET_CLIENT) = (request, signer) {
         let Some(what) = approval(spec, &request, issuer) else {
             plan.again(time::after(context.now, RETRY));
             return Ok(plan);
         };
-        let user = spec.username.as_deref().unwrap_or_default();
-        let node = signers::node_name(&request).unwrap_or_default();
-        let denial = match user.strip_prefix(USER_PREFIX) {
-            Some(id) => bootstrap::denial(cluster, issuer, id, node, context.now)?,
-            None => None,
-        };
-        if let Some(why) = denial {
-            let message = format!("node {node:?}: {why}");
-            add(&mut next, "Denied", "BootstrapDenied", message);
-        } else {
-            let message = format!("Auto approving {what} certificate after SubjectAccessReview.");
-            add(&mut next, "Approved", "AutoApproved", message);
-        }
+        let message = format!("Auto approving {what} certificate after SubjectAccessReview.");
+        add(&mut next, "Approved", "AutoApproved", message);
         plan.push(Action::approve(&next));
     }
     Ok(plan)
@@ -230,15 +233,18 @@ mod tests {
         };
         #[rustfmt::skip]
         let cases = [
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "new", "AutoApproved"),
-            (KUBELET_CLIENT, "system:bootstrap:former", "new", "was deleted"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "taken", "exists"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "lost", "was revoked"),
-            (KUBELET_CLIENT, "system:bootstrap:abcdef", "server", "reserved"),
-            (KUBELET_SERVING, "system:bootstrap:abcdef", "taken", "cannot request"),
-            (KUBELET_SERVING, "system:node:taken", "taken", "c2lnbmVk"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "new", "AutoApproved"),
+            (KUBELET_CLIENT, "system:bootstrap:former", "nodeclient", "Other", "new", "was deleted"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "taken", "exists"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "lost", "was revoked"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "nodeclient", "Other", "server", "reserved"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "", "Other", "taken", "exists"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "", "Approved", "taken", "exists"),
+            (KUBELET_CLIENT, "system:bootstrap:abcdef", "", "Approved", "new", "c2lnbmVk"),
+            (KUBELET_SERVING, "system:bootstrap:abcdef", "", "Approved", "taken", "cannot request"),
+            (KUBELET_SERVING, "system:node:taken", "", "Approved", "taken", "c2lnbmVk"),
         ];
-        for (signer, user, node, expected) in cases {
+        for (signer, user, right, state, node, expected) in cases {
             let serves = signer == KUBELET_SERVING;
             let names = Vec::from_iter(serves.then(|| node.to_owned()));
             let mut params = rcgen::CertificateParams::new(names).unwrap();
@@ -247,13 +253,9 @@ mod tests {
             subject.push(DnType::OrganizationName, "system:nodes");
             let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let pem = params.serialize_request(&key).unwrap().pem().unwrap();
-            let (usage, state) = if serves {
-                ("server auth", "Approved")
-            } else {
-                ("client auth", "Other")
-            };
+            let usage = if serves { "server auth" } else { "client auth" };
             let request = json!({"apiVersion": "certificates.k8s.io/v1", "kind": "CertificateSigningRequest", "metadata": {"name": "r"},
-                "spec": {"request": ByteString(pem.into()), "signerName": signer, "usages": [usage, "digital signature"], "username": user, "groups": ["nodeclient"]},
+                "spec": {"request": ByteString(pem.into()), "signerName": signer, "usages": [usage, "digital signature"], "username": user, "groups": [right]},
                 "status": {"conditions": [{"type": state, "status": "True"}]}});
             let objects = [
                 request.to_string(),
