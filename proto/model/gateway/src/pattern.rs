@@ -166,6 +166,11 @@ mod tests {
             ("b", "ab", "Ok(false)"),
             ("(a+)+b", &long[..1000], "Ok(false)"),
             ("(a*){50}", &long, "Err(TooCostly)"),
+            (
+                &format!("(?:(?:{}).)*[A-Z]", "|".repeat(300)),
+                &long,
+                "Err(TooCostly)",
+            ),
             ("(a?){50}", &long, "Ok(false)"),
             ("(a*){50}/v1/.*", &long, "Ok(false)"),
             ("^ab(a?){50}", &long, "Ok(false)"),

@@ -28,7 +28,10 @@ pub(super) fn is_match(nfa: &NFA, text: &[u8], work: &mut Work) -> Result<bool, 
                     let holds = nfa.look_matcher().matches(*look, text, position);
                     current.extend(holds.then_some(*next));
                 }
-                State::Union { alternates } => current.extend_from_slice(alternates),
+                State::Union { alternates } => {
+                    work.spend(alternates.len())?;
+                    current.extend_from_slice(alternates);
+                }
                 State::BinaryUnion { alt1, alt2 } => current.extend([*alt1, *alt2]),
                 State::Capture { next, .. } => current.push(*next),
                 State::Fail => {}
