@@ -124,7 +124,7 @@ impl Port {
 }
 
 /// Returns the label of an endpoint without a hostname. A label must not start or end with a hyphen (RFC 1123).
-fn dashed(ip: IpAddr) -> String {
+pub(crate) fn dashed(ip: IpAddr) -> String {
     let label = ip.to_string().replace(['.', ':'], "-");
     let before = if label.starts_with('-') { "0" } else { "" };
     let after = if label.ends_with('-') { "0" } else { "" };

@@ -11,10 +11,12 @@ use caravel_api::ObjectName;
 use k8s_openapi::api::core::v1::Service;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 
-use crate::records::{Host, Port, Records};
+use crate::records::{Host, Port, Records, dashed};
 
 /// The namespace and name of the Service whose address is that of the zone's nameserver.
 const NAMESERVER: (&str, &str) = ("kube-system", "kube-dns");
+/// More SRV records than this do not fit into a response of 64 KiB.
+const MAX_TARGETS: usize = 4096;
 
 /// One record's value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -153,7 +155,7 @@ impl Zone {
             ["ns", "dns"] if matches!(asked, QueryType::A | QueryType::Aaaa) => {
                 self.service_answer(NAMESERVER.0, NAMESERVER.1, &[], asked)
             }
-            ["svc" | "pod" | "dns"] | [_, "pod"] | ["ns", "dns"] => Answer::NoData,
+            ["svc" | "pod"] | [_, "pod"] | ["ns", "dns"] => Answer::NoData,
             [namespace, "svc"] if self.namespaces.contains_key(namespace) => Answer::NoData,
             [dashes, _namespace, "pod"] => match parse_dashed_ip(dashes) {
                 Some(ip) => addresses(&[ip], asked),
@@ -181,17 +183,22 @@ impl Zone {
     }
 
     /// Returns the PTR records of an address. A cluster IP has only its Service's name, although any
-    /// other Service may list it as an endpoint.
+    /// other Service may list it as an endpoint. An endpoint with a hostname has no dashed names.
     fn names_of(&self, ip: IpAddr) -> Vec<Data> {
-        let mut names = Vec::new();
+        let (mut named, mut unnamed, dashed) = (Vec::new(), Vec::new(), dashed(ip));
         let from = self.pointers.range((ip, Arc::from(""), Arc::from(""))..);
         for (_, label, service) in from.take_while(|pointer| pointer.0 == ip) {
+            let names = if **label == dashed {
+                &mut unnamed
+            } else {
+                &mut named
+            };
             names.push(Data::Ptr(host_name(label, service)));
             if label.is_empty() {
                 break;
             }
         }
-        names
+        if named.is_empty() { unnamed } else { named }
     }
 
     /// Answers for a Service's name, or for the labels `below` it: an endpoint's, or a port's and its protocol's.
@@ -221,7 +228,17 @@ impl Zone {
         };
         let is_wanted =
             |port: &Port| wanted.is_none_or(|wanted| wanted == [&*port.name, &*port.protocol]);
-        let has_port = |host: &&Host| wanted.is_none() || host.ports.iter().any(is_wanted);
+        // The hosts of a slice share its ports, so each list is searched once.
+        let mut numbers = HashMap::<*const Port, BTreeSet<u16>>::new();
+        let needs_ports = wanted.is_some() || asked == QueryType::Srv;
+        for host in hosts.iter().filter(|_| needs_ports) {
+            numbers.entry(host.ports.as_ptr()).or_insert_with(|| {
+                let ports = host.ports.iter().filter(|port| is_wanted(port));
+                ports.map(|port| port.number).collect()
+            });
+        }
+        let numbers_of = |host: &Host| &numbers[&host.ports.as_ptr()];
+        let has_port = |host: &&Host| wanted.is_none() || !numbers_of(host).is_empty();
         let hosts = Vec::from_iter(hosts.iter().filter(has_port));
         // As in CoreDNS, a headless Service without endpoints does not exist.
         if hosts.is_empty() {
@@ -231,11 +248,12 @@ impl Zone {
             let ips = BTreeSet::from_iter(hosts.iter().map(|host| host.ip));
             return addresses(&Vec::from_iter(ips), asked);
         }
-        let mut targets = BTreeSet::new();
-        for host in hosts {
-            let ports = host.ports.iter().filter(|port| is_wanted(port));
-            targets.extend(ports.map(|port| (&*host.label, port.number)));
-        }
+        let targets = hosts.iter().flat_map(|host| {
+            numbers_of(host)
+                .iter()
+                .map(move |port| (&*host.label, *port))
+        });
+        let targets = BTreeSet::from_iter(targets.take(MAX_TARGETS));
         let service = self.full_name(namespace, name);
         let record = |&(label, port): &(&str, u16)| Data::Srv {
             port,

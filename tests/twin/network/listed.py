@@ -12,7 +12,7 @@ RULES = [
     ("missing-name", rf"\S+ (SOA|TXT) .* answer: NXDOMAIN(, authority SOA)? <> {NO_DATA}"),
     ("namespace-names", rf"empty-namespace .* answer: {NO_NAME} <> {NO_DATA}"),
     ("namespace-names", rf"missing-namespace .* answer: NOERROR, .* <> {NO_NAME}"),
-    ("other-types", rf"(reverse (?!PTR )|version (?!TXT )|nameserver-parent |nameserver (?!A )).* answer: {NO_DATA} <> NXDOMAIN(, authority SOA)?"),
+    ("other-types", rf"(reverse (?!PTR )|version (?!TXT )|nameserver (?!A )).* answer: {NO_DATA} <> NXDOMAIN(, authority SOA)?"),
     ("other-types", rf"(node|reverse) .* answer: {NO_DATA} <> NOERROR"),
     ("alias-target", r"alias-dangling A+ .* answer: NXDOMAIN, \w+ CNAME [^,]+(, authority SOA)? <> NOERROR, (authority SOA|\w+ CNAME [^,]+)"),
     ("alias-target", rf"alias-inside AAAA .* answer: NOERROR, \w+ CNAME [^,]+, authority SOA <> {NO_DATA}"),

@@ -30,7 +30,7 @@ fn zone() -> Zone {
             {"addresses": ["10.42.1.5"], "conditions": {"ready": false}}])),
         slice("db", json!([{"name": "sql", "port": 5433}]), json!([{"addresses": ["10.42.1.4"]}])),
         slice("web", json!([{"name": "http", "port": 8080}]), json!([{"addresses": ["10.42.2.2"], "hostname": "web-0"},
-            {"addresses": ["10.42.2.3"]}, {"addresses": ["10.43.0.10"]}])),
+            {"addresses": ["10.42.2.3"]}, {"addresses": ["10.43.0.10"]}, {"addresses": ["10.42.1.3"]}])),
         slice("six", json!([{"port": 80}]), json!([{"addresses": ["2001:db8::"]}, {"addresses": ["::2:1"]}])),
         slice("ext", json!([]), json!([{"addresses": ["10.42.3.2"], "hostname": "left"}])),
     ];
@@ -88,6 +88,7 @@ fn names() {
         ("c", Soa, "SOA"),
         ("c", Ns, "kube-dns.kube-system.svc.c"),
         ("ns.dns.c", A, "10.43.0.10"),
+        ("dns.c", A, "NoName"),
         ("dns-version.c", Txt, "1.1.0"),
         ("5.0.43.10.in-addr.arpa", Ptr, "web.ns.svc.c"),
         ("10.0.43.10.in-addr.arpa", Ptr, "kube-dns.kube-system.svc.c"),
@@ -101,4 +102,19 @@ fn names() {
     for (name, asked, expected) in cases {
         assert_eq!(show(zone.answer(name, asked)), expected, "{name} {asked:?}");
     }
+}
+
+#[test]
+fn an_answer_has_no_more_targets_than_a_response_can_hold() {
+    let metadata =
+        json!({"namespace": "ns", "name": "big", "labels": {"kubernetes.io/service-name": "big"}});
+    let service: Service =
+        from_value(json!({"metadata": metadata, "spec": {"clusterIP": "None"}})).unwrap();
+    let ports = Vec::from_iter((1..=100).map(|port| json!({"port": port})));
+    let endpoints =
+        Vec::from_iter((1..=100).map(|host| json!({"addresses": [format!("10.42.0.{host}")]})));
+    let slice = json!({"metadata": metadata, "addressType": "IPv4", "ports": ports, "endpoints": endpoints});
+    let slice: EndpointSlice = from_value(slice).unwrap();
+    let answer = Zone::build("c", [&service], [&slice]).answer("big.ns.svc.c", QueryType::Srv);
+    assert!(matches!(answer, Answer::Found(records) if records.len() == MAX_TARGETS));
 }
