@@ -31,7 +31,7 @@ pub(super) enum Action {
     Sample,
     /// Resets the silent connections whose client has another endpoint to connect to.
     Reset,
-    /// Resets all silent connections, because the Node was deleted.
+    /// Resets all connections that get no packets, because the Node was deleted.
     ResetAll,
     /// Makes each client send a segment, to which a pod that has lost the connection replies with a
     /// reset.

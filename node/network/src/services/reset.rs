@@ -47,6 +47,7 @@ pub struct Released {
 pub struct Connections {
     outages: Outages,
     traffic: Traffic,
+    first_sample: Option<Instant>,
 }
 
 impl Connections {
@@ -87,7 +88,10 @@ impl Connections {
     }
 
     fn sample(&mut self, lost: &LostPods, nodes: &Ranges) -> io::Result<Sample> {
-        let mut sample = Sample::default();
+        let mut sample = Sample {
+            time: self.first_sample.get_or_insert_with(Instant::now).elapsed(),
+            ..Sample::default()
+        };
         conntrack::forget_tcp(|flow| {
             self.traffic.visit(flow, lost, &mut sample);
             false
@@ -107,8 +111,13 @@ fn to_reset(
         plan.get(&action)
             .is_some_and(|nodes| nodes.contains_key(node))
     };
-    let mut due = Vec::from_iter(&sample.silent);
-    due.retain(|(_, end)| is_due(Action::Reset, &end.node) || is_due(Action::ResetAll, &end.node));
+    let mut due = Vec::new();
+    for (action, flows) in [
+        (Action::Reset, &sample.silent),
+        (Action::ResetAll, &sample.idle),
+    ] {
+        due.extend(flows.iter().filter(|(_, end)| is_due(action, &end.node)));
+    }
     if due.is_empty() {
         return Vec::new();
     }

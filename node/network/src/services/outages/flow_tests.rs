@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{from_value, json};
 
@@ -105,6 +106,37 @@ fn any_packet_prevents_resets_and_only_an_exchange_ends_the_verdict() {
         assert!(
             sample.alive.is_empty() && sample.silent.is_empty(),
             "{case}"
+        );
+    }
+}
+
+#[test]
+fn a_single_packet_prevents_resets_only_for_a_while() {
+    let pod = flow("10.42.1.2", "10.43.0.6", "10.42.2.2");
+    let uncounted = TcpFlow {
+        packets: [None; 2],
+        ..flow("10.42.1.9", "10.43.0.6", "10.42.2.9")
+    };
+    let mut traffic = Traffic::default();
+    // Columns: the second, the server's packets so far, and the numbers of silent and of idle flows.
+    for (second, received, expected) in [
+        (0, 1, (0, 0)),
+        (1, 2, (0, 1)),
+        (130, 2, (0, 2)),
+        (131, 2, (1, 2)),
+    ] {
+        let mut sample = Sample {
+            time: Duration::from_secs(second),
+            ..Sample::default()
+        };
+        let packets = [Some(1), Some(received)];
+        traffic.visit(&TcpFlow { packets, ..pod }, &lost(), &mut sample);
+        traffic.visit(&uncounted, &lost(), &mut sample);
+        traffic.finish(["two".to_owned()].into_iter(), &mut sample);
+        assert_eq!(
+            (sample.silent.len(), sample.idle.len()),
+            expected,
+            "{second}"
         );
     }
 }
