@@ -179,7 +179,7 @@ shows 'serverTLSBootstrap: true' kubectl logs again
 ok 'a self-signed certificate is accepted only for logs, and only on request'
 
 shows "${token%.*}" "$CARAVEL" token list
-"$CARAVEL" token delete "${token%.*}" > /dev/null
+"$CARAVEL" token delete "$token" > /dev/null
 eventually 30 lacks "${token%.*}" api $info
 eventually 90 lacks "${brief%.*}" "$CARAVEL" token list
 ok 'a token can be deleted, and expires'

@@ -50,12 +50,13 @@ pub async fn run(command: TokenCommand) -> anyhow::Result<()> {
             }
         }
         TokenCommand::Delete { admin, id } => {
+            // kubeadm also accepts a whole bootstrap token.
+            let id = bootstrap_token::parse(&id).map_or(id.as_str(), |(id, _)| id);
             let (_, secrets) = admin_api(&admin).await?;
             let params = DeleteParams::default();
-            let mut deleted =
-                with_timeout(secrets.delete(&join::secret_name(&id), &params)).await?;
+            let mut deleted = with_timeout(secrets.delete(&join::secret_name(id), &params)).await?;
             if matches!(&deleted, Err(kube::Error::Api(status)) if status.code == 404) {
-                let name = bootstrap_token::secret_name(&id);
+                let name = bootstrap_token::secret_name(id);
                 deleted = with_timeout(secrets.delete(&name, &params)).await?;
             }
             match deleted {
