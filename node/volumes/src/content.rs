@@ -108,8 +108,10 @@ pub fn files(
                 user,
             });
             file.and_then(|file| Ok(Files::from([(inside(&s.path)?, file)])))
-        } else {
+        } else if source.pod_certificate.is_some() {
             Err(Cause::Unsupported("podCertificate projection".into()))
+        } else {
+            Ok(Files::new())
         };
         let count = |part: Files| {
             let counted = part.values().try_for_each(|file| size.add(file));
@@ -418,6 +420,7 @@ mod tests {
                     {"serviceAccountToken": {"path": "token", "expirationSeconds": 3607}}]}}),
                 "ca=1:644 k=v1:644 token=t:644",
             ),
+            (json!({"projected": {"sources": [{}]}}), ""),
             (json!({"emptyDir": {}}), "not made of files"),
         ] {
             let mut named = volume.clone();
