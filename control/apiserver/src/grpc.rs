@@ -14,10 +14,9 @@ mod call;
 mod health;
 mod message;
 mod objects;
-mod pod_logs;
-mod scale;
+mod status;
 mod unrouted;
-mod usage;
+mod url;
 
 use crate::connection::body::{self, Body, Footprint, ReadError};
 use crate::connection::inbox::Inbox;
@@ -28,15 +27,16 @@ use crate::filters::audit::{AuditContext, Outcome};
 use crate::filters::authentication;
 use crate::filters::stack::{self, Stack};
 use crate::request::context::RequestContext;
-use call::{Call, StreamedResponse};
+use crate::request::offload;
+use call::Call;
 use caravel_api::ApiError;
 use caravel_rpc::cluster::v1::DESCRIPTION;
 use caravel_rpc::cluster::v1::objects_server::ObjectsServer;
-use http::{Request, Response, header};
+use http::{HeaderValue, Request, Response, header};
 use http_body_util::BodyExt as _;
 use std::sync::Arc;
+use tonic::Status;
 use tonic::service::Routes;
-use tonic::{Code, Status};
 use tonic_health::pb::health_server::HealthServer;
 use tower::ServiceExt as _;
 
@@ -45,7 +45,8 @@ const JOIN: &str = "/caravel.cluster.v1.Join/";
 const HEALTH: &str = "/grpc.health.v1.Health/";
 /// The service whose calls are authorized as the HTTP requests that they become.
 const OBJECTS: &str = "/caravel.cluster.v1.Objects/";
-/// The only service whose requests are a stream.
+/// The calls whose requests are a stream.
+const EXEC: &str = "/caravel.cluster.v1.Objects/Exec";
 const REFLECTION: &str = "/grpc.reflection.";
 /// The services that health checks and reflection report.
 const SERVICES: &[&str] = &[
@@ -88,7 +89,8 @@ pub(crate) fn with_own(
             reflection()
                 .build_v1alpha()?
                 .max_decoding_message_size(message::SMALL),
-        ))
+        )
+        .prepare())
 }
 
 pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
@@ -100,7 +102,17 @@ pub(crate) fn is_grpc(request: &Request<Body>) -> bool {
 }
 
 /// Serves one gRPC call.
-pub(crate) async fn call(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
+pub(crate) async fn call(grpc: &Grpc, request: Request<Body>) -> Response<Body> {
+    let mut response = respond(grpc, request).await;
+    let headers = response.headers_mut();
+    status::limit_message(headers);
+    if let Some(encodings) = headers.get_mut("grpc-accept-encoding") {
+        *encodings = HeaderValue::from_static(message::ENCODINGS);
+    }
+    response
+}
+
+async fn respond(grpc: &Grpc, mut request: Request<Body>) -> Response<Body> {
     let Some(routes) = grpc.routes.clone() else {
         return refused(Status::unimplemented("this server offers no gRPC services"));
     };
@@ -130,16 +142,17 @@ async fn admit(
     if path.starts_with(OBJECTS) {
         // An authentication failure is reported and audited by the HTTP request that the call
         // becomes.
-        let _ =
+        let known =
             authentication::authenticate(&grpc.stack.authenticators, context, request.extensions())
                 .await;
-        let call = Call::new(grpc.stack.clone(), request);
+        let is_known = known.is_ok() && !context.user.is_anonymous();
+        let user = is_known.then(|| context.user.clone());
+        let call = Call::new(grpc.stack.clone(), user, request);
         request.extensions_mut().insert(call);
-        let is_anonymous = context.user.is_anonymous();
-        return Ok(if is_anonymous {
-            message::SMALL
-        } else {
+        return Ok(if is_known {
             message::LARGE
+        } else {
+            message::SMALL
         });
     }
     let mut trail = AuditContext::begin(grpc.stack.audit.as_ref(), context, request);
@@ -157,7 +170,7 @@ async fn admit(
         return Ok(message::JOIN);
     }
     if let Err(error) = stack::admit(&grpc.stack, context, &mut trail, request).await {
-        let response = refused(status(&error));
+        let response = refused(status::of(&error));
         let outcome = Outcome::Failed(Box::new(error));
         return Err(Box::new(trail.answered(response, outcome, false).await));
     }
@@ -173,50 +186,63 @@ async fn serve(
     limit: usize,
     mut request: Request<Body>,
 ) -> Result<Response<Body>, Status> {
-    let is_on_objects = request.uri().path().starts_with(OBJECTS);
-    let slot = if is_on_objects {
+    let call = request.extensions().get::<Arc<Call>>().cloned();
+    let holder = context.holder();
+    offload::charge_to(holder.clone());
+    let slot = if call.is_some() {
         None
     } else {
         let slot = grpc
             .streams
-            .open(Kind::Session, context.holder(), request.extensions());
-        slot.map_err(|error| status(&error))?
+            .open(Kind::Session, holder.clone(), request.extensions());
+        slot.map_err(|error| status::of(&error))?
     };
-    let _charge = if request.uri().path().starts_with(REFLECTION) {
-        None
+    let path = request.uri().path();
+    let read = if path.starts_with(REFLECTION) {
+        message::read_stream(&grpc.inbox, holder, message::SMALL, &mut request).map(|()| None)
+    } else if path == EXEC {
+        message::read_stream(&grpc.inbox, holder, limit, &mut request).map(|()| None)
     } else {
-        let read = message::read(&grpc.inbox, context.holder(), limit, &mut request).await;
-        Some(read.map_err(|error| match error {
-            ReadError::TooLarge(_) if is_on_objects && context.user.is_anonymous() => {
-                status(&ApiError::unauthorized())
-            }
-            error => message::status(&error),
-        })?)
+        let read = message::read(&grpc.inbox, holder, limit, &mut request);
+        read.await.map(Some)
     };
-    let Ok(mut response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
-    let streamed = response.extensions_mut().remove::<StreamedResponse>();
-    if let Some(response) = streamed.and_then(StreamedResponse::take) {
-        return Ok(response);
-    }
-    response.extensions_mut().insert(Pace::Lasting);
-    response.extensions_mut().insert(Footprint {
-        owns_frames: true,
-        ..Footprint::default()
+    let _charge = read.map_err(|error| match error {
+        ReadError::TooLarge(_) if call.is_some() && context.user.is_anonymous() => {
+            status::of(&ApiError::unauthorized())
+        }
+        error => message::refusal(&error),
+    })?;
+    let Ok(response) = routes.oneshot(request.map(tonic::body::Body::new)).await;
+    let reply = call.map(|call| call.take_reply()).unwrap_or_default();
+    let mut response = reply.response.unwrap_or_else(|| {
+        let mut response = response.map(|messages| body::keeping(limited(messages), slot));
+        let extensions = response.extensions_mut();
+        extensions.insert(reply.pace.unwrap_or(Pace::Lasting));
+        extensions.insert(Footprint {
+            owns_frames: true,
+            ..Footprint::default()
+        });
+        response
     });
-    Ok(response.map(|message| body::keeping(message.map_err(Into::into).boxed_unsync(), slot)))
+    // A failure uses up the space for metadata with its details.
+    if !response.headers().contains_key(Status::GRPC_STATUS) {
+        response.headers_mut().extend(reply.metadata);
+    }
+    Ok(response)
+}
+
+/// Limits the message of the status that ends a stream.
+fn limited(messages: tonic::body::Body) -> Body {
+    let frames = messages.map_frame(|mut frame| {
+        if let Some(trailers) = frame.trailers_mut() {
+            status::limit_message(trailers);
+        }
+        frame
+    });
+    frames.map_err(Into::into).boxed_unsync()
 }
 
 fn refused(status: Status) -> Response<Body> {
     let response: Response<tonic::body::Body> = status.into_http();
     response.map(|body| body.map_err(Into::into).boxed_unsync())
-}
-
-fn status(error: &ApiError) -> Status {
-    let code = match error.code {
-        401 => Code::Unauthenticated,
-        403 => Code::PermissionDenied,
-        429 => Code::ResourceExhausted,
-        _ => Code::Internal,
-    };
-    Status::new(code, error.message.clone())
 }

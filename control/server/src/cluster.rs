@@ -1,6 +1,7 @@
 //! The `Cluster` gRPC service, which the CLI calls: members, health, events, snapshots, join tokens and key rotations.
 //! The leader carries out membership changes.
 
+mod diagnosis;
 mod events;
 mod recent;
 mod tokens;
@@ -15,17 +16,18 @@ use caravel_peers::roster;
 use caravel_rpc::cluster::v1::cluster_server::{Cluster, ClusterServer};
 use caravel_rpc::cluster::v1::{
     CaStatusRequest, CaStatusResponse, CreateJoinTokenRequest, CreateJoinTokenResponse,
-    DeleteJoinTokenRequest, DeleteJoinTokenResponse, FinishCaRotationRequest,
-    FinishCaRotationResponse, HealthRequest, HealthResponse, Latency, ListJoinTokensRequest,
-    ListJoinTokensResponse, MemberSealing, MembersRequest, MembersResponse, PromoteMemberRequest,
-    PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse, Replication,
-    RevokeNodeRequest, RevokeNodeResponse, RotateCaRequest, RotateCaResponse, RotateKeysRequest,
-    RotateKeysResponse, RotateTokenKeyRequest, RotateTokenKeyResponse, SaveSnapshotRequest,
-    SaveSnapshotResponse, SealingRequest, SealingResponse, SnapshotInfo, TransferLeadershipRequest,
-    TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
+    DeleteJoinTokenRequest, DeleteJoinTokenResponse, DiagnoseRequest, DiagnoseResponse,
+    FinishCaRotationRequest, FinishCaRotationResponse, HealthRequest, HealthResponse, Latency,
+    ListJoinTokensRequest, ListJoinTokensResponse, MemberSealing, MembersRequest, MembersResponse,
+    PromoteMemberRequest, PromoteMemberResponse, RemoveMemberRequest, RemoveMemberResponse,
+    Replication, RevokeNodeRequest, RevokeNodeResponse, RotateCaRequest, RotateCaResponse,
+    RotateKeysRequest, RotateKeysResponse, RotateTokenKeyRequest, RotateTokenKeyResponse,
+    SaveSnapshotRequest, SaveSnapshotResponse, SealingRequest, SealingResponse, SnapshotInfo,
+    TransferLeadershipRequest, TransferLeadershipResponse, WatchEventsRequest, WatchEventsResponse,
 };
 use caravel_store::latency::Counted;
 use caravel_store::{BackupRefused, Store, Target};
+use diagnosis::Doctor;
 use futures::future::join_all;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, StreamExt as _};
@@ -56,6 +58,7 @@ pub(crate) struct ClusterService {
     shared_url: Option<String>,
     server_token: Option<JoinToken>,
     flushes: Arc<Recent>,
+    doctor: Arc<Doctor>,
     watches: Arc<Semaphore>,
     /// Stops the watches when the server shuts down.
     stop: CancellationToken,
@@ -75,6 +78,7 @@ impl ClusterService {
             shared_url: config.shared_url(),
             server_token: crate::join::server_token::configured(config),
             flushes: Arc::default(),
+            doctor: Arc::new(Doctor::new(config)),
             watches: Arc::new(Semaphore::new(WATCHES)),
             stop,
         }
@@ -214,14 +218,17 @@ struct EventWatch {
 }
 
 impl EventWatch {
-    /// The next event, or `None` when the server shuts down.
+    /// The next event, or the error that ends the stream.
     async fn next(mut self) -> Option<(Result<WatchEventsResponse, Status>, Self)> {
         let stop = self.service.stop.clone();
         loop {
             if let Some(event) = self.waiting.pop_front() {
                 return Some((Ok(event), self));
             }
-            stop.run_until_cancelled(self.tick.tick()).await?;
+            if stop.run_until_cancelled(self.tick.tick()).await.is_none() {
+                let message = "this server is shutting down; watch another server";
+                return Some((Err(Status::unavailable(message)), self));
+            }
             let lags = self.service.replication().await;
             let now = match self.service.view(&lags) {
                 Ok(now) => now,
@@ -364,6 +371,13 @@ impl Cluster for ClusterService {
             level: seen.level.0,
             supports: seen.supports.0,
         }))
+    }
+
+    async fn diagnose(
+        &self,
+        _: Request<DiagnoseRequest>,
+    ) -> Result<Response<DiagnoseResponse>, Status> {
+        self.doctor.diagnose().await.map(Response::new)
     }
 
     type WatchEventsStream = BoxStream<'static, Result<WatchEventsResponse, Status>>;

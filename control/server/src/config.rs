@@ -113,12 +113,14 @@ pub struct LocalSettings {
 pub type Check =
     fn(PathBuf) -> futures::future::BoxFuture<'static, anyhow::Result<serde_json::Value>>;
 
-/// The parts of the web UI that the program supplies.
+/// The web UI's files and the checks of `caravel doctor`, which the program supplies.
 #[derive(Clone, Debug, Default)]
 pub struct UiConfig {
     pub files: &'static [caravel_apiserver::ui::File],
     pub servers: Option<Check>,
     pub doctor: Option<Check>,
+    /// Like `doctor`, but it also checks all objects, whatever the caller may list.
+    pub diagnosis: Option<Check>,
 }
 
 /// The sources of custom and external metrics. By default nodes scrape their pods, and the built-in rules apply.

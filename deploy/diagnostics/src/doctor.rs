@@ -49,6 +49,20 @@ impl Diagnosis {
     pub async fn of(kubeconfig: &Kubeconfig, probe_image: Option<&str>) -> Diagnosis {
         let mut facts = facts::gather(kubeconfig).await;
         facts.lacking = facts::lacking();
+        Box::pin(Self::from_facts(kubeconfig, facts, probe_image)).await
+    }
+
+    /// Examines the cluster, but not this machine.
+    pub async fn of_cluster(kubeconfig: &Kubeconfig) -> Diagnosis {
+        let facts = facts::gather(kubeconfig).await;
+        Box::pin(Self::from_facts(kubeconfig, facts, None)).await
+    }
+
+    async fn from_facts(
+        kubeconfig: &Kubeconfig,
+        facts: facts::Facts,
+        probe_image: Option<&str>,
+    ) -> Diagnosis {
         let (mut findings, components) = examine(kubeconfig, &facts).await;
         let mut checked = checked(&facts);
         let mut outlook = None;

@@ -9,11 +9,13 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "proto/caravel/cluster/v1/join.proto",
         "proto/caravel/cluster/v1/objects.proto",
         "proto/caravel/peer/v1/peer.proto",
+        "standard/google/rpc/error_details.proto",
+        "standard/google/rpc/status.proto",
     ];
     for file in files {
         println!("cargo::rerun-if-changed={file}");
     }
-    let descriptors = protox::compile(files, ["proto"])?;
+    let descriptors = protox::compile(files, ["proto", "standard"])?;
     // What the peers say to each other is no business of tools.
     let mut told = descriptors.clone();
     told.file.retain(|file| file.package() != "caravel.peer.v1");

@@ -11,7 +11,7 @@ use caravel_host::shares::{OverShare, Permit, Pool};
 use http::HeaderMap;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio_util::sync::WaitForCancellationFutureOwned;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 const TOTAL: usize = 192 << 20;
 /// Smaller bodies never wait.
@@ -63,18 +63,30 @@ impl Inbox {
         holder: Holder,
         headers: &HeaderMap,
     ) -> Result<Charge<'_>, OverShare> {
-        let sizes = headers
-            .iter()
-            .map(|(name, value)| name.as_str().len() + value.len());
         Ok(Charge {
             inbox: self,
-            permit: self
-                .pool
-                .take(holder.clone(), REQUEST + sizes.sum::<usize>())?,
+            permit: self.pool.take(holder.clone(), head_size(headers))?,
             holder,
             turn: None,
         })
     }
+
+    /// Opens the charge of a request whose body outlives its handler. `abort` is cancelled if a smaller holder needs the memory.
+    pub(crate) fn open_stream(
+        &self,
+        holder: Holder,
+        headers: &HeaderMap,
+        abort: CancellationToken,
+    ) -> Result<Permit<Holder>, OverShare> {
+        self.pool.take_cancelling(holder, head_size(headers), abort)
+    }
+}
+
+fn head_size(headers: &HeaderMap) -> usize {
+    let sizes = headers
+        .iter()
+        .map(|(name, value)| name.as_str().len() + value.len());
+    REQUEST + sizes.sum::<usize>()
 }
 
 impl Charge<'_> {

@@ -83,7 +83,14 @@ impl List {
     }
 
     pub(crate) fn respond(self, context: &RequestContext) -> Result<Response<Body>, ApiError> {
-        self.encode(context.accepted, context.is_from_grpc, context.holder())
+        // The audit log cannot read a gRPC message, but a large list must be streamed as one.
+        let is_grpc = context.wants_list_message
+            && (!context.is_response_audited || self.size() >= STREAM_FROM);
+        self.encode(context.accepted, is_grpc, context.holder())
+    }
+
+    fn size(&self) -> usize {
+        self.items.iter().map(|item| item.json.len()).sum()
     }
 
     fn encode(
@@ -97,7 +104,7 @@ impl List {
             let json = format!("{head},\"{field}\":[]}}\n");
             return Ok(respond::document(StatusCode::OK, json.into(), accepted));
         }
-        let size = self.items.iter().map(|item| item.json.len()).sum();
+        let size = self.size();
         let copies = self.items.iter().filter(|item| item.json.is_unique());
         let footprint = Footprint {
             retained: copies.map(|item| item.json.len()).sum::<usize>()
@@ -107,7 +114,7 @@ impl List {
         };
         let is_large = size >= STREAM_FROM;
         let format = match accepted.encoding {
-            _ if is_grpc && is_large => Format::Grpc,
+            _ if is_grpc => Format::Grpc,
             Encoding::Yaml => Format::Yaml,
             Encoding::Protobuf if format::protobuf(&self.api_version, &self.kind).is_ok() => {
                 Format::Protobuf

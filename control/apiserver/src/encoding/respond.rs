@@ -9,7 +9,7 @@ use bytes::Bytes;
 use caravel_api::ApiError;
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use http::{HeaderValue, Response, StatusCode, header};
+use http::{HeaderMap, HeaderValue, Response, StatusCode, header};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use std::io::Write;
@@ -133,9 +133,9 @@ pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
     }
 }
 
-/// Returns the texts that [`warn`] has added. It quotes them as JSON does.
-pub(crate) fn warnings(response: &Response<Body>) -> Vec<String> {
-    let values = response.headers().get_all(header::WARNING).iter();
+/// Returns the texts of a response's warnings. [`warn`] quotes them as JSON does.
+pub(crate) fn warnings(headers: &HeaderMap) -> Vec<String> {
+    let values = headers.get_all(header::WARNING).iter();
     values
         .filter_map(|value| serde_json::from_slice(value.as_bytes().strip_prefix(b"299 - ")?).ok())
         .collect()

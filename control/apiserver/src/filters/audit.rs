@@ -266,6 +266,11 @@ impl AuditContext {
         }
     }
 
+    pub(crate) fn copies_response(&self, context: &RequestContext) -> bool {
+        let pending = self.0.as_ref();
+        pending.is_some_and(|pending| pending.copies(Level::RequestResponse, context))
+    }
+
     pub(crate) async fn copy_response(
         &mut self,
         context: &RequestContext,

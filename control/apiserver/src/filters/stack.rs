@@ -59,6 +59,7 @@ async fn run(
     }
     admit(stack, context, audit_context, &mut request).await?;
     audit_context.copy_request(context, &mut request);
+    context.is_response_audited = audit_context.copies_response(context);
     quorum::require(&stack.store, context)?;
     negotiation::negotiate(context)?;
     let route = |request| router::route(&stack.router, context, request);

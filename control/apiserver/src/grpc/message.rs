@@ -1,10 +1,18 @@
-//! Reads a call's message before tonic does, so that it is subject to the same memory pool and
-//! deadline as an HTTP body.
+//! Reads and decompresses a call's messages before tonic does, so that they are subject to the same memory pool as an HTTP body.
 
-use crate::connection::body::{self, Body, ReadError};
+use super::status;
+use crate::connection::body::{self, Body, BoxError, ReadError};
 use crate::connection::holder::Holder;
 use crate::connection::inbox::{Charge, Inbox};
-use http::Request;
+use crate::connection::streams::Abort;
+use crate::request::offload;
+use bytes::{Bytes, BytesMut};
+use caravel_host::shares::Permit;
+use flate2::read::{GzDecoder, ZlibDecoder};
+use http::{HeaderMap, Request};
+use http_body::Frame;
+use http_body_util::{BodyExt as _, StreamBody};
+use std::io::Read as _;
 use tonic::Status;
 
 /// The size limit for Health, reflection, and anonymous calls to Objects. RBAC may still allow the
@@ -14,18 +22,83 @@ pub(super) const SMALL: usize = 8 << 10;
 pub(super) const JOIN: usize = 32 << 10;
 /// The size limit for other calls, which is gRPC's default.
 pub(super) const LARGE: usize = 4 << 20;
+/// The value of `grpc-accept-encoding`.
+pub(super) const ENCODINGS: &str = "identity,deflate,gzip";
 /// The size of a message's prefix: the compression flag and the length.
 const PREFIX: usize = 5;
+/// A streamed message is held here, in tonic's buffer and in its decoded form.
+const COPIES: usize = 3;
 
-/// Reads a message of at most `limit` bytes, and replaces the request's body with the buffered
-/// copy.
+#[derive(Clone, Copy)]
+enum Compression {
+    Gzip,
+    Deflate,
+}
+
+impl Compression {
+    /// Removes the header of a supported compression. Tonic refuses any other.
+    fn take(headers: &mut HeaderMap) -> Option<Self> {
+        let compression = match headers.get("grpc-encoding")?.as_bytes() {
+            b"gzip" => Self::Gzip,
+            b"deflate" => Self::Deflate,
+            _ => return None,
+        };
+        headers.remove("grpc-encoding");
+        Some(compression)
+    }
+
+    /// Takes and returns a message with its prefix. It stops as soon as the result exceeds `limit`.
+    fn inflate(self, message: &[u8], limit: usize) -> Result<Bytes, ReadError> {
+        let compressed = message.get(PREFIX..).unwrap_or_default();
+        let most = limit as u64 + 1;
+        let mut plain = vec![0; PREFIX];
+        let read = match self {
+            Self::Gzip => GzDecoder::new(compressed)
+                .take(most)
+                .read_to_end(&mut plain),
+            Self::Deflate => ZlibDecoder::new(compressed)
+                .take(most)
+                .read_to_end(&mut plain),
+        };
+        let length = read.map_err(|error| ReadError::Cut(Box::new(Corrupt(error))))?;
+        match u32::try_from(length) {
+            Ok(prefix) if length <= limit => {
+                plain[1..PREFIX].copy_from_slice(&prefix.to_be_bytes());
+                Ok(plain.into())
+            }
+            _ => Err(ReadError::TooLarge(limit)),
+        }
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("the message cannot be decompressed: {0}")]
+struct Corrupt(std::io::Error);
+
+/// Decompresses a message if its flag says so. The limit applies before and after that.
+async fn plain(
+    message: Bytes,
+    compression: Option<Compression>,
+    holder: &Holder,
+    limit: usize,
+) -> Result<Bytes, ReadError> {
+    let Some(compression) = compression.filter(|_| message.first() == Some(&1)) else {
+        return Ok(message);
+    };
+    // A byte inflates to at most 1,032, and each of those costs a small part of a byte of JSON.
+    let cost = limit.min(message.len() * 1032) / 64;
+    let inflate = || compression.inflate(&message, limit);
+    offload::run_for(holder.clone(), cost, inflate).await
+}
+
+/// Reads a call's only message, of at most `limit` bytes, and replaces the request's body with the buffered copy.
 pub(super) async fn read<'a>(
     inbox: &'a Inbox,
     holder: Holder,
     limit: usize,
     request: &mut Request<Body>,
 ) -> Result<Charge<'a>, ReadError> {
-    let charge = inbox.open(holder, request.headers());
+    let charge = inbox.open(holder.clone(), request.headers());
     let mut charge = charge.map_err(|_| ReadError::OverShare)?;
     let message = body::read_within(
         request.body_mut(),
@@ -34,8 +107,94 @@ pub(super) async fn read<'a>(
         Some(&mut charge),
     )
     .await?;
+    let received = message.len();
+    let compression = Compression::take(request.headers_mut());
+    let message = plain(message, compression, &holder, limit).await?;
+    if message.len() > received {
+        let charged = charge.add(message.len() - received, message.len(), message.len());
+        charged.await.map_err(|_| ReadError::OverShare)?;
+    }
     *request.body_mut() = body::full(message);
     Ok(charge)
+}
+
+/// Makes the body of a call with a stream of requests yield one plain message at a time, each of at most `limit` bytes.
+pub(super) fn read_stream(
+    inbox: &Inbox,
+    holder: Holder,
+    limit: usize,
+    request: &mut Request<Body>,
+) -> Result<(), ReadError> {
+    let abort = request.extensions().get::<Abort>();
+    let abort = abort.map(|abort| abort.0.clone()).unwrap_or_default();
+    let permit = inbox.open_stream(holder.clone(), request.headers(), abort);
+    let messages = Messages {
+        permit: permit.map_err(|_| ReadError::OverShare)?,
+        compression: Compression::take(request.headers_mut()),
+        body: std::mem::take(request.body_mut()),
+        buffer: BytesMut::new(),
+        largest: 0,
+        holder,
+        limit,
+    };
+    let frames = futures::stream::try_unfold(messages, |mut messages| async move {
+        match messages.next().await {
+            Ok(message) => Ok(message.map(|message| (Frame::data(message), messages))),
+            Err(error) => Err(BoxError::from(refusal(&error))),
+        }
+    });
+    *request.body_mut() = StreamBody::new(frames).boxed_unsync();
+    Ok(())
+}
+
+struct Messages {
+    body: Body,
+    buffer: BytesMut,
+    compression: Option<Compression>,
+    holder: Holder,
+    limit: usize,
+    /// Buffers do not shrink, so the permit covers the largest message so far.
+    permit: Permit<Holder>,
+    largest: usize,
+}
+
+impl Messages {
+    async fn next(&mut self) -> Result<Option<Bytes>, ReadError> {
+        loop {
+            match announced_length(&self.buffer) {
+                Some(length) if length > PREFIX + self.limit => {
+                    return Err(ReadError::TooLarge(self.limit));
+                }
+                Some(length) if length <= self.buffer.len() => {
+                    let message = self.buffer.split_to(length).freeze();
+                    let message =
+                        plain(message, self.compression, &self.holder, self.limit).await?;
+                    self.charge(message.len())?;
+                    return Ok(Some(message));
+                }
+                _ => {}
+            }
+            let Some(frame) = self.body.frame().await else {
+                if self.buffer.is_empty() {
+                    return Ok(None);
+                }
+                return Err(ReadError::Cut("the last message is incomplete".into()));
+            };
+            if let Some(data) = frame.map_err(ReadError::Cut)?.data_ref() {
+                self.charge(self.buffer.len() + data.len())?;
+                self.buffer.extend_from_slice(data);
+            }
+        }
+    }
+
+    fn charge(&mut self, size: usize) -> Result<(), ReadError> {
+        if size > self.largest {
+            let grown = self.permit.grow(COPIES * (size - self.largest));
+            grown.map_err(|_| ReadError::OverShare)?;
+            self.largest = size;
+        }
+        Ok(())
+    }
 }
 
 fn announced_length(start: &[u8]) -> Option<usize> {
@@ -43,13 +202,72 @@ fn announced_length(start: &[u8]) -> Option<usize> {
     Some(PREFIX.saturating_add(length as usize))
 }
 
-pub(super) fn status(error: &ReadError) -> Status {
+pub(super) fn refusal(error: &ReadError) -> Status {
     match error {
-        ReadError::TooLarge(_) => {
-            Status::resource_exhausted(format!("the message is too large: {error}"))
+        ReadError::TooLarge(limit) => status::of(&ReadError::TooLarge(*limit).into()),
+        ReadError::OverShare => status::of(&ReadError::OverShare.into()),
+        ReadError::Slow => status::of(&ReadError::Slow.into()),
+        ReadError::Cut(cause) if cause.is::<Corrupt>() => {
+            Status::invalid_argument(cause.to_string())
         }
-        ReadError::OverShare => Status::resource_exhausted(error.to_string()),
-        ReadError::Slow => Status::deadline_exceeded(error.to_string()),
         ReadError::Cut(_) => Status::cancelled(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use flate2::write::GzEncoder;
+    use std::io::Write as _;
+    use tonic::Code;
+
+    fn framed(flag: u8, payload: &[u8]) -> Vec<u8> {
+        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
+        [&[flag][..], &length, payload].concat()
+    }
+
+    fn gzipped(payload: &[u8]) -> Vec<u8> {
+        let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::best());
+        encoder.write_all(payload).unwrap();
+        framed(1, &encoder.finish().unwrap())
+    }
+
+    fn request(bytes: &[u8]) -> Request<Body> {
+        let pieces = bytes.chunks(7).map(Bytes::copy_from_slice);
+        let frames = Vec::from_iter(pieces.map(|piece| Ok::<_, BoxError>(Frame::data(piece))));
+        let body = StreamBody::new(futures::stream::iter(frames)).boxed_unsync();
+        let request = Request::builder().header("grpc-encoding", "gzip");
+        request.body(body).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_message_is_decompressed_within_its_limit() {
+        let inbox = Inbox::default();
+        for (sent, expected) in [
+            (gzipped(&[7; SMALL]), Ok(framed(0, &[7; SMALL]))),
+            (framed(0, b"plain"), Ok(framed(0, b"plain"))),
+            (gzipped(&[7; SMALL + 1]), Err(Code::ResourceExhausted)),
+            (framed(0, &[7; SMALL + 1]), Err(Code::ResourceExhausted)),
+            (framed(1, b"this is not gzip"), Err(Code::InvalidArgument)),
+        ] {
+            let mut unary = request(&sent);
+            let outcome = read(&inbox, Holder::Server, SMALL, &mut unary)
+                .await
+                .map(drop);
+            let outcome = match outcome {
+                Ok(()) => Ok(body::read(unary.into_body()).await.unwrap().to_vec()),
+                Err(error) => Err(refusal(&error).code()),
+            };
+            assert_eq!(outcome, expected);
+
+            let mut streamed = request(&sent.repeat(2));
+            read_stream(&inbox, Holder::Server, SMALL, &mut streamed).unwrap();
+            let outcome = match streamed.into_body().collect().await {
+                Ok(all) => Ok(all.to_bytes().to_vec()),
+                Err(error) => Err(Status::from_error(error).code()),
+            };
+            assert_eq!(outcome, expected.map(|message| message.repeat(2)));
+            assert_eq!(inbox.bytes(), 0);
+        }
     }
 }

@@ -208,6 +208,10 @@ pub(crate) async fn forward(
 #[derive(Clone)]
 pub(crate) struct ClientHost(pub String);
 
+/// A request extension: this process is the client of the WebSocket that the request opens, and takes it from the response.
+#[derive(Clone, Copy)]
+pub(crate) struct OwnWebSocket;
+
 /// Like [`forward`], but on a connection that is already open.
 pub(crate) async fn forward_over(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -225,8 +229,15 @@ pub(crate) async fn forward_over(
     if let Ok(host) = HeaderValue::from_str(kept.map_or(&host, |kept| &kept.0)) {
         headers.insert(header::HOST, host);
     }
+    let is_own = original.extensions().get::<OwnWebSocket>().is_some();
+    // A WebSocket's handshake is a GET, whichever verb authorized it.
+    let method = if is_own {
+        Method::GET
+    } else {
+        original.method().clone()
+    };
     let mut request = Request::builder()
-        .method(original.method().clone())
+        .method(method)
         .uri(target)
         .body(())
         .map_err(bad)?;
@@ -244,7 +255,9 @@ pub(crate) async fn forward_over(
                 "the node switched protocols without an upgrade request".into(),
             ));
         };
-        spawn::tunnel(client, hyper::upgrade::on(&mut response), slot);
+        if !is_own {
+            spawn::tunnel(client, hyper::upgrade::on(&mut response), slot);
+        }
         let (parts, _) = response.into_parts();
         return Ok(Response::from_parts(parts, empty()));
     }

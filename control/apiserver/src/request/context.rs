@@ -48,9 +48,13 @@ impl Annotations {
     }
 }
 
-/// A request extension: the request stands for a gRPC call. Its body is already charged, and a large list is sent as a gRPC message.
+/// A request extension: the request stands for a gRPC call. Its body is already charged.
 #[derive(Clone, Copy)]
 pub(crate) struct FromGrpc;
+
+/// A request extension: the caller prefers a list as a `ListObjectsResponse`.
+#[derive(Clone, Copy)]
+pub(crate) struct AsListMessage;
 
 /// Resources, each as its API group and its plural name.
 pub type Resources = &'static [(&'static str, &'static str)];
@@ -66,6 +70,9 @@ pub(crate) struct RequestContext {
     pub revocable: Option<Revocable>,
     pub address: Option<IpAddr>,
     pub is_from_grpc: bool,
+    pub wants_list_message: bool,
+    /// Whether the audit log keeps the response's body.
+    pub is_response_audited: bool,
     /// The resources whose watches this request replaces, if it is for an extra route that does so.
     pub replaced_watches: Option<Resources>,
     /// Set for a request of the leader's own components. Its writes are refused once another leader has begun.
@@ -94,6 +101,8 @@ impl RequestContext {
                 .and_then(|peer| peer.address)
                 .map(|address| address.ip()),
             is_from_grpc: request.extensions().get::<FromGrpc>().is_some(),
+            wants_list_message: request.extensions().get::<AsListMessage>().is_some(),
+            is_response_audited: false,
             method: request.method().clone(),
             accepted: Accepted::default(),
             headers: request.headers().clone(),

@@ -15,6 +15,7 @@ mod earlier_releases;
 mod fan_out;
 mod faults;
 mod go_keys;
+mod grpc;
 mod indexes;
 mod kinds;
 mod leases;

@@ -31,6 +31,14 @@ pub mod cluster {
     }
 }
 
+/// gRPC's standard error details, from the package `google.rpc`.
+pub mod details {
+    #![allow(clippy::all, clippy::pedantic)]
+    tonic::include_proto!("google.rpc");
+
+    pub use prost_types::{Any, Duration};
+}
+
 pub mod peer {
     pub mod v1 {
         #![allow(clippy::all, clippy::pedantic)]

@@ -4,7 +4,9 @@ use std::borrow::Cow;
 
 use caravel_api::ApiError;
 use caravel_codec::splice;
+use caravel_rpc::cluster::v1::ListObjectsResponse;
 use caravel_store::Serialization;
+use prost::Message as _;
 use serde_json::{Map, Value, json};
 
 use super::item::{Item, ItemShape};
@@ -89,12 +91,17 @@ impl Encoder {
     }
 
     fn grpc_envelope(&self, length: usize) -> Result<(Vec<u8>, Vec<u8>), ApiError> {
-        let metadata = |name: &str| self.metadata[name].as_str().unwrap_or_default();
-        let mut tail = Vec::new();
-        push_field(&mut tail, 2, self.api_version.as_bytes());
-        push_field(&mut tail, 3, self.kind.as_bytes());
-        push_field(&mut tail, 4, metadata("resourceVersion").as_bytes());
-        push_field(&mut tail, 5, metadata("continue").as_bytes());
+        let metadata = |name: &str| self.metadata[name].as_str().unwrap_or_default().to_owned();
+        let tail = ListObjectsResponse {
+            objects: Vec::new(),
+            api_version: self.api_version.clone(),
+            kind: self.kind.clone(),
+            resource_version: metadata("resourceVersion"),
+            r#continue: metadata("continue"),
+            continue_token: metadata("continue"),
+            remaining_item_count: self.metadata["remainingItemCount"].as_i64(),
+        }
+        .encode_to_vec();
         let length = u32::try_from(length + tail.len())
             .map_err(|_| ApiError::too_large("the response is larger than 4 GiB; list in pages"))?;
         Ok(([&[0][..], &length.to_be_bytes()].concat(), tail))

@@ -35,6 +35,13 @@ pub fn config() -> UiConfig {
         doctor: Some(|kubeconfig| {
             async move { Ok(doctor::report(&read(&kubeconfig)?).await) }.boxed()
         }),
+        diagnosis: Some(|kubeconfig| {
+            async move {
+                let diagnosis = doctor::Diagnosis::of_cluster(&read(&kubeconfig)?).await;
+                Ok(diagnosis.document())
+            }
+            .boxed()
+        }),
     }
 }
 

@@ -1,11 +1,13 @@
 //! The CPU and memory usage of pods and nodes over gRPC: `metrics.k8s.io`, with numbers in place of quantities.
 
-use super::call::{Call, decode, path, resource, with_query};
+use crate::grpc::call::{Call, decode};
+use crate::grpc::url::{Url, resource};
+use crate::request::offload;
 use caravel_api::Quantity;
 use caravel_rpc::cluster::v1::{
-    ContainerMetrics, ListNodeMetricsRequest, ListPodMetricsRequest, NodeMetrics, PodMetrics, Usage,
+    ContainerMetrics, ListNodeMetricsRequest, ListNodeMetricsResponse, ListPodMetricsRequest,
+    ListPodMetricsResponse, NodeMetrics, PodMetrics, Usage,
 };
-use http::Method;
 use serde::Deserialize;
 use tonic::Status;
 
@@ -50,7 +52,7 @@ impl Quantities {
 }
 
 async fn samples(
-    call: Call,
+    call: &Call,
     (plural, namespace, name): (&str, &str, &str),
     selector: &str,
 ) -> Result<Vec<Sample>, Status> {
@@ -60,9 +62,14 @@ async fn samples(
         ));
     }
     let resource = resource("metrics.k8s.io", "v1beta1", plural);
-    let path = path(Some(&resource), namespace, name)?;
-    let uri = with_query(&path, &[("labelSelector", selector)]);
-    let sample: Sample = decode(&call.bytes(Method::GET, uri, None).await?)?;
+    let url = match name {
+        "" => Url::collection(Some(&resource), namespace)?,
+        name => Url::object(Some(&resource), namespace, name, "")?,
+    };
+    let url = url.query(&[("labelSelector", selector)])?;
+    let json = call.get(url).await?;
+    offload::reserve(json.len()).await;
+    let sample: Sample = decode(&json)?;
     Ok(match name {
         "" => sample.items.unwrap_or_default(),
         _ => vec![sample],
@@ -70,9 +77,9 @@ async fn samples(
 }
 
 pub(super) async fn pods(
-    call: Call,
+    call: &Call,
     request: ListPodMetricsRequest,
-) -> Result<Vec<PodMetrics>, Status> {
+) -> Result<ListPodMetricsResponse, Status> {
     let container = |container: Sample| ContainerMetrics {
         usage: container.usage.numbers(),
         name: container.name,
@@ -90,18 +97,20 @@ pub(super) async fn pods(
     };
     let pods = ("pods", &*request.namespace, &*request.name);
     let samples = samples(call, pods, &request.label_selector).await?;
-    Ok(samples.into_iter().map(pod).collect())
+    let pods = samples.into_iter().map(pod).collect();
+    Ok(ListPodMetricsResponse { pods })
 }
 
 pub(super) async fn nodes(
-    call: Call,
+    call: &Call,
     request: ListNodeMetricsRequest,
-) -> Result<Vec<NodeMetrics>, Status> {
+) -> Result<ListNodeMetricsResponse, Status> {
     let node = |node: Sample| NodeMetrics {
         usage: node.usage.numbers(),
         name: node.metadata.name,
         timestamp: node.timestamp.unwrap_or_default(),
     };
     let samples = samples(call, ("nodes", "", &request.name), &request.label_selector).await?;
-    Ok(samples.into_iter().map(node).collect())
+    let nodes = samples.into_iter().map(node).collect();
+    Ok(ListNodeMetricsResponse { nodes })
 }

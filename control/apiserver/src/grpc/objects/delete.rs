@@ -1,0 +1,78 @@
+//! Deletes an object or a collection.
+
+use super::{read, write};
+use crate::grpc::call::{Call, JSON};
+use crate::grpc::url::Url;
+use caravel_rpc::cluster::v1::{
+    DeleteCollectionRequest, DeleteCollectionResponse, DeleteObjectRequest, DeleteObjectResponse,
+};
+use http::Method;
+use serde_json::{Value, json};
+use tonic::Status;
+
+/// With its warnings and framing, a response with this many bytes of objects is below gRPC's default limit of 4 MiB.
+const MAX_RETURNED: usize = 3 << 20;
+
+pub(super) async fn object(
+    call: &Call,
+    request: DeleteObjectRequest,
+) -> Result<DeleteObjectResponse, Status> {
+    let resource = request.resource.as_ref();
+    let url = Url::object(resource, &request.namespace, &request.name, "")?;
+    let mut options = options(
+        &request.propagation_policy,
+        request.grace_period_seconds,
+        request.dry_run,
+    );
+    options["preconditions"] =
+        json!({"uid": given(&request.uid), "resourceVersion": given(&request.resource_version)});
+    let content = (JSON, options.to_string().into_bytes());
+    let deleted = write::send(call, Method::DELETE, url, content).await?;
+    Ok(DeleteObjectResponse {
+        object: deleted.object,
+        warnings: deleted.warnings,
+    })
+}
+
+pub(super) async fn collection(
+    call: &Call,
+    request: DeleteCollectionRequest,
+) -> Result<DeleteCollectionResponse, Status> {
+    let url = Url::collection(request.resource.as_ref(), &request.namespace)?.query(&[
+        ("labelSelector", &request.label_selector),
+        ("fieldSelector", &request.field_selector),
+    ])?;
+    let options = options(
+        &request.propagation_policy,
+        request.grace_period_seconds,
+        request.dry_run,
+    );
+    let content = (JSON, options.to_string().into_bytes());
+    let deleted = write::send(call, Method::DELETE, url, content).await?;
+    let mut objects = read::split(&deleted.object).await?.objects;
+    let count = u32::try_from(objects.len()).unwrap_or(u32::MAX);
+    let mut size = 0;
+    objects.retain(|object| {
+        size += object.len();
+        size <= MAX_RETURNED
+    });
+    Ok(DeleteCollectionResponse {
+        objects,
+        warnings: deleted.warnings,
+        count,
+    })
+}
+
+fn options(propagation_policy: &str, grace_period_seconds: Option<i64>, is_dry_run: bool) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "DeleteOptions",
+        "propagationPolicy": given(propagation_policy),
+        "gracePeriodSeconds": grace_period_seconds,
+        "dryRun": is_dry_run.then_some(["All"]),
+    })
+}
+
+fn given(text: &str) -> Option<&str> {
+    (!text.is_empty()).then_some(text)
+}

@@ -1,0 +1,280 @@
+//! Turns a failed HTTP request into a gRPC status with the standard error details, and keeps metadata small (ADR 108).
+//!
+//! grpcio accepts 8 KiB of metadata. Beyond that it reports `RESOURCE_EXHAUSTED`, and the real code is lost. The limits here add
+//! up to less than that after encoding.
+
+use crate::encoding::respond;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD_NO_PAD;
+use caravel_api::ApiError;
+use caravel_rpc::details::bad_request::FieldViolation;
+use caravel_rpc::details::{
+    self, Any, BadRequest, ErrorInfo, RequestInfo, ResourceInfo, RetryInfo,
+};
+use http::{HeaderMap, HeaderValue, header};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::{self as meta, StatusCause};
+use prost::Message;
+use std::collections::HashMap;
+use tonic::{Code, Status};
+
+/// The limit for `grpc-message`, after percent-encoding.
+const MAX_MESSAGE: usize = 1536;
+/// The limit for `grpc-status-details-bin`. Base64 adds a third to it.
+const MAX_DETAILS: usize = 4400;
+/// The limit for all warnings of a successful call, as a client counts them.
+const MAX_WARNING_METADATA: usize = 6 << 10;
+/// A client counts this many bytes for an entry of metadata beside its value.
+const ENTRY: usize = 48;
+/// More causes than this never fit.
+const MAX_CAUSES: usize = 128;
+/// The limits for a warning or a token, for a cause's description, and for a name.
+const MAX_TEXT: usize = 1024;
+const MAX_DESCRIPTION: usize = 512;
+const MAX_NAME: usize = 320;
+const ELLIPSIS: &str = " ... ";
+
+/// Everything that HTTP tells a caller about a failure.
+#[derive(Default)]
+pub(super) struct Failure {
+    pub status: meta::Status,
+    headers: HeaderMap,
+}
+
+impl Failure {
+    /// Reads a response. A body that is not a Status becomes the message.
+    pub(super) fn of_response(code: u16, headers: HeaderMap, body: &[u8]) -> Self {
+        let mut status = serde_json::from_slice(body).unwrap_or_else(|_| meta::Status::default());
+        status.code = Some(code.into());
+        if status.message.is_none() {
+            status.message = Some(String::from_utf8_lossy(body).trim().to_owned());
+        }
+        Self { status, headers }
+    }
+
+    /// Reads the Status that ends a watch or a command.
+    pub(super) fn of_event(status: meta::Status) -> Self {
+        Self {
+            status,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn code(&self) -> Code {
+        match self.status.code.unwrap_or_default() {
+            400 | 406 | 414 | 415 | 422 => Code::InvalidArgument,
+            401 => Code::Unauthenticated,
+            403 => Code::PermissionDenied,
+            404 => Code::NotFound,
+            405 | 501 => Code::Unimplemented,
+            409 if self.status.reason.as_deref() == Some("AlreadyExists") => Code::AlreadyExists,
+            409 => Code::Aborted,
+            410 => Code::OutOfRange,
+            413 | 429 => Code::ResourceExhausted,
+            503 => Code::Unavailable,
+            408 | 504 => Code::DeadlineExceeded,
+            _ => Code::Internal,
+        }
+    }
+
+    /// Drops causes and warnings from the end of the longer list until the details fit.
+    pub(super) fn into_status(self) -> Status {
+        let message = message(self.status.message.as_deref().unwrap_or_default());
+        let causes = self.causes().iter().take(MAX_CAUSES);
+        let mut causes = Vec::from_iter(causes.map(violation));
+        let all_warnings = respond::warnings(&self.headers);
+        let warnings = all_warnings.iter().map(|text| shortened(text, MAX_TEXT));
+        let mut warnings = Vec::from_iter(warnings);
+        let fixed = self.fixed_details();
+        loop {
+            let info = self.error_info(&warnings, all_warnings.len(), causes.len());
+            let mut details = vec![any("ErrorInfo", &info)];
+            if !causes.is_empty() {
+                let field_violations = causes.clone();
+                details.push(any("BadRequest", &BadRequest { field_violations }));
+            }
+            details.extend_from_slice(&fixed);
+            let encoded = details::Status {
+                code: self.code().into(),
+                message: message.clone(),
+                details,
+            }
+            .encode_to_vec();
+            if encoded.len() <= MAX_DETAILS || (causes.is_empty() && warnings.is_empty()) {
+                return Status::with_details(self.code(), message, encoded.into());
+            }
+            let cause_bytes: usize = causes.iter().map(Message::encoded_len).sum();
+            if warnings.is_empty() || cause_bytes > warnings.iter().map(String::len).sum() {
+                causes.pop();
+            } else {
+                warnings.pop();
+            }
+        }
+    }
+
+    fn causes(&self) -> &[StatusCause] {
+        let details = self.status.details.as_ref();
+        details
+            .and_then(|details| details.causes.as_deref())
+            .unwrap_or_default()
+    }
+
+    fn error_info(&self, warnings: &[String], all_warnings: usize, causes: usize) -> ErrorInfo {
+        let code = self.status.code.unwrap_or(500);
+        let mut metadata = HashMap::from([("httpStatus".to_owned(), code.to_string())]);
+        let token = self.status.metadata.continue_.as_ref();
+        if let Some(token) = token.filter(|token| (1..=MAX_TEXT).contains(&token.len())) {
+            metadata.insert("continue".to_owned(), token.clone());
+        }
+        if !warnings.is_empty() {
+            metadata.insert("warnings".to_owned(), warnings.join("\n"));
+        }
+        for (name, omitted) in [
+            ("omittedCauses", self.causes().len() - causes),
+            ("omittedWarnings", all_warnings - warnings.len()),
+        ] {
+            if omitted > 0 {
+                metadata.insert(name.to_owned(), omitted.to_string());
+            }
+        }
+        // An unknown path is reported as plain text, and a webhook may deny without a reason.
+        let default_reason = if code == 404 { "NotFound" } else { "Unknown" };
+        ErrorInfo {
+            reason: name(self.status.reason.as_deref().unwrap_or(default_reason)),
+            domain: "caravel.io".to_owned(),
+            metadata,
+        }
+    }
+
+    /// The details that are never dropped.
+    fn fixed_details(&self) -> Vec<Any> {
+        let header_text = |name: &str| self.headers.get(name)?.to_str().ok();
+        let about = self.status.details.as_ref();
+        let mut details = Vec::new();
+        let delay = header_text(header::RETRY_AFTER.as_str())
+            .and_then(|seconds| seconds.parse::<i32>().ok())
+            .or(about.and_then(|about| about.retry_after_seconds));
+        if let Some(seconds) = delay.filter(|seconds| *seconds > 0) {
+            let retry_delay = Some(details::Duration {
+                seconds: seconds.into(),
+                nanos: 0,
+            });
+            details.push(any("RetryInfo", &RetryInfo { retry_delay }));
+        }
+        if let Some(about) = about
+            && let Some(kind) = &about.kind
+        {
+            let group = about.group.as_deref().unwrap_or_default();
+            let resource = ResourceInfo {
+                resource_type: name(format!("{kind}.{group}").trim_end_matches('.')),
+                resource_name: name(about.name.as_deref().unwrap_or_default()),
+            };
+            details.push(any("ResourceInfo", &resource));
+        }
+        if let Some(id) = header_text("audit-id") {
+            let request_id = name(id);
+            details.push(any("RequestInfo", &RequestInfo { request_id }));
+        }
+        details
+    }
+}
+
+pub(super) fn of(error: &ApiError) -> Status {
+    Failure::of_event(error.to_status()).into_status()
+}
+
+/// The status for a request field that cannot become part of an HTTP request.
+pub(super) fn invalid(field: &str, problem: impl std::fmt::Display) -> Status {
+    let mut error = ApiError::bad_request(format!("{field}: {problem}"));
+    error.details.get_or_insert_default().causes = Some(vec![StatusCause {
+        field: Some(field.to_owned()),
+        message: Some(problem.to_string()),
+        reason: Some("FieldValueInvalid".to_owned()),
+    }]);
+    of(&error)
+}
+
+/// The metadata of a successful call, given the headers of its HTTP response.
+pub(super) fn success_metadata(headers: &HeaderMap) -> HeaderMap {
+    let mut metadata = HeaderMap::new();
+    if let Some(id) = headers.get("audit-id") {
+        metadata.insert("audit-id", id.clone());
+    }
+    let mut size = 0;
+    for warning in respond::warnings(headers) {
+        let encoded = STANDARD_NO_PAD.encode(warning);
+        if size + ENTRY + encoded.len() <= MAX_WARNING_METADATA
+            && let Ok(value) = HeaderValue::from_str(&encoded)
+        {
+            size += ENTRY + encoded.len();
+            metadata.append("warning-bin", value);
+        }
+    }
+    metadata
+}
+
+/// Shortens the message in the headers or trailers of any service, since many errors repeat a caller's text.
+pub(super) fn limit_message(metadata: &mut HeaderMap) {
+    let sent = metadata.get(Status::GRPC_MESSAGE);
+    if sent.is_some_and(|sent| sent.len() > MAX_MESSAGE)
+        && let Some(long) = Status::from_header_map(metadata)
+    {
+        let short = Status::new(long.code(), message(long.message()));
+        // A percent-encoded message is always a valid header.
+        let _ = short.add_header(metadata);
+    }
+}
+
+fn any(name: &str, detail: &impl Message) -> Any {
+    Any {
+        type_url: format!("type.googleapis.com/google.rpc.{name}"),
+        value: detail.encode_to_vec(),
+    }
+}
+
+fn violation(cause: &StatusCause) -> FieldViolation {
+    let description = cause.message.as_deref().unwrap_or_default();
+    FieldViolation {
+        field: name(cause.field.as_deref().unwrap_or_default()),
+        description: shortened(description, MAX_DESCRIPTION),
+        reason: name(cause.reason.as_deref().unwrap_or_default()),
+    }
+}
+
+fn name(text: &str) -> String {
+    shortened(text, MAX_NAME)
+}
+
+fn shortened(text: &str, limit: usize) -> String {
+    without_middle(text, limit, char::len_utf8)
+}
+
+fn message(text: &str) -> String {
+    without_middle(text, MAX_MESSAGE, |character| {
+        if character.is_ascii_alphanumeric() || "-._,:/=()[]".contains(character) {
+            1
+        } else {
+            3 * character.len_utf8()
+        }
+    })
+}
+
+/// Keeps both ends of a text that costs more than `limit`, because a validation error names the field first and the rule last.
+fn without_middle(text: &str, limit: usize, cost: fn(char) -> usize) -> String {
+    let fitting = |characters: &mut dyn Iterator<Item = char>, mut left: usize| -> usize {
+        let kept = characters.map_while(|character| {
+            left = left.checked_sub(cost(character))?;
+            Some(character.len_utf8())
+        });
+        kept.sum()
+    };
+    if fitting(&mut text.chars(), limit) == text.len() {
+        return text.to_owned();
+    }
+    let half = (limit - ELLIPSIS.chars().map(cost).sum::<usize>()) / 2;
+    let start = fitting(&mut text.chars(), half);
+    let end = text.len() - fitting(&mut text.chars().rev(), half);
+    [&text[..start], ELLIPSIS, &text[end..]].concat()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,327 @@
+//! The Objects service does what the HTTP API does, as a generated client sees it.
+
+use crate::ask::{ask, prepared};
+use crate::server as whole;
+use caravel_api::kinds::KINDS;
+use caravel_apiserver::{ApiServer, Body, BoxError};
+use caravel_auth::{UserInfo, tls};
+use caravel_rpc::cluster::v1::exec_request::Input;
+use caravel_rpc::cluster::v1::objects_client::ObjectsClient;
+use caravel_rpc::cluster::v1::*;
+use caravel_rpc::details::{self, BadRequest, ErrorInfo};
+use caravel_store::Store;
+use http::{Request, Response};
+use http_body_util::BodyExt as _;
+use prost::Message;
+use serde_json::{Value, json};
+use std::convert::Infallible;
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tonic::{Code, Status};
+use tower::util::BoxCloneService;
+
+type Client =
+    ObjectsClient<BoxCloneService<Request<tonic::body::Body>, Response<Body>, Infallible>>;
+
+/// The subresources that `docs/status.md` lists as served only over HTTP.
+const ONLY_HTTP: [&str; 3] = ["attach", "portforward", "proxy"];
+
+async fn server() -> Arc<ApiServer> {
+    let mut config = whole::config(Store::memory().await.unwrap(), whole::authority(), None);
+    config.grpc = Some(tonic::service::Routes::default());
+    prepared(ApiServer::new(config).unwrap()).await
+}
+
+async fn shut_down(api: &Arc<ApiServer>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().ip();
+    let serving = whole::authority().issue_server(&[], &[address]).unwrap();
+    let serving = tls::server_config(&serving.cert_pem, &serving.key_pem).unwrap();
+    let stop = CancellationToken::new();
+    stop.cancel();
+    api.serve(listener, serving, stop).await.unwrap();
+}
+
+fn client(api: &Arc<ApiServer>, groups: &[&str]) -> Client {
+    let (api, user) = (api.clone(), UserInfo::new("tool", groups));
+    let service = tower::service_fn(move |mut request: Request<tonic::body::Body>| {
+        let api = api.clone();
+        request.extensions_mut().insert(user.clone());
+        let request = request.map(|body| body.map_err(BoxError::from).boxed_unsync());
+        async move { Ok::<_, Infallible>(api.handle(request).await) }
+    });
+    ObjectsClient::new(BoxCloneService::new(service))
+}
+
+fn admin(api: &Arc<ApiServer>) -> Client {
+    client(api, &["system:masters"])
+}
+
+fn core(plural: &str) -> Option<Resource> {
+    Some(Resource {
+        group: String::new(),
+        version: "v1".into(),
+        resource: plural.into(),
+    })
+}
+
+fn creation(plural: &str, object: &Value) -> CreateObjectRequest {
+    CreateObjectRequest {
+        resource: core(plural),
+        namespace: "default".into(),
+        object: object.to_string().into(),
+        ..Default::default()
+    }
+}
+
+fn detail<T: Message + Default>(status: &Status, name: &str) -> T {
+    let sent = details::Status::decode(status.details()).unwrap();
+    let found = sent.details.iter().find(|any| any.type_url.ends_with(name));
+    T::decode(&found.unwrap().value[..]).unwrap()
+}
+
+/// Makes the call for a verb on the object `x`, or on its collection.
+async fn call(
+    client: &mut Client,
+    (resource, namespace, subresource): (&Resource, &str, &str),
+    verb: &str,
+) -> Result<(), Status> {
+    let (name, namespace) = ("x".to_owned(), namespace.to_owned());
+    macro_rules! send {
+        ($method:ident, $request:ident { $($field:ident: $value:expr),* }) => {{
+            let request = $request {
+                resource: Some(resource.clone()),
+                namespace,
+                $($field: $value,)*
+                ..Default::default()
+            };
+            client.$method(request).await.map(drop)
+        }};
+    }
+    let part = subresource.to_owned();
+    match (verb, subresource) {
+        ("get", "log") => {
+            let request = StreamPodLogsRequest {
+                namespace,
+                name,
+                ..Default::default()
+            };
+            client.stream_pod_logs(request).await.map(drop)
+        }
+        ("create", "exec") => {
+            let start = ExecStart {
+                namespace,
+                name,
+                command: vec!["true".into()],
+                ..Default::default()
+            };
+            let input = Some(Input::Start(start));
+            let requests = futures::stream::iter([ExecRequest { input }]);
+            client.exec(requests).await.map(drop)
+        }
+        ("list", "") => send!(list_objects, ListObjectsRequest {}),
+        ("watch", "") => send!(watch_objects, WatchObjectsRequest {}),
+        ("create", "") => send!(create_object, CreateObjectRequest {}),
+        ("delete", "") => send!(delete_object, DeleteObjectRequest { name: name }),
+        ("deletecollection", "") => send!(delete_collection, DeleteCollectionRequest {}),
+        ("get", _) => send!(
+            get_object,
+            GetObjectRequest {
+                name: name,
+                subresource: part
+            }
+        ),
+        ("create", _) => send!(
+            create_object,
+            CreateObjectRequest {
+                name: name,
+                subresource: part
+            }
+        ),
+        ("update", _) => send!(
+            update_object,
+            UpdateObjectRequest {
+                name: name,
+                subresource: part
+            }
+        ),
+        ("patch", _) => send!(
+            patch_object,
+            PatchObjectRequest {
+                name: name,
+                subresource: part,
+                patch_type: PatchType::Merge.into()
+            }
+        ),
+        _ => panic!("no call has the verb {verb} on the subresource {subresource:?}"),
+    }
+}
+
+/// A refusal names the verb and the resource that the server authorized, so it shows where a call arrived.
+#[tokio::test]
+async fn every_verb_of_every_kind_has_a_call() {
+    let api = server().await;
+    let mut stranger = client(&api, &[]);
+    for kind in KINDS {
+        let resource = Resource {
+            group: kind.group.to_string(),
+            version: kind.version.to_string(),
+            resource: kind.plural.to_string(),
+        };
+        let namespace = if kind.is_namespaced() { "default" } else { "" };
+        let parts = kind.subresources.iter().map(|part| (part.name, part.verbs));
+        let parts = parts.filter(|(part, _)| !ONLY_HTTP.contains(part));
+        for (part, verbs) in parts.chain([("", kind.verbs)]) {
+            // Over HTTP, a GET of `exec` is another way to start the same session.
+            let verbs = verbs
+                .iter()
+                .filter(|verb| (part, **verb) != ("exec", "get"));
+            for verb in verbs {
+                let outcome = call(&mut stranger, (&resource, namespace, part), verb).await;
+                let refusal = outcome.unwrap_err();
+                let path = format!("{}/{part}", resource.resource);
+                let expected = format!(
+                    "cannot {verb} resource {:?} in API group {:?}",
+                    path.trim_end_matches('/'),
+                    resource.group
+                );
+                assert!(
+                    refusal.message().contains(&expected),
+                    "{expected}: {refusal}"
+                );
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn discovery_lists_resources_and_their_subresources() {
+    let api = server().await;
+    let all = admin(&api).discover(DiscoverRequest::default()).await;
+    let all = all.unwrap().into_inner().resources;
+    let pods = all.iter().find(|found| found.resource == core("pods"));
+    let pods = pods.unwrap();
+    assert!(pods.namespaced && pods.preferred && pods.verbs.contains(&"watch".to_owned()));
+    let eviction = pods
+        .subresources
+        .iter()
+        .find(|part| part.name == "eviction");
+    assert_eq!(eviction.unwrap().api_version, "policy/v1");
+    let group = Some("apps".to_owned());
+    let apps = admin(&api).discover(DiscoverRequest { group }).await;
+    let apps = apps.unwrap().into_inner().resources;
+    assert!(apps.iter().any(|found| found.kind == "Deployment"));
+    assert!(apps.iter().all(|found| found.kind != "Pod"));
+}
+
+#[tokio::test]
+async fn a_write_reports_its_warnings_reason_and_causes() {
+    let api = server().await;
+    let mut client = admin(&api);
+    let map = json!({"metadata": {"name": "a"}, "typo": 1});
+    let created = client.create_object(creation("configmaps", &map)).await;
+    let created = created.unwrap();
+    let warning = created.metadata().get_bin("warning-bin").unwrap();
+    assert_eq!(warning.to_bytes().unwrap(), r#"unknown field "typo""#);
+    assert!(created.get_ref().created);
+    assert_eq!(created.get_ref().warnings, [r#"unknown field "typo""#]);
+
+    let again = client.create_object(creation("configmaps", &map)).await;
+    assert_eq!(again.unwrap_err().code(), Code::AlreadyExists);
+
+    let keys = (0..400).map(|number| (format!("bad key {number}"), json!("")));
+    let map = json!({"metadata": {"name": "b"}, "data": serde_json::Map::from_iter(keys)});
+    let invalid = client.create_object(creation("configmaps", &map)).await;
+    let invalid = invalid.unwrap_err();
+    assert_eq!(invalid.code(), Code::InvalidArgument);
+    let info: ErrorInfo = detail(&invalid, "ErrorInfo");
+    assert_eq!(info.reason, "Invalid");
+    assert!(info.metadata.contains_key("omittedCauses"));
+    let causes = detail::<BadRequest>(&invalid, "BadRequest").field_violations;
+    assert_eq!(causes[0].field, "data[bad key 0]");
+}
+
+#[tokio::test]
+async fn a_collection_is_paged_and_deleted() {
+    let api = server().await;
+    let mut client = admin(&api);
+    for group in ["a", "a", "b"] {
+        let map = json!({"metadata": {"generateName": "m-", "labels": {"group": group}}});
+        let created = client.create_object(creation("configmaps", &map)).await;
+        created.unwrap();
+    }
+    let mut list = ListObjectsRequest {
+        resource: core("configmaps"),
+        limit: 2,
+        ..Default::default()
+    };
+    let first = client
+        .list_objects(list.clone())
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!(first.remaining_item_count, Some(1));
+    assert_eq!(first.continue_token, first.r#continue);
+    list.continue_token = first.continue_token;
+    let last = client.list_objects(list).await.unwrap().into_inner();
+    assert_eq!((last.objects.len(), &*last.continue_token), (1, ""));
+
+    for (dry_run, left) in [(true, 3), (false, 1)] {
+        let request = DeleteCollectionRequest {
+            resource: core("configmaps"),
+            namespace: "default".into(),
+            label_selector: "group=a".into(),
+            dry_run,
+            ..Default::default()
+        };
+        let deleted = client
+            .delete_collection(request)
+            .await
+            .unwrap()
+            .into_inner();
+        assert_eq!((deleted.count, deleted.objects.len()), (2, 2));
+        let (_, maps) = ask(&api, "GET", "/api/v1/configmaps", "").await;
+        assert_eq!(maps["items"].as_array().unwrap().len(), left);
+    }
+}
+
+#[tokio::test]
+async fn a_watch_marks_its_initial_events_and_says_why_it_ended() {
+    let api = server().await;
+    let mut client = admin(&api);
+    let map = |name: &str| creation("configmaps", &json!({"metadata": {"name": name}}));
+    client.create_object(map("a")).await.unwrap();
+    let mut request = WatchObjectsRequest {
+        resource: core("configmaps"),
+        send_initial_events: true,
+        ..Default::default()
+    };
+    let watch = client.watch_objects(request.clone()).await;
+    let mut watch = watch.unwrap().into_inner();
+    let initial = watch.message().await.unwrap().unwrap();
+    assert_eq!(
+        (&*initial.r#type, &*initial.resource_version),
+        ("ADDED", "")
+    );
+    let mark = watch.message().await.unwrap().unwrap();
+    assert!(mark.initial_events_end);
+
+    client.create_object(map("b")).await.unwrap();
+    request.send_initial_events = false;
+    request.resource_version = mark.resource_version;
+    let mut resumed = client.watch_objects(request).await.unwrap().into_inner();
+    let added = resumed.message().await.unwrap().unwrap();
+    let object: Value = serde_json::from_slice(&added.object).unwrap();
+    assert_eq!(object["metadata"]["name"], "b");
+    assert_eq!(
+        object["metadata"]["resourceVersion"],
+        added.resource_version
+    );
+
+    shut_down(&api).await;
+    let end = resumed.message().await.unwrap_err();
+    assert_eq!(end.code(), Code::Unavailable);
+    let info: ErrorInfo = detail(&end, "ErrorInfo");
+    assert_eq!(info.reason, "ServerStopping");
+}
