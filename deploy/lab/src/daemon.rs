@@ -1,10 +1,10 @@
 //! Configures, starts and stops the daemon of a lab host. None of this affects the host's
 //! containers.
 
-use crate::enter;
 use crate::layout::Layout;
 use crate::process::Process;
 use crate::record::{Host, Record, Role};
+use crate::{enter, isolation};
 use anyhow::Context as _;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -103,8 +103,9 @@ pub fn give_token(layout: &Layout, host: &str, token: &str) -> anyhow::Result<()
         .with_context(|| format!("write {}", path.display()))
 }
 
-/// Starts the host's daemon unless it is running.
+/// Powers the host on if it is off, and starts its daemon unless that is running.
 pub fn start(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    isolation::power_on(layout, host)?;
     if running(layout, host).is_some() || host.role == Role::Router {
         return Ok(());
     }

@@ -91,6 +91,11 @@ impl Layout {
         self.host(host).join("boot_id")
     }
 
+    /// This file exists while the host has no power.
+    pub fn off_marker(&self, host: &str) -> PathBuf {
+        self.host(host).join("off")
+    }
+
     /// The host's own binary. It exists only after `caravel upgrade apply`; until then the host
     /// runs the binary that starts it.
     pub fn host_program(&self, host: &str) -> PathBuf {
@@ -117,6 +122,11 @@ impl Layout {
             0 => self.bridge(),
             _ => format!("cvl{}-s{index}", self.id),
         }
+    }
+
+    /// The bridge that is always down, and so drops the frames of its links.
+    pub fn dead_end(&self) -> String {
+        format!("cvl{}-off", self.id)
     }
 
     pub fn veth(&self, index: usize) -> String {

@@ -24,6 +24,7 @@ pub mod environment;
 pub mod features;
 pub mod host;
 pub mod images;
+pub mod isolation;
 pub mod layout;
 pub mod links;
 pub mod mounts;

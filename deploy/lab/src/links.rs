@@ -11,6 +11,7 @@ use anyhow::Context as _;
 use serde_json::Value;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Returns this machine's IPv4 routes and addresses, as the JSON output of `ip`.
@@ -105,7 +106,11 @@ fn rules(layout: &Layout, record: &Record) -> String {
 }
 
 /// A host's links: the name on this machine, the bridge, and the host's address there. A router has one on each of its networks.
-fn links_of(layout: &Layout, record: &Record, host: &Host) -> Vec<(String, String, Ipv4Addr)> {
+pub(crate) fn links_of(
+    layout: &Layout,
+    record: &Record,
+    host: &Host,
+) -> Vec<(String, String, Ipv4Addr)> {
     let veth = layout.veth(record.index(&host.name));
     match (host.role, host.nat) {
         (Role::Router, Some(router)) => {
@@ -133,7 +138,21 @@ fn links_of(layout: &Layout, record: &Record, host: &Host) -> Vec<(String, Strin
     }
 }
 
-/// Connects a host to its bridges with veth pairs. Inside the host, the first link is `eth0`.
+/// Creates [the dead end](Layout::dead_end) unless it exists, and returns its name.
+pub(crate) fn dead_end(layout: &Layout) -> anyhow::Result<String> {
+    let name = layout.dead_end();
+    let created = ip(
+        &format!("link add {name} type bridge\n"),
+        Command::new("ip"),
+    );
+    if !Path::new("/sys/class/net").join(&name).exists() {
+        created?;
+    }
+    Ok(name)
+}
+
+/// Connects a host to its bridges with veth pairs, or to the dead end while it has no power. Inside
+/// the host, the first link is `eth0`.
 pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     let pin = layout.pin(&host.name, "net");
     let enter = |program: &str| {
@@ -156,6 +175,11 @@ pub fn connect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<
     let mut inside = "link set lo up\n".to_owned();
     for (number, (veth, bridge, address)) in links_of(layout, record, host).into_iter().enumerate()
     {
+        let bridge = if layout.off_marker(&host.name).exists() {
+            dead_end(layout)?
+        } else {
+            bridge
+        };
         // Neighbours cache the hardware address, so it stays the same across a reboot.
         let (mac, link) = (mac_address(address), format!("eth{number}"));
         // The peer is created directly in the host's namespace, so that an interruption cannot

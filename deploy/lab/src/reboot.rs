@@ -4,7 +4,7 @@
 
 use crate::layout::Layout;
 use crate::record::{Host, Record};
-use crate::{cgroups, daemon, enter, host, links};
+use crate::{cgroups, daemon, enter, host, isolation, links};
 use anyhow::Context as _;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::signal::{Signal, kill};
@@ -27,6 +27,15 @@ pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
 
 /// Cuts the host's power and boots it again, up to the point at which its daemon would start.
 pub fn power_cycle(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    power_off(layout, record, host)?;
+    isolation::power_on(layout, host)
+}
+
+/// Cuts the host's power. It is silent until [`daemon::start`], and closes none of its connections.
+/// It gets new namespaces at once, so that `lab exec` can still work on its disk.
+pub fn power_off(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    let marker = layout.off_marker(&host.name);
+    std::fs::write(&marker, "").with_context(|| format!("write {}", marker.display()))?;
     let cgroup = layout.host_cgroup(&host.name);
     // Stop all processes first, so that a shim cannot record the exit of a container that is killed
     // just before it.

@@ -3,6 +3,7 @@
 use crate::cut::{self, Cut};
 use crate::daemon;
 use crate::delay::{self, Delay};
+use crate::isolation;
 use crate::layout::Layout;
 use crate::process::Process;
 use crate::record::{Record, Role};
@@ -30,6 +31,10 @@ pub struct HostStatus {
     pub running: bool,
     /// Whether `lab pause` has frozen the daemon. A paused daemon also counts as running.
     pub paused: bool,
+    /// Whether the host has no power.
+    pub off: bool,
+    /// Whether `lab isolate` has taken the host off the network.
+    pub isolated: bool,
     /// Whether the host is the Raft leader.
     pub leader: bool,
 }
@@ -42,13 +47,16 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     let leader = leader(layout, &record).await;
     let hosts = record.hosts.iter().map(|host| {
         let process = daemon::running(layout, host);
-        let running = process.is_some() || host.role == Role::Router;
+        let off = isolation::is_off(layout, host);
+        let running = process.is_some() || (host.role == Role::Router && !off);
         HostStatus {
             name: host.name.clone(),
             role: host.role,
             address: host.address,
             running,
             paused: process.is_some_and(Process::is_stopped),
+            off,
+            isolated: isolation::is_isolated(layout, &record, host),
             leader: running && leader.as_ref() == Some(&host.name),
         }
     });
@@ -110,10 +118,15 @@ impl Status {
                 host.address,
                 if host.paused {
                     "paused"
+                } else if host.off {
+                    "off"
                 } else {
                     yes(host.running)
                 }
             ));
+        }
+        for host in self.hosts.iter().filter(|host| host.isolated) {
+            text.push_str(&format!("isolated: {}\n", host.name));
         }
         for cut in &self.cuts {
             text.push_str(&format!(

@@ -1,15 +1,12 @@
 """A lab of one server and three nodes, and its faults. Each node has a replica of the GlusterFS volume, which fails with it."""
 
 import os
-import signal
-from contextlib import closing, suppress
+from contextlib import closing
 from enum import Enum
 from pathlib import Path
 
 from api import Client, until
 from lab import E2E, NODES, Lab, run
-
-from failover.processes import processes
 
 SERVER = "server-1"
 
@@ -51,8 +48,9 @@ class Cluster:
     def inject(self, fault: Fault, node: str) -> None:
         match fault:
             case Fault.POWER_CUT:
-                self.power_off(node)
+                self.lab.command("power-off", node)
             case Fault.ISOLATION:
+                # Unlike `lab isolate`, this lets the test's client reach the old instance.
                 for host in sorted({SERVER, *NODES} - {node}):
                     self.lab.command("cut", node, host)
             case Fault.SERVER_PARTITION:
@@ -62,19 +60,10 @@ class Cluster:
             case Fault.KILLED_DAEMON:
                 self.lab.command("kill", node)
 
-    def power_off(self, node: str) -> None:
-        """The host stays silent. After `lab reboot --no-start`, its kernel would reset its peers' connections, which helps them."""
-        self.lab.shell(node, "ip link set eth0 down")
-        # Stopped first, so that none sees another exit.
-        for action in (signal.SIGSTOP, signal.SIGKILL):
-            for pid in processes(f"{self.lab.cgroup}/{node}"):
-                with suppress(ProcessLookupError):
-                    os.kill(pid, action)
-
     def repair(self, fault: Fault, node: str) -> None:
         match fault:
             case Fault.POWER_CUT:
-                self.lab.command("reboot", node)
+                self.lab.command("start", node)
                 self.gluster("gluster_start", node)
             case Fault.ISOLATION | Fault.SERVER_PARTITION:
                 self.lab.command("heal")

@@ -85,7 +85,7 @@ pub enum LabCommand {
         /// Name of the host, such as node-1 or server-1.
         host: String,
     },
-    /// Start a host's daemon, unless it is running.
+    /// Start a host's daemon, unless it is running. A host that is off is powered on.
     Start {
         #[command(flatten)]
         dir: LabDir,
@@ -109,9 +109,19 @@ pub enum LabCommand {
         /// Shut down gracefully first, as `systemctl reboot` does: a node terminates its pods.
         #[arg(long)]
         graceful: bool,
-        /// Leave the host's daemon stopped until `caravel lab start`.
+        /// Leave the host powered off and silent until `caravel lab start`.
         #[arg(long)]
         no_start: bool,
+        /// Boot the host with its network, but leave its daemon stopped until `caravel lab start`.
+        #[arg(long, conflicts_with = "no_start")]
+        no_daemon: bool,
+    },
+    /// Cut a host's power, as `reboot --no-start` does. It answers no packet until `caravel lab start`.
+    PowerOff {
+        #[command(flatten)]
+        dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
+        host: String,
     },
     /// Freeze a host's daemon with SIGSTOP.
     Pause {
@@ -138,6 +148,13 @@ pub enum LabCommand {
         /// Drop only the packets from A to B.
         #[arg(long)]
         one_way: bool,
+    },
+    /// Drop all packets from and to a host, including those of this machine, until `caravel lab heal`.
+    Isolate {
+        #[command(flatten)]
+        dir: LabDir,
+        /// Name of the host, such as node-1 or server-1.
+        host: String,
     },
     /// Add latency, jitter and packet loss between two hosts, and between their pods.
     Delay {
@@ -167,7 +184,7 @@ pub enum LabCommand {
         /// Name of the other host.
         to: String,
     },
-    /// Remove the partition and the delay between two hosts, or all of them.
+    /// Remove the partition and the delay between two hosts. Without names, remove all of them, and every isolation.
     Heal {
         #[command(flatten)]
         dir: LabDir,

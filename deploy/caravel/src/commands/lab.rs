@@ -6,7 +6,9 @@ use anyhow::Context as _;
 use caravel_lab::cni::Cni;
 use caravel_lab::delay::{self, Delay};
 use caravel_lab::features::{Families, Features};
-use caravel_lab::{Layout, Record, UpOptions, cut, daemon, down, enter, environment, status, up};
+use caravel_lab::{
+    Layout, Record, UpOptions, cut, daemon, down, enter, environment, isolation, reboot, status, up,
+};
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -95,18 +97,29 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             host,
             graceful,
             no_start,
+            no_daemon,
         } => {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
             let host = record.host(&host)?;
             if graceful {
-                caravel_lab::reboot::shut_down(&layout, host)?;
+                reboot::shut_down(&layout, host)?;
             }
-            caravel_lab::reboot::power_cycle(&layout, &record, host)?;
-            if !no_start {
+            if no_daemon {
+                reboot::power_cycle(&layout, &record, host)?;
+            } else {
+                reboot::power_off(&layout, &record, host)?;
+            }
+            if !no_start && !no_daemon {
                 daemon::start(&layout, host)?;
             }
         }
+        LabCommand::PowerOff { dir, host } => on_host(&layout(&dir)?, &host, |layout, host| {
+            reboot::power_off(layout, &Record::load(layout)?, host)
+        })?,
+        LabCommand::Isolate { dir, host } => on_host(&layout(&dir)?, &host, |layout, host| {
+            isolation::isolate(layout, &Record::load(layout)?, host)
+        })?,
         LabCommand::Pause { dir, host } => on_host(&layout(&dir)?, &host, daemon::pause)?,
         LabCommand::Resume { dir, host } => on_host(&layout(&dir)?, &host, daemon::resume)?,
         LabCommand::Cut { dir, a, b, one_way } => {
@@ -156,6 +169,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                 }
                 _ => {
                     for host in &record.hosts {
+                        isolation::reconnect(&layout, &record, host)?;
                         cut::heal_all(&layout, host)?;
                         for other in &record.hosts {
                             delay::remove(&layout, host, other)?;

@@ -1,0 +1,58 @@
+//! Takes a host off the network, from the other hosts and from this machine alike.
+//!
+//! Its links move to a bridge that is down. They keep their carrier, so the host gets no notice, and
+//! nothing in it answers, not even ARP. A host without power is connected in the same way.
+
+use crate::layout::Layout;
+use crate::links;
+use crate::record::{Host, Record};
+use anyhow::Context as _;
+use std::process::Command;
+
+/// Drops all frames from and to `host`. Idempotent.
+pub fn isolate(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    let dead_end = links::dead_end(layout)?;
+    let commands = links::links_of(layout, record, host)
+        .into_iter()
+        .map(|(veth, ..)| format!("link set {veth} master {dead_end}\n"));
+    links::ip(&String::from_iter(commands), Command::new("ip"))
+}
+
+/// Ends the isolation of `host`, if there is one. A host without power stays silent.
+pub fn reconnect(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    if is_isolated(layout, record, host) {
+        attach(layout, record, host)?;
+    }
+    Ok(())
+}
+
+/// Connects `host` if it has no power. Its daemon is not started.
+pub(crate) fn power_on(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    if !is_off(layout, host) {
+        return Ok(());
+    }
+    attach(layout, &Record::load(layout)?, host)?;
+    let marker = layout.off_marker(&host.name);
+    std::fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))
+}
+
+pub fn is_off(layout: &Layout, host: &Host) -> bool {
+    layout.off_marker(&host.name).exists()
+}
+
+/// Whether `host` has power but no network.
+pub fn is_isolated(layout: &Layout, record: &Record, host: &Host) -> bool {
+    let is_at_dead_end = |veth: &str| {
+        std::fs::read_link(format!("/sys/class/net/{veth}/master"))
+            .is_ok_and(|bridge| bridge.ends_with(layout.dead_end()))
+    };
+    let links = links::links_of(layout, record, host);
+    !is_off(layout, host) && links.iter().any(|(veth, ..)| is_at_dead_end(veth))
+}
+
+fn attach(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    let commands = links::links_of(layout, record, host)
+        .into_iter()
+        .map(|(veth, bridge, _)| format!("link set {veth} master {bridge}\n"));
+    links::ip(&String::from_iter(commands), Command::new("ip"))
+}
