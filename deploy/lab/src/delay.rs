@@ -28,7 +28,11 @@ const QUEUE: usize = 16_384;
 const RELAYED: u32 = 0xde1a;
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The delay of one direction of a link, which adds half of the round trip and of the jitter.
+/// In place of a receiver's name, this selects all frames that a host sends, also to this machine.
+pub const ALL: &str = "all";
+
+/// The delay of one direction of a link, which adds half of the round trip and of the jitter. A
+/// delay to [`ALL`] has no other direction, so it adds the whole.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Delay {
@@ -50,10 +54,10 @@ fn file(layout: &Layout, from: &str, to: &str) -> PathBuf {
 
 /// Applies `delay`, in place of any earlier one between its hosts.
 pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()> {
-    let (from, to) = (record.host(&delay.from)?, record.host(&delay.to)?);
-    anyhow::ensure!(from != to, "name two different hosts");
+    let (from, to) = (record.host(&delay.from)?, delay.to.as_str());
+    anyhow::ensure!(from.name != to, "name two different hosts");
     anyhow::ensure!(
-        from.role != Role::Router && to.role != Role::Router,
+        (to == ALL || record.host(to)?.role != Role::Router) && from.role != Role::Router,
         "name two servers or nodes, not a router"
     );
     anyhow::ensure!(
@@ -69,13 +73,10 @@ pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()
         "--loss must be between 0 and 100"
     );
     remove(layout, from, to)?;
-    let (name, file) = (
-        name(&from.name, &to.name),
-        file(layout, &from.name, &to.name),
-    );
+    let (name, file) = (name(&from.name, to), file(layout, &from.name, to));
     let mut command = enter::command(layout, &from.name, daemon::program()?.as_os_str())?;
     command
-        .args(["lab", "relay", &from.name, &to.name, "--dir"])
+        .args(["lab", "relay", &from.name, to, "--dir"])
         .arg(layout.dir());
     std::fs::write(&file, serde_json::to_vec(delay)?)
         .with_context(|| format!("write {}", file.display()))?;
@@ -95,13 +96,23 @@ pub fn set(layout: &Layout, record: &Record, delay: &Delay) -> anyhow::Result<()
 }
 
 /// Removes the delay of one direction, if it has one.
-pub fn remove(layout: &Layout, from: &Host, to: &Host) -> anyhow::Result<()> {
-    let (name, file) = (
-        name(&from.name, &to.name),
-        file(layout, &from.name, &to.name),
-    );
+pub fn remove(layout: &Layout, from: &Host, to: &str) -> anyhow::Result<()> {
+    let (name, file) = (name(&from.name, to), file(layout, &from.name, to));
     if !file.exists() {
         return Ok(());
+    }
+    // A chaos test would blame the application for the frames that are lost with the relay.
+    if to == ALL
+        && let Ok(delay) = load(layout, &from.name, to)
+        && cut::nft(
+            layout,
+            &from.name,
+            &["flush", "chain", "netdev", &name, "divert"],
+            "",
+        )
+        .is_ok()
+    {
+        sleep(Duration::from_millis(delay.round_trip_ms + delay.jitter_ms));
     }
     let rules = format!("add table netdev {name}\ndelete table netdev {name}\n");
     cut::nft(layout, &from.name, &["-f", "-"], &rules)?;
@@ -119,9 +130,13 @@ fn load(layout: &Layout, from: &str, to: &str) -> anyhow::Result<Delay> {
 
 /// The delays in effect.
 pub fn all(layout: &Layout, record: &Record) -> Vec<Delay> {
-    let names = || record.hosts.iter().map(|host| &host.name);
+    let names = || record.hosts.iter().map(|host| host.name.as_str());
     names()
-        .flat_map(|from| names().filter_map(move |to| load(layout, from, to).ok()))
+        .flat_map(|from| {
+            names()
+                .chain([ALL])
+                .filter_map(move |to| load(layout, from, to).ok())
+        })
         .filter(|delay| Process::load(&layout.pid_file(&name(&delay.from, &delay.to))).is_some())
         .collect()
 }
@@ -129,7 +144,10 @@ pub fn all(layout: &Layout, record: &Record) -> Vec<Delay> {
 /// The relay process, on host `from`. It keeps the order of frames, and returns only with an error.
 pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
     let (record, delay) = (Record::load(layout)?, load(layout, from, to)?);
-    let link = format!("delay{}", record.index(to));
+    let (link, directions) = match to {
+        ALL => (format!("delay-{ALL}"), 1),
+        _ => (format!("delay{}", record.index(to)), 2),
+    };
     let builder = tun_rs::DeviceBuilder::new()
         .name(&link)
         .layer(tun_rs::Layer::L2);
@@ -145,13 +163,21 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
         &format!("link set {link} txqueuelen {QUEUE} up\n"),
         Command::new("ip"),
     )?;
-    let (table, address) = (name(from, to), record.host(to)?.source());
-    let (address6, mac) = (ipv6(address), links::mac_address(address));
+    let table = name(from, to);
+    let divert = if to == ALL {
+        format!("fwd to {link}")
+    } else {
+        let address = record.host(to)?.source();
+        let (address6, mac) = (ipv6(address), links::mac_address(address));
+        format!(
+            "ether daddr {mac} fwd to {link}; ip daddr {address} fwd to {link}; ip6 daddr {address6} fwd to {link}"
+        )
+    };
     links::nft(&format!(
         "table netdev {table} {{
            chain divert {{
              type filter hook egress device eth0 priority 0; meta mark {RELAYED} accept
-             ether daddr {mac} fwd to {link}; ip daddr {address} fwd to {link}; ip6 daddr {address6} fwd to {link}
+             {divert}
            }}
            chain relayed {{ type filter hook ingress device {link} priority 0; meta mark set {RELAYED} fwd to eth0; }}
          }}\n"
@@ -174,7 +200,10 @@ pub fn relay(layout: &Layout, from: &str, to: &str) -> anyhow::Result<()> {
             let round_trip =
                 Duration::from_millis(caravel_host::random::range(round_trips.clone()));
             // A frame is also lost if the queue is full.
-            let _ = queue.try_send((Instant::now() + round_trip / 2, buffer[..length].to_vec()));
+            let _ = queue.try_send((
+                Instant::now() + round_trip / directions,
+                buffer[..length].to_vec(),
+            ));
         }
     }
 }

@@ -3,6 +3,7 @@
 
 use crate::cgroups;
 use crate::layout::Layout;
+use crate::spawn;
 use anyhow::Context as _;
 use nix::sched::{CloneFlags, setns, unshare};
 use std::fs::{File, OpenOptions};
@@ -34,6 +35,20 @@ pub fn command(layout: &Layout, host: &str, program: &std::ffi::OsStr) -> anyhow
         pins,
         program,
     )
+}
+
+/// Runs `work` in the network namespace of `host`. A socket that it creates stays there.
+pub fn in_network<T: Send>(
+    layout: &Layout,
+    host: &str,
+    work: impl FnOnce() -> std::io::Result<T> + Send,
+) -> anyhow::Result<T> {
+    let pin = layout.pin(host, "net");
+    let file = File::open(&pin).with_context(|| format!("open {}", pin.display()))?;
+    spawn::on_own_thread(|| {
+        setns(&file, CloneFlags::CLONE_NEWNET).with_context(|| format!("enter {host}"))?;
+        anyhow::Ok(work()?)
+    })?
 }
 
 /// Returns a command that runs outside any host, but in the lab's cgroup, so that `down` kills it.

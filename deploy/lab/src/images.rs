@@ -1,7 +1,7 @@
 //! Gives every node of a lab the image archives that it imports at its start.
 //!
-//! The archives are copied once for the lab, and hard-linked into each node. A change to a file in
-//! the lab therefore never affects the original.
+//! The archives are copied once for the lab, and hard-linked into each node that has no disk of its
+//! own. A change to a file in the lab therefore never affects the original.
 
 use crate::layout::Layout;
 use crate::record::Record;
@@ -37,8 +37,12 @@ pub fn stock(layout: &Layout, record: &Record, given: &[PathBuf]) -> anyhow::Res
             // `caravel uninstall` recognizes the lab's archives by this prefix.
             let name = copy.file_name().unwrap_or_default().display();
             let to = dir.join(format!("caravel-lab-{name}"));
-            fs::hard_link(copy, &to)
-                .with_context(|| format!("link {} to {}", copy.display(), to.display()))?;
+            let added = if record.disk_size.is_some() {
+                fs::copy(copy, &to).map(drop)
+            } else {
+                fs::hard_link(copy, &to)
+            };
+            added.with_context(|| format!("add {} as {}", copy.display(), to.display()))?;
         }
     }
     Ok(())

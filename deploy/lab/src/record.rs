@@ -60,6 +60,9 @@ pub struct Record {
     pub masquerade: bool,
     /// Forwarding was off on this machine before the lab turned it on.
     pub forwarding_was_off: bool,
+    /// The size in bytes of each server's and node's own disk. Without one, they share this machine's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_size: Option<u64>,
     pub hosts: Vec<Host>,
 }
 

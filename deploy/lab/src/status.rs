@@ -68,7 +68,7 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
 }
 
 /// Returns the leader's name, according to the server with the latest term.
-async fn leader(layout: &Layout, record: &Record) -> Option<String> {
+pub async fn leader(layout: &Layout, record: &Record) -> Option<String> {
     let text = std::fs::read_to_string(layout.kubeconfig()).ok()?;
     let kubeconfig = Kubeconfig::parse(&text).ok()?;
     let running = record

@@ -5,7 +5,7 @@ use crate::cni::{self, Cni};
 use crate::features::{Families, Features};
 use crate::layout::Layout;
 use crate::record::{self, Host, Record};
-use crate::{cgroups, daemon, down, host, images, links, nat, subnet};
+use crate::{cgroups, daemon, disk, down, host, images, links, nat, subnet};
 use anyhow::Context as _;
 use caravel_auth::certificate;
 use caravel_auth::join::{self, SECRET_NAMESPACE, Scope};
@@ -45,6 +45,8 @@ pub struct UpOptions {
     pub masquerade: bool,
     /// Archives, or directories of archives, that every node has from the start.
     pub images: Vec<PathBuf>,
+    /// The size in bytes of each server's and node's own disk, if they get one.
+    pub disk_size: Option<u64>,
     /// Lines for every server's and every node's config.yaml.
     pub server_config: Vec<String>,
     pub node_config: Vec<String>,
@@ -82,6 +84,11 @@ fn check_config_unchanged(
     record: &Record,
     options: &UpOptions,
 ) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        options.disk_size.is_none() || options.disk_size == record.disk_size,
+        "the lab in {dir} was created without this --disk-size; remove it first with `caravel lab down --dir {dir}`",
+        dir = layout.dir().display()
+    );
     for host in &record.hosts {
         let mut wanted = options.features.lines(record, host.role);
         wanted.extend(options.lines(record, host));
@@ -166,6 +173,12 @@ fn check(options: &UpOptions) -> anyhow::Result<()> {
         (1..=4).contains(&options.segments),
         "--segments must be 1 to 4"
     );
+    anyhow::ensure!(
+        options
+            .disk_size
+            .is_none_or(|size| disk::SIZES.contains(&size)),
+        "--disk-size must be 256Mi to 64Gi"
+    );
     if options.cni == Some(Cni::Bridge) {
         anyhow::ensure!(
             options.segments == 1,
@@ -197,6 +210,12 @@ async fn build(
     progress.say("hosts");
     host::create_pins(layout)?;
     for member in &record.hosts {
+        if let Some(bytes) = record.disk_size
+            && member.role != record::Role::Router
+        {
+            disk::create(layout, member, bytes)
+                .with_context(|| format!("create the disk of {}", member.name))?;
+        }
         host::create(layout, &record, member)
             .with_context(|| format!("create the host {}", member.name))?;
         let extra = options.lines(&record, member);
@@ -299,6 +318,7 @@ fn allocate(layout: &Layout, options: &UpOptions) -> anyhow::Result<Record> {
         port,
         masquerade: options.masquerade,
         forwarding_was_off,
+        disk_size: options.disk_size,
         hosts: if options.nat { nat::hide(hosts) } else { hosts },
     };
     record.save(layout)?;

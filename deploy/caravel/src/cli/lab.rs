@@ -1,6 +1,7 @@
 //! The lab's commands.
 
 use super::Output;
+use caravel_api::Quantity;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 
@@ -48,6 +49,9 @@ pub enum LabCommand {
         /// Let hosts reach only this machine: no masquerading, and external names do not resolve.
         #[arg(long)]
         isolated: bool,
+        /// Give each server and node a disk of this size, from 256Mi to 64Gi. Default: they share this machine's.
+        #[arg(long, value_name = "SIZE", value_parser = Quantity::parse)]
+        disk_size: Option<Quantity>,
         /// Line to add to every server's config.yaml, as `KEY: VALUE`. May be repeated.
         #[arg(long, value_name = "LINE")]
         server_config: Vec<String>,

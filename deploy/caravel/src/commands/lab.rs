@@ -29,6 +29,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             cni,
             images,
             isolated,
+            disk_size,
             server_config,
             node_config,
         } => {
@@ -53,6 +54,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                 nodes,
                 masquerade: !isolated,
                 images: caravel_lab::images::or_default(images),
+                disk_size: disk_size.map(|size| u64::try_from(size.value()).unwrap_or_default()),
                 server_config,
                 node_config,
             };
@@ -141,6 +143,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         } => {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
+            record.host(&b)?;
             for (from, to) in [(a.clone(), b.clone()), (b, a)] {
                 let delay = Delay {
                     from,
@@ -164,7 +167,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                     let (a, b) = (record.host(a)?, record.host(b)?);
                     for (from, to) in [(a, b), (b, a)] {
                         cut::heal(&layout, from, to)?;
-                        delay::remove(&layout, from, to)?;
+                        delay::remove(&layout, from, &to.name)?;
                     }
                 }
                 _ => {
@@ -172,7 +175,7 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
                         isolation::reconnect(&layout, &record, host)?;
                         cut::heal_all(&layout, host)?;
                         for other in &record.hosts {
-                            delay::remove(&layout, host, other)?;
+                            delay::remove(&layout, host, &other.name)?;
                         }
                     }
                 }

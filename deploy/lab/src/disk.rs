@@ -1,0 +1,84 @@
+//! Gives a host a disk of its own, and fills it.
+//!
+//! The disk is an ext4 file system in a sparse file. Filling it only reserves its blocks, so that
+//! takes no space on this machine. Nothing is ever filled in a lab without such disks.
+
+use crate::layout::Layout;
+use crate::links::feed;
+use crate::record::{Host, Record};
+use anyhow::Context as _;
+use nix::errno::Errno;
+use nix::fcntl::{FallocateFlags, fallocate};
+use std::fs;
+use std::io::ErrorKind;
+use std::ops::RangeInclusive;
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::MetadataExt as _;
+use std::path::PathBuf;
+use std::process::Command;
+
+/// The sizes that a disk may have, in bytes.
+pub const SIZES: RangeInclusive<u64> = (256 << 20)..=(64 << 30);
+/// The host's [private directories](crate::layout::OWN) that hold its data.
+const ON_DISK: [&str; 4] = ["lib", "kubelet", "pods", "containers"];
+
+fn mount_point(layout: &Layout, host: &Host) -> PathBuf {
+    layout.host(&host.name).join("disk")
+}
+
+fn filler(layout: &Layout, host: &Host) -> PathBuf {
+    mount_point(layout, host).join("filler")
+}
+
+/// Creates and mounts the disk of a host that does not exist yet.
+pub(crate) fn create(layout: &Layout, host: &Host, bytes: u64) -> anyhow::Result<()> {
+    let (home, point) = (layout.host(&host.name), mount_point(layout, host));
+    let image = home.join("disk.img");
+    fs::create_dir_all(&point)?;
+    fs::File::create(&image)?.set_len(bytes)?;
+    // No blocks are kept for root, and no table is written before it is used.
+    let mut format = Command::new("mkfs.ext4");
+    format.args(["-q", "-m", "0", "-E", "lazy_itable_init,lazy_journal_init"]);
+    feed(format.arg(&image), "").context("--disk-size needs e2fsprogs")?;
+    let mut mount = Command::new("mount");
+    mount.args(["-o", "loop,noinit_itable"]);
+    feed(mount.arg(&image).arg(&point), "").context("--disk-size needs loop devices")?;
+    for name in ON_DISK {
+        fs::create_dir(point.join(name))?;
+        std::os::unix::fs::symlink(point.join(name), home.join(name))?;
+    }
+    Ok(())
+}
+
+/// Takes all free space of the host's disk. Another call takes what was freed since.
+pub fn fill(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
+    let device = |path: PathBuf| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    let is_mounted = device(mount_point(layout, host)) != device(layout.host(&host.name));
+    let bytes = record
+        .disk_size
+        .filter(|_| is_mounted)
+        .with_context(|| format!("{} has no disk of its own", host.name))?;
+    let path = filler(layout, host);
+    let file = fs::OpenOptions::new()
+        .create(true)
+        .append(true)
+        .open(&path)
+        .with_context(|| format!("create {}", path.display()))?;
+    // The request always exceeds the free space, and ext4 keeps what it could allocate.
+    let length = i64::try_from(bytes)?;
+    match fallocate(file.as_raw_fd(), FallocateFlags::empty(), 0, length) {
+        Ok(()) | Err(Errno::ENOSPC) => Ok(()),
+        Err(error) => Err(error).with_context(|| format!("fill the disk of {}", host.name)),
+    }
+}
+
+/// Returns the space that [`fill`] took. Idempotent.
+pub fn release(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let path = filler(layout, host);
+    match fs::remove_file(&path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(error).with_context(|| format!("remove {}", path.display()))
+        }
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,237 @@
+//! Leaves a host short of memory, as if another program had taken the rest. It allocates nothing.
+//!
+//! The host's cgroup is capped just above its working set, so the kernel reclaims and kills within
+//! that host only. A node reads `/proc/meminfo`, which knows no cgroups, so the host gets its own
+//! copy, whose free memory is what remains below the cap.
+
+use crate::cgroups;
+use crate::layout::Layout;
+use crate::links::feed;
+use crate::record::Host;
+use anyhow::Context as _;
+use std::fs;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The bytes that the host may still allocate. By default, a node evicts pods below 100 MiB.
+const LEFT: u64 = 32 << 20;
+const MEMINFO: &str = "/proc/meminfo";
+
+/// The names that one version of cgroups has for a memory controller's files and values.
+struct Version {
+    limit: &'static str,
+    unlimited: &'static str,
+    usage: &'static str,
+    inactive_file: &'static str,
+    /// This file exists only if the kernel accounts for swap.
+    swap_limit: &'static str,
+    swap_limit_includes_memory: bool,
+}
+
+static VERSIONS: [Version; 2] = [
+    Version {
+        limit: "memory.limit_in_bytes",
+        unlimited: "-1",
+        usage: "memory.usage_in_bytes",
+        inactive_file: "total_inactive_file",
+        swap_limit: "memory.memsw.limit_in_bytes",
+        swap_limit_includes_memory: true,
+    },
+    Version {
+        limit: "memory.max",
+        unlimited: "max",
+        usage: "memory.current",
+        inactive_file: "inactive_file",
+        swap_limit: "memory.swap.max",
+        swap_limit_includes_memory: false,
+    },
+];
+
+/// A host's cgroup in the hierarchy that has the memory controller.
+struct Controller {
+    directory: PathBuf,
+    version: &'static Version,
+}
+
+impl Controller {
+    fn at(directory: PathBuf) -> Option<Self> {
+        let version = VERSIONS
+            .iter()
+            .find(|version| directory.join(version.limit).exists())?;
+        Some(Self { directory, version })
+    }
+
+    fn of(layout: &Layout, host: &Host) -> anyhow::Result<Self> {
+        let cgroup = layout.host_cgroup(&host.name);
+        cgroups::hierarchies()
+            .into_iter()
+            .find_map(|root| Self::at(root.join(cgroup.trim_start_matches('/'))))
+            .with_context(|| format!("the cgroup of {} has no memory controller", host.name))
+    }
+
+    fn read(&self, name: &str) -> anyhow::Result<String> {
+        let path = self.directory.join(name);
+        fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    }
+
+    fn write(&self, name: &str, value: &str) -> anyhow::Result<()> {
+        let path = self.directory.join(name);
+        fs::write(&path, value).with_context(|| format!("write {value} to {}", path.display()))
+    }
+
+    fn limit_swap(&self, value: &str) -> anyhow::Result<()> {
+        if self.directory.join(self.version.swap_limit).exists() {
+            self.write(self.version.swap_limit, value)?;
+        }
+        Ok(())
+    }
+
+    /// The bytes in use, without the page cache that is reclaimed first.
+    fn working_set(&self) -> anyhow::Result<u64> {
+        let usage: u64 = self.read(self.version.usage)?.trim().parse()?;
+        let inactive = self.read("memory.stat")?.lines().find_map(|line| {
+            let value = line.strip_prefix(self.version.inactive_file)?;
+            value.trim().parse::<u64>().ok()
+        });
+        Ok(usage.saturating_sub(inactive.unwrap_or_default()))
+    }
+
+    fn available(&self) -> anyhow::Result<u64> {
+        let limit: u64 = self.read(self.version.limit)?.trim().parse()?;
+        Ok(limit.saturating_sub(self.working_set()?))
+    }
+
+    /// Swap is denied too, because the host would otherwise move to this machine's.
+    fn cap(&self) -> anyhow::Result<()> {
+        let limit = (self.working_set()? + LEFT).to_string();
+        self.write(self.version.limit, &limit)?;
+        if self.version.swap_limit_includes_memory {
+            self.limit_swap(&limit)
+        } else {
+            self.limit_swap("0")
+        }
+    }
+
+    /// On cgroup v1, the limit of memory must not exceed that of memory and swap.
+    fn uncap(&self) -> anyhow::Result<()> {
+        self.limit_swap(self.version.unlimited)?;
+        self.write(self.version.limit, self.version.unlimited)
+    }
+}
+
+fn own_meminfo(layout: &Layout, host: &Host) -> PathBuf {
+    layout.host(&host.name).join("meminfo")
+}
+
+/// Returns a command in the host's mount namespace, but outside its capped cgroup.
+fn among_mounts(layout: &Layout, host: &Host, program: &str) -> Command {
+    let pin = layout.pin(&host.name, "mnt");
+    let mut command = Command::new("nsenter");
+    command.arg(format!("--mount={}", pin.display()));
+    command.args([program, "--no-mtab", "--no-canonicalize"]);
+    command
+}
+
+/// Caps the host's memory. Call [`refresh`] every second from then on.
+pub fn cap(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let (controller, path) = (Controller::of(layout, host)?, own_meminfo(layout, host));
+    write_meminfo(&path, LEFT)?;
+    let mut mount = among_mounts(layout, host, "mount");
+    feed(mount.arg("--bind").arg(&path).arg(MEMINFO), "")?;
+    controller.cap()
+}
+
+/// Updates the free memory that a capped host sees.
+pub fn refresh(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let available = Controller::of(layout, host)?.available()?;
+    write_meminfo(&own_meminfo(layout, host), available)
+}
+
+/// Removes the cap. Idempotent.
+pub fn release(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let path = own_meminfo(layout, host);
+    if !path.exists() {
+        return Ok(());
+    }
+    Controller::of(layout, host)?.uncap()?;
+    // It is not mounted if the host has rebooted since.
+    let mut unmount = among_mounts(layout, host, "umount");
+    let _ = feed(unmount.args(["--lazy", MEMINFO]), "");
+    fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))
+}
+
+/// Overwrites the file in place, because it is mounted and a reader must never find it empty.
+fn write_meminfo(path: &Path, available: u64) -> anyhow::Result<()> {
+    let text = with_available(&fs::read_to_string(MEMINFO)?, available);
+    let mut options = fs::OpenOptions::new();
+    let file = options.create(true).write(true).truncate(false).open(path);
+    file.and_then(|file| file.write_all_at(text.as_bytes(), 0))
+        .with_context(|| format!("write {}", path.display()))
+}
+
+/// Lowers the free memory in the text of `/proc/meminfo` to `available` bytes.
+fn with_available(meminfo: &str, available: u64) -> String {
+    let lowered = |line: &str| {
+        let (name, value) = line.split_once(':')?;
+        let kib: u64 = value.trim().strip_suffix(" kB")?.parse().ok()?;
+        let (kib, width) = (kib.min(available >> 10), value.len() - " kB".len());
+        matches!(name, "MemFree" | "MemAvailable").then(|| format!("{name}:{kib:>width$} kB\n"))
+    };
+    meminfo
+        .lines()
+        .map(|line| lowered(line).unwrap_or_else(|| format!("{line}\n")))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_free_memory_is_lowered_and_lines_keep_their_length() {
+        let real = "MemTotal:  900000 kB\nMemFree:       10 kB\nMemAvailable:  800000 kB\nHugePages_Free: 0\n";
+        assert_eq!(
+            with_available(real, 1 << 20),
+            real.replace("800000", "  1024")
+        );
+    }
+
+    #[test]
+    fn the_cap_is_just_above_the_working_set_on_both_cgroup_versions() {
+        let cap = (700 + LEFT).to_string();
+        for (files, stat, capped, uncapped) in [
+            (
+                [
+                    "memory.usage_in_bytes",
+                    "memory.limit_in_bytes",
+                    "memory.memsw.limit_in_bytes",
+                ],
+                "inactive_file 1\ntotal_inactive_file 300\n",
+                [cap.as_str(), cap.as_str()],
+                "-1",
+            ),
+            (
+                ["memory.current", "memory.max", "memory.swap.max"],
+                "inactive_anon 1\ninactive_file 300\n",
+                [cap.as_str(), "0"],
+                "max",
+            ),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            assert!(Controller::at(directory.path().into()).is_none());
+            for file in files {
+                fs::write(directory.path().join(file), "1000\n").unwrap();
+            }
+            fs::write(directory.path().join("memory.stat"), stat).unwrap();
+            let controller = Controller::at(directory.path().into()).unwrap();
+            let limits = || [files[1], files[2]].map(|file| controller.read(file).unwrap());
+            controller.cap().unwrap();
+            assert_eq!(limits(), capped);
+            controller.write(files[0], "1200").unwrap();
+            assert_eq!(controller.available().unwrap(), LEFT - 200);
+            controller.uncap().unwrap();
+            assert_eq!(limits(), [uncapped; 2]);
+        }
+    }
+}
