@@ -3,6 +3,7 @@
 pub(crate) mod acme;
 pub(crate) mod audit;
 mod certificate;
+mod chaos;
 pub(crate) mod cluster_wide;
 pub mod cni;
 mod datastore;
@@ -27,6 +28,7 @@ mod volume;
 
 pub(crate) use caravel_server::duration;
 pub use certificate::CertificateCommand;
+pub use chaos::ChaosArgs;
 pub use datastore::DatastoreCommand;
 pub use doctor::DoctorArgs;
 pub use install::{InstallArgs, Part, UninstallArgs};

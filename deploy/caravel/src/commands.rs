@@ -1,6 +1,7 @@
 //! The commands that run to completion, one module each. Long-running processes are in `daemons`.
 
 pub(crate) mod certificate;
+pub(crate) mod chaos;
 pub(crate) mod check;
 pub(crate) mod cluster_reset;
 pub(crate) mod cni_plugin;

@@ -44,7 +44,7 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     let record = Record::load(layout)?;
-    let leader = leader(layout, &record).await;
+    let leader = leader(layout, &record, TIMEOUT).await;
     let hosts = record.hosts.iter().map(|host| {
         let process = daemon::running(layout, host);
         let off = isolation::is_off(layout, host);
@@ -67,8 +67,9 @@ pub async fn status(layout: &Layout) -> anyhow::Result<Status> {
     })
 }
 
-/// Returns the leader's name, according to the server with the latest term.
-pub async fn leader(layout: &Layout, record: &Record) -> Option<String> {
+/// Returns the leader's name, according to the server with the latest term. Each server has
+/// `timeout` to respond.
+pub async fn leader(layout: &Layout, record: &Record, timeout: Duration) -> Option<String> {
     let text = std::fs::read_to_string(layout.kubeconfig()).ok()?;
     let kubeconfig = Kubeconfig::parse(&text).ok()?;
     let running = record
@@ -79,7 +80,7 @@ pub async fn leader(layout: &Layout, record: &Record) -> Option<String> {
             .clone()
             .at(&format!("https://{}:6443", host.address))
             .config();
-        async move { tokio::time::timeout(TIMEOUT, members(&config)).await.ok()? }
+        async move { tokio::time::timeout(timeout, members(&config)).await.ok()? }
     });
     let latest = join_all(requests)
         .await

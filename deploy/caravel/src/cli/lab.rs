@@ -1,6 +1,7 @@
 //! The lab's commands.
 
 use super::Output;
+use super::chaos::ChaosArgs;
 use caravel_api::Quantity;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -188,13 +189,22 @@ pub enum LabCommand {
         /// Name of the other host.
         to: String,
     },
-    /// Remove the partition and the delay between two hosts. Without names, remove all of them, and every isolation.
+    /// Remove the partition and the delay between two hosts. Without names, remove all of them, every isolation, and the fault of a
+    /// killed `lab chaos`.
     Heal {
         #[command(flatten)]
         dir: LabDir,
         /// Names of the two hosts. Default: all hosts.
         #[arg(num_args = 2, value_names = ["A", "B"])]
         pair: Vec<String>,
+    },
+    /// Test whether an application survives: fail one host at a time while a check repeats. Exits with 1 if a threshold is exceeded,
+    /// and with 2 if there is no verdict.
+    Chaos {
+        #[command(flatten)]
+        dir: LabDir,
+        #[command(flatten)]
+        args: Box<ChaosArgs>,
     },
     /// Print shell exports for the lab: KUBECONFIG, CARAVEL_SERVERS and the variables that the test suites use.
     Env {

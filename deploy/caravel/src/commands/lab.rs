@@ -9,6 +9,7 @@ use caravel_lab::features::{Families, Features};
 use caravel_lab::{
     Layout, Record, UpOptions, cut, daemon, down, enter, environment, isolation, reboot, status, up,
 };
+use caravel_lab_chaos::injection::Injector;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
 use std::process::ExitCode;
@@ -159,28 +160,8 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             let layout = layout(&dir)?;
             caravel_host::spawn_blocking(move || delay::relay(&layout, &from, &to)).await?;
         }
-        LabCommand::Heal { dir, pair } => {
-            let layout = layout(&dir)?;
-            let record = Record::load(&layout)?;
-            match &pair[..] {
-                [a, b] => {
-                    let (a, b) = (record.host(a)?, record.host(b)?);
-                    for (from, to) in [(a, b), (b, a)] {
-                        cut::heal(&layout, from, to)?;
-                        delay::remove(&layout, from, &to.name)?;
-                    }
-                }
-                _ => {
-                    for host in &record.hosts {
-                        isolation::reconnect(&layout, &record, host)?;
-                        cut::heal_all(&layout, host)?;
-                        for other in &record.hosts {
-                            delay::remove(&layout, host, &other.name)?;
-                        }
-                    }
-                }
-            }
-        }
+        LabCommand::Heal { dir, pair } => heal(&layout(&dir)?, &pair).await?,
+        LabCommand::Chaos { dir, args } => return Ok(super::chaos::run(&dir.dir, &args).await),
         LabCommand::Env { dir } => print!("{}", environment::exports(&layout(&dir)?)?),
         LabCommand::Balance { dir } => {
             let layout = layout(&dir)?;
@@ -208,6 +189,37 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Heals the link between a `pair` of hosts, or else the whole lab.
+async fn heal(layout: &Layout, pair: &[String]) -> anyhow::Result<()> {
+    let record = Record::load(layout)?;
+    if let [a, b] = pair {
+        let (a, b) = (record.host(a)?, record.host(b)?);
+        for (from, to) in [(a, b), (b, a)] {
+            cut::heal(layout, from, to)?;
+            delay::remove(layout, from, &to.name)?;
+        }
+        return Ok(());
+    }
+    let injector = Injector::lock(layout)?;
+    let heal_network = || {
+        for host in &record.hosts {
+            isolation::reconnect(layout, &record, host)?;
+            cut::heal_all(layout, host)?;
+            for other in &record.hosts {
+                delay::remove(layout, host, &other.name)?;
+            }
+        }
+        anyhow::Ok(())
+    };
+    // The repair of a drain needs the network, but a host that a killed run left without
+    // namespaces has no network to heal before its repair.
+    let is_healed = heal_network().is_ok();
+    for (fault, host) in injector.repair_all().await? {
+        println!("repaired the fault {fault} of {host}");
+    }
+    if is_healed { Ok(()) } else { heal_network() }
 }
 
 /// Removes the lab and shows progress. Deleting the hosts' files is slow on a file system that

@@ -1,0 +1,212 @@
+//! Runs the user's check again and again, from a place that the fault does not touch.
+
+mod command;
+mod request;
+mod route;
+
+use crate::cluster::Cluster;
+use crate::options::{Check, Options};
+use crate::schedule::Step;
+use crate::snapshot::Snapshot;
+use caravel_client::describe;
+use caravel_lab::{Layout, Record};
+use futures::StreamExt as _;
+use futures::stream::FuturesOrdered;
+use route::Route;
+use std::convert::Infallible;
+use std::ffi::OsString;
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+use tokio::time::MissedTickBehavior;
+use url::Url;
+
+/// Requests overlap, so that a hanging one does not hide the others. Commands run one at a time.
+const MAX_OPEN_REQUESTS: usize = 256;
+
+/// A Ready node that this machine can reach.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Node {
+    pub name: String,
+    pub address: IpAddr,
+}
+
+/// The nodes that the checks of one episode use in turn.
+#[derive(Debug)]
+pub(crate) struct Nodes {
+    /// The nodes without the fault's host, unless there is no other.
+    spared: Vec<Node>,
+    /// The nodes that a load balancer with health checks would use.
+    answering: Vec<Node>,
+}
+
+impl Nodes {
+    pub fn new(record: &Record, cluster: &Snapshot, step: &Step) -> Self {
+        let reachable = record.workers().filter(|host| host.nat.is_none());
+        let all = Vec::from_iter(reachable.filter_map(|host| {
+            let node = cluster.nodes.get(&host.name).filter(|node| node.is_ready)?;
+            Some(Node {
+                name: host.name.clone(),
+                address: node.address?,
+            })
+        }));
+        let mut spared = all.clone();
+        if spared.len() > 1 {
+            spared.retain(|node| node.name != step.host.name);
+        }
+        let answering = if step.fault.silences_host() {
+            spared.clone()
+        } else {
+            all
+        };
+        Self { spared, answering }
+    }
+}
+
+fn in_turn(nodes: &[Node], turn: usize) -> Option<&Node> {
+    nodes.get(turn.checked_rem(nodes.len())?)
+}
+
+enum Method {
+    Request(Url, Route),
+    Command(Vec<OsString>),
+}
+
+pub(crate) struct Checker {
+    layout: Layout,
+    method: Method,
+    interval: Duration,
+    timeout: Duration,
+}
+
+impl Checker {
+    pub async fn new(
+        layout: &Layout,
+        record: &Record,
+        cluster: &Cluster,
+        options: &Options,
+    ) -> anyhow::Result<Self> {
+        let method = match &options.check {
+            Check::Url(url) => Method::Request(
+                url.clone(),
+                Route::of(url, record, &cluster.services().await?)?,
+            ),
+            Check::Command(words) => Method::Command(words.clone()),
+        };
+        Ok(Self {
+            layout: layout.clone(),
+            method,
+            interval: options.interval,
+            timeout: options.timeout,
+        })
+    }
+
+    pub fn description(&self) -> String {
+        match &self.method {
+            Method::Request(url, route) => format!("GET {url} {route}"),
+            Method::Command(words) => {
+                Vec::from_iter(words.iter().map(|word| word.to_string_lossy())).join(" ")
+            }
+        }
+    }
+
+    /// Passes each check's start, duration and error to `record`, in the order of their starts.
+    /// `faulty_host` returns the name of the host that has a fault at the moment, or nothing.
+    pub async fn repeat<'a>(
+        &self,
+        nodes: &Nodes,
+        faulty_host: impl Fn() -> &'a str,
+        record: impl Fn(Instant, Duration, Option<String>),
+    ) -> Infallible {
+        let limit = match self.method {
+            Method::Request(..) => MAX_OPEN_REQUESTS,
+            Method::Command(_) => 1,
+        };
+        let mut ticks = tokio::time::interval(self.interval);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut open, mut turn) = (FuturesOrdered::new(), 0);
+        loop {
+            tokio::select! {
+                _ = ticks.tick(), if open.len() < limit => {
+                    open.push_back(self.timed(nodes, turn, faulty_host()));
+                    turn += 1;
+                }
+                Some((start, duration, error)) = open.next() => record(start, duration, error),
+            }
+        }
+    }
+
+    async fn timed(
+        &self,
+        nodes: &Nodes,
+        turn: usize,
+        faulty_host: &str,
+    ) -> (Instant, Duration, Option<String>) {
+        let start = Instant::now();
+        let check = Box::pin(async {
+            let spared = in_turn(&nodes.spared, turn);
+            match &self.method {
+                Method::Command(words) => {
+                    command::run(words, &self.layout, faulty_host, spared).await
+                }
+                Method::Request(url, route) => {
+                    let (from, address) = route.ends(spared, in_turn(&nodes.answering, turn))?;
+                    request::get(url, &self.layout, from, address).await
+                }
+            }
+        });
+        let error = match tokio::time::timeout(self.timeout, check).await {
+            Ok(result) => result.err().map(|error| describe(&error)),
+            Err(_) => Some(format!("timed out after {} s", self.timeout.as_secs_f64())),
+        };
+        (start, start.elapsed(), error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fault::Fault;
+
+    #[test]
+    fn checks_avoid_a_silent_host_and_never_start_on_a_faulty_one() {
+        let record = Record {
+            hosts: caravel_lab::record::hosts(&[Default::default()], 0, 3),
+            ..Record::default()
+        };
+        for (nodes, fault, spared, answering) in [
+            (
+                "node-1 node-2 node-3",
+                Fault::PowerOff,
+                "node-2 node-3",
+                "node-2 node-3",
+            ),
+            (
+                "node-1 node-2 node-3:down",
+                Fault::SlowLink,
+                "node-2",
+                "node-1 node-2",
+            ),
+            ("node-1 stranger", Fault::Isolate, "node-1", "node-1"),
+        ] {
+            let mut cluster = crate::snapshot::parse(nodes);
+            for node in cluster.nodes.values_mut() {
+                node.address = Some([10, 0, 0, 1].into());
+            }
+            let found = Nodes::new(
+                &record,
+                &cluster,
+                &Step {
+                    fault,
+                    host: record.hosts[0].clone(),
+                },
+            );
+            let names = |nodes: Vec<Node>| {
+                Vec::from_iter(nodes.into_iter().map(|node| node.name)).join(" ")
+            };
+            assert_eq!(
+                [names(found.spared), names(found.answering)],
+                [spared, answering]
+            );
+        }
+    }
+}

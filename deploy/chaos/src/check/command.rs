@@ -1,0 +1,110 @@
+//! Checks with one run of the user's command, on this machine. No process of its group outlives the check.
+
+use super::Node;
+use anyhow::{Context as _, bail};
+use caravel_lab::Layout;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
+use std::ffi::OsString;
+use std::process::Stdio;
+use tokio::io::AsyncReadExt as _;
+use tokio::process::{ChildStderr, Command};
+
+/// Only the end of the command's standard error is kept.
+const MAX_OUTPUT: usize = 4096;
+
+/// Kills a process group when it is dropped.
+struct Group(Pid);
+
+impl Drop for Group {
+    fn drop(&mut self) {
+        let _ = killpg(self.0, Signal::SIGKILL);
+    }
+}
+
+/// Succeeds if the command does. The caller sets the timeout.
+pub(super) async fn run(
+    words: &[OsString],
+    layout: &Layout,
+    faulty_host: &str,
+    spared: Option<&Node>,
+) -> anyhow::Result<()> {
+    let (program, arguments) = words.split_first().context("no command is given")?;
+    let mut child = Command::new(program)
+        .args(arguments)
+        .env("KUBECONFIG", layout.kubeconfig())
+        .env("CARAVEL_LAB", layout.dir())
+        .env("CHAOS_HOST", faulty_host)
+        .env("CHAOS_NODE", spared.map_or("", |node| node.name.as_str()))
+        .env(
+            "CHAOS_NODE_IP",
+            spared
+                .map(|node| node.address.to_string())
+                .unwrap_or_default(),
+        )
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::piped())
+        .process_group(0)
+        .spawn()
+        .with_context(|| format!("run {}", program.display()))?;
+    let group = Group(Pid::from_raw(i32::try_from(
+        child.id().context("the command has no ID")?,
+    )?));
+    let errors = child
+        .stderr
+        .take()
+        .context("the command has no standard error")?;
+    let exit = async move {
+        let status = child.wait().await;
+        // A process in the background would keep the pipe open.
+        drop(group);
+        status
+    };
+    let (status, line) = tokio::join!(exit, last_line(errors));
+    match status? {
+        status if status.success() => Ok(()),
+        status if line.is_empty() => bail!("{status}"),
+        status => bail!("{status}: {line}"),
+    }
+}
+
+async fn last_line(mut pipe: ChildStderr) -> String {
+    let (mut tail, mut buffer) = (Vec::new(), vec![0; MAX_OUTPUT]);
+    while let Ok(length @ 1..) = pipe.read(&mut buffer).await {
+        tail.extend_from_slice(&buffer[..length]);
+        tail.drain(..tail.len().saturating_sub(MAX_OUTPUT));
+    }
+    let text = String::from_utf8_lossy(&tail);
+    text.trim().lines().last().unwrap_or_default().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_command_reports_its_status_and_last_error() {
+        let layout = Layout::new("/nowhere/lab".as_ref()).unwrap();
+        let node = Node {
+            name: "node-2".into(),
+            address: [10, 0, 0, 2].into(),
+        };
+        for (script, expected) in [
+            ("echo noise >&2; sleep 3600 &", ""),
+            ("exit 3", "exit status: 3"),
+            ("seq 100000 >&2; false", "exit status: 1: 100000"),
+            (
+                "echo $CHAOS_HOST $CHAOS_NODE $CHAOS_NODE_IP $KUBECONFIG >&2; false",
+                "exit status: 1: node-1 node-2 10.0.0.2 /nowhere/lab/kubeconfig.yaml",
+            ),
+        ] {
+            let words = ["sh", "-c", script].map(OsString::from);
+            let error = run(&words, &layout, "node-1", Some(&node)).await.err();
+            assert_eq!(
+                error.map(|error| error.to_string()).unwrap_or_default(),
+                expected
+            );
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! Makes a run's requests to the lab's API. Each has a timeout, because servers fail on purpose.
+
+use crate::snapshot::{PodState, Snapshot};
+use anyhow::Context as _;
+use caravel_client::{Api, Kubeconfig, connect};
+use caravel_lab::{Host, Layout, Record, Role, status};
+use jiff::Timestamp;
+use k8s_openapi::api::coordination::v1::Lease;
+use k8s_openapi::api::core::v1::{Event, Node, Pod, Service};
+use kube::api::{ListParams, Patch, PatchParams};
+use parking_lot::Mutex;
+use serde_json::json;
+use std::time::Duration;
+
+const TIMEOUT: Duration = Duration::from_secs(3);
+/// A healthy server names the leader much sooner, and a silent one must not delay a snapshot.
+const LEADER_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(crate) struct Cluster {
+    layout: Layout,
+    record: Record,
+    pub kubeconfig: Kubeconfig,
+    /// The client is dropped after an error, because its connections may lead to a dead server.
+    client: Mutex<Option<kube::Client>>,
+}
+
+impl Cluster {
+    pub fn new(layout: &Layout, record: &Record) -> anyhow::Result<Self> {
+        let path = layout.kubeconfig();
+        let text =
+            std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+        Ok(Self {
+            layout: layout.clone(),
+            record: record.clone(),
+            kubeconfig: Kubeconfig::parse(&text)?,
+            client: Mutex::new(None),
+        })
+    }
+
+    async fn request<T, F>(&self, send: impl FnOnce(kube::Client) -> F) -> anyhow::Result<T>
+    where
+        F: Future<Output = Result<T, kube::Error>>,
+    {
+        let kept = self.client.lock().take();
+        let response = Box::pin(async {
+            let client = match kept {
+                Some(client) => client,
+                None => connect::connect(&self.kubeconfig.config()).await?,
+            };
+            let response = send(client.clone()).await?;
+            *self.client.lock() = Some(client);
+            anyhow::Ok(response)
+        });
+        tokio::time::timeout(TIMEOUT, response)
+            .await
+            .context("the lab's API does not respond")?
+    }
+
+    pub async fn snapshot(&self) -> anyhow::Result<Snapshot> {
+        let lists = self.request(|client| async move {
+            let all = ListParams::default();
+            let nodes = Api::<Node>::all(client.clone()).list(&all).await?;
+            let pods = Api::<Pod>::all(client.clone()).list(&all).await?;
+            let warnings = Api::<Event>::all(client)
+                .list(&all.fields("type=Warning"))
+                .await?;
+            Ok((nodes.items, pods.items, warnings.items))
+        });
+        let leader = async {
+            self.record.servers().nth(1)?;
+            status::leader(&self.layout, &self.record, LEADER_TIMEOUT).await
+        };
+        let (lists, leader) = tokio::join!(lists, Box::pin(leader));
+        let (nodes, pods, warnings) = lists?;
+        Ok(Snapshot::new(&nodes, &pods, &warnings, leader))
+    }
+
+    pub async fn services(&self) -> anyhow::Result<Vec<Service>> {
+        let list = self.request(|client| async move {
+            Api::<Service>::all(client)
+                .list(&ListParams::default())
+                .await
+        });
+        Ok(list.await?.items)
+    }
+
+    pub async fn is_cordoned(&self, name: &str) -> anyhow::Result<bool> {
+        let node = self.request(|client| async move { Api::<Node>::all(client).get(name).await });
+        Ok(node.await?.spec.and_then(|spec| spec.unschedulable) == Some(true))
+    }
+
+    /// A Node that has been deleted needs no change.
+    pub async fn set_cordoned(&self, name: &str, is_cordoned: bool) -> anyhow::Result<()> {
+        let patch = json!({"spec": {"unschedulable": is_cordoned.then_some(true)}});
+        self.request(|client| async move {
+            let nodes = Api::<Node>::all(client);
+            match nodes
+                .patch(name, &PatchParams::default(), &Patch::Merge(&patch))
+                .await
+            {
+                Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+                result => result.map(drop),
+            }
+        })
+        .await
+    }
+
+    /// Requests an eviction. The client repeats one that a disruption budget refuses, until the timeout.
+    pub async fn evict(&self, pod: &PodState) -> anyhow::Result<()> {
+        let (namespace, name) = (&pod.namespace, &pod.name);
+        let eviction = json!({"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"namespace": namespace, "name": name}});
+        let request = http::Request::post(format!(
+            "/api/v1/namespaces/{namespace}/pods/{name}/eviction"
+        ))
+        .header(http::header::CONTENT_TYPE, "application/json")
+        .body(serde_json::to_vec(&eviction)?)?;
+        self.request(|client| async move {
+            match client.request_text(request).await {
+                Err(kube::Error::Api(status)) if status.is_not_found() => Ok(()),
+                result => result.map(drop),
+            }
+        })
+        .await
+    }
+
+    /// Whether the daemon of `host` works again. After a short fault, its Node is Ready either way,
+    /// so a node must have renewed its Lease after `since`.
+    pub async fn is_back(&self, host: &Host, since: Timestamp) -> bool {
+        if host.role == Role::Server && self.is_ready(host).await.is_none() {
+            return false;
+        }
+        if !self.record.runs_node(host) {
+            return true;
+        }
+        let lease = self.request(|client| async move {
+            Api::<Lease>::namespaced(client, "kube-node-lease")
+                .get(&host.name)
+                .await
+        });
+        let renewed = lease.await.ok().and_then(|lease| lease.spec?.renew_time);
+        renewed.is_some_and(|time| time.0 > since)
+    }
+
+    async fn is_ready(&self, server: &Host) -> Option<()> {
+        let url = format!("https://{}:6443", server.address);
+        let client = connect::client(&self.kubeconfig.config(), &url).ok()?;
+        let request = http::Request::get("/readyz").body(Vec::new()).ok()?;
+        let response = tokio::time::timeout(TIMEOUT, Box::pin(client.request_text(request)));
+        response.await.ok()?.ok().map(drop)
+    }
+}

@@ -1,0 +1,247 @@
+//! Runs one step: it waits for steady checks, injects the fault, holds it, repairs it, and waits
+//! for the lab to settle. The checks and the snapshots go on beside all of that.
+
+use crate::check::{Checker, Nodes};
+use crate::cluster::Cluster;
+use crate::fault::{Fault, Reaction};
+use crate::injection::Injector;
+use crate::options::Options;
+use crate::prediction::Prediction;
+use crate::recording::Recording;
+use crate::report::Episode;
+use crate::schedule::Step;
+use crate::snapshot::{Phase, Snapshot};
+use anyhow::{Context as _, bail, ensure};
+use caravel_client::describe;
+use caravel_diagnostics::doctor::what_if;
+use caravel_diagnostics::plain::plain;
+use caravel_lab::{Layout, Record};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use std::collections::BTreeSet;
+use std::convert::Infallible;
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+
+const TICK: Duration = Duration::from_millis(250);
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(1);
+const PROGRESS_SECONDS: f64 = 10.0;
+/// `RestartSec` of the daemons' systemd units.
+const RESTART_SECONDS: f64 = 2.0;
+/// The time that pods which are starting get before the first fault, although the checks pass.
+const START_SECONDS: f64 = 20.0;
+
+/// What all episodes of a run share.
+pub(crate) struct Stage<'a> {
+    pub layout: &'a Layout,
+    pub record: &'a Record,
+    pub options: &'a Options,
+    pub cluster: &'a Cluster,
+    pub checker: &'a Checker,
+    pub injector: &'a Injector,
+    pub interrupt: &'a CancellationToken,
+    pub start: Instant,
+}
+
+impl Stage<'_> {
+    pub fn now(&self) -> f64 {
+        self.start.elapsed().as_secs_f64()
+    }
+
+    /// Prints progress. A closed standard error must not prevent a repair.
+    pub fn say(&self, text: &str) {
+        let _ = writeln!(std::io::stderr(), "[{:5.1} s] {}", self.now(), plain(text));
+    }
+
+    /// Waits for `work`, unless the run is interrupted.
+    async fn or_interrupt<T>(&self, work: impl Future<Output = T>) -> anyhow::Result<T> {
+        let done = self.interrupt.run_until_cancelled(work).await;
+        ensure!(self.layout.record().exists(), "the lab was removed");
+        done.context("the run was interrupted")
+    }
+
+    pub async fn episode(&self, step: &Step, is_first: bool) -> anyhow::Result<Episode> {
+        let snapshot = self.or_interrupt(self.cluster.snapshot()).await??;
+        let nodes = Nodes::new(self.record, &snapshot, step);
+        let recording = Mutex::new(Recording::new(&step.host.name, snapshot));
+        let faulty_host = || {
+            if recording.lock().is_faulty() {
+                step.host.name.as_str()
+            } else {
+                ""
+            }
+        };
+        let record = |start: Instant, duration: Duration, error: Option<String>| {
+            let at = start.duration_since(self.start).as_secs_f64();
+            recording.lock().check(at, duration.as_secs_f64(), error);
+        };
+        let unsettled = tokio::select! {
+            result = Box::pin(self.direct(step, &recording, is_first)) => result?,
+            never = Box::pin(self.checker.repeat(&nodes, faulty_host, record)) => match never {},
+            never = Box::pin(self.observe(&recording)) => match never {},
+        };
+        let recording = std::mem::take(&mut *recording.lock());
+        Ok(recording.finish(step, self.now(), unsettled, &self.options.thresholds))
+    }
+
+    async fn observe(&self, recording: &Mutex<Recording>) -> Infallible {
+        loop {
+            sleep(SNAPSHOT_INTERVAL).await;
+            let at = self.now();
+            let snapshot = self.cluster.snapshot().await.ok();
+            recording.lock().observe(at, self.now(), snapshot);
+        }
+    }
+
+    /// Returns the reason if the lab did not settle. The fault is repaired whatever happens.
+    async fn direct(
+        &self,
+        step: &Step,
+        recording: &Mutex<Recording>,
+        is_first: bool,
+    ) -> anyhow::Result<Option<String>> {
+        self.await_baseline(recording, is_first).await?;
+        let name = step.host.name.as_str();
+        let request = Box::pin(what_if::request(&self.cluster.kubeconfig, Some(name)));
+        let prediction = match self.or_interrupt(request).await? {
+            Ok(report) => Prediction::new(report, name, &recording.lock().cluster),
+            Err(error) => Prediction::missing(&describe(&error)),
+        };
+        self.say(&format!("injecting {} on {name}", step.fault));
+        recording.lock().inject(self.now(), prediction);
+        let held = async {
+            let injected = self.injector.inject(step, self.cluster, self.options).await;
+            injected.with_context(|| format!("inject {} on {name}", step.fault))?;
+            tokio::select! {
+                result = self.hold(step, recording) => result,
+                never = self.drain(step, recording) => match never {},
+            }
+        };
+        let held = Box::pin(held).await;
+        self.say(&format!("repairing {name}"));
+        recording.lock().repair(self.now());
+        self.injector.repair_all().await?;
+        held?;
+        self.or_interrupt(Box::pin(self.settle(step, recording)))
+            .await
+    }
+
+    /// Waits until the checks are steady. It gives up early if no pod is starting.
+    async fn await_baseline(
+        &self,
+        recording: &Mutex<Recording>,
+        is_first: bool,
+    ) -> anyhow::Result<()> {
+        let patience = 5.0 + 2.0 * (self.options.interval + self.options.timeout).as_secs_f64();
+        let begun = self.now();
+        let mut last_start = begun;
+        loop {
+            self.or_interrupt(sleep(TICK)).await?;
+            let (now, recording) = (self.now(), recording.lock());
+            let is_starting = !recording.cluster.unready().is_empty();
+            if is_starting && now - begun < self.options.settle.as_secs_f64() {
+                last_start = now;
+            }
+            if recording.is_steady(begun) {
+                if !(is_first && is_starting) || now - begun > START_SECONDS {
+                    return Ok(());
+                }
+            } else if now - last_start > patience {
+                let error = recording.last_error().unwrap_or("it does not complete");
+                bail!("the check fails without any fault: {error}");
+            }
+        }
+    }
+
+    async fn hold(&self, step: &Step, recording: &Mutex<Recording>) -> anyhow::Result<()> {
+        let begun = self.now();
+        let (mut reaction, mut reported, mut revived) = (Reaction::Awaited, 0.0, 0.0);
+        loop {
+            if reaction == Reaction::Awaited {
+                reaction = recording.lock().reaction(step.fault);
+            }
+            let chosen = self.options.duration.map(|duration| duration.as_secs_f64());
+            let elapsed = self.now() - begun;
+            if elapsed >= chosen.unwrap_or(step.fault.default_duration(reaction)) {
+                return Ok(());
+            }
+            if elapsed - reported >= PROGRESS_SECONDS {
+                reported = elapsed;
+                let (failed, all) = recording.lock().progress();
+                self.say(&format!(
+                    "after {elapsed:.0} s, {failed} of {all} checks have failed"
+                ));
+            }
+            self.or_interrupt(sleep(TICK)).await?;
+            self.injector.sustain(step).await?;
+            if elapsed - revived >= RESTART_SECONDS && self.injector.revive(step).await {
+                revived = elapsed;
+                let text = format!(
+                    "the daemon of {} has exited, and is started again",
+                    step.host.name
+                );
+                recording.lock().note(self.now(), &text);
+            }
+        }
+    }
+
+    /// For a drain, evicts the node's pods until it is dropped. For other faults, it does nothing.
+    async fn drain(&self, step: &Step, recording: &Mutex<Recording>) -> Infallible {
+        if step.fault != Fault::Drain {
+            return std::future::pending().await;
+        }
+        let mut refused = BTreeSet::new();
+        loop {
+            let cluster: Snapshot = recording.lock().cluster.clone();
+            let mut pods = cluster.to_drain(&step.host.name);
+            pods.retain(|pod| pod.phase != Phase::Terminating);
+            let results = join_all(pods.iter().map(|pod| self.cluster.evict(pod))).await;
+            for (pod, result) in pods.iter().zip(results) {
+                let text = format!(
+                    "the eviction of pod {}/{} is not accepted yet",
+                    pod.namespace, pod.name
+                );
+                if result.is_err() && refused.insert(text.clone()) {
+                    recording.lock().note(self.now(), &text);
+                }
+            }
+            // A StatefulSet reuses the name, so the next round needs a newer snapshot.
+            sleep(2 * SNAPSHOT_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the host is back, the cluster is no worse than before, and the checks are steady.
+    async fn settle(&self, step: &Step, recording: &Mutex<Recording>) -> Option<String> {
+        let (begun, repaired) = (self.now(), caravel_host::clock::machine_now());
+        // These faults leave the daemon at work, and its next renewal may be 10 s away.
+        let mut is_back = matches!(
+            step.fault,
+            Fault::Drain | Fault::SlowLink | Fault::LossyLink
+        );
+        let (mut calm_since, mut reported) = (begun, begun);
+        loop {
+            sleep(TICK).await;
+            is_back = is_back || self.cluster.is_back(&step.host, repaired).await;
+            let (now, recording) = (self.now(), recording.lock());
+            let absence =
+                (!is_back).then(|| format!("the daemon of {} is not back", step.host.name));
+            let why = match absence.or_else(|| recording.unsettled(begun)) {
+                Some(why) => {
+                    calm_since = now;
+                    why
+                }
+                None if recording.is_steady(calm_since) => return None,
+                None => "the checks are not steady".to_owned(),
+            };
+            if now - begun > self.options.settle.as_secs_f64() {
+                return Some(why);
+            }
+            if now - reported >= PROGRESS_SECONDS {
+                reported = now;
+                self.say(&format!("waiting, because {why}"));
+            }
+        }
+    }
+}

@@ -1,0 +1,113 @@
+//! The kinds of faults, the hosts that each applies to, and how long each is held by default.
+
+use caravel_lab::{Host, Record, Role};
+use clap::ValueEnum;
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// The shortest time for which a fault is held by default. A lost quorum stops fenced pods after 12 s.
+const SHORTEST: f64 = 15.0;
+/// The longest wait for the cluster's reaction. By default, a silent node is NotReady after 50 s.
+pub(crate) const LONGEST: f64 = 70.0;
+/// The time for which a fault outlasts the cluster's reaction, so that the checks show its effect.
+const AFTERMATH: f64 = 3.0;
+/// A node under pressure evicts one pod every 10 s.
+const PRESSURE: f64 = 35.0;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Fault {
+    /// The host loses power, and answers no packet.
+    PowerOff,
+    /// The host keeps running without a network.
+    Isolate,
+    /// The daemon is killed, and its containers keep running.
+    Kill,
+    /// The daemon is frozen.
+    Pause,
+    /// The host's packets are delayed by --round-trip.
+    SlowLink,
+    /// --loss of the host's packets are dropped.
+    LossyLink,
+    /// The node is cordoned, and its pods are evicted as far as their disruption budgets allow.
+    Drain,
+    /// The host has 32 MiB of free memory.
+    Memory,
+    /// The host's disk is full. This needs `lab up --disk-size`.
+    Disk,
+}
+
+/// The reaction of the cluster that a fault waits for: its node is NotReady, or drained.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(crate) enum Reaction {
+    NotExpected,
+    Awaited,
+    SeenAfter(f64),
+}
+
+impl Fault {
+    pub(crate) fn applies_to(self, record: &Record, host: &Host) -> bool {
+        match self {
+            Self::PowerOff | Self::Isolate => true,
+            Self::Drain => record.runs_node(host),
+            _ => host.role != Role::Router,
+        }
+    }
+
+    /// Whether the host answers no packet, so that a load balancer would avoid it.
+    pub(crate) fn silences_host(self) -> bool {
+        matches!(self, Self::PowerOff | Self::Isolate)
+    }
+
+    pub(crate) fn is_shortage(self) -> bool {
+        matches!(self, Self::Memory | Self::Disk)
+    }
+
+    /// Whether a node stops renewing its Lease.
+    pub(crate) fn silences_daemon(self) -> bool {
+        self.silences_host() || matches!(self, Self::Kill | Self::Pause)
+    }
+
+    /// The seconds for which the fault is held unless the user chooses. A fault that ended before
+    /// the cluster's reaction would be kinder than a real one.
+    pub(crate) fn default_duration(self, reaction: Reaction) -> f64 {
+        match reaction {
+            Reaction::NotExpected if self.is_shortage() => PRESSURE,
+            Reaction::NotExpected => SHORTEST,
+            Reaction::Awaited => LONGEST,
+            Reaction::SeenAfter(seconds) => (seconds + AFTERMATH).max(SHORTEST),
+        }
+    }
+}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let value = self.to_possible_value().ok_or(fmt::Error)?;
+        formatter.pad(value.get_name())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fault_outlasts_the_reaction_of_the_cluster() {
+        for (fault, reaction, expected) in [
+            (Fault::Kill, Reaction::Awaited, 70.0),
+            (Fault::Kill, Reaction::SeenAfter(48.0), 51.0),
+            (Fault::Drain, Reaction::SeenAfter(1.0), 15.0),
+            (Fault::PowerOff, Reaction::NotExpected, 15.0),
+            (Fault::Disk, Reaction::NotExpected, 35.0),
+        ] {
+            assert_eq!(fault.default_duration(reaction), expected, "{fault}");
+        }
+    }
+
+    #[test]
+    fn flags_and_reports_use_the_same_names() {
+        for fault in Fault::value_variants() {
+            assert_eq!(serde_json::json!(fault), fault.to_string());
+        }
+    }
+}

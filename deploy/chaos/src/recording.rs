@@ -1,0 +1,292 @@
+//! Collects the checks and snapshots of one episode, and turns them into its report.
+//!
+//! Times are seconds on the caller's clock, until [`Recording::finish`] counts them from the injection.
+
+use crate::changes::changes;
+use crate::fault::{Fault, Reaction};
+use crate::prediction::Prediction;
+use crate::report::{Entry, Episode};
+use crate::schedule::Step;
+use crate::snapshot::Snapshot;
+use crate::statistics::{Sample, Statistics, bursts, rounded};
+use crate::verdict::Thresholds;
+
+/// The time for which checks must pass to count as steady. The report keeps as much before the injection.
+const STEADY: f64 = 2.0;
+const MAX_ENTRIES: usize = 300;
+const MAX_TEXT: usize = 300;
+/// A line that repeats within this time, as a warning does, is recorded once.
+const REPETITION: f64 = 10.0;
+
+#[derive(Default)]
+pub(crate) struct Recording {
+    samples: Vec<Sample>,
+    /// The latest snapshot, and the one at the injection.
+    pub cluster: Snapshot,
+    before: Snapshot,
+    /// The time at which the latest snapshot was requested.
+    observed: f64,
+    api_down_since: Option<f64>,
+    api_outage: f64,
+    host: String,
+    injected: Option<f64>,
+    repaired: Option<f64>,
+    prediction: Prediction,
+    timeline: Vec<Entry>,
+    omitted_entries: usize,
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
+}
+
+impl Recording {
+    pub fn new(host: &str, cluster: Snapshot) -> Self {
+        Self {
+            host: host.to_owned(),
+            cluster,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a check. Checks must arrive in the order of their starts.
+    pub fn check(&mut self, at: f64, seconds: f64, error: Option<String>) {
+        let error = error.as_deref().map(shortened);
+        self.samples.push(Sample { at, seconds, error });
+    }
+
+    /// Adds the result of a request for a snapshot, which was made at `at` and ended at `end`.
+    pub fn observe(&mut self, at: f64, end: f64, snapshot: Option<Snapshot>) {
+        let Some(mut snapshot) = snapshot else {
+            if self.api_down_since.is_none() {
+                self.api_down_since = Some(at);
+                self.note(at, "the API is unavailable");
+            }
+            return;
+        };
+        if let Some(since) = self.api_down_since.take() {
+            self.api_outage += end - since;
+            self.note(end, "the API is available");
+        }
+        snapshot.leader = snapshot.leader.or_else(|| self.cluster.leader.clone());
+        for line in changes(&self.cluster, &snapshot) {
+            self.note(end, &line);
+        }
+        if let Some(injected) = self.injected.filter(|_| self.is_faulty()) {
+            let seconds = rounded(end - injected);
+            self.prediction
+                .observe(&self.host, &self.before, &snapshot, seconds);
+        }
+        self.cluster = snapshot;
+        self.observed = at;
+    }
+
+    /// Adds a line to the timeline, which starts with the injection.
+    pub fn note(&mut self, at: f64, text: &str) {
+        let Some(injected) = self.injected else {
+            return;
+        };
+        let (at, text) = (rounded((at - injected).max(0.0)), shortened(text));
+        let is_repeated = |entry: &Entry| entry.text == text && at - entry.at < REPETITION;
+        if text.starts_with("warning") && self.timeline.iter().any(is_repeated) {
+            return;
+        }
+        if self.timeline.len() < MAX_ENTRIES {
+            self.timeline.push(Entry { at, text });
+        } else {
+            self.omitted_entries += 1;
+        }
+    }
+
+    pub fn inject(&mut self, at: f64, prediction: Prediction) {
+        self.before = self.cluster.clone();
+        self.prediction = prediction;
+        self.injected = Some(at);
+        self.api_outage = 0.0;
+        self.note(at, "the fault is injected");
+    }
+
+    pub fn repair(&mut self, at: f64) {
+        self.repaired = Some(at);
+        self.note(at, "the fault is repaired");
+    }
+
+    pub fn is_faulty(&self) -> bool {
+        self.injected.is_some() && self.repaired.is_none()
+    }
+
+    /// The cluster's reaction to `fault`, as far as the latest snapshot shows it.
+    pub fn reaction(&self, fault: Fault) -> Reaction {
+        let is_seen = match self.cluster.nodes.get(&self.host) {
+            Some(node) if fault.silences_daemon() => !node.is_ready,
+            Some(_) if fault == Fault::Drain => self.cluster.to_drain(&self.host).is_empty(),
+            _ => return Reaction::NotExpected,
+        };
+        if is_seen {
+            Reaction::SeenAfter(self.observed - self.injected.unwrap_or_default())
+        } else {
+            Reaction::Awaited
+        }
+    }
+
+    /// Whether the latest checks have passed for long enough, counting those that started after `since`.
+    pub fn is_steady(&self, since: f64) -> bool {
+        let latest = self.samples.iter().rev();
+        let first = latest
+            .take_while(|sample| sample.error.is_none() && sample.at >= since)
+            .last();
+        first
+            .zip(self.samples.last())
+            .is_some_and(|(first, last)| last.end() - first.at >= STEADY)
+    }
+
+    pub fn last_error(&self) -> Option<&str> {
+        self.samples
+            .iter()
+            .rev()
+            .find_map(|sample| sample.error.as_deref())
+    }
+
+    /// Names one way in which the cluster has not recovered, by a snapshot from after `since`.
+    pub fn unsettled(&self, since: f64) -> Option<String> {
+        if self.api_down_since.is_some() || self.observed < since {
+            return Some("the API is unavailable".to_owned());
+        }
+        self.cluster.worse_than(&self.before)
+    }
+
+    /// Counts the failed checks and all checks since the injection.
+    pub fn progress(&self) -> (usize, usize) {
+        let injected = self.injected.unwrap_or_default();
+        let counted = || {
+            self.samples
+                .iter()
+                .filter(|sample| sample.end() >= injected)
+        };
+        (
+            counted().filter(|sample| sample.error.is_some()).count(),
+            counted().count(),
+        )
+    }
+
+    /// `unsettled` says why the lab did not settle by `end`.
+    pub fn finish(
+        mut self,
+        step: &Step,
+        end: f64,
+        unsettled: Option<String>,
+        thresholds: &Thresholds,
+    ) -> Episode {
+        let injected = self.injected.unwrap_or(end);
+        self.samples
+            .retain(|sample| sample.end() >= injected - STEADY);
+        for sample in &mut self.samples {
+            sample.at = rounded(sample.at - injected);
+            sample.seconds = rounded(sample.seconds);
+        }
+        for (at, text) in bursts(&self.samples) {
+            self.note(at + injected, &text);
+        }
+        self.timeline
+            .sort_by(|one, other| one.at.total_cmp(&other.at));
+        let statistics = Statistics::of(&self.samples, end - injected);
+        let mut violations = thresholds.violations(&statistics);
+        let is_settled = unsettled.is_none();
+        violations.extend(unsettled.map(|why| format!("the lab did not settle: {why}")));
+        let open_outage = end - self.api_down_since.unwrap_or(end);
+        Episode {
+            fault: step.fault,
+            host: self.host,
+            passed: violations.is_empty(),
+            violations,
+            settled: is_settled,
+            statistics,
+            repaired_after_seconds: rounded(self.repaired.unwrap_or(end) - injected),
+            seconds: rounded(end - injected),
+            api_unavailable_seconds: rounded(self.api_outage + open_outage),
+            prediction: self.prediction,
+            timeline: self.timeline,
+            omitted_entries: self.omitted_entries,
+            samples: self.samples,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::snapshot::parse;
+    use crate::statistics::samples;
+
+    #[test]
+    fn checks_are_steady_after_two_seconds_without_a_failure() {
+        for (pattern, since, expected) in [
+            ("", -9.0, false),
+            ("..", -9.0, false),
+            ("x...", -9.0, true),
+            ("...x", -9.0, false),
+            (".....", 1.0, false),
+        ] {
+            let recording = Recording {
+                samples: samples(pattern),
+                ..Recording::default()
+            };
+            assert_eq!(recording.is_steady(since), expected, "{pattern}");
+        }
+    }
+
+    #[test]
+    fn an_episode_counts_from_the_injection() {
+        let mut recording = Recording::new("n", parse("n m:down"));
+        recording.observe(98.0, 98.0, Some(parse("n m")));
+        recording.inject(100.0, Prediction::default());
+        assert_eq!(recording.reaction(Fault::Kill), Reaction::Awaited);
+        for sample in samples("...xx..") {
+            recording.check(sample.at + 100.0, sample.seconds, sample.error);
+        }
+        recording.observe(101.5, 102.0, None);
+        recording.observe(103.0, 103.5, Some(parse("n:down m")));
+        assert_eq!(recording.reaction(Fault::Kill), Reaction::SeenAfter(3.0));
+        assert_eq!(recording.reaction(Fault::Memory), Reaction::NotExpected);
+        recording.repair(104.0);
+        assert_eq!(
+            recording.unsettled(104.0).unwrap(),
+            "the API is unavailable"
+        );
+        let unsettled = recording.unsettled(103.0);
+        let host = caravel_lab::record::hosts(&[Default::default()], 1, 0).remove(0);
+        let thresholds = Thresholds {
+            max_gap_seconds: 5.0,
+            max_failed_percent: 50.0,
+            max_recovery_seconds: None,
+        };
+        let episode = recording.finish(
+            &Step {
+                fault: Fault::Kill,
+                host,
+            },
+            105.0,
+            unsettled,
+            &thresholds,
+        );
+        let lines = episode
+            .timeline
+            .iter()
+            .map(|entry| format!("{} {}", entry.at, entry.text));
+        let expected = [
+            "0 the fault is injected",
+            "1 2 checks fail within 1.0 s: refused",
+            "1.5 the API is unavailable",
+            "3.5 the API is available",
+            "3.5 n is NotReady",
+            "4 the fault is repaired",
+        ];
+        assert_eq!(Vec::from_iter(lines), expected);
+        assert_eq!(episode.api_unavailable_seconds, 2.0);
+        assert_eq!(episode.statistics.recovery_seconds, Some(3.5));
+        assert_eq!(
+            episode.violations,
+            ["the lab did not settle: n is NotReady"]
+        );
+    }
+}

@@ -1,0 +1,121 @@
+//! The result of a run. Its serialized form is the JSON report, and each module below renders another.
+
+pub mod html;
+pub mod junit;
+mod markup;
+mod plot;
+#[cfg(test)]
+mod tests;
+pub mod text;
+
+use crate::fault::Fault;
+use crate::prediction::Prediction;
+use crate::statistics::{Sample, Statistics};
+use crate::verdict::Thresholds;
+use serde::Serialize;
+
+#[derive(Debug, Default, Serialize)]
+pub struct Report {
+    /// Whether every fault of the schedule was tried, and passed.
+    pub passed: bool,
+    /// The reason if the run ended without a verdict, as after an interruption.
+    pub error: Option<String>,
+    pub check: String,
+    pub seed: Option<u64>,
+    pub thresholds: Thresholds,
+    pub seconds: f64,
+    pub faults: Vec<Episode>,
+    pub skipped: Vec<Skipped>,
+}
+
+#[derive(Debug, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Episode {
+    pub fault: Fault,
+    pub host: String,
+    pub passed: bool,
+    pub violations: Vec<String>,
+    pub settled: bool,
+    #[serde(flatten)]
+    pub statistics: Statistics,
+    pub repaired_after_seconds: f64,
+    /// The time from the injection until the lab had settled.
+    pub seconds: f64,
+    pub api_unavailable_seconds: f64,
+    pub prediction: Prediction,
+    pub timeline: Vec<Entry>,
+    pub omitted_entries: usize,
+    pub samples: Vec<Sample>,
+}
+
+#[derive(Debug, Serialize)]
+pub struct Entry {
+    pub at: f64,
+    pub text: String,
+}
+
+/// A step that did not run to its end.
+#[derive(Debug, Serialize)]
+pub struct Skipped {
+    pub fault: Fault,
+    pub host: String,
+}
+
+const COLUMNS: [&str; 7] = [
+    "Fault",
+    "Host",
+    "Result",
+    "Failed checks",
+    "Longest gap",
+    "Recovery",
+    "Predicted if the host dies",
+];
+
+impl Report {
+    fn conclusion(&self) -> String {
+        let failed = self.faults.iter().filter(|episode| !episode.passed).count();
+        let (tried, seconds) = (self.faults.len(), self.seconds);
+        let result = match &self.error {
+            Some(error) => format!("INCOMPLETE: {error}"),
+            None if self.passed => "PASSED".to_owned(),
+            None => "FAILED".to_owned(),
+        };
+        if tried == 0 {
+            return result;
+        }
+        let skipped = match self.skipped.len() {
+            0 => String::new(),
+            count => format!(", and {count} did not run"),
+        };
+        format!(
+            "{result}. The application survived {} of {tried} faults in {seconds:.0} s{skipped}.",
+            tried - failed
+        )
+    }
+}
+
+impl Episode {
+    fn title(&self) -> String {
+        format!("{} on {}", self.fault, self.host)
+    }
+
+    fn result(&self) -> &'static str {
+        if self.passed { "passed" } else { "FAILED" }
+    }
+
+    /// The episode's values for [`COLUMNS`].
+    fn cells(&self) -> [String; 7] {
+        let statistics = &self.statistics;
+        [
+            self.fault.to_string(),
+            self.host.clone(),
+            self.result().to_owned(),
+            format!("{} of {}", statistics.failed_checks, statistics.checks),
+            format!("{:.1} s", statistics.longest_gap_seconds),
+            statistics
+                .recovery_seconds
+                .map_or("never".to_owned(), |seconds| format!("{seconds:.1} s")),
+            self.prediction.summary.clone(),
+        ]
+    }
+}

@@ -1,0 +1,100 @@
+//! Plots an episode as SVG: the duration of each passed check, a bar for each failed one, and a mark
+//! for each line of the timeline. Checks that share a column are drawn once, so the size is bounded.
+
+use super::Episode;
+use super::markup::escape;
+use std::collections::BTreeMap;
+
+/// The edges of the plot, in an image of 960 by 215 pixels.
+const LEFT: f64 = 64.0;
+const RIGHT: f64 = 945.0;
+const TOP: f64 = 30.0;
+const BOTTOM: f64 = 180.0;
+/// The width of a column in pixels.
+const COLUMN: f64 = 2.0;
+/// The height of a failed check's bar, which leaves the time of the fault visible below it.
+const BAR: f64 = 50.0;
+/// The time axis starts this many seconds before the injection.
+const LEAD: f64 = 2.0;
+
+const LEGEND: &str = "<circle class=\"good\" cx=\"70\" cy=\"10\" r=\"3\"/><text x=\"80\" y=\"14\">duration of a passed check</text>\
+    <rect class=\"bad\" x=\"280\" y=\"3\" width=\"3\" height=\"14\"/><text x=\"290\" y=\"14\">failed check</text>\
+    <rect class=\"held\" x=\"400\" y=\"3\" width=\"16\" height=\"14\"/><text x=\"422\" y=\"14\">fault is held</text>\
+    <path class=\"entry\" d=\"M540 6l4 8h-8z\"/><text x=\"550\" y=\"14\">line of the timeline</text>";
+
+/// The smallest of 1, 2, 5, 10, 20 and so on that is at least `value`.
+fn round_up(value: f64) -> f64 {
+    let mut steps =
+        (0..9).flat_map(|power| [1.0, 2.0, 5.0].map(|digit| digit * 10_f64.powi(power)));
+    steps.find(|step| *step >= value).unwrap_or(value)
+}
+
+pub(super) fn svg(episode: &Episode) -> String {
+    let span = episode.seconds + LEAD;
+    let x = |seconds: f64| LEFT + (RIGHT - LEFT) * ((seconds + LEAD) / span).clamp(0.0, 1.0);
+    // Each column has its slowest passed check in milliseconds, and one of its errors.
+    let mut columns = BTreeMap::<u32, (Option<f64>, Option<&str>)>::new();
+    for sample in &episode.samples {
+        let (slowest, error) = columns.entry((x(sample.at) / COLUMN) as u32).or_default();
+        match &sample.error {
+            Some(text) => *error = Some(text.as_str()),
+            None => *slowest = Some(slowest.unwrap_or_default().max(sample.seconds * 1000.0)),
+        }
+    }
+    let highest = round_up(
+        columns
+            .values()
+            .filter_map(|column| column.0)
+            .fold(10.0, f64::max),
+    );
+    let y = |milliseconds: f64| BOTTOM - (BOTTOM - TOP) * milliseconds / highest;
+    let (height, injected) = (BOTTOM - TOP, x(0.0));
+    let mut shapes = vec![format!(
+        "<rect class=\"held\" x=\"{injected:.1}\" y=\"{TOP}\" width=\"{:.1}\" height=\"{height}\"/>",
+        x(episode.repaired_after_seconds) - injected
+    )];
+    for milliseconds in [0.0, highest / 2.0, highest] {
+        let level = y(milliseconds);
+        shapes.push(format!(
+            "<path class=\"grid\" d=\"M{LEFT} {level}H{RIGHT}\"/><text x=\"{}\" y=\"{}\" text-anchor=\"end\">{milliseconds} ms</text>",
+            LEFT - 6.0,
+            level + 4.0
+        ));
+    }
+    let step = round_up(span / 12.0);
+    for seconds in (0..=12).map(|tick| f64::from(tick) * step) {
+        if seconds <= episode.seconds {
+            shapes.push(format!(
+                "<text x=\"{:.1}\" y=\"208\" text-anchor=\"middle\">{seconds} s</text>",
+                x(seconds)
+            ));
+        }
+    }
+    for (column, (slowest, error)) in columns {
+        let left = f64::from(column) * COLUMN;
+        if let Some(error) = error {
+            shapes.push(format!(
+                "<rect class=\"bad\" x=\"{left}\" y=\"{TOP}\" width=\"{COLUMN}\" height=\"{BAR}\"><title>{}</title></rect>",
+                escape(error)
+            ));
+        }
+        if let Some(slowest) = slowest {
+            shapes.push(format!(
+                "<circle class=\"good\" cx=\"{left}\" cy=\"{:.1}\" r=\"2\"/>",
+                y(slowest)
+            ));
+        }
+    }
+    for entry in &episode.timeline {
+        shapes.push(format!(
+            "<path class=\"entry\" d=\"M{:.1} {}l4 8h-8z\"><title>{}</title></path>",
+            x(entry.at),
+            BOTTOM + 4.0,
+            escape(&entry.text)
+        ));
+    }
+    format!(
+        "<svg viewBox=\"0 0 960 215\" role=\"img\" aria-label=\"The checks over time\">{LEGEND}\n{}</svg>\n",
+        shapes.join("\n")
+    )
+}

@@ -1,0 +1,111 @@
+//! Runs the steps of a schedule in order, until one cannot complete.
+
+use crate::check::Checker;
+use crate::cluster::Cluster;
+use crate::episode::Stage;
+use crate::injection::Injector;
+use crate::options::Options;
+use crate::report::{Episode, Report, Skipped};
+use crate::schedule::schedule;
+use crate::statistics::rounded;
+use caravel_client::describe;
+use caravel_lab::{Host, Layout, Record, Role, daemon, isolation};
+use std::io::Write as _;
+use std::time::{Duration, Instant};
+use tokio_util::sync::CancellationToken;
+
+/// Calls `finished` after each episode. After `interrupt`, it repairs the present fault and returns.
+///
+/// # Errors
+/// The run could not begin. A later error is in [`Report::error`].
+pub async fn run(
+    layout: &Layout,
+    options: &Options,
+    interrupt: &CancellationToken,
+    finished: impl Fn(&Episode),
+) -> anyhow::Result<Report> {
+    let start = Instant::now();
+    let (record, injector) = (Record::load(layout)?, Injector::lock(layout)?);
+    let cluster = Cluster::new(layout, &record)?;
+    heal(&record, &injector, &cluster, options, interrupt).await?;
+    let is_running = |host: &Host| {
+        let has_daemon = daemon::running(layout, host).is_some_and(|daemon| !daemon.is_stopped());
+        let is_connected =
+            !isolation::is_off(layout, host) && !isolation::is_isolated(layout, &record, host);
+        is_connected && (has_daemon || host.role == Role::Router)
+    };
+    let steps = schedule(&record, &options.selection, is_running)?;
+    options.validate(steps.len())?;
+    let checker = Checker::new(layout, &record, &cluster, options).await?;
+    let stage = Stage {
+        layout,
+        record: &record,
+        options,
+        cluster: &cluster,
+        checker: &checker,
+        injector: &injector,
+        interrupt,
+        start,
+    };
+    let mut report = Report {
+        check: checker.description(),
+        seed: options.selection.seed,
+        thresholds: options.thresholds,
+        ..Report::default()
+    };
+    stage.say(&format!("checking {}", report.check));
+    for (index, step) in steps.iter().enumerate() {
+        stage.say(&format!(
+            "fault {} of {}: waiting for steady checks",
+            index + 1,
+            steps.len()
+        ));
+        match Box::pin(stage.episode(step, index == 0)).await {
+            Ok(episode) => {
+                finished(&episode);
+                report.faults.push(episode);
+            }
+            Err(error) => report.error = Some(describe(&error)),
+        }
+        // In a lab that has not settled, the next fault would get the blame for this one.
+        if report.error.is_some() || report.faults.iter().any(|episode| !episode.settled) {
+            break;
+        }
+    }
+    let rest = steps.into_iter().skip(report.faults.len());
+    report.skipped = rest
+        .map(|step| Skipped {
+            fault: step.fault,
+            host: step.host.name,
+        })
+        .collect();
+    report.passed = report.skipped.is_empty() && report.faults.iter().all(|episode| episode.passed);
+    report.seconds = rounded(stage.now());
+    Ok(report)
+}
+
+/// Repairs what a killed run has left, and waits for the daemons, as that run would have.
+async fn heal(
+    record: &Record,
+    injector: &Injector,
+    cluster: &Cluster,
+    options: &Options,
+    interrupt: &CancellationToken,
+) -> anyhow::Result<()> {
+    for (fault, name) in injector.repair_all().await? {
+        let _ = writeln!(
+            std::io::stderr(),
+            "repaired the fault {fault} of {name}, which an earlier run left"
+        );
+        let (host, repaired) = (record.host(&name)?, caravel_host::clock::machine_now());
+        let begun = Instant::now();
+        while !cluster.is_back(host, repaired).await && !interrupt.is_cancelled() {
+            anyhow::ensure!(
+                begun.elapsed() < options.settle,
+                "the daemon of {name} is not back"
+            );
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    }
+    Ok(())
+}

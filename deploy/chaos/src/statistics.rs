@@ -1,0 +1,131 @@
+//! Summarizes the checks of an episode.
+
+use serde::Serialize;
+
+/// Failed checks that are closer together than this are one line of the timeline.
+const SAME_BURST: f64 = 3.0;
+
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub struct Sample {
+    /// The time at which the check started.
+    pub at: f64,
+    pub seconds: f64,
+    /// The reason, if the check failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize)]
+#[serde(rename_all = "camelCase")]
+pub struct Statistics {
+    pub checks: usize,
+    pub failed_checks: usize,
+    pub longest_gap_seconds: f64,
+    /// The time from the injection until the end of the last gap, or `None` if that never ended.
+    pub recovery_seconds: Option<f64>,
+}
+
+impl Sample {
+    pub(crate) fn end(&self) -> f64 {
+        self.at + self.seconds
+    }
+}
+
+/// Rounds to milliseconds.
+pub(crate) fn rounded(seconds: f64) -> f64 {
+    (seconds * 1000.0).round() / 1000.0
+}
+
+impl Statistics {
+    /// `samples` are in the order of their starts. Those that ended before the injection do not count.
+    pub(crate) fn of(samples: &[Sample], end: f64) -> Self {
+        let mut statistics = Self::default();
+        let (mut gap_start, mut recovery) = (None, 0.0);
+        let mut longest: f64 = 0.0;
+        for sample in samples.iter().filter(|sample| sample.end() >= 0.0) {
+            statistics.checks += 1;
+            if sample.error.is_some() {
+                statistics.failed_checks += 1;
+                gap_start.get_or_insert(sample.at);
+            } else if let Some(start) = gap_start.take() {
+                recovery = sample.end();
+                longest = longest.max(recovery - start);
+            }
+        }
+        statistics.longest_gap_seconds = rounded(longest.max(end - gap_start.unwrap_or(end)));
+        statistics.recovery_seconds = gap_start.is_none().then_some(rounded(recovery));
+        statistics
+    }
+
+    pub(crate) fn failed_percent(&self) -> f64 {
+        100.0 * self.failed_checks as f64 / self.checks.max(1) as f64
+    }
+}
+
+/// Describes each burst of failed checks, with its start and its first error.
+pub(crate) fn bursts(samples: &[Sample]) -> Vec<(f64, String)> {
+    let is_counted = |sample: &&Sample| sample.error.is_some() && sample.end() >= 0.0;
+    let failed = Vec::from_iter(samples.iter().filter(is_counted));
+    let describe = |burst: &[&Sample]| {
+        let (first, last) = (burst[0], burst[burst.len() - 1]);
+        let error = first.error.as_deref().unwrap_or_default();
+        let text = match burst.len() {
+            1 => format!("a check fails: {error}"),
+            count => format!(
+                "{count} checks fail within {:.1} s: {error}",
+                last.at - first.at
+            ),
+        };
+        (first.at.max(0.0), text)
+    };
+    let bursts = failed.chunk_by(|one, next| next.at - one.end() < SAME_BURST);
+    bursts.map(describe).collect()
+}
+
+/// One check each second from -2 s on, which takes 0.5 s: `.` passes, and `x` fails.
+#[cfg(test)]
+pub(crate) fn samples(pattern: &str) -> Vec<Sample> {
+    let sample = |(index, mark): (usize, char)| Sample {
+        at: index as f64 - 2.0,
+        seconds: 0.5,
+        error: (mark == 'x').then(|| "refused".to_owned()),
+    };
+    pattern.chars().enumerate().map(sample).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gaps_and_recovery_follow_from_the_checks() {
+        for (pattern, checks, failed_checks, longest_gap_seconds, recovery_seconds) in [
+            ("", 0, 0, 0.0, Some(0.0)),
+            ("x.....", 4, 0, 0.0, Some(0.0)),
+            ("..xx..", 4, 2, 2.5, Some(2.5)),
+            ("..xxx..x..", 8, 4, 3.5, Some(6.5)),
+            ("..x..xxx", 6, 4, 7.0, None),
+        ] {
+            let expected = Statistics {
+                checks,
+                failed_checks,
+                longest_gap_seconds,
+                recovery_seconds,
+            };
+            assert_eq!(
+                Statistics::of(&samples(pattern), 10.0),
+                expected,
+                "{pattern}"
+            );
+        }
+    }
+
+    #[test]
+    fn close_failures_are_one_burst() {
+        let expected = [
+            (0.0, "3 checks fail within 3.0 s: refused".to_owned()),
+            (8.0, "a check fails: refused".to_owned()),
+        ];
+        assert_eq!(bursts(&samples("x.xx.x....x")), expected);
+    }
+}
