@@ -202,16 +202,17 @@ impl ReplicaCalculator<'_> {
             self.asked
         } else if self.pods.is_empty() {
             return Err(format!("unable to calculate ready pods: {NO_PODS}"));
+        } else if ratio < 1.0 {
+            // Upstream multiplies by the ready pods here too, and so scales in while a rollout makes some unready.
+            up(ratio * f64::from(self.asked))
         } else {
             let ready = self
                 .pods
                 .iter()
                 .filter(|pod| phase(pod) == "Running" && is_ready(pod));
-            // Upstream scales in if few pods are ready, and to zero if none is, although the same value would wake the target again.
-            self.in_direction(
-                ratio,
-                up(ratio * ready.count() as f64).max(i32::from(usage > 0)),
-            )
+            // The extra pods of a rollout do not count.
+            let ready = (ready.count() as f64).min(f64::from(self.asked));
+            up(ratio * ready).max(self.asked)
         };
         Ok(Proposal {
             replicas,
@@ -225,8 +226,10 @@ impl ReplicaCalculator<'_> {
     /// Calculates for an `AverageValue` target of an object or external metric, which is divided among the pods.
     pub fn by_share(&self, usage: i64, target: i64) -> Proposal {
         let ratio = usage as f64 / (target as f64 * f64::from(self.there));
-        let replicas = if self.tolerance.holds(ratio) {
-            self.there
+        // The tolerance applies to the size that was asked for, since a rollout has more or fewer pods.
+        let ratio_of_asked = usage as f64 / (target as f64 * f64::from(self.asked));
+        let replicas = if self.tolerance.holds(ratio_of_asked) {
+            self.asked
         } else {
             up(usage as f64 / target as f64)
         };

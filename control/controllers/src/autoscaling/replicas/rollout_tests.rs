@@ -17,7 +17,36 @@ fn extra_or_missing_pods_never_scale_against_the_metric() {
         let counting = counting(&pods, asked, (0.1, 0.1), &tuning);
         let each = counting.by_average(samples(&vec![level; kinds.len()]), "", 1000);
         assert_eq!(each.unwrap().replicas, expected, "{kinds} at {level}");
-        assert_eq!(counting.by_value(level, 1000).unwrap().replicas, expected);
+    }
+}
+
+#[test]
+fn no_rollout_changes_the_size_that_a_steady_total_gives() {
+    let tuning = tuning();
+    // The numbers of ready and unready pods while 10 are asked for.
+    for (ready, unready) in [
+        (10, 0),
+        (10, 1),
+        (11, 0),
+        (13, 2),
+        (20, 0),
+        (8, 2),
+        (8, 0),
+        (0, 10),
+    ] {
+        let pods = pods(&("R".repeat(ready) + &"U".repeat(unready)), &["1"]);
+        let mut counting = counting(&pods, 10, (0.1, 0.1), &tuning);
+        counting.there = pods.len() as i32;
+        for (level, expected) in [(910, 10), (1000, 10), (1090, 10), (500, 5), (1500, 15)] {
+            let what = format!("{ready} ready and {unready} unready at {level}");
+            let share = counting.by_share(10 * level, 1000).replicas;
+            assert_eq!(share, expected, "AverageValue: {what}");
+            // Above the target, pods that are still starting slow the growth, as in Kubernetes.
+            if expected <= 10 || ready >= 10 {
+                let value = counting.by_value(level, 1000).unwrap().replicas;
+                assert_eq!(value, expected, "Value: {what}");
+            }
+        }
     }
 }
 
