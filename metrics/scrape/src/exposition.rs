@@ -1,9 +1,8 @@
 //! Parses a *page*, the response of a pod's metrics endpoint. Its content type selects Prometheus'
 //! text format, OpenMetrics or protobuf.
 //!
-//! Parsing is strict, and all or nothing. Any error discards the whole page, because a missing
-//! value only pauses an autoscaler, whereas a wrong one makes it scale. Timestamps are validated
-//! but ignored: a pod's clock may be wrong, so the node's is used.
+//! An error discards the whole page, as in Prometheus. Timestamps only decide between the samples of
+//! a repeated series: a pod's clock may be wrong, so the node's is used.
 
 pub(crate) mod protobuf;
 mod text;
@@ -12,16 +11,17 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 
-use crate::{NAME, Series, TARGET_LABELS};
+use crate::{MetricType, NAME, Sample, Samples, Series, TARGET_LABELS};
 
 /// The `Accept` header of a scrape.
 pub const ACCEPT: &str = "application/openmetrics-text;version=1.0.0,text/plain;version=0.0.4;q=0.5,\
     application/vnd.google.protobuf;proto=io.prometheus.client.MetricFamily;encoding=delimited;q=0.3,*/*;q=0.1";
 
-/// The limit on the names and labels of all samples of a page, including repeated ones. Protobuf
-/// states labels once for many samples, so the page's size alone would not bound the memory and
-/// time of parsing.
+/// The limit on the names and labels of the series that are kept of a page.
 pub const MOST_BYTES: usize = 8 << 20;
+/// The same for all samples, including repeated and dropped ones. Protobuf states labels once for
+/// many samples, so the page's size alone would not bound the time of parsing.
+const MAX_PARSED_BYTES: usize = 32 << 20;
 /// The most labels of one series.
 const MOST_LABELS: usize = 1024;
 /// The length limit of an error message, which may quote the page.
@@ -43,7 +43,7 @@ impl Format {
     /// Any unknown content type is parsed as text, which simple servers send under many types.
     pub fn of(content_type: Option<&str>) -> Self {
         let mut parts = content_type.unwrap_or_default().split(';').map(str::trim);
-        match parts.next().unwrap_or_default() {
+        match parts.next().unwrap_or_default().to_lowercase().as_str() {
             "application/openmetrics-text" => Self::OpenMetrics,
             "application/vnd.google.protobuf" => Self::Protobuf,
             _ => Self::Text,
@@ -58,16 +58,31 @@ impl Format {
 ///
 /// # Errors
 /// The first problem, with its line.
-pub fn parse(
+pub fn parse(format: Format, body: &[u8], whole: bool, most: usize) -> Result<Samples, BadPage> {
+    let mut keep = |name: &str, labels: Exposed<'_>| series(name, &labels).map(Some);
+    parse_with(format, body, whole, most, &mut keep)
+}
+
+/// The labels of a sample as its page has them. They may have empty values.
+pub type Exposed<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
+
+/// Maps a sample's name and labels to its series, or to `None` to drop it.
+type Relabel<'a> = &'a mut dyn FnMut(&str, Exposed<'_>) -> Result<Option<Series>, String>;
+
+/// Like [`parse`], but only the series that `relabel` returns are kept and count toward the limits.
+pub(crate) fn parse_with(
     format: Format,
     body: &[u8],
     whole: bool,
     most: usize,
-) -> Result<HashMap<Series, f64>, BadPage> {
+    relabel: Relabel<'_>,
+) -> Result<Samples, BadPage> {
     let mut page = Page {
         samples: HashMap::new(),
+        relabel,
         most,
-        bytes: 0,
+        parsed_bytes: 0,
+        kept_bytes: 0,
     };
     match format {
         Format::Protobuf => protobuf::parse(body, &mut page),
@@ -76,67 +91,99 @@ pub fn parse(
         }
     }
     .map_err(|BadPage(why)| BadPage(why[..why.floor_char_boundary(MAX_MESSAGE)].to_owned()))?;
-    Ok(page.samples)
+    let samples = page.samples.into_iter();
+    Ok(samples
+        .map(|(series, kept)| (series, kept.sample))
+        .collect())
 }
 
-type Labels<'a> = Vec<(Cow<'a, str>, Cow<'a, str>)>;
-
-struct Page {
-    samples: HashMap<Series, f64>,
-    most: usize,
-    /// The bytes so far that count toward [`MOST_BYTES`].
-    bytes: usize,
+/// A sample with its timestamp, in the unit of its page.
+#[derive(Clone, Copy)]
+struct Stamped {
+    sample: Sample,
+    timestamp: f64,
 }
 
-impl Page {
-    fn add(&mut self, name: &str, mut labels: Labels<'_>, value: f64) -> Result<(), BadPage> {
-        let size = labels
-            .iter()
-            .map(|(label, value)| label.len() + value.len() + 4);
-        self.bytes += name.len() + 2 + size.sum::<usize>();
-        if self.bytes > MOST_BYTES {
-            let most = MOST_BYTES >> 20;
-            return Err(BadPage(format!("more than {most} MiB of names and labels")));
-        }
-        // A label with an empty value is the same as no label.
-        labels.retain(|(_, value)| !value.is_empty());
-        let invalid = || {
-            BadPage(format!(
-                "series {name} has a label twice, or one of more than {} bytes",
-                Series::LONGEST
-            ))
-        };
-        labels.sort_unstable();
-        if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
-            return Err(invalid());
-        }
-        for index in 0..labels.len() {
-            if TARGET_LABELS.contains(&&*labels[index].0) {
-                labels[index].0 = exported(&labels, &labels[index].0).into();
-            } else if labels[index].0 == NAME {
-                return Err(BadPage(format!("label {NAME} is reserved")));
-            }
-        }
-        let pairs = labels.iter().map(|(k, v)| (&**k, &**v)).collect();
-        let series = Series::new(name, pairs).ok_or_else(invalid)?;
-        let full = self.samples.len() >= self.most;
-        match self.samples.entry(series) {
-            Entry::Occupied(there) if same(*there.get(), value) => Ok(()),
-            Entry::Occupied(there) => Err(BadPage(format!(
-                "series {} appears twice, with different values",
-                there.key()
-            ))),
-            Entry::Vacant(_) if full => Err(BadPage(format!("more than {} series", self.most))),
-            Entry::Vacant(free) => {
-                free.insert(value);
-                Ok(())
-            }
+impl Stamped {
+    /// A sample without a timestamp is newer than any that has one.
+    fn new(value: f64, metric_type: MetricType, timestamp: Option<f64>) -> Self {
+        // A page's NaN must not have the bits of the staleness marker.
+        let value = if value.is_nan() { f64::NAN } else { value };
+        Self {
+            sample: Sample { value, metric_type },
+            timestamp: timestamp.unwrap_or(f64::INFINITY),
         }
     }
 }
 
+struct Page<'a> {
+    samples: HashMap<Series, Stamped>,
+    relabel: Relabel<'a>,
+    most: usize,
+    parsed_bytes: usize,
+    kept_bytes: usize,
+}
+
+impl Page<'_> {
+    /// Adds a sample. Of several for one series, the newest is kept, or else the first.
+    fn add(&mut self, name: &str, mut labels: Exposed<'_>, new: Stamped) -> Result<(), BadPage> {
+        let too_large =
+            |most: usize| BadPage(format!("more than {} MiB of names and labels", most >> 20));
+        let size = labels
+            .iter()
+            .map(|(label, value)| label.len() + value.len() + 4);
+        self.parsed_bytes += name.len() + 2 + size.sum::<usize>();
+        if self.parsed_bytes > MAX_PARSED_BYTES {
+            return Err(too_large(MAX_PARSED_BYTES));
+        }
+        // An empty label yields to another of the same name.
+        labels.sort_unstable_by(|one, other| one.0.cmp(&other.0).then(other.1.cmp(&one.1)));
+        labels.dedup_by(|later, earlier| later.0 == earlier.0 && later.1.is_empty());
+        if labels.windows(2).any(|pair| pair[0].0 == pair[1].0) {
+            return Err(BadPage(format!("series {name} has a label twice")));
+        }
+        if has(&labels, NAME) {
+            return Err(BadPage(format!("label {NAME} is reserved")));
+        }
+        for label in TARGET_LABELS {
+            export(&mut labels, label);
+        }
+        let Some(series) = (self.relabel)(name, labels).map_err(BadPage)? else {
+            return Ok(());
+        };
+        let full = self.samples.len() >= self.most;
+        match self.samples.entry(series) {
+            Entry::Occupied(mut kept) if new.timestamp > kept.get().timestamp => {
+                kept.insert(new);
+            }
+            Entry::Occupied(_) => {}
+            Entry::Vacant(_) if full => {
+                return Err(BadPage(format!("more than {} series", self.most)));
+            }
+            Entry::Vacant(free) => {
+                self.kept_bytes += free.key().size();
+                free.insert(new);
+            }
+        }
+        if self.kept_bytes > MOST_BYTES {
+            return Err(too_large(MOST_BYTES));
+        }
+        Ok(())
+    }
+}
+
+/// Builds a series. A label with an empty value is the same as no label.
+pub(crate) fn series(name: &str, labels: &Exposed<'_>) -> Result<Series, String> {
+    let pairs = labels.iter().map(|(label, value)| (&**label, &**value));
+    let pairs = pairs.filter(|(_, value)| !value.is_empty()).collect();
+    Series::new(name, pairs).ok_or_else(|| {
+        let most = Series::LONGEST;
+        format!("series {name:.100} has a name or a label of more than {most} bytes")
+    })
+}
+
 fn push_label<'a>(
-    labels: &mut Labels<'a>,
+    labels: &mut Exposed<'a>,
     name: Cow<'a, str>,
     value: Cow<'a, str>,
 ) -> Result<(), BadPage> {
@@ -149,17 +196,25 @@ fn push_label<'a>(
     Ok(())
 }
 
-/// Returns the first unused name of `exported_<name>`, `exported_exported_<name>`, ...
-fn exported(labels: &Labels<'_>, name: &str) -> String {
-    let mut free = format!("exported_{name}");
-    while labels.iter().any(|(taken, _)| *taken == free) {
-        free.insert_str(0, "exported_");
-    }
-    free
+fn has(labels: &Exposed<'_>, name: &str) -> bool {
+    labels
+        .iter()
+        .any(|(label, value)| label == name && !value.is_empty())
 }
 
-fn same(one: f64, other: f64) -> bool {
-    one == other || (one.is_nan() && other.is_nan())
+/// Renames a label to the first unused of `exported_<name>`, `exported_exported_<name>`, ...
+pub(crate) fn export(labels: &mut Exposed<'_>, name: &str) {
+    if !has(labels, name) {
+        return;
+    }
+    let mut free = format!("exported_{name}");
+    while has(labels, &free) {
+        free.insert_str(0, "exported_");
+    }
+    labels.retain(|(label, _)| *label != free);
+    if let Some((label, _)) = labels.iter_mut().find(|(label, _)| label == name) {
+        *label = free.into();
+    }
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 //!
 //! - [`Target`] finds a pod's metrics endpoint.
 //! - [`exposition`] parses the endpoint's response, which is called a *page*.
+//! - [`page`] decompresses, parses and relabels it.
 //! - [`Windows`] stores each page's recent samples on the node.
 //! - [`wire`] defines the messages in which the leader collects them.
 //!
@@ -12,8 +13,10 @@
 pub mod changes;
 pub mod exposition;
 mod names;
+pub mod page;
 pub mod relabel;
 pub mod rise;
+mod sample;
 mod selector;
 mod series;
 pub mod share;
@@ -22,9 +25,10 @@ mod windows;
 pub mod wire;
 
 pub use names::{is_label_name, is_metric_name};
+pub use sample::{MetricType, Sample, Samples, TYPE};
 pub use selector::{BadMatcher, Matcher, Operator, Selector};
 pub use series::Series;
-pub use target::{Refusal, Scheme, Target};
+pub use target::{DEFAULT_TIMEOUT, MAX_TIMEOUT, Refusal, Scheme, Target};
 pub use windows::{MISSING, Recorded, Windows, is_missing};
 
 /// The labels that identify a series' pod. If a pod sets one itself, it is renamed to

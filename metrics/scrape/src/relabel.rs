@@ -1,18 +1,22 @@
 //! Prometheus' relabeling, of targets and of series. No rule can move a series to another pod, namespace or node.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+mod go_regex;
+mod page;
 
+use std::collections::BTreeMap;
+
+use md5::{Digest as _, Md5};
 use regex::{Regex, RegexBuilder};
 
-use crate::wire::{Monitored, Relabeling};
-use crate::{NAME, Series, TARGET_LABELS, names};
+use crate::wire::Relabeling;
+use crate::{TARGET_LABELS, names};
+
+pub(crate) use page::PageRelabeler;
 
 pub type Labels = BTreeMap<String, String>;
 
-/// The size limit of one series' labels.
-const MOST_BYTES: usize = 16 * 1024;
-/// The size limit of all labels of a page after relabeling.
-const MAX_PAGE_BYTES: usize = 8 << 20;
+/// The size limit of the labels of one series or target, while rules are applied to them.
+const MOST_BYTES: usize = 32 * 1024;
 /// The cost that is charged for case-folding one large character class, which takes as long as
 /// compiling an expression of this size.
 const FOLDED_CLASS_BYTES: usize = 256 << 10;
@@ -27,6 +31,7 @@ enum Action {
     DropEqual,
     Lowercase,
     Uppercase,
+    HashMod,
     LabelMap,
     LabelKeep,
     LabelDrop,
@@ -54,18 +59,20 @@ impl Relabeler {
             "dropequal" => (Action::DropEqual, true),
             "lowercase" => (Action::Lowercase, true),
             "uppercase" => (Action::Uppercase, true),
+            "hashmod" if written.modulus == 0 => return Err("modulus: Required value".into()),
+            "hashmod" => (Action::HashMod, true),
             "labelmap" => (Action::LabelMap, false),
             "labelkeep" => (Action::LabelKeep, false),
             "labeldrop" => (Action::LabelDrop, false),
             other => return Err(format!("action: {other:?} is not supported")),
         };
-        let target = &written.target_label;
-        if needs_target && (target.is_empty() || label_name(target) != *target) {
-            return Err(format!("targetLabel: {target:?} is not a label name"));
+        if needs_target && written.target_label.is_empty() {
+            return Err("targetLabel: Required value".into());
         }
         for (field, length, most) in [
             ("sourceLabels", written.source_labels.len(), 16),
             ("separator", written.separator.len(), 16),
+            ("targetLabel", written.target_label.len(), 256),
             ("replacement", written.replacement.len(), 256),
             ("regex", written.regex.len(), 4096),
         ] {
@@ -73,7 +80,8 @@ impl Relabeler {
                 return Err(format!("{field}: longer than {most}"));
             }
         }
-        let folded = caravel_cel::folded_classes(&written.regex, &[r"\w", "[^"]);
+        let expression = go_regex::translate(&written.regex);
+        let folded = caravel_cel::folded_classes(&expression, &["[^"]);
         if folded > MOST_FOLDED_CLASSES {
             return Err(format!(
                 "regex: ignores case in more than {MOST_FOLDED_CLASSES} Unicode classes"
@@ -82,7 +90,7 @@ impl Relabeler {
         let compile = |size| {
             (
                 size,
-                RegexBuilder::new(&format!("^(?s:{})$", written.regex))
+                RegexBuilder::new(&format!("^(?s:{expression})$"))
                     .size_limit(size)
                     .build(),
             )
@@ -100,40 +108,78 @@ impl Relabeler {
         })
     }
 
-    fn replaced(&self, text: &str) -> Option<String> {
+    /// Expands a template with the groups of `text`. Returns `None` if `text` does not match.
+    fn expand(&self, text: &str, template: &str) -> Option<String> {
         let mut out = String::new();
-        self.regex
-            .captures(text)?
-            .expand(&self.written.replacement, &mut out);
+        self.regex.captures(text)?.expand(template, &mut out);
         Some(out)
     }
 
     /// Applies the rule, and returns false if it drops the series or target.
     fn apply(&self, labels: &mut Labels) -> bool {
-        let value = |name: &String| labels.get(name).map_or("", String::as_str);
+        let value = |name: &String| {
+            let found = labels.get(&*names::escaped(name, false));
+            found.map_or("", String::as_str)
+        };
         let sources: Vec<&str> = self.written.source_labels.iter().map(value).collect();
         let source = sources.join(&self.written.separator);
-        let target = &self.written.target_label;
+        let (target, replacement) = (&self.written.target_label, &self.written.replacement);
         match self.action {
             Action::Keep => return self.regex.is_match(&source),
             Action::Drop => return !self.regex.is_match(&source),
             Action::KeepEqual => return source == value(target),
             Action::DropEqual => return source != value(target),
             Action::Replace => {
-                labels.extend(self.replaced(&source).map(|new| (target.clone(), new)))
+                if let Some(new) = self.expand(&source, replacement) {
+                    let target = self.expand(&source, target).unwrap_or_default();
+                    set(labels, &target, new);
+                }
             }
-            Action::Lowercase => labels.extend([(target.clone(), source.to_lowercase())]),
-            Action::Uppercase => labels.extend([(target.clone(), source.to_uppercase())]),
+            Action::Lowercase => set(labels, target, source.chars().map(lowercase).collect()),
+            Action::Uppercase => set(labels, target, source.chars().map(uppercase).collect()),
+            Action::HashMod => {
+                let hash = u128::from_be_bytes(Md5::digest(source.as_bytes()).into());
+                set(
+                    labels,
+                    target,
+                    (hash as u64 % self.written.modulus).to_string(),
+                );
+            }
             Action::LabelMap => {
-                let mapped = labels
-                    .iter()
-                    .filter_map(|(name, value)| Some((self.replaced(name)?, value.clone())));
-                labels.extend(mapped.collect::<Vec<_>>());
+                let mapped = labels.iter().filter_map(|(name, value)| {
+                    Some((self.expand(name, replacement)?, value.clone()))
+                });
+                for (name, value) in mapped.collect::<Vec<_>>() {
+                    set(labels, &name, value);
+                }
             }
             Action::LabelKeep => labels.retain(|name, _| self.regex.is_match(name)),
             Action::LabelDrop => labels.retain(|name, _| !self.regex.is_match(name)),
         }
         true
+    }
+}
+
+/// Sets a label under its classic name. An empty value removes it.
+fn set(labels: &mut Labels, name: &str, value: String) {
+    let name = names::escaped(name, false);
+    if value.is_empty() {
+        labels.remove(&*name);
+    } else if !name.is_empty() {
+        labels.insert(name.into_owned(), value);
+    }
+}
+
+/// Go maps each character to exactly one.
+fn lowercase(character: char) -> char {
+    character.to_lowercase().next().unwrap_or(character)
+}
+
+fn uppercase(character: char) -> char {
+    let mut mapped = character.to_uppercase();
+    match (mapped.next(), mapped.next()) {
+        (Some(one), None) => one,
+        _ => character,
     }
 }
 
@@ -165,15 +211,15 @@ pub fn apply(
             .into_iter()
             .zip(owner.clone()),
     );
+    labels.retain(|_, value| !value.is_empty());
     for rule in rules {
-        if !rule.apply(&mut labels) {
-            return Ok(None);
-        }
         if bytes(&labels) > MOST_BYTES {
             return Err(format!("labels of more than {MOST_BYTES} bytes"));
         }
+        if !rule.apply(&mut labels) {
+            return Ok(None);
+        }
     }
-    labels.retain(|_, value| !value.is_empty());
     for (name, own) in TARGET_LABELS.iter().zip(owner) {
         if labels.remove(*name).is_some_and(|value| value != *own) {
             return Err(format!("changing the label {name} is not supported"));
@@ -182,179 +228,9 @@ pub fn apply(
     Ok(Some(labels))
 }
 
-/// Adds the monitor's labels to a page's series, and applies its `metricRelabelings`. `is_late` is
-/// called once per series, and aborts the work if it returns true.
-///
-/// # Errors
-/// A rule fails or a limit is exceeded. The whole page is then discarded.
-pub fn page(
-    monitored: &Monitored,
-    owner: &[String; 3],
-    samples: HashMap<Series, f64>,
-    is_late: impl Fn() -> bool,
-) -> Result<HashMap<Series, f64>, String> {
-    let rules = monitored.relabelings.iter().cloned().map(Relabeler::new);
-    let rules = rules.collect::<Result<Vec<_>, _>>()?;
-    let (mut kept, mut size) = (HashMap::new(), 0);
-    for (series, value) in samples {
-        if is_late() {
-            return Err("metricRelabelings: they take too long for this many series".into());
-        }
-        let labels = apply(&rules, owner, merged(monitored, &series));
-        let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
-            continue;
-        };
-        size += bytes(&labels);
-        if size > MAX_PAGE_BYTES {
-            return Err(format!("more than {} MiB of labels", MAX_PAGE_BYTES >> 20));
-        }
-        // A page is scraped once for all Services of its pod, and the server adds this label for
-        // each of them.
-        labels.retain(|name, value| name != "service" || *value != monitored.service);
-        let name = labels.remove(NAME);
-        let pairs = labels
-            .iter()
-            .map(|(name, value)| (&**name, &**value))
-            .collect();
-        let new = name
-            .as_deref()
-            .and_then(|name| Series::new(&names::escaped(name, true), pairs));
-        let new = new.ok_or_else(|| {
-            format!("metricRelabelings: {series} has no name left, or too long a label")
-        })?;
-        if kept.insert(new.clone(), value).is_some() {
-            return Err(format!("metricRelabelings: several series become {new}"));
-        }
-    }
-    match monitored.sample_limit {
-        limit @ 1.. if kept.len() as u64 > limit => {
-            Err(format!("sample limit exceeded: more than {limit} series"))
-        }
-        _ => Ok(kept),
-    }
-}
-
-/// Renames a page's own `service` label to `exported_service`. It is used for pods that Services
-/// select, where `service` names those Services.
-///
-/// # Errors
-/// The longer label name exceeds the length limit.
-pub fn export_service(samples: HashMap<Series, f64>) -> Result<HashMap<Series, f64>, String> {
-    let export = |(series, value): (Series, f64)| {
-        if series.label("service").is_none() {
-            return Ok((series, value));
-        }
-        let taken: HashSet<&str> = series.labels().map(|(name, _)| name).collect();
-        let mut free = "exported_service".to_owned();
-        while taken.contains(&*free) {
-            free.insert_str(0, "exported_");
-        }
-        let labels = series
-            .labels()
-            .map(|(name, value)| (if name == "service" { &*free } else { name }, value));
-        let renamed = Series::new(series.name(), labels.collect());
-        Ok((renamed.ok_or("the label service cannot be renamed")?, value))
-    };
-    samples.into_iter().map(export).collect()
-}
-
-fn merged(monitored: &Monitored, series: &Series) -> Labels {
-    let mut labels = monitored.labels.clone();
-    for (own, value) in series.labels() {
-        let mut name = own.to_owned();
-        while !monitored.honor_labels
-            && (labels.contains_key(&name) || (name != own && series.label(&name).is_some()))
-        {
-            name.insert_str(0, "exported_");
-        }
-        labels.insert(name, value.to_owned());
-    }
-    labels.insert(NAME.into(), series.name().into());
-    labels
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exposition::{Format, parse};
-
-    fn outcome(monitored: &Monitored, text: &str) -> String {
-        let samples = parse(Format::Text, text.as_bytes(), true, 9).unwrap();
-        page(
-            monitored,
-            &["shop", "n1", "web"].map(String::from),
-            samples,
-            || false,
-        )
-        .map_or_else(
-            |why| why,
-            |page| {
-                let mut all: Vec<_> = page.keys().map(Series::to_string).collect();
-                all.sort();
-                all.join(" ").replace('"', "")
-            },
-        )
-    }
-
-    #[test]
-    fn actions() {
-        // Action, source, regex, target, replacement.
-        for (rule, expected) in [
-            ("keep c a - -", "x{c=a}"),
-            ("Drop c a - -", "x{c=aB}"),
-            ("keepequal c - c -", "x{c=a} x{c=aB}"),
-            ("dropequal c - c -", ""),
-            ("replace c a(.) __name__ y_$1", "x{c=a} y_B{c=aB}"),
-            ("replace pod (.*) p $1", "x{c=a,p=web} x{c=aB,p=web}"),
-            ("replace c a(.) __name__ y{$1}+z", "x{c=a} y_B__z{c=aB}"),
-            ("lowercase c - c -", "x{c=a} x{c=ab}"),
-            ("uppercase c - c -", "x{c=A} x{c=AB}"),
-            ("labelmap - c - d", "x{c=a,d=a} x{c=aB,d=aB}"),
-            ("labelkeep - c|__name__ - -", "x{c=a} x{c=aB}"),
-            (
-                "labeldrop - c - -",
-                "metricRelabelings: several series become x",
-            ),
-            (
-                "labelmap - c - pod",
-                "metricRelabelings: changing the label pod is not supported",
-            ),
-            ("hashmod c - d -", "action: \"hashmod\" is not supported"),
-        ] {
-            let word = |at| rule.split(' ').nth(at).unwrap().to_owned();
-            let relabelings = vec![Relabeling {
-                action: word(0),
-                source_labels: vec![word(1)],
-                separator: ";".into(),
-                regex: word(2),
-                target_label: word(3),
-                replacement: word(4),
-            }];
-            let monitored = Monitored {
-                relabelings,
-                ..Monitored::default()
-            };
-            assert_eq!(
-                outcome(&monitored, "x{c=\"a\"} 1\nx{c=\"aB\"} 2\n"),
-                expected,
-                "{rule}"
-            );
-        }
-    }
-
-    #[test]
-    fn target_labels_and_the_sample_limit() {
-        let mut monitored = Monitored {
-            labels: [("job".into(), "j".into())].into(),
-            sample_limit: 1,
-            ..Monitored::default()
-        };
-        let text = "x{job=\"own\"} 1\n";
-        assert_eq!(outcome(&monitored, text), "x{exported_job=own,job=j}");
-        monitored.honor_labels = true;
-        assert_eq!(outcome(&monitored, text), "x{job=own}");
-        assert!(outcome(&monitored, "x 1\ny 1\n").starts_with("sample limit exceeded"));
-    }
 
     #[test]
     fn case_folding_counts_towards_a_relabelings_size() {
@@ -369,23 +245,5 @@ mod tests {
         };
         assert!(size(2).unwrap() > 2 * FOLDED_CLASS_BYTES);
         assert!(size(100).unwrap_err().contains("ignores case"));
-    }
-
-    #[test]
-    fn the_own_service_label_is_exported() {
-        let samples = parse(
-            Format::Text,
-            b"x{service=\"a\",exported_service=\"b\"} 1\n",
-            true,
-            9,
-        )
-        .unwrap();
-        let renamed = export_service(samples.clone()).unwrap();
-        assert_eq!(
-            renamed.keys().next().unwrap().to_string(),
-            r#"x{exported_exported_service="a",exported_service="b"}"#
-        );
-        let late = page(&Monitored::default(), &Default::default(), samples, || true);
-        assert!(late.unwrap_err().contains("too long"));
     }
 }

@@ -2,10 +2,16 @@
 //! Prometheus configuration for Kubernetes reads.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
 use k8s_openapi::api::core::v1::Pod;
 
 use crate::wire::Monitored;
+
+/// The time limit of a scrape, from the first packet to the last byte. It is Prometheus' default.
+pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
+/// The longest that a monitor can set. A rate over a minute needs two scrapes.
+pub const MAX_TIMEOUT: Duration = Duration::from_secs(30);
 
 const SCRAPE: &str = "prometheus.io/scrape";
 const SCHEME: &str = "prometheus.io/scheme";

@@ -18,8 +18,8 @@ mod quota;
 use std::collections::hash_map::RandomState;
 use std::collections::{HashMap, VecDeque};
 
-use crate::Series;
 use crate::wire::Family;
+use crate::{MetricType, Samples, Series};
 
 /// Marks a scrape in which a series was absent. It is Prometheus' staleness marker, a NaN that no
 /// calculation produces.
@@ -51,12 +51,19 @@ pub struct Recorded {
 struct Window {
     of: Recorded,
     times: VecDeque<u64>,
-    /// For each series, one value for each of `times`.
-    series: HashMap<Series, VecDeque<f64>>,
+    series: HashMap<Series, History>,
     /// What the window counts toward the limits of [`quota`].
     cost: usize,
     /// The page is no longer scraped. Its samples still count in rates.
     ended: bool,
+}
+
+#[derive(Debug)]
+struct History {
+    /// The type in the last scrape that had the series.
+    metric_type: MetricType,
+    /// One value for each of the window's `times`.
+    values: VecDeque<f64>,
 }
 
 #[derive(Debug)]
@@ -92,12 +99,7 @@ impl Windows {
     ///
     /// # Errors
     /// The pod or its namespace would exceed its quota of series.
-    pub fn record(
-        &mut self,
-        mut of: Recorded,
-        now: u64,
-        mut page: HashMap<Series, f64>,
-    ) -> Result<(), String> {
+    pub fn record(&mut self, mut of: Recorded, now: u64, mut page: Samples) -> Result<(), String> {
         of.services.truncate(MAX_SERVICES);
         let room = self.make_room(&of, &page)?;
         let window = self.pods.entry(of.key.clone()).or_default();
@@ -108,21 +110,28 @@ impl Windows {
         let old = old.count();
         window.times.drain(..old);
         let before = window.series.len();
-        window.series.retain(|series, values| {
+        let mut changed = window.of != of;
+        window.series.retain(|series, history| {
+            let sample = page.remove(series);
+            if let Some(sample) = sample {
+                changed |= history.metric_type != sample.metric_type;
+                history.metric_type = sample.metric_type;
+            }
+            let values = &mut history.values;
             values.drain(..old);
-            values.push_back(page.remove(series).unwrap_or(MISSING));
-            !values.iter().copied().all(is_missing)
+            values.push_back(sample.map_or(MISSING, |sample| sample.value));
+            sample.is_some()
+                || (room == quota::Capacity::All && !values.iter().copied().all(is_missing))
         });
-        if room == quota::Capacity::PageOnly {
-            let is_current =
-                |values: &VecDeque<f64>| values.back().is_some_and(|last| !is_missing(*last));
-            window.series.retain(|_, values| is_current(values));
-        }
-        let changed = before != window.series.len() || !page.is_empty() || window.of != of;
-        for (series, value) in page {
+        changed |= before != window.series.len() || !page.is_empty();
+        for (series, sample) in page {
             let mut values = VecDeque::from(vec![MISSING; window.times.len()]);
-            values.push_back(value);
-            window.series.insert(series, values);
+            values.push_back(sample.value);
+            let history = History {
+                metric_type: sample.metric_type,
+                values,
+            };
+            window.series.insert(series, history);
         }
         window.times.push_back(now);
         window.cost = quota::cost(&of, window.series.keys());

@@ -63,7 +63,94 @@ pub struct Monitored {
     /// The Service by which the pod was selected, if any.
     #[prost(string, tag = "10")]
     pub service: String,
+    /// The time limit of a scrape, or 0 for the default.
+    #[prost(uint32, tag = "11")]
+    pub timeout_ms: u32,
+    #[prost(bool, tag = "12")]
+    pub refuses_redirects: bool,
+    #[prost(message, optional, tag = "13")]
+    pub limits: Option<Limits>,
+    #[prost(message, optional, tag = "14")]
+    pub credentials: Option<Credentials>,
 }
+
+/// A monitor's further limits on a page. 0 means no limit.
+#[derive(Clone, Copy, PartialEq, Eq, Message)]
+pub struct Limits {
+    #[prost(uint64, tag = "1")]
+    pub labels: u64,
+    #[prost(uint64, tag = "2")]
+    pub name_length: u64,
+    #[prost(uint64, tag = "3")]
+    pub value_length: u64,
+    #[prost(uint64, tag = "4")]
+    pub body_bytes: u64,
+}
+
+/// The values that a monitor takes from Secrets and ConfigMaps (ADR 110). They are never logged.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub struct Credentials {
+    /// The value of the header `Authorization`, or empty.
+    #[prost(bytes = "vec", tag = "1")]
+    pub authorization: Vec<u8>,
+    #[prost(message, optional, tag = "2")]
+    pub tls: Option<Tls>,
+    /// The request for an OAuth 2.0 token, which replaces `authorization`.
+    #[prost(message, optional, tag = "3")]
+    pub token_request: Option<TokenRequest>,
+}
+
+/// The settings of an HTTPS connection. Without them, no certificate is verified or presented.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub struct Tls {
+    #[prost(bool, tag = "1")]
+    pub skip_verify: bool,
+    /// The CAs in PEM. If it is empty, those of the node are trusted.
+    #[prost(bytes = "vec", tag = "2")]
+    pub ca: Vec<u8>,
+    /// The client's certificate and key in PEM, or empty.
+    #[prost(bytes = "vec", tag = "3")]
+    pub identity: Vec<u8>,
+    /// The name to verify. If it is empty, the IP address is verified.
+    #[prost(string, tag = "4")]
+    pub server_name: String,
+}
+
+/// A client credentials grant (RFC 6749, section 4.4) at a pod of the monitor's namespace.
+#[derive(Clone, PartialEq, Eq, Message)]
+#[prost(skip_debug)]
+pub struct TokenRequest {
+    /// The pod's IP address and port.
+    #[prost(string, tag = "1")]
+    pub address: String,
+    /// The monitor's `tokenUrl`, which names that pod's Service.
+    #[prost(string, tag = "2")]
+    pub url: String,
+    #[prost(message, optional, tag = "3")]
+    pub tls: Option<Tls>,
+    /// The form, without the client's ID and secret.
+    #[prost(string, tag = "4")]
+    pub form: String,
+    /// This and the next field are URL-encoded.
+    #[prost(string, tag = "5")]
+    pub client_id: String,
+    #[prost(string, tag = "6")]
+    pub client_secret: String,
+}
+
+macro_rules! redacted {
+    ($($message:ty),*) => {$(
+        impl std::fmt::Debug for $message {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.write_str("<redacted>")
+            }
+        }
+    )*};
+}
+
+redacted!(Credentials, Tls, TokenRequest);
 
 /// Prometheus' `relabel_config`, with its defaults filled in.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -80,6 +167,8 @@ pub struct Relabeling {
     pub target_label: String,
     #[prost(string, tag = "6")]
     pub replacement: String,
+    #[prost(uint64, tag = "7")]
+    pub modulus: u64,
 }
 
 /// A series name whose values the leader needs.

@@ -6,9 +6,12 @@
 //! samples.
 
 mod cpu;
+mod exchange;
+mod failures;
 mod fetch;
 mod ingress;
 pub(crate) mod load;
+mod oauth2;
 pub(crate) mod recorder;
 mod reports;
 mod schedule;

@@ -49,7 +49,8 @@ spec:
         command:
         - sh
         - -c
-        - mkdir /www; cd /www; echo 'visitors 3' > metrics; echo 'raw_depth{queue="mail"} 5' > more; exec httpd -f -p 8080
+        - mkdir /www; cd /www; echo 'visitors 3' > metrics; echo 'raw_depth{queue="mail"} 5' > more;
+          echo 'private 4' > private; echo /private:me:pw > /etc/httpd.conf; exec httpd -f -p 8080
         ports: [{name: http, containerPort: 8080}]
         resources: {requests: {cpu: 10m}}
         readinessProbe: {tcpSocket: {port: http}, periodSeconds: 2, timeoutSeconds: 10}
@@ -71,7 +72,8 @@ spec:
   targetLabels: [team]
   endpoints:
   - {port: web, interval: 30s}
-  - {port: web, path: /private, basicAuth: {username: {name: login, key: user}}}
+  - {port: web, path: /private, basicAuth: {username: {name: login, key: user}, password: {name: login, key: password}}}
+  - {port: web, path: /file, bearerTokenFile: /etc/hostname}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
@@ -93,10 +95,14 @@ ok "a ServiceMonitor feeds the metric of its Service"
 eventually 120 metric 'queues.monitored.example.com/*/depth' '"value":"10"'
 ok "a PodMonitor feeds the metric of a custom resource, relabeled"
 event() { watch_shows 60 "$2" k get events --field-selector "involvedObject.kind=ServiceMonitor,reason=$1"; }
-event NotScraped 'spec.endpoints[1].basicAuth: not supported'
+event NotScraped 'spec.endpoints[1].basicAuth.username: the namespace has no Secret "login"'
+event NotScraped 'spec.endpoints[2].bearerTokenFile: not supported'
 event FieldIgnored 'spec.endpoints[0].interval: ignored'
 ok "events name the fields that are not followed"
 end_of_main_path
+k create secret generic login --from-literal=user=me --from-literal=password=pw > /dev/null
 k delete podmonitor more > /dev/null
+eventually 120 metric services/web/private '"value":"8"'
+ok "an endpoint is scraped with the credentials of a Secret that is created later"
 eventually 120 metric queues.monitored.example.com/mail/depth NotFound
 ok "the metrics of a deleted monitor are gone"

@@ -32,15 +32,11 @@ impl Finding {
 /// Fields without which a page can still be read, and what holds instead.
 const IGNORED: &[(&str, &str)] = &[
     ("interval", "targets are scraped every 15s"),
-    ("scrapeTimeout", "the scrape timeout is 5s"),
     (
         "honorTimestamps trackTimestampsStaleness",
         "scraped timestamps are not used",
     ),
-    (
-        "followRedirects",
-        "redirects are followed within the same address and port",
-    ),
+    ("minVersion maxVersion", "TLS 1.2 and 1.3 are offered"),
     ("enableHttp2", "targets are scraped over HTTP/1.1"),
     ("filterRunning", "only running pods are scraped"),
     (
@@ -51,10 +47,7 @@ const IGNORED: &[(&str, &str)] = &[
         "nativeHistogramBucketLimit nativeHistogramMinBucketFactor convertClassicHistogramsToNHCB",
         "only classic histograms are scraped",
     ),
-    (
-        "targetLimit labelLimit labelNameLengthLimit labelValueLengthLimit bodySizeLimit",
-        "the built-in limits apply",
-    ),
+    ("targetLimit", "the built-in limits apply"),
     (
         "keepDroppedTargets selectorMechanism serviceDiscoveryRole attachMetadata scrapeClass",
         "it configures a Prometheus server",
@@ -69,6 +62,10 @@ pub(crate) struct Fields {
 impl Fields {
     pub fn new(path: String, rest: Map<String, Value>) -> Self {
         Self { path, rest }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.rest.values().all(is_empty)
     }
 
     pub fn invalid(&self, name: &str, cause: impl Into<Cause>) -> MonitorError {
@@ -91,6 +88,16 @@ impl Fields {
         } else {
             text
         })
+    }
+
+    /// A duration or a size, which is 0 where it is missing.
+    pub fn amount(
+        &mut self,
+        name: &str,
+        parse: fn(&str) -> Option<u64>,
+    ) -> Result<u64, MonitorError> {
+        let text: String = self.take(name)?;
+        parse(&text).ok_or_else(|| self.invalid(name, "must be a number with a unit"))
     }
 
     pub fn object(&mut self, name: &str) -> Result<Self, MonitorError> {

@@ -3,28 +3,28 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_api::Selector;
+use caravel_scrape::MAX_TIMEOUT;
 use caravel_scrape::relabel::Relabeler;
-use caravel_scrape::wire::{Monitored, Relabeling};
+use caravel_scrape::wire::{Limits, Monitored, Relabeling};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde_json::{Map, Value};
 
+use crate::credentials::Settings;
+use crate::discovery::is_discovered;
 use crate::error::MonitorError;
 use crate::fields::{Fields, Finding};
+use crate::port::Port;
+use crate::units;
 
 const MOST_ENDPOINTS: usize = 16;
 const MOST_RELABELINGS: usize = 32;
-const LONGEST_PATH: usize = 2048;
-
-pub(crate) const META: &str = "__meta_kubernetes_";
-/// The labels of service discovery that `target` sets, after [`META`]. Those that end in `_` are prefixes.
-const DISCOVERED: &str = "namespace endpoint_port_name endpoint_node_name service_name service_label_ service_labelpresent_ \
-    service_annotation_ service_annotationpresent_ pod_name pod_label_ pod_labelpresent_ pod_annotation_ pod_annotationpresent_ \
-    pod_uid pod_ip pod_host_ip pod_node_name pod_phase pod_ready pod_container_name pod_container_port_name \
-    pod_container_port_number pod_controller_kind pod_controller_name";
+/// The size limit of `path` with `params`, before they are encoded.
+const MAX_URL_BYTES: usize = 2048;
 
 pub(crate) struct Monitor {
     pub of_services: bool,
+    pub namespace: String,
     /// `namespace/name`
     pub name: String,
     pub selector: Selector,
@@ -39,15 +39,18 @@ pub(crate) struct Monitor {
 pub(crate) struct Endpoint {
     /// `spec.endpoints[0]`
     pub field: String,
+    /// The name of the operator's scrape job, such as `podMonitor/shop/web/0`.
+    pub job: String,
+    /// The value of the label `endpoint`.
+    pub name: String,
     pub port: Port,
+    pub params: BTreeMap<String, Vec<String>>,
+    /// The value of the label `__scrape_timeout__`.
+    pub timeout: String,
+    pub credentials: Settings,
     pub relabelings: Vec<Relabeler>,
     /// What the pages of all pods have in common.
     pub page: Monitored,
-}
-
-pub(crate) enum Port {
-    OfService(String),
-    OfContainer(IntOrString),
 }
 
 impl Monitor {
@@ -75,6 +78,7 @@ impl Monitor {
         }
         let mut monitor = Self {
             of_services,
+            namespace: namespace.into(),
             name: format!("{namespace}/{name}"),
             selector: Selector::from_label_selector(Some(&selector))
                 .map_err(|error| spec.invalid("selector", error))?,
@@ -91,15 +95,22 @@ impl Monitor {
         let page = Monitored {
             monitor: format!("{kind} {}", monitor.name),
             sample_limit: spec.take("sampleLimit")?,
+            limits: Some(Limits {
+                labels: spec.take("labelLimit")?,
+                name_length: spec.take("labelNameLengthLimit")?,
+                value_length: spec.take("labelValueLengthLimit")?,
+                body_bytes: spec.amount("bodySizeLimit", units::bytes)?,
+            }),
             ..Monitored::default()
         };
-        let list = if of_services {
-            "endpoints"
+        let (list, jobs) = if of_services {
+            ("endpoints", "serviceMonitor")
         } else {
-            "podMetricsEndpoints"
+            ("podMetricsEndpoints", "podMonitor")
         };
-        for fields in spec.list(list, MOST_ENDPOINTS)? {
-            match Endpoint::read(fields, of_services, page.clone(), findings) {
+        for (index, fields) in spec.list(list, MOST_ENDPOINTS)?.into_iter().enumerate() {
+            let job = format!("{jobs}/{namespace}/{name}/{index}");
+            match Endpoint::read(fields, of_services, job, page.clone(), findings) {
                 Ok(endpoint) => monitor.endpoints.push(endpoint),
                 Err(why) => findings.push(Finding::skipped(why)),
             }
@@ -113,31 +124,31 @@ impl Endpoint {
     fn read(
         mut fields: Fields,
         of_services: bool,
+        job: String,
         mut page: Monitored,
         findings: &mut Vec<Finding>,
     ) -> Result<Self, MonitorError> {
-        let name: String = fields.take("port")?;
-        let number: Option<IntOrString> = fields.take("portNumber")?;
-        let port = match (name.is_empty(), number.or(fields.take("targetPort")?)) {
-            (false, _) if of_services => Port::OfService(name),
-            (false, _) => Port::OfContainer(IntOrString::String(name)),
-            (true, Some(port)) => Port::OfContainer(port),
-            (true, None) => return Err(fields.invalid("port", "Required value")),
-        };
+        let (port, name) = port(&mut fields, of_services)?;
         page.https = match fields.text("scheme", "http")?.to_lowercase().as_str() {
             "http" => false,
             "https" => true,
             _ => return Err(fields.invalid("scheme", "must be http or https")),
         };
-        let mut tls = fields.object("tlsConfig")?;
-        if !tls.take::<bool>("insecureSkipVerify")? && page.https {
-            return Err(tls.invalid(
-                "insecureSkipVerify",
-                "must be true: checking a pod's certificate is not supported",
-            ));
+        page.path = fields.text("path", "/metrics")?;
+        let params: BTreeMap<String, Vec<String>> = fields.take("params")?;
+        let pairs = params
+            .iter()
+            .map(|(name, values)| name.len() * values.len().max(1) + values.join("&").len() + 1);
+        if page.path.len() + pairs.sum::<usize>() > MAX_URL_BYTES {
+            let why = format!("longer than {MAX_URL_BYTES} bytes, with params");
+            return Err(fields.invalid("path", why));
         }
-        tls.finish(findings)?;
-        page.path = path(&mut fields)?;
+        page.refuses_redirects = fields.take::<Option<bool>>("followRedirects")? == Some(false);
+        let timeout = fields.amount("scrapeTimeout", units::milliseconds)?;
+        if u128::from(timeout) > MAX_TIMEOUT.as_millis() {
+            let why = format!("lowered to {MAX_TIMEOUT:?}");
+            findings.push(Finding::ignored(fields.invalid("scrapeTimeout", why)));
+        }
         page.honor_labels = fields.take("honorLabels")?;
         if page.honor_labels {
             findings.push(Finding::ignored(fields.invalid(
@@ -153,46 +164,43 @@ impl Endpoint {
         let relabelings = rules
             .map(|rule| relabeler(rule, true, findings))
             .collect::<Result<_, _>>()?;
-        let field = fields.path.clone();
-        fields.finish(findings)?;
-        Ok(Self {
-            field,
+        let endpoint = Self {
+            field: fields.path.clone(),
+            job,
+            name,
             port,
+            params,
+            timeout: format!("{timeout}ms"),
+            credentials: Settings::read(&mut fields, findings)?,
             relabelings,
             page,
-        })
+        };
+        fields.finish(findings)?;
+        Ok(endpoint)
     }
 }
 
-/// `path` with `params` as its query.
-fn path(fields: &mut Fields) -> Result<String, MonitorError> {
-    let mut path = fields.text("path", "/metrics")?;
-    if path
-        .bytes()
-        .any(|b| !b.is_ascii_graphic() || b"?#".contains(&b))
-    {
-        return Err(fields.invalid("path", "must be a URL path; a query goes in params"));
+/// Returns the port, and the value of the label `endpoint`.
+fn port(fields: &mut Fields, of_services: bool) -> Result<(Port, String), MonitorError> {
+    let name: String = fields.take("port")?;
+    if name.contains(['|', '*', '+', '(', '[']) {
+        return Err(fields.invalid("port", "regular expressions are not supported"));
     }
-    if !path.starts_with('/') {
-        path.insert(0, '/');
-    }
-    let params: BTreeMap<String, Vec<String>> = fields.take("params")?;
-    let mut pairs = params
-        .iter()
-        .flat_map(|(name, values)| values.iter().map(move |value| (name, value)));
-    while path.len() <= LONGEST_PATH {
-        let Some((name, value)) = pairs.next() else {
-            return Ok(path);
-        };
-        path.push(if path.contains('?') { '&' } else { '?' });
-        path += &form_urlencoded::Serializer::new(String::new())
-            .append_pair(name, value)
-            .finish();
-    }
-    Err(fields.invalid(
-        "path",
-        format!("longer than {LONGEST_PATH} bytes, with params"),
-    ))
+    let number: Option<IntOrString> = fields.take("portNumber")?;
+    let target: Option<IntOrString> = fields.take("targetPort")?;
+    let label = match &target {
+        _ if !name.is_empty() => name.clone(),
+        Some(IntOrString::String(name)) => name.clone(),
+        Some(IntOrString::Int(number)) => number.to_string(),
+        None => String::new(),
+    };
+    let port = match (name.is_empty(), number.or(target)) {
+        (false, _) if of_services => Port::OfService(name),
+        (false, _) => Port::OfContainer(IntOrString::String(name)),
+        (true, Some(port)) => Port::OfContainer(port),
+        (true, None) => Port::Any,
+    };
+    Ok((port, label))
 }
 
 fn relabeler(
@@ -211,6 +219,7 @@ fn relabeler(
         replacement: fields
             .take::<Option<_>>("replacement")?
             .unwrap_or_else(|| "$1".into()),
+        modulus: fields.take("modulus")?,
     };
     if of_target
         && let Some(label) = written
@@ -226,14 +235,4 @@ fn relabeler(
     })?;
     fields.finish(findings)?;
     Ok(relabeler)
-}
-
-/// False for a label that Prometheus would give a target and `target` does not.
-fn is_discovered(label: &str) -> bool {
-    match label.strip_prefix(META) {
-        Some(rest) => DISCOVERED
-            .split(' ')
-            .any(|known| rest == known || (known.ends_with('_') && rest.starts_with(known))),
-        None => !label.starts_with("__param_") && !label.starts_with("__scrape_"),
-    }
 }

@@ -1,19 +1,23 @@
 //! Matches all monitors with the Services and pods of a snapshot.
 
+use std::cell::Cell;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
 
 use caravel_api::{Key, Kind, ObjectMetaExt, ResourceType, Revision, Selector};
 use caravel_scrape::share::{self, Demands};
-use caravel_scrape::wire::Monitored;
+use caravel_scrape::wire::{Credentials, Monitored};
 use caravel_store::{Entry, Snapshot};
 use k8s_openapi::api::core::v1::{ObjectReference, Pod, Service};
 use prost::Message;
 
 use crate::error::MonitorError;
 use crate::fields::Finding;
-use crate::monitor::Monitor;
-use crate::target;
+use crate::monitor::{Endpoint, Monitor};
+use crate::port;
+use crate::reference::{Namespace, is_mirror};
+use crate::stored::Stored;
+use crate::target::Target;
 
 const GROUP: &str = "monitoring.coreos.com";
 const MOST_MONITORS: usize = 1000;
@@ -22,6 +26,8 @@ const MOST_REGEX_BYTES: usize = 128 << 20;
 /// Of those of one namespace.
 const MOST_REGEX_BYTES_OF_NAMESPACE: usize = 32 << 20;
 const MOST_PAGES_OF_POD: usize = 16;
+/// The most ports of a pod that one endpoint relabels.
+const MAX_PORTS: usize = 32;
 /// Half of what a node accepts in one request.
 const MOST_BYTES_OF_NODE: usize = 512 * 1024;
 /// Of one monitor; more events of one reason would be combined.
@@ -84,6 +90,7 @@ impl Monitors {
         let admitted: HashSet<usize> = share::split(MOST_MONITORS, demands).0.into_iter().collect();
         let (mut room, mut rooms) = (MOST_REGEX_BYTES, HashMap::new());
         let mut found = Vec::new();
+        let mut spent: HashMap<&str, Cell<usize>> = HashMap::new();
         for (at, &(resource_type, entry)) in all.iter().enumerate() {
             let mut findings = BTreeSet::new();
             selection.current = at;
@@ -98,7 +105,14 @@ impl Monitors {
                 compiled.fit(&mut room, own);
                 findings.extend(compiled.findings.iter().cloned());
                 if let Some(monitor) = &compiled.monitor {
-                    selection.add_monitor(snapshot, monitor, &mut findings);
+                    let namespace = &*entry.meta.namespace;
+                    let stored = Stored {
+                        snapshot,
+                        namespace,
+                        spent: spent.entry(namespace).or_default(),
+                    };
+                    let resolved = Resolved::new(monitor, &stored, &mut findings);
+                    selection.add_monitor(snapshot, &resolved, &mut findings);
                 }
                 self.0.insert(entry.key.clone(), compiled);
             } else {
@@ -162,13 +176,37 @@ impl Compiled {
     }
 }
 
+/// A monitor with those of its endpoints whose credentials exist.
+pub(crate) struct Resolved<'a> {
+    monitor: &'a Monitor,
+    endpoints: Vec<(&'a Endpoint, Credentials)>,
+}
+
+impl<'a> Resolved<'a> {
+    pub fn new(
+        monitor: &'a Monitor,
+        namespace: &dyn Namespace,
+        findings: &mut BTreeSet<Finding>,
+    ) -> Self {
+        let mut endpoints = Vec::new();
+        for endpoint in &monitor.endpoints {
+            match endpoint.credentials.resolve(namespace) {
+                Ok(credentials) => endpoints.push((endpoint, credentials)),
+                Err(why) => _ = findings.insert(Finding::skipped(why)),
+            }
+        }
+        Self { monitor, endpoints }
+    }
+}
+
 impl Selection {
     fn add_monitor(
         &mut self,
         snapshot: &Snapshot,
-        monitor: &Monitor,
+        resolved: &Resolved<'_>,
         findings: &mut BTreeSet<Finding>,
     ) {
+        let monitor = resolved.monitor;
         let namespaces = match &monitor.namespaces {
             Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
             None => vec![None],
@@ -176,7 +214,7 @@ impl Selection {
         for namespace in namespaces {
             if !monitor.of_services {
                 for pod in matching::<Pod>(snapshot, namespace, &monitor.selector) {
-                    self.add_pod(monitor, None, &pod, findings);
+                    self.add_pod(resolved, None, &pod, findings);
                 }
                 continue;
             }
@@ -196,7 +234,7 @@ impl Selection {
                     service.metadata.namespace.as_deref(),
                     &Selector::from_map(labels),
                 ) {
-                    self.add_pod(monitor, Some(&service), &pod, findings);
+                    self.add_pod(resolved, Some(&service), &pod, findings);
                 }
             }
         }
@@ -204,7 +242,7 @@ impl Selection {
 
     pub(crate) fn add_pod(
         &mut self,
-        monitor: &Monitor,
+        resolved: &Resolved<'_>,
         service: Option<&Service>,
         pod: &Pod,
         findings: &mut BTreeSet<Finding>,
@@ -213,14 +251,31 @@ impl Selection {
         let (Some(node), "Running") = (node, caravel_pod::status::phase(pod)) else {
             return;
         };
-        for endpoint in &monitor.endpoints {
-            let added = match target::page(monitor, endpoint, service, pod) {
-                Ok(Some(page)) => self
-                    .add_page(node, pod.metadata.namespace(), page)
-                    .map_err(|cause| MonitorError::field(&endpoint.field, cause)),
-                other => other.map(drop),
-            };
-            findings.extend(added.err().map(Finding::skipped));
+        for (endpoint, credentials) in &resolved.endpoints {
+            if is_mirror(pod) && endpoint.credentials.has_references() {
+                let refusal = MonitorError::field(&endpoint.field, TargetError::MirrorPod);
+                findings.insert(Finding::skipped(refusal));
+                continue;
+            }
+            let ports = port::locate(&endpoint.port, service, pod);
+            for port in ports.into_iter().take(MAX_PORTS) {
+                let target = Target {
+                    monitor: resolved.monitor,
+                    endpoint,
+                    service,
+                    pod,
+                    port,
+                };
+                let added = match target.page() {
+                    Ok(Some(mut page)) => {
+                        page.credentials = Some(credentials.clone());
+                        self.add_page(node, pod.metadata.namespace(), page)
+                            .map_err(|cause| MonitorError::field(&endpoint.field, cause))
+                    }
+                    other => other.map(drop),
+                };
+                findings.extend(added.err().map(Finding::skipped));
+            }
         }
     }
 
@@ -284,6 +339,8 @@ enum TargetError {
     Duplicate(String),
     #[error("a pod has more than {MOST_PAGES_OF_POD} metrics endpoints")]
     PodIsFull,
+    #[error("credentials are not sent to static pods")]
+    MirrorPod,
     #[error(
         "the pods' namespace has used up its share of a node's {MOST_BYTES_OF_NODE} bytes of targets"
     )]

@@ -1,187 +1,191 @@
-//! One endpoint of a monitor on one pod: its port, and the labels that the Prometheus operator would give it.
+//! One endpoint of a monitor on one port of a pod: the labels that the Prometheus operator would give
+//! it, and the URL that its relabelings leave. That URL always has the pod's IP address.
 
+use caravel_api::ObjectMetaExt;
+use caravel_scrape::MAX_TIMEOUT;
 use caravel_scrape::relabel::{self, Labels, label_name};
 use caravel_scrape::wire::Monitored;
-use k8s_openapi::api::core::v1::{ContainerPort, Pod, Service};
+use k8s_openapi::api::core::v1::{Pod, Service};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
+use crate::discovery::discover;
 use crate::error::MonitorError;
-use crate::monitor::{Endpoint, META, Monitor, Port};
+use crate::monitor::{Endpoint, Monitor};
+use crate::port::{self, Located};
+use crate::units;
 
-/// Longer annotations, such as the last applied configuration, are not offered to relabelings.
-const LONGEST_ANNOTATION: usize = 1024;
+const ADDRESS: &str = "__address__";
+const SCHEME: &str = "__scheme__";
+const PATH: &str = "__metrics_path__";
+const TIMEOUT: &str = "__scrape_timeout__";
+const PARAM: &str = "__param_";
 
-#[derive(Default)]
-struct Located {
-    number: i32,
-    endpoint: String,
-    container: String,
-    port_name: String,
+const LONGEST_PATH: usize = 2048;
+const ESCAPED_IN_PATH: &AsciiSet = &CONTROLS
+    .add(b' ')
+    .add(b'"')
+    .add(b'#')
+    .add(b'<')
+    .add(b'>')
+    .add(b'?')
+    .add(b'`');
+
+pub(crate) struct Target<'a> {
+    pub monitor: &'a Monitor,
+    pub endpoint: &'a Endpoint,
+    pub service: Option<&'a Service>,
+    pub pod: &'a Pod,
+    pub port: Located<'a>,
 }
 
-fn text(value: &Option<String>) -> String {
-    value.clone().unwrap_or_default()
-}
+impl Target<'_> {
+    /// Returns `None` if a relabeling drops the target.
+    pub fn page(&self) -> Result<Option<Monitored>, MonitorError> {
+        self.relabeled()
+            .map_err(|cause| MonitorError::field(&self.endpoint.field, cause))
+    }
 
-fn locate(port: &Port, service: Option<&Service>, pod: &Pod) -> Option<Located> {
-    let (endpoint, wanted) = match port {
-        Port::OfContainer(port @ IntOrString::String(name)) => (name.clone(), port.clone()),
-        Port::OfContainer(port @ IntOrString::Int(number)) => (number.to_string(), port.clone()),
-        Port::OfService(name) => {
-            let mut ports = service?.spec.as_ref()?.ports.iter().flatten();
-            let port = ports.find(|port| port.name.as_ref() == Some(name))?;
-            (
-                name.clone(),
-                port.target_port
-                    .clone()
-                    .unwrap_or(IntOrString::Int(port.port)),
-            )
+    fn relabeled(&self) -> Result<Option<Monitored>, String> {
+        let (meta, spec) = (&self.pod.metadata, self.pod.spec.as_ref());
+        let node = spec.and_then(|spec| spec.node_name.as_deref());
+        let owner = [meta.namespace(), node.unwrap_or_default(), meta.name()].map(String::from);
+        let labels = relabel::apply(&self.endpoint.relabelings, &owner, self.labels());
+        let Some(mut labels) = labels.map_err(|why| format!("relabelings: {why}"))? else {
+            return Ok(None);
+        };
+        let internal = Labels::from_iter(labels.extract_if(.., |name, _| name.starts_with("__")));
+        let get = |name: &str| internal.get(name).map_or("", String::as_str);
+        let https = match get(SCHEME) {
+            "http" => false,
+            "https" => true,
+            other => return Err(format!("relabelings: {SCHEME} is {other:?}")),
+        };
+        let port = self.port_of(get(ADDRESS), https)?;
+        let timeout = units::milliseconds(get(TIMEOUT));
+        let timeout = timeout.ok_or_else(|| format!("relabelings: {TIMEOUT} is not a duration"))?;
+        let instance = caravel_net::host_port(self.ip(), port);
+        labels.entry("instance".into()).or_insert(instance);
+        Ok(Some(Monitored {
+            pod_uid: meta.uid.clone().unwrap_or_default(),
+            https,
+            port: port.into(),
+            path: self.path(&internal)?,
+            labels,
+            service: self.service_name().into(),
+            timeout_ms: timeout.min(MAX_TIMEOUT.as_secs() * 1000) as u32,
+            ..self.endpoint.page.clone()
+        }))
+    }
+
+    fn ip(&self) -> &str {
+        let status = self.pod.status.as_ref();
+        status
+            .and_then(|status| status.pod_ip.as_deref())
+            .unwrap_or_default()
+    }
+
+    fn service_name(&self) -> &str {
+        self.service.map_or("", |service| service.metadata.name())
+    }
+
+    /// The labels before the endpoint's own relabelings, apart from those of the pod's identity.
+    fn labels(&self) -> Labels {
+        let (monitor, endpoint) = (self.monitor, self.endpoint);
+        let mut labels = Labels::new();
+        if !endpoint.relabelings.is_empty() {
+            labels = discover(&self.port, self.service, self.pod);
         }
-    };
-    let is_wanted = |port: &&ContainerPort| match &wanted {
-        IntOrString::Int(number) => port.container_port == *number,
-        IntOrString::String(name) => port.name.as_ref() == Some(name),
-    };
-    let declared = caravel_pod::spec::long_running(pod.spec.as_ref()?)
-        .find_map(|container| Some((container, container.ports.iter().flatten().find(is_wanted)?)));
-    match (declared, port, &wanted) {
-        (Some((container, port)), ..) => Some(Located {
-            number: port.container_port,
-            endpoint,
-            container: container.name.clone(),
-            port_name: text(&port.name),
-        }),
-        // Only a Service leads to a port that no container declares.
-        (None, Port::OfService(_), &IntOrString::Int(number)) => Some(Located {
-            number,
-            endpoint,
-            ..Located::default()
-        }),
-        _ => None,
+        let mut set = |name: &str, value: &str| {
+            if !value.is_empty() {
+                labels.insert(name.to_owned(), value.to_owned());
+            }
+        };
+        match self.port.number {
+            0 => set(ADDRESS, self.ip()),
+            number => set(ADDRESS, &caravel_net::host_port(self.ip(), number)),
+        }
+        set(SCHEME, if endpoint.page.https { "https" } else { "http" });
+        set(PATH, &endpoint.page.path);
+        set(TIMEOUT, &endpoint.timeout);
+        set("__tmp_prometheus_job_name", &endpoint.job);
+        for (name, values) in &endpoint.params {
+            set(
+                &format!("{PARAM}{name}"),
+                values.first().map_or("", String::as_str),
+            );
+        }
+        set("service", self.service_name());
+        if let Some(container) = self.port.container {
+            set("container", &container.name);
+        }
+        let selected = self
+            .service
+            .map_or(&self.pod.metadata, |service| &service.metadata);
+        for name in &monitor.service_labels {
+            set(&label_name(name), label(selected, name));
+        }
+        for name in &monitor.pod_labels {
+            set(&label_name(name), label(&self.pod.metadata, name));
+        }
+        // The last of these that is not empty wins.
+        set("job", &monitor.name);
+        set("job", self.service_name());
+        set("job", label(selected, &monitor.job_label));
+        set("endpoint", &endpoint.name);
+        labels
     }
-}
 
-/// None where the pod has no such port, or a relabeling drops it.
-pub(crate) fn page(
-    monitor: &Monitor,
-    endpoint: &Endpoint,
-    service: Option<&Service>,
-    pod: &Pod,
-) -> Result<Option<Monitored>, MonitorError> {
-    let (Some(port), Some(spec), Some(status)) =
-        (locate(&endpoint.port, service, pod), &pod.spec, &pod.status)
-    else {
-        return Ok(None);
-    };
-    let mut page = endpoint.page.clone();
-    page.pod_uid = text(&pod.metadata.uid);
-    page.port = port.number.unsigned_abs();
-    page.service = service
-        .map(|service| text(&service.metadata.name))
-        .unwrap_or_default();
-
-    let selected = service.map_or(&pod.metadata, |service| &service.metadata);
-    let label = |of: &ObjectMeta, name: &str| of.labels.as_ref()?.get(name).cloned();
-    let default_job = if monitor.of_services {
-        &page.service
-    } else {
-        &monitor.name
-    };
-    let address = caravel_net::host_port(&text(&status.pod_ip), port.number);
-    let mut labels = Labels::new();
-    if !endpoint.relabelings.is_empty() {
-        discover(&mut labels, &port, service, pod);
-    }
-    for (of, names) in [
-        (selected, &monitor.service_labels),
-        (&pod.metadata, &monitor.pod_labels),
-    ] {
-        labels.extend(
-            names
-                .iter()
-                .filter_map(|name| Some((label_name(name), label(of, name)?))),
-        );
-    }
-    let fixed = Labels::from([
-        ("__address__".into(), address.clone()),
-        (
-            "__scheme__".into(),
-            if page.https { "https" } else { "http" }.into(),
-        ),
-        (
-            "__metrics_path__".into(),
-            page.path.split('?').take(1).collect(),
-        ),
-    ]);
-    labels.extend(fixed.clone());
-    labels.insert(
-        "job".into(),
-        label(selected, &monitor.job_label).unwrap_or_else(|| default_job.clone()),
-    );
-    labels.insert("endpoint".into(), port.endpoint);
-    labels.entry("container".into()).or_insert(port.container);
-    labels
-        .entry("service".into())
-        .or_insert(page.service.clone());
-
-    let owner = [&pod.metadata.namespace, &spec.node_name, &pod.metadata.name].map(text);
-    let invalid =
-        |cause: String| MonitorError::field(format!("{}.relabelings", endpoint.field), cause);
-    let Some(mut labels) =
-        relabel::apply(&endpoint.relabelings, &owner, labels).map_err(invalid)?
-    else {
-        return Ok(None);
-    };
-    for (name, value) in labels.extract_if(.., |name, _| name.starts_with("__")) {
-        if name.starts_with("__param_")
-            || name.starts_with("__scrape_")
-            || fixed.get(&name).is_some_and(|was| *was != value)
+    /// Returns the port of a relabeled address. A pod of another namespace must offer that port.
+    fn port_of(&self, address: &str, https: bool) -> Result<u16, String> {
+        let prefix = caravel_net::host_port(self.ip(), "");
+        let port = match address.strip_prefix(&prefix) {
+            Some(port) => port.parse::<u16>().ok().filter(|port| *port > 0),
+            None => (address == self.ip()).then_some(if https { 443 } else { 80 }),
+        };
+        let port = port.ok_or_else(|| {
+            format!("relabelings: {ADDRESS} must be the pod's IP address with a port")
+        })?;
+        let mut offered = port::declared(self.pod).chain([self.port]);
+        if self.pod.metadata.namespace() != self.monitor.namespace
+            && !offered.any(|offered| offered.number == i32::from(port))
         {
-            return Err(invalid(format!(
-                "changing the label {name} is not supported"
-            )));
+            return Err(format!(
+                "a pod of another namespace does not declare the port {port}"
+            ));
         }
+        Ok(port)
     }
-    labels.entry("instance".into()).or_insert(address);
-    Ok(Some(Monitored { labels, ..page }))
-}
 
-/// Adds the `__meta_kubernetes_*` labels of Prometheus' service discovery.
-fn discover(labels: &mut Labels, port: &Located, service: Option<&Service>, pod: &Pod) {
-    let mut set = |name: &str, value: String| labels.insert(format!("{META}{name}"), value);
-    let of_service = service.map(|service| ("service", &service.metadata));
-    for (role, meta) in of_service.into_iter().chain([("pod", &pod.metadata)]) {
-        set(&format!("{role}_name"), text(&meta.name));
-        for (sort, map) in [("label", &meta.labels), ("annotation", &meta.annotations)] {
-            for (name, value) in map
-                .iter()
-                .flatten()
-                .filter(|(_, value)| value.len() <= LONGEST_ANNOTATION)
-            {
-                let name = label_name(name);
-                set(&format!("{role}_{sort}_{name}"), value.clone());
-                set(&format!("{role}_{sort}present_{name}"), "true".into());
+    /// Returns the path with its query. A label `__param_<name>` replaces a parameter's first value.
+    fn path(&self, internal: &Labels) -> Result<String, String> {
+        let mut params = self.endpoint.params.clone();
+        for (label, value) in internal {
+            if let Some(name) = label.strip_prefix(PARAM) {
+                let values = params.entry(name.into()).or_default();
+                values.drain(..values.len().min(1));
+                values.insert(0, value.clone());
             }
         }
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        for (name, values) in &params {
+            query.extend_pairs(values.iter().map(|value| (name, value)));
+        }
+        let query = query.finish();
+        let path = internal.get(PATH).map_or("", String::as_str);
+        let path = utf8_percent_encode(path.strip_prefix('/').unwrap_or(path), ESCAPED_IN_PATH);
+        let separator = if query.is_empty() { "" } else { "?" };
+        let path = format!("/{path}{separator}{query}");
+        if path.len() > LONGEST_PATH {
+            return Err(format!(
+                "the path is longer than {LONGEST_PATH} bytes, with params"
+            ));
+        }
+        Ok(path)
     }
-    set("namespace", text(&pod.metadata.namespace));
-    set("pod_uid", text(&pod.metadata.uid));
-    set("pod_ready", caravel_pod::status::is_ready(pod).to_string());
-    set("pod_container_name", port.container.clone());
-    set("pod_container_port_name", port.port_name.clone());
-    set("pod_container_port_number", port.number.to_string());
-    set("endpoint_port_name", port.endpoint.clone());
-    if let (Some(spec), Some(status)) = (&pod.spec, &pod.status) {
-        set("pod_node_name", text(&spec.node_name));
-        set("endpoint_node_name", text(&spec.node_name));
-        set("pod_ip", text(&status.pod_ip));
-        set("pod_host_ip", text(&status.host_ip));
-        set("pod_phase", text(&status.phase));
-    }
-    let mut owners = pod.metadata.owner_references.iter().flatten();
-    if let Some(owner) = owners.find(|owner| owner.controller == Some(true)) {
-        set("pod_controller_kind", owner.kind.clone());
-        set("pod_controller_name", owner.name.clone());
-    }
+}
+
+fn label<'a>(of: &'a ObjectMeta, name: &str) -> &'a str {
+    let value = of.labels.as_ref().and_then(|labels| labels.get(name));
+    value.map_or("", String::as_str)
 }

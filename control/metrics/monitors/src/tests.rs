@@ -1,12 +1,39 @@
 //! Endpoints of monitors against one Service and its pod.
 
+use std::net::SocketAddr;
+
 use serde_json::{Value, from_value, json};
 
 use crate::Selection;
+use crate::error::Cause;
 use crate::monitor::Monitor;
+use crate::reference::{Namespace, Source};
+use crate::selection::Resolved;
+
+/// A namespace with the Service `login`, and the Secret `s`, in which each value is its key.
+struct Shop;
+
+impl Namespace for Shop {
+    fn name(&self) -> &str {
+        "shop"
+    }
+
+    fn value(&self, source: Source, name: &str, key: &str) -> Result<Option<Vec<u8>>, Cause> {
+        Ok((source == Source::Secret && name == "s").then(|| key.into()))
+    }
+
+    fn backend(&self, service: &str, port: u16) -> Result<Option<SocketAddr>, Cause> {
+        Ok((service == "login").then(|| ([10, 0, 0, 7], port).into()))
+    }
+}
 
 /// The pages, then the findings, a line each.
 fn outcome(kind: &str, spec: &Value) -> String {
+    outcome_in("shop", kind, spec)
+}
+
+/// The same for a monitor in any namespace.
+fn outcome_in(namespace: &str, kind: &str, spec: &Value) -> String {
     let pod = from_value(json!({
         "metadata": {"name": "p", "namespace": "shop", "uid": "u", "labels": {"a.b/c": "d"}},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 8080}]}]},
@@ -17,13 +44,13 @@ fn outcome(kind: &str, spec: &Value) -> String {
         "spec": {"ports": [{"name": "web", "port": 80, "targetPort": "http"}, {"name": "bare", "port": 81}]},
     })).unwrap();
     let (json, mut findings) = (json!({"spec": spec}).to_string(), Vec::new());
-    let monitor = match Monitor::read(kind, "shop", "m", json.as_bytes(), &mut findings) {
+    let monitor = match Monitor::read(kind, namespace, "m", json.as_bytes(), &mut findings) {
         Ok(monitor) => monitor,
         Err(error) => return error.to_string(),
     };
     let (mut selection, mut findings) = (Selection::default(), findings.into_iter().collect());
     selection.add_pod(
-        &monitor,
+        &Resolved::new(&monitor, &Shop, &mut findings),
         monitor.of_services.then_some(&service),
         &pod,
         &mut findings,
@@ -61,7 +88,34 @@ fn endpoints() {
         (json!({"port": "", "targetPort": 22}), false, ""),
         (json!({"port": "http"}), false, ""),
         (json!({"port": 80}), false, "[0].port: invalid type"),
-        (json!({"path": "/a b"}), false, "[0].path: must be"),
+        (json!({"path": "/a b?"}), true, ":8080/a%20b%3F "),
+        (
+            json!({"port": ""}),
+            true,
+            "\n:81/metrics {instance: 10.0.0.9:81,",
+        ),
+        (json!({"port": "web|bare"}), false, "regular expressions"),
+        (json!({"scrapeTimeout": "1m"}), true, "lowered to 30s"),
+        (
+            json!({"scrapeTimeout": "soon"}),
+            false,
+            "scrapeTimeout: must be",
+        ),
+        (
+            json!({"params": {"a": ["1", "2"]}, "relabelings": [{"targetLabel": "__param_a", "replacement": "3"}]}),
+            true,
+            ":8080/metrics?a=3&a=2 ",
+        ),
+        (
+            rule(json!({"targetLabel": "__address__", "replacement": "10.0.0.9:9"})),
+            true,
+            ":9/metrics ",
+        ),
+        (
+            rule(json!({"targetLabel": "__address__", "replacement": "10.0.0.99:8080"})),
+            false,
+            "__address__ must be the pod's IP address",
+        ),
         (json!({"interval": "1m"}), true, "[0].interval: ignored"),
         (json!({"bearerTokenSecret": {"key": ""}}), true, ""),
         (
@@ -70,9 +124,9 @@ fn endpoints() {
             "spec.endpoints[0].bearerTokenFile: not supported",
         ),
         (
-            json!({"scheme": "https"}),
+            json!({"tlsConfig": {"caFile": "/ca"}}),
             false,
-            "insecureSkipVerify: must be true",
+            "tlsConfig.caFile: not supported",
         ),
         (
             json!({"scheme": "HTTPS", "tlsConfig": {"insecureSkipVerify": true}}),
@@ -95,7 +149,7 @@ fn endpoints() {
         (
             rule(json!({"targetLabel": "__address__", "replacement": "x"})),
             false,
-            "label __address__ is not supported",
+            "__address__ must be",
         ),
         (
             rule(json!({"targetLabel": "namespace", "replacement": "x"})),
@@ -176,7 +230,8 @@ fn namespaces_share_the_targets_of_a_node() {
                 "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"containerPort": 80}]}]},
                 "status": {"phase": "Running", "podIP": "10.0.0.9"},
             })).unwrap();
-            selection.add_pod(&monitor, None, &pod, &mut Default::default());
+            let resolved = Resolved::new(&monitor, &Shop, &mut Default::default());
+            selection.add_pod(&resolved, None, &pod, &mut Default::default());
         }
     }
     assert_eq!(Vec::from_iter(selection.share_nodes()), [0]);
@@ -189,4 +244,116 @@ fn namespaces_share_the_targets_of_a_node() {
         5
     );
     assert!(pages.iter().map(prost::Message::encoded_len).sum::<usize>() <= 512 * 1024);
+}
+
+#[test]
+fn only_declared_ports_of_other_namespaces_are_scraped() {
+    for (port, expected) in [
+        (8080, ":8080/metrics"),
+        (22, "does not declare the port 22"),
+    ] {
+        let rule = json!({"targetLabel": "__address__", "replacement": format!("10.0.0.9:{port}")});
+        let spec = json!({"selector": {}, "podMetricsEndpoints": [{"relabelings": [rule]}]});
+        let got = outcome_in("other", "PodMonitor", &spec);
+        assert!(got.contains(expected), "{got}");
+    }
+}
+
+#[test]
+fn credentials() {
+    let key = |key: &str| json!({"name": "s", "key": key});
+    let oauth2 = |url: &str| json!({"oauth2": {"tokenUrl": url, "clientId": {"secret": key("a b")}, "scopes": ["x", "y"]}});
+    let foreign = "tokenUrl: must name a Service of this namespace";
+    for (endpoint, expected) in [
+        (
+            json!({"basicAuth": {"username": key("u"), "password": key("p")}}),
+            "Basic dTpw",
+        ),
+        (json!({"bearerTokenSecret": key("t\n")}), "Bearer t"),
+        (
+            json!({"bearerTokenSecret": key("t\r\nX: y")}),
+            "has a control character",
+        ),
+        (
+            json!({"authorization": {"type": "Key", "credentials": key("t")}}),
+            "Key t",
+        ),
+        (
+            json!({"authorization": {"credentialsFile": "/t"}}),
+            "credentialsFile: not supported",
+        ),
+        (
+            json!({"bearerTokenSecret": key("t"), "basicAuth": {"username": key("u")}}),
+            "at most one of",
+        ),
+        (
+            json!({"tlsConfig": {"ca": {"configMap": key("ca")}}}),
+            "has no ConfigMap \"s\" with the key \"ca\"",
+        ),
+        (
+            json!({"tlsConfig": {"keySecret": key("k")}}),
+            "cert: must be set together",
+        ),
+        (
+            oauth2("http://login.shop.svc.cluster.local:81/t"),
+            "10.0.0.7:81 a+b grant_type=client_credentials&scope=x+y",
+        ),
+        (oauth2("https://login/t"), "10.0.0.7:443"),
+        (
+            oauth2("http://absent.shop/t"),
+            "port 80 of Service absent has no ready pod",
+        ),
+        (oauth2("http://login.bank.svc/t"), foreign),
+        (oauth2("http://login.shop.example.com/t"), foreign),
+        (oauth2("http://10.0.0.7/t"), foreign),
+    ] {
+        let spec = json!({"spec": {"selector": {}, "endpoints": [endpoint]}}).to_string();
+        let mut findings = Vec::new();
+        let monitor = Monitor::read(
+            "ServiceMonitor",
+            "shop",
+            "m",
+            spec.as_bytes(),
+            &mut findings,
+        );
+        let monitor = monitor.unwrap();
+        let resolved = monitor
+            .endpoints
+            .first()
+            .map(|one| one.credentials.resolve(&Shop));
+        let got = match resolved {
+            None => findings[0].message.clone(),
+            Some(Err(error)) => error.to_string(),
+            Some(Ok(found)) => {
+                assert_eq!(format!("{found:?}"), "<redacted>");
+                let token = found.token_request.unwrap_or_default();
+                let header = String::from_utf8(found.authorization).unwrap();
+                format!(
+                    "{header} {} {} {}",
+                    token.address, token.client_id, token.form
+                )
+            }
+        };
+        assert!(got.contains(expected), "{endpoint}: {got}");
+    }
+}
+
+#[test]
+fn a_mirror_pod_gets_no_credentials() {
+    let private = json!({"path": "/private", "bearerTokenSecret": {"name": "s", "key": "t"}});
+    let spec = json!({"spec": {"selector": {}, "podMetricsEndpoints": [{}, private]}}).to_string();
+    let monitor =
+        Monitor::read("PodMonitor", "shop", "m", spec.as_bytes(), &mut Vec::new()).unwrap();
+    let pod = from_value(json!({
+        "metadata": {"namespace": "shop", "annotations": {"kubernetes.io/config.mirror": ""}},
+        "spec": {"nodeName": "n1", "containers": [{"name": "c"}]},
+        "status": {"phase": "Running", "podIP": "10.0.0.9"},
+    }))
+    .unwrap();
+    let (mut selection, mut findings) = (Selection::default(), Default::default());
+    let resolved = Resolved::new(&monitor, &Shop, &mut findings);
+    selection.add_pod(&resolved, None, &pod, &mut findings);
+    let paths = Vec::from_iter(selection.pages["n1"].iter().map(|page| &page.path));
+    assert_eq!(paths, ["/metrics"]);
+    assert_eq!(findings.len(), 1);
 }

@@ -43,10 +43,13 @@ fn labels(count: usize, size: usize) -> Vec<(String, String)> {
 
 #[test]
 fn expensive_pages_are_refused() {
-    let (gauge, too_much) = (field(2, &[]), "more than 8 MiB of names and labels");
+    let (gauge, too_much) = (field(2, &[]), "more than 32 MiB of names and labels");
     let twice = vec![("pod".to_owned(), "a".to_owned()); 1000];
     for (body, expected) in [
-        (page("wide", &labels(10, 4000), &buckets(2500)), too_much),
+        (
+            page("wide", &labels(10, 4000), &buckets(2500)),
+            "more than 8 MiB of names and labels",
+        ),
         (
             page("repeated", &labels(10, 4000), &gauge.repeat(100_000)),
             too_much,

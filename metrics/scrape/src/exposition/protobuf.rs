@@ -6,10 +6,11 @@
 //! same series as in the text format. Upstream:
 //! github.com/prometheus/client_model/io/prometheus/client/metrics.proto.
 
-use std::borrow::Cow;
+use super::{BadPage, Exposed, Page, Stamped, push_label};
+use crate::{MetricType, Series, names};
 
-use super::{BadPage, Labels, Page, push_label};
-use crate::{Series, names};
+/// The value of `MetricFamily.type` for a histogram whose buckets can fall.
+const GAUGE_HISTOGRAM: u64 = 5;
 
 #[derive(Clone, Copy)]
 pub(crate) enum Field<'a> {
@@ -44,19 +45,21 @@ fn invalid(what: &str) -> BadPage {
     BadPage(format!("invalid protobuf metrics: {what}"))
 }
 
-pub(super) fn parse(mut body: &[u8], page: &mut Page) -> Result<(), BadPage> {
+pub(super) fn parse(mut body: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
     while !body.is_empty() {
         family(delimited(&mut body)?, page)?;
     }
     Ok(())
 }
 
-fn family(message: &[u8], page: &mut Page) -> Result<(), BadPage> {
-    let mut name = "";
+fn family(message: &[u8], page: &mut Page<'_>) -> Result<(), BadPage> {
+    let (mut name, mut histogram_type) = ("", MetricType::Histogram);
     // Find the name first. It usually precedes the metrics, but protobuf does not guarantee that.
     for field in fields(message) {
-        if let (1, field) = field? {
-            name = field.text()?;
+        match field? {
+            (1, field) => name = field.text()?,
+            (3, Field::Integer(GAUGE_HISTOGRAM)) => histogram_type = MetricType::Gauge,
+            _ => {}
         }
     }
     if name.is_empty() {
@@ -71,84 +74,100 @@ fn family(message: &[u8], page: &mut Page) -> Result<(), BadPage> {
     let name = &names::escaped(name, true);
     for field in fields(message) {
         if let (4, field) = field? {
-            metric(name, field.bytes(), page)?;
+            Metric::read(name, field.bytes())?.add_to(page, histogram_type)?;
         }
     }
     Ok(())
 }
 
-fn metric(name: &str, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
-    let mut labels = Labels::new();
-    for field in fields(message) {
-        if let (1, field) = field? {
-            let (mut label, mut value) = ("", "");
-            for part in fields(field.bytes()) {
-                match part? {
-                    (1, part) => label = part.text()?,
-                    (2, part) => value = part.text()?,
-                    _ => {}
+/// A `Metric` message, which has one sample, or those of one summary or histogram.
+struct Metric<'a> {
+    name: &'a str,
+    labels: Exposed<'a>,
+    timestamp: Option<f64>,
+    message: &'a [u8],
+}
+
+impl<'a> Metric<'a> {
+    fn read(name: &'a str, message: &'a [u8]) -> Result<Self, BadPage> {
+        let mut labels = Exposed::new();
+        for field in fields(message) {
+            if let (1, field) = field? {
+                let (mut label, mut value) = ("", "");
+                for part in fields(field.bytes()) {
+                    match part? {
+                        (1, part) => label = part.text()?,
+                        (2, part) => value = part.text()?,
+                        _ => {}
+                    }
                 }
+                push_label(&mut labels, names::escaped(label, false), value.into())?;
             }
-            push_label(&mut labels, names::escaped(label, false), value.into())?;
         }
+        Ok(Self {
+            name,
+            labels,
+            timestamp: first(message, 6)?.filter(|time| *time != 0.0),
+            message,
+        })
     }
-    for field in fields(message) {
-        match field? {
-            // Gauge, Counter and Untyped have their value in field 1.
-            (2 | 3 | 5, field) => {
-                page.add(
-                    name,
-                    labels.clone(),
-                    first(field.bytes(), 1)?.unwrap_or(0.0),
-                )?;
+
+    fn add_to(&self, page: &mut Page<'_>, histogram_type: MetricType) -> Result<(), BadPage> {
+        for field in fields(self.message) {
+            let (number, field) = field?;
+            let metric_type = match number {
+                2 => MetricType::Gauge,
+                3 => MetricType::Counter,
+                4 => MetricType::Summary,
+                5 => MetricType::Unknown,
+                7 => histogram_type,
+                _ => continue,
+            };
+            let mut add = |suffix: &str, bound: Option<(&'static str, f64)>, value: f64| {
+                let mut labels = self.labels.clone();
+                labels.extend(bound.map(|(label, bound)| (label.into(), formatted(bound).into())));
+                let sample = Stamped::new(value, metric_type, self.timestamp);
+                page.add(&format!("{}{suffix}", self.name), labels, sample)
+            };
+            match number {
+                4 => summary(field.bytes(), &mut add)?,
+                7 => histogram(field.bytes(), &mut add)?,
+                _ => add("", None, first(field.bytes(), 1)?.unwrap_or(0.0))?,
             }
-            (4, field) => summary(name, &labels, field.bytes(), page)?,
-            (7, field) => histogram(name, &labels, field.bytes(), page)?,
-            _ => {}
         }
+        Ok(())
     }
-    Ok(())
 }
 
-fn summary(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
+/// Adds a sample, given the suffix of its name, its `le` or `quantile`, and its value.
+type Add<'a> = &'a mut dyn FnMut(&str, Option<(&'static str, f64)>, f64) -> Result<(), BadPage>;
+
+fn summary(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
         if let (3, field) = field? {
             let quantile = first(field.bytes(), 1)?.unwrap_or(0.0);
             let value = first(field.bytes(), 2)?.unwrap_or(0.0);
-            page.add(name, with_bound(of, "quantile", quantile), value)?;
+            add("", Some(("quantile", quantile)), value)?;
         }
     }
-    totals(name, of, message, page)
+    add("_count", None, first(message, 1)?.unwrap_or(0.0))?;
+    add("_sum", None, first(message, 2)?.unwrap_or(0.0))
 }
 
-fn histogram(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
-    let buckets = format!("{name}_bucket");
-    let (mut any, mut has_infinity) = (false, false);
+fn histogram(message: &[u8], add: Add<'_>) -> Result<(), BadPage> {
     for field in fields(message) {
         if let (3, field) = field? {
             let bound = first(field.bytes(), 2)?.unwrap_or(0.0);
-            let counted = match first(field.bytes(), 4)? {
-                Some(counted) => counted,
-                None => first(field.bytes(), 1)?.unwrap_or(0.0),
-            };
-            page.add(&buckets, with_bound(of, "le", bound), counted)?;
-            (any, has_infinity) = (true, has_infinity || bound == f64::INFINITY);
+            add("_bucket", Some(("le", bound)), count(field.bytes())?)?;
         }
     }
-    if any && !has_infinity {
-        let counted = count(message)?;
-        page.add(&buckets, with_bound(of, "le", f64::INFINITY), counted)?;
-    }
-    totals(name, of, message, page)
+    // The last bucket is optional. If the page has it, this one is a repetition and is dropped.
+    add("_bucket", Some(("le", f64::INFINITY)), count(message)?)?;
+    add("_count", None, count(message)?)?;
+    add("_sum", None, first(message, 2)?.unwrap_or(0.0))
 }
 
-fn totals(name: &str, of: &Labels<'_>, message: &[u8], page: &mut Page) -> Result<(), BadPage> {
-    let sum = first(message, 2)?.unwrap_or(0.0);
-    page.add(&format!("{name}_count"), of.clone(), count(message)?)?;
-    page.add(&format!("{name}_sum"), of.clone(), sum)
-}
-
-/// Returns `sample_count_float` if it is set, and otherwise `sample_count`.
+/// Returns the count of a histogram or a bucket: the float if it is set, and otherwise the integer.
 fn count(message: &[u8]) -> Result<f64, BadPage> {
     match first(message, 4)? {
         Some(counted) if counted > 0.0 => Ok(counted),
@@ -156,18 +175,16 @@ fn count(message: &[u8]) -> Result<f64, BadPage> {
     }
 }
 
-fn with_bound<'a>(labels: &Labels<'a>, name: &'static str, bound: f64) -> Labels<'a> {
-    let text = if bound == f64::INFINITY {
-        Cow::from("+Inf")
-    } else if bound.fract() == 0.0 && bound.abs() < 1e15 {
-        // Format the bound as client libraries do since OpenMetrics: `le="1.0"`.
-        format!("{bound:.1}").into()
-    } else {
-        bound.to_string().into()
+/// Formats a bound as Prometheus does: `0.5`, `1.0`, `1e+06`, `+Inf`.
+fn formatted(bound: f64) -> String {
+    let scientific = format!("{bound:e}");
+    let Some((digits, exponent)) = scientific.split_once('e') else {
+        return format!("{bound:+}").replace("inf", "Inf");
     };
-    let mut labels = labels.clone();
-    labels.push((name.into(), text));
-    labels
+    match exponent.parse::<i32>().unwrap_or_default() {
+        -4..6 => format!("{bound:?}"),
+        exponent => format!("{digits}e{exponent:+03}"),
+    }
 }
 
 fn first(message: &[u8], wanted: u64) -> Result<Option<f64>, BadPage> {

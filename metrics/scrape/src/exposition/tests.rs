@@ -10,7 +10,7 @@ fn read(format: Format, body: &[u8], whole: bool) -> String {
         Ok(samples) => {
             let mut lines: Vec<String> = samples
                 .iter()
-                .map(|(series, value)| format!("{series} {value}"))
+                .map(|(series, sample)| format!("{series} {}", sample.value))
                 .collect();
             lines.sort();
             lines.join("\n")
@@ -32,10 +32,11 @@ fn text() {
             "a{p=\"C:\\\\x\\n\\\"\\\\d\"} inf\nb NaN",
         ),
         ("a 1\na 1\n", "a 1"),
-        (
-            "a 1\na 2\n",
-            "! line 2: series a appears twice, with different values",
-        ),
+        ("a 1\nb 3\na 2\n", "a 1\nb 3"),
+        ("a 1 20\na 2 30\na 3 10\nb 1 20\nb 2\n", "a 2\nb 2"),
+        ("a \t{ b = \"c\nd\" }-1\t \n", "a{b=\"c\\nd\"} -1"),
+        ("{\"a.b\",\"c.d\"=\"é\"} 1\n", "a_b{c_d=\"é\"} 1"),
+        ("a{\"b\"} 1\n", "! line 1: expected =\" after label b"),
         (
             "a{pod=\"p\",exported_pod=\"q\"} 1\n",
             "a{exported_exported_pod=\"p\",exported_pod=\"q\"} 1",
@@ -62,17 +63,14 @@ fn text() {
             "a{b=\"c} 1\n",
             "! line 1: the value of label b has no closing quote",
         ),
-        (
-            "a{b=\"c\" d=\"e\"} 1\n",
-            "! line 1: expected a comma or } after label b",
-        ),
+        ("a{b=\"c\" d=\"e\"} 1\n", "a{b=\"c\",d=\"e\"} 1"),
         (
             "a{__name__=\"b\"} 1\n",
             "! line 1: label __name__ is reserved",
         ),
         (
             "a{b=\"1\",b=\"2\"} 1\n",
-            "! line 1: series a has a label twice, or one of more than 4096 bytes",
+            "! line 1: series a has a label twice",
         ),
     ] {
         assert_eq!(
@@ -83,8 +81,8 @@ fn text() {
     }
     let cut = read(Format::Text, b"a 12\nb 34", false);
     assert_eq!(cut, "! line 2: the response is truncated");
-    let binary = read(Format::Text, b"a 1\n\xff\xfe\n", true);
-    assert_eq!(binary, "! line 2: invalid UTF-8");
+    let binary = read(Format::Text, b"# \xff\na{b=\"\xff\"} 1\n", true);
+    assert_eq!(binary, "! line 2: the value of label b is not valid UTF-8");
 }
 
 #[test]
@@ -95,6 +93,7 @@ fn open_metrics() {
             "a_total 5\nb 1",
         ),
         ("a 1\n", "! the response is truncated: it has no # EOF"),
+        ("", ""),
         ("# EOF\na 1\n", "! line 2: unexpected data after # EOF"),
         (
             "a 1 x\n# EOF\n",
@@ -106,6 +105,29 @@ fn open_metrics() {
             expected,
             "{page}"
         );
+    }
+}
+
+#[test]
+fn a_series_has_the_type_of_its_family() {
+    for (declaration, series, expected) in [
+        ("a counter", "a", "counter"),
+        ("a counter", "a_total", "counter"),
+        ("a counter", "a_created", ""),
+        ("a_total gauge", "a_total", "gauge"),
+        ("a gauge", "a_count", ""),
+        ("a histogram", "a_count", "histogram"),
+        ("a histogram\n# TYPE a_sum gauge", "a_sum", "gauge"),
+        ("a histogram\n# TYPE b gauge", "a_bucket", "histogram"),
+        ("a gaugehistogram", "a_bucket", "gauge"),
+        ("a summary", "a_sum", "summary"),
+        ("\"a.b\" counter", "{\"a.b\"}", "counter"),
+        ("\"a counter", "a", ""),
+    ] {
+        let page = format!("# TYPE {declaration}\n{series} 1\n");
+        let samples = parse(Format::Text, page.as_bytes(), true, 1).unwrap();
+        let types = Vec::from_iter(samples.values().map(|sample| sample.metric_type.label()));
+        assert_eq!(types, [expected], "{page}");
     }
 }
 
@@ -156,6 +178,18 @@ fn protobuf() {
         read(Format::Protobuf, &page, true),
         "a_total{code=\"200\"} 7\nh_bucket{le=\"+Inf\"} 3\nh_bucket{le=\"0.5\"} 2\nh_count 3\nh_sum 1.25"
     );
+    for (bound, text) in [
+        (1.0, "1.0"),
+        (0.0001, "0.0001"),
+        (0.000_025, "2.5e-05"),
+        (250_000.0, "250000.0"),
+        (1_048_576.0, "1.048576e+06"),
+    ] {
+        let histogram = field(7, &field(3, &double(2, bound)));
+        let page = delimited(&[field(1, b"h"), field(4, &histogram)].concat());
+        let found = read(Format::Protobuf, &page, true);
+        assert!(found.contains(&format!("le=\"{text}\"")), "{found}");
+    }
     let cut = read(Format::Protobuf, &page[..page.len() - 3], true);
     assert_eq!(cut, "! invalid protobuf metrics: the message is truncated");
 }
@@ -195,7 +229,7 @@ fn text_pages_round_trip() {
         let read = parse(Format::Text, page.as_bytes(), false, 5).unwrap();
         assert_eq!(read.len(), expected.len(), "{page}");
         for (series, value) in expected {
-            assert!(same(read[&series], value), "{page}");
+            assert_eq!(read[&series].value.to_string(), value.to_string(), "{page}");
         }
     }
 }

@@ -1,163 +1,280 @@
 //! Parses Prometheus' text format and OpenMetrics. They differ only in details: OpenMetrics ends
 //! with `# EOF`, has timestamps in seconds, and allows an exemplar after a value. Upstream:
 //! github.com/prometheus/prometheus/model/textparse (promlex.l, openmetricslex.l).
+//!
+//! The page is read as bytes, since a comment need not be UTF-8, and not by lines, since a label's
+//! value may contain a newline.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 
-use super::{BadPage, Labels, Page, push_label};
+use super::{BadPage, Exposed, Page, Stamped, push_label};
+use crate::{MetricType, names};
+
+/// The most `# TYPE` lines that are remembered. Each usually precedes its series directly.
+const MAX_TYPES: usize = 10_000;
 
 pub(super) fn parse(
     body: &[u8],
     open_metrics: bool,
     whole: bool,
-    page: &mut Page,
+    page: &mut Page<'_>,
 ) -> Result<(), BadPage> {
-    let text = std::str::from_utf8(body).map_err(|error| {
-        let line = 1 + body[..error.valid_up_to()]
-            .iter()
-            .filter(|b| **b == b'\n')
-            .count();
-        BadPage(format!("line {line}: invalid UTF-8"))
-    })?;
-    let mut ended = false;
-    for (index, line) in text.split_inclusive('\n').enumerate() {
-        let at = |what: String| BadPage(format!("line {}: {what}", index + 1));
-        if ended {
-            return Err(at("unexpected data after # EOF".into()));
-        }
-        let (line, is_unterminated) = line
-            .strip_suffix('\n')
-            .map_or((line, true), |line| (line, false));
-        if is_unterminated && !whole {
-            return Err(at("the response is truncated".into()));
-        }
-        let line = line.trim_matches([' ', '\t']);
-        if open_metrics && line == "# EOF" {
-            ended = true;
-        } else if !line.is_empty() && !line.starts_with('#') {
-            let (name, labels, value) = sample(line, open_metrics).map_err(at)?;
-            page.add(name, labels, value)
-                .map_err(|BadPage(what)| at(what))?;
-        }
+    let mut parser = Parser {
+        rest: body,
+        open_metrics,
+        types: HashMap::new(),
+    };
+    let at = |rest: &[u8], what: String| {
+        let before = &body[..body.len() - rest.len()];
+        let line = before.split(|byte| *byte == b'\n').count();
+        BadPage(format!("line {line}: {what}"))
+    };
+    // `# EOF` shows that an OpenMetrics page is complete.
+    if !whole && !open_metrics && body.last().is_some_and(|last| *last != b'\n') {
+        return Err(at(&[], "the response is truncated".into()));
     }
-    if open_metrics && !ended {
+    let mut ended = false;
+    while !parser.rest.is_empty() {
+        let line = parser.rest;
+        if ended {
+            return Err(at(line, "unexpected data after # EOF".into()));
+        }
+        if parser.consume(b'#') {
+            ended = parser.comment();
+        } else if !parser.is_at_end_of_line() {
+            parser.sample(page).map_err(|what| at(line, what))?;
+        }
+        parser.take_while(|byte| byte != b'\n');
+        parser.consume(b'\n');
+    }
+    if open_metrics && !ended && !body.is_empty() {
         return Err(BadPage("the response is truncated: it has no # EOF".into()));
     }
     Ok(())
 }
 
-/// Parses a line such as `name{label="value"} 1.5 1700000000000`.
-fn sample(line: &str, open_metrics: bool) -> Result<(&str, Labels<'_>, f64), String> {
-    let (name, mut rest) = word(line, |c| c == ':')
-        .ok_or_else(|| format!("expected the name of a metric at {}", shown(line)))?;
-    rest = rest.trim_start_matches([' ', '\t']);
-    let mut labels = Labels::new();
-    if let Some(inner) = rest.strip_prefix('{') {
-        (labels, rest) = self::labels(inner)?;
+struct Parser<'a> {
+    rest: &'a [u8],
+    open_metrics: bool,
+    /// The word of each `# TYPE` line, by the family's name.
+    types: HashMap<Cow<'a, str>, &'a [u8]>,
+}
+
+impl<'a> Parser<'a> {
+    /// Parses what follows `#`, and returns whether it ends the page.
+    fn comment(&mut self) -> bool {
+        match self.token() {
+            b"EOF" => return self.open_metrics && self.is_at_end_of_line(),
+            b"TYPE" => self.declare_type(),
+            _ => {}
+        }
+        false
     }
-    let (value, more) = token(rest);
-    let value = number(value).ok_or_else(|| {
-        format!(
-            "expected the value of {name} at {}",
-            shown(rest.trim_start())
-        )
-    })?;
-    let (time, more) = match token(more) {
-        // An exemplar, which is ignored.
-        (next, _) if open_metrics && next.starts_with('#') => ("", ""),
-        other => other,
-    };
-    let is_time_valid = time.is_empty()
-        || if open_metrics {
-            number(time).is_some_and(f64::is_finite)
+
+    /// An invalid declaration counts as a comment.
+    fn declare_type(&mut self) {
+        let (line, after) = self.rest.split_at(self.line().len());
+        self.rest = line;
+        if let Ok(Some((name, _))) = self.name(true) {
+            if self.types.len() >= MAX_TYPES {
+                self.types.clear();
+            }
+            let declared = self.token();
+            self.types.insert(escaped(name, true), declared);
+        }
+        self.rest = after;
+    }
+
+    fn type_of(&self, name: &str) -> MetricType {
+        let declared = |family: &str| self.types.get(family).copied().unwrap_or_default();
+        let (family, suffix) = name.rsplit_once('_').unwrap_or_default();
+        match (declared(name), declared(family), suffix) {
+            (b"counter", ..) => MetricType::Counter,
+            (b"gauge", ..) => MetricType::Gauge,
+            (b"summary", ..) | (_, b"summary", "count" | "sum") => MetricType::Summary,
+            (_, b"counter", "total") => MetricType::Counter,
+            (_, b"histogram", "bucket" | "count" | "sum") => MetricType::Histogram,
+            (_, b"gaugehistogram", "bucket" | "gcount" | "gsum") => MetricType::Gauge,
+            _ => MetricType::Unknown,
+        }
+    }
+
+    /// Parses a line such as `name{label="value"} 1.5 1700000000000`, up to its end or exemplar.
+    fn sample(&mut self, page: &mut Page<'_>) -> Result<(), String> {
+        let line = self.line();
+        let mut name = self.word(true).map(Cow::from);
+        let mut labels = Exposed::new();
+        if self.consume(b'{') {
+            self.labels(&mut name, &mut labels)?;
+        }
+        let name = name.filter(|name| !name.is_empty());
+        let name =
+            name.ok_or_else(|| format!("expected the name of a metric at {}", shown(line)))?;
+        let token = self.token();
+        let value = number(token)
+            .ok_or_else(|| format!("expected the value of {name} at {}", shown(token)))?;
+        let token = if self.is_at_end_of_sample() {
+            None
         } else {
-            time.parse::<i64>().is_ok()
+            Some(self.token())
         };
-    let exemplar = open_metrics && token(more).0.starts_with('#');
-    if !is_time_valid || !(token(more).0.is_empty() || exemplar) {
-        return Err(format!(
-            "expected a timestamp or the end of the line after the value of {name}, not {}",
-            shown(time)
-        ));
+        let timestamp = token.and_then(|token| self.timestamp(token));
+        if let Some(token) = token
+            && (timestamp.is_none() || !self.is_at_end_of_sample())
+        {
+            return Err(format!(
+                "expected a timestamp or the end of the line after the value of {name}, not {}",
+                shown(token)
+            ));
+        }
+        let sample = Stamped::new(value, self.type_of(&name), timestamp);
+        page.add(&name, labels, sample).map_err(|BadPage(why)| why)
     }
-    Ok((name, labels, value))
+
+    fn timestamp(&self, token: &[u8]) -> Option<f64> {
+        let is_integer = || str::from_utf8(token).is_ok_and(|text| text.parse::<i64>().is_ok());
+        number(token).filter(|time| time.is_finite() && (self.open_metrics || is_integer()))
+    }
+
+    /// Parses up to the closing brace. A quoted string without a value is the metric's name.
+    fn labels(
+        &mut self,
+        metric: &mut Option<Cow<'a, str>>,
+        labels: &mut Exposed<'a>,
+    ) -> Result<(), String> {
+        while !self.consume(b'}') {
+            let Some((name, is_quoted)) = self.name(false)? else {
+                let line = shown(self.line());
+                return Err(format!("expected the name of a label at {line}"));
+            };
+            let has_value = self.consume(b'=');
+            if has_value && self.consume(b'"') {
+                let value = self.string(&format_args!("the value of label {name}"))?;
+                push_label(labels, escaped(name, false), value).map_err(|BadPage(why)| why)?;
+            } else if !has_value && is_quoted && metric.is_none() {
+                *metric = Some(escaped(name, true));
+            } else {
+                return Err(format!("expected =\" after label {name}"));
+            }
+            // Prometheus' text parser does not require the comma.
+            self.consume(b',');
+        }
+        Ok(())
+    }
+
+    /// Parses a classic or a quoted name, and returns whether it was quoted.
+    fn name(&mut self, colons: bool) -> Result<Option<(Cow<'a, str>, bool)>, String> {
+        if self.consume(b'"') {
+            return Ok(Some((self.string(&"a name")?, true)));
+        }
+        Ok(self.word(colons).map(|name| (name.into(), false)))
+    }
+
+    /// Parses a string up to its closing quote.
+    fn string(&mut self, what: &dyn std::fmt::Display) -> Result<Cow<'a, str>, String> {
+        let mut is_escaped = false;
+        let text = self.take_while(|byte| {
+            let is_inside = is_escaped || byte != b'"';
+            is_escaped = !is_escaped && byte == b'\\';
+            is_inside
+        });
+        if !self.consume(b'"') {
+            return Err(format!("{what} has no closing quote"));
+        }
+        let text = str::from_utf8(text).map_err(|_| format!("{what} is not valid UTF-8"))?;
+        Ok(unescaped(text))
+    }
+
+    /// Parses a classic name: letters, `_`, digits except at the start, and perhaps colons.
+    fn word(&mut self, colons: bool) -> Option<&'a str> {
+        self.take_while(is_blank);
+        if self.rest.first()?.is_ascii_digit() {
+            return None;
+        }
+        let word = self.take_while(|byte| {
+            byte.is_ascii_alphanumeric() || byte == b'_' || (colons && byte == b':')
+        });
+        str::from_utf8(word).ok().filter(|word| !word.is_empty())
+    }
+
+    fn token(&mut self) -> &'a [u8] {
+        self.take_while(is_blank);
+        self.take_while(|byte| !is_blank(byte) && byte != b'\n')
+    }
+
+    /// Skips blanks, and then `byte` if it follows.
+    fn consume(&mut self, byte: u8) -> bool {
+        self.take_while(is_blank);
+        let after = self.rest.strip_prefix(&[byte]);
+        self.rest = after.unwrap_or(self.rest);
+        after.is_some()
+    }
+
+    fn is_at_end_of_line(&mut self) -> bool {
+        self.take_while(is_blank);
+        self.rest.first().is_none_or(|byte| *byte == b'\n')
+    }
+
+    fn is_at_end_of_sample(&mut self) -> bool {
+        self.is_at_end_of_line() || (self.open_metrics && self.rest.starts_with(b"#"))
+    }
+
+    /// Returns the rest of the current line without consuming it.
+    fn line(&self) -> &'a [u8] {
+        let mut lines = self.rest.split(|byte| *byte == b'\n');
+        lines.next().unwrap_or_default()
+    }
+
+    fn take_while(&mut self, mut accepts: impl FnMut(u8) -> bool) -> &'a [u8] {
+        let end = self.rest.iter().position(|byte| !accepts(*byte));
+        let (taken, rest) = self.rest.split_at(end.unwrap_or(self.rest.len()));
+        self.rest = rest;
+        taken
+    }
 }
 
-/// Parses the labels after the opening brace, and returns them with the text after the closing one.
-fn labels(mut rest: &str) -> Result<(Labels<'_>, &str), String> {
-    let mut labels = Labels::new();
-    loop {
-        rest = rest.trim_start_matches([' ', '\t']);
-        if let Some(after) = rest.strip_prefix('}') {
-            return Ok((labels, after));
-        }
-        let (name, after) = word(rest, |_| false)
-            .ok_or_else(|| format!("expected the name of a label at {}", shown(rest)))?;
-        let quoted = after
-            .trim_start_matches([' ', '\t'])
-            .strip_prefix('=')
-            .map(|after| after.trim_start_matches([' ', '\t']))
-            .and_then(|after| after.strip_prefix('"'))
-            .ok_or_else(|| format!("expected =\" after label {name}"))?;
-        let (value, after) = string(quoted)
-            .ok_or_else(|| format!("the value of label {name} has no closing quote"))?;
-        push_label(&mut labels, name.into(), value).map_err(|BadPage(why)| why)?;
-        rest = after.trim_start_matches([' ', '\t']);
-        if let Some(after) = rest.strip_prefix(',') {
-            rest = after;
-        } else if !rest.starts_with('}') {
-            return Err(format!("expected a comma or }} after label {name}"));
-        }
+fn is_blank(byte: u8) -> bool {
+    byte == b' ' || byte == b'\t'
+}
+
+fn escaped(name: Cow<'_, str>, colons: bool) -> Cow<'_, str> {
+    match name {
+        Cow::Borrowed(name) => names::escaped(name, colons),
+        Cow::Owned(name) => names::escaped(&name, colons).into_owned().into(),
     }
 }
 
-/// Parses a string up to its closing quote. `\\`, `\"` and `\n` are escapes, and any other
-/// backslash is literal.
-fn string(text: &str) -> Option<(Cow<'_, str>, &str)> {
-    let end = text.find(['"', '\\'])?;
-    if text.as_bytes()[end] == b'"' {
-        return Some((text[..end].into(), &text[end + 1..]));
+/// `\\`, `\"` and `\n` are escapes, and any other backslash is literal.
+fn unescaped(text: &str) -> Cow<'_, str> {
+    if !text.contains('\\') {
+        return text.into();
     }
     let mut value = String::new();
-    let mut characters = text.char_indices();
-    while let Some((at, character)) = characters.next() {
-        match character {
-            '"' => return Some((value.into(), &text[at + 1..])),
-            '\\' => match characters.next()?.1 {
-                'n' => value.push('\n'),
-                escaped @ ('"' | '\\') => value.push(escaped),
-                other => value.extend(['\\', other]),
-            },
-            other => value.push(other),
+    let mut characters = text.chars();
+    while let Some(character) = characters.next() {
+        if character != '\\' {
+            value.push(character);
+            continue;
+        }
+        match characters.next() {
+            Some('n') => value.push('\n'),
+            Some(escaped @ ('"' | '\\')) => value.push(escaped),
+            other => value.extend(std::iter::once('\\').chain(other)),
         }
     }
-    None
-}
-
-/// Splits off a name: letters, `_`, digits (except at the start), and the characters that `also`
-/// accepts.
-fn word(text: &str, also: impl Fn(char) -> bool) -> Option<(&str, &str)> {
-    let end = text
-        .find(|c: char| !(c.is_ascii_alphanumeric() || c == '_' || also(c)))
-        .unwrap_or(text.len());
-    (end > 0 && !text.starts_with(|c: char| c.is_ascii_digit())).then(|| text.split_at(end))
-}
-
-/// Splits off the next whitespace-separated token.
-fn token(text: &str) -> (&str, &str) {
-    let text = text.trim_start_matches([' ', '\t']);
-    text.split_at(text.find([' ', '\t']).unwrap_or(text.len()))
+    value.into()
 }
 
 /// Parses a number, `NaN` or `+Inf`. A number that overflows `f64` is rejected.
-fn number(text: &str) -> Option<f64> {
+fn number(token: &[u8]) -> Option<f64> {
+    let text = str::from_utf8(token).ok()?;
     let number: f64 = text.parse().ok()?;
     let is_explicit_infinity = text.trim_start_matches(['+', '-']).starts_with(['i', 'I']);
     (number.is_finite() || number.is_nan() || is_explicit_infinity).then_some(number)
 }
 
 /// Quotes the start of `text` for an error message.
-fn shown(text: &str) -> String {
-    let end = text.char_indices().nth(24).map_or(text.len(), |(at, _)| at);
-    format!("{:?}", &text[..end])
+fn shown(text: &[u8]) -> String {
+    format!("{:?}", String::from_utf8_lossy(&text[..text.len().min(24)]))
 }

@@ -7,7 +7,7 @@ use std::hash::BuildHasher;
 use super::{KEEP_MS, MAX_KEEP_MS, MISSING, Recorded, Window, Windows};
 use crate::share::{self, Demands};
 use crate::wire::{Answer, Family, PodSeries, SeriesRequest, Values, Want, WireSelector};
-use crate::{NAME, Selector, Series, TARGET_LABELS};
+use crate::{MetricType, NAME, Selector, Series, TARGET_LABELS, TYPE};
 
 /// The size limit of the list of families, measured by [`Family::size`].
 const FAMILY_BYTES: usize = 16 << 20;
@@ -57,10 +57,11 @@ impl Windows {
             .collect();
         let mut sizes: BTreeMap<Group<'_>, usize> = BTreeMap::new();
         for window in self.pods.values() {
-            for (series, values) in &window.series {
+            for (series, history) in &window.series {
                 let group = (&*window.of.namespace, series.name());
                 if wants.contains(&group) || wants.contains(&("", group.1)) {
-                    *sizes.entry(group).or_default() += series.size() + 8 * values.len() + 20;
+                    *sizes.entry(group).or_default() +=
+                        series.size() + 8 * history.values.len() + 20;
                 }
             }
         }
@@ -81,9 +82,10 @@ impl Windows {
             .iter()
             .filter(|(series, _)| sent.contains(&(&*window.of.namespace, series.name())));
         let series: Vec<Values> = chosen
-            .map(|(series, values)| Values {
+            .map(|(series, history)| Values {
                 series: series.to_wire(),
-                values: values
+                values: history
+                    .values
                     .iter()
                     .skip(skipped)
                     .copied()
@@ -111,11 +113,11 @@ impl Windows {
             selectors.iter().map(|s| s.try_into().ok()).collect();
         let mut families: BTreeMap<(Group<'_>, Vec<&str>), BTreeSet<u32>> = BTreeMap::new();
         for window in self.pods.values() {
-            for series in window.series.keys() {
+            for (series, history) in &window.series {
                 let chosen = (0u32..).zip(&selectors).filter(|(_, selector)| {
-                    selector
-                        .as_ref()
-                        .is_some_and(|selector| self.is_selected(selector, &window.of, series))
+                    selector.as_ref().is_some_and(|selector| {
+                        self.is_selected(selector, &window.of, series, history.metric_type)
+                    })
                 });
                 let chosen: Vec<u32> = chosen.map(|(index, _)| index).collect();
                 if chosen.is_empty() {
@@ -146,10 +148,17 @@ impl Windows {
         share::split(FAMILY_BYTES, demands).0
     }
 
-    fn is_selected(&self, selector: &Selector, of: &Recorded, series: &Series) -> bool {
+    fn is_selected(
+        &self,
+        selector: &Selector,
+        of: &Recorded,
+        series: &Series,
+        metric_type: MetricType,
+    ) -> bool {
         let with = |service: &str| {
             selector.matches(|label| match label {
                 NAME => series.name(),
+                TYPE => metric_type.label(),
                 "namespace" => &of.namespace,
                 "node" => &self.node,
                 "pod" => &of.pod,

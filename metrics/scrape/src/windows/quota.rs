@@ -3,10 +3,10 @@
 //! A namespace may use all of the node's free quota. When the node is full, a smaller namespace
 //! evicts pages of the largest one, so each can always get an equal share.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 
 use super::{Recorded, Windows};
-use crate::Series;
+use crate::{Samples, Series};
 
 pub(super) const OF_NODE: usize = 100_000;
 /// The limit for one pod, across all its pages. It includes series that have vanished but are still
@@ -35,11 +35,7 @@ pub(super) fn cost<'a>(of: &Recorded, series: impl Iterator<Item = &'a Series>) 
 impl Windows {
     /// Makes room for a page by evicting pages of larger namespaces. It evicts nothing unless that
     /// frees enough.
-    pub(super) fn make_room(
-        &mut self,
-        of: &Recorded,
-        page: &HashMap<Series, f64>,
-    ) -> Result<Capacity, String> {
+    pub(super) fn make_room(&mut self, of: &Recorded, page: &Samples) -> Result<Capacity, String> {
         let earlier = self
             .pods
             .get(&of.key)

@@ -3,7 +3,7 @@
 use super::*;
 use crate::exposition::{Format, parse};
 use crate::wire::{SeriesRequest, Want};
-use crate::{Matcher, Operator, Selector};
+use crate::{Matcher, Operator, Sample, Selector, TYPE};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -16,7 +16,7 @@ fn pod(name: &str, services: &[&str]) -> Recorded {
     }
 }
 
-fn page(text: &str) -> HashMap<Series, f64> {
+fn page(text: &str) -> Samples {
     parse(Format::Text, text.as_bytes(), true, 100).unwrap()
 }
 
@@ -123,14 +123,18 @@ fn of(namespace: &str, name: &str) -> Recorded {
 
 /// Builds one series for each of `numbers`, with a label of `size` bytes. All are named `name`, or
 /// each differently if that is empty.
-fn many(name: &str, numbers: std::ops::Range<usize>, size: usize) -> HashMap<Series, f64> {
+fn many(name: &str, numbers: std::ops::Range<usize>, size: usize) -> Samples {
     let value = "x".repeat(size);
     let series = numbers.map(|number| {
         let own = format!("n{number}");
         let name = if name.is_empty() { &own } else { name };
         Series::new(name, vec![(&own, &value)]).unwrap()
     });
-    series.map(|series| (series, 1.0)).collect()
+    let sample = Sample {
+        value: 1.0,
+        metric_type: MetricType::Unknown,
+    };
+    series.map(|series| (series, sample)).collect()
 }
 
 #[test]
@@ -207,4 +211,22 @@ fn a_namespace_cannot_push_another_out_of_the_answer() {
     assert_eq!(pods, ["modest"]);
     assert_eq!(answer.omitted, ask("x", "greedy").wants);
     assert!(answer.families.iter().any(|family| family.name == "zzz"));
+}
+
+#[test]
+fn a_selector_sees_the_type_that_a_series_has_now() {
+    let counters = Selector(vec![
+        Matcher::new(TYPE, Operator::Equal, "counter").unwrap(),
+    ]);
+    let mut request = SeriesRequest {
+        selectors: vec![(&counters).into()],
+        ..SeriesRequest::default()
+    };
+    let mut windows = Windows::new("n1");
+    for (text, families) in [("x 1\n", 0), ("# TYPE x counter\nx 1\n", 1)] {
+        windows.record(pod("a", &[]), 0, page(text)).unwrap();
+        let answer = windows.answer(&request, 0);
+        assert_eq!(answer.families.len(), families, "{text}");
+        request.known = answer.known;
+    }
 }

@@ -1,161 +1,131 @@
-//! Fetches a metrics endpoint over HTTP, with limits on time and size. It never follows a redirect to another host.
+//! Fetches a metrics endpoint over HTTP, with limits on time and size. It never follows a redirect
+//! to another IP address, so a pod cannot make its node send requests or credentials elsewhere.
 
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use bytes::Bytes;
-use caravel_http::Stream;
-use caravel_http::probe::{self, ClientError, Protocol};
-use caravel_scrape::{Scheme, Target, exposition};
-use http::{Request, Response, StatusCode, Uri, header};
-use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
-use hyper::body::Incoming;
-use rustls::pki_types::ServerName;
+use caravel_scrape::page::{MAX_BODY_BYTES, Response};
+use caravel_scrape::wire::Monitored;
+use caravel_scrape::{DEFAULT_TIMEOUT, MAX_TIMEOUT, Scheme, Target, exposition};
+use http::{Request, StatusCode, header};
+use http_body_util::Full;
+use url::{Host, Position, Url};
 
-/// The limit for a whole scrape, from the first packet to the last byte.
-const TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_BYTES: usize = 4 * 1024 * 1024;
-/// Only redirects to other paths of the same server are followed.
-const MAX_REDIRECTS: usize = 3;
+use super::exchange::{self, ExchangeError, Peer};
+use super::oauth2::{Token, TokenError};
+
+/// The most requests of one scrape, as in Go's client.
+const MAX_REQUESTS: usize = 10;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum FetchError {
     #[error(transparent)]
     Request(#[from] http::Error),
     #[error(transparent)]
-    Client(#[from] ClientError),
-    #[error("no complete response within {} s", TIMEOUT.as_secs())]
-    Timeout,
-    #[error("more than {MAX_REDIRECTS} redirects")]
+    Exchange(#[from] ExchangeError),
+    #[error("cannot get an OAuth 2.0 token: {0}")]
+    Token(#[from] TokenError),
+    #[error("no complete response within {0:?}")]
+    Timeout(Duration),
+    #[error("stopped after {MAX_REQUESTS} redirects")]
     TooManyRedirects,
     #[error("a redirect to {0:?} is not followed")]
     Redirect(String),
     #[error("server returned HTTP status {0}")]
     Status(StatusCode),
-    #[error("the response has the Content-Encoding {0}, which was not requested")]
-    Encoding(String),
-    #[error("more than {} MiB", MAX_BYTES >> 20)]
-    TooLarge,
-    #[error(transparent)]
-    Body(caravel_supervisor::BoxError),
 }
 
-pub(super) struct Fetched {
-    pub content_type: Option<String>,
-    pub body: Bytes,
-    /// Whether the response has a length or is chunked, so that a truncation would have been
-    /// noticed.
-    pub is_complete: bool,
+pub(super) async fn fetch(
+    target: &Target,
+    monitored: &Monitored,
+    token: &Token,
+) -> Result<Response, FetchError> {
+    let timeout = match monitored.timeout_ms {
+        0 => DEFAULT_TIMEOUT,
+        ms => Duration::from_millis(ms.into()).min(MAX_TIMEOUT),
+    };
+    let fetched = Box::pin(follow(target.clone(), monitored, token, timeout));
+    let fetched = tokio::time::timeout(timeout, fetched).await;
+    fetched.unwrap_or(Err(FetchError::Timeout(timeout)))
 }
 
-enum Reply {
-    Fetched(Fetched),
-    Redirect(String),
-}
-
-pub(super) async fn fetch(target: &Target) -> Result<Fetched, FetchError> {
-    let exchange = async {
-        let mut path = target.path.clone();
-        for _ in 0..=MAX_REDIRECTS {
-            match get(target, &path).await? {
-                Reply::Fetched(fetched) => return Ok(fetched),
-                Reply::Redirect(next) => path = next,
+async fn follow(
+    mut target: Target,
+    monitored: &Monitored,
+    token: &Token,
+    timeout: Duration,
+) -> Result<Response, FetchError> {
+    let credentials = monitored.credentials.clone().unwrap_or_default();
+    let authorization = match &credentials.token_request {
+        Some(request) => token.authorization(request).await?.into_bytes(),
+        None => credentials.authorization.clone(),
+    };
+    for _ in 0..MAX_REQUESTS {
+        let mut request = Request::get(&target.path)
+            .header(header::HOST, target.authority())
+            .header(header::ACCEPT, exposition::ACCEPT)
+            .header(header::ACCEPT_ENCODING, "gzip")
+            .header(header::USER_AGENT, "caravel-scrape")
+            .header(
+                "x-prometheus-scrape-timeout-seconds",
+                timeout.as_secs_f64().to_string(),
+            );
+        if !authorization.is_empty() {
+            request = request.header(header::AUTHORIZATION, &authorization[..]);
+        }
+        let peer = Peer {
+            address: SocketAddr::new(target.ip, target.port),
+            https: target.scheme == Scheme::Https,
+            tls: credentials.tls.as_ref(),
+        };
+        let request = request.body(Full::default())?;
+        let (head, body) = Box::pin(exchange::send(&peer, request, MAX_BODY_BYTES)).await?;
+        let text = |name| Some(head.headers.get(name)?.to_str().ok()?.to_owned());
+        match (head.status.as_u16(), text(header::LOCATION)) {
+            (301..=303 | 307 | 308, Some(location)) if !monitored.refuses_redirects => {
+                target = redirect(&target, &location).ok_or(FetchError::Redirect(location))?;
+            }
+            (200, _) => {
+                let ends = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
+                return Ok(Response {
+                    content_type: text(header::CONTENT_TYPE),
+                    body,
+                    is_gzip: text(header::CONTENT_ENCODING)
+                        .is_some_and(|encoding| encoding.eq_ignore_ascii_case("gzip")),
+                    is_complete: ends.iter().any(|name| head.headers.contains_key(name)),
+                });
+            }
+            _ => {
+                if head.status == StatusCode::UNAUTHORIZED {
+                    token.forget();
+                }
+                return Err(FetchError::Status(head.status));
             }
         }
-        Err(FetchError::TooManyRedirects)
+    }
+    Err(FetchError::TooManyRedirects)
+}
+
+/// Resolves a redirect. Returns `None` unless it stays at the pod's IP address.
+fn redirect(from: &Target, location: &str) -> Option<Target> {
+    let url = Url::parse(&from.url()).ok()?.join(location).ok()?;
+    let ip = match url.host()? {
+        Host::Ipv4(ip) => IpAddr::from(ip),
+        Host::Ipv6(ip) => IpAddr::from(ip),
+        Host::Domain(_) => return None,
     };
-    tokio::time::timeout(TIMEOUT, exchange)
-        .await
-        .unwrap_or(Err(FetchError::Timeout))
-}
-
-async fn get(target: &Target, path: &str) -> Result<Reply, FetchError> {
-    exchange(probe::dial(&target.authority()).await?, target, path).await
-}
-
-async fn exchange(
-    stream: impl Stream + 'static,
-    target: &Target,
-    path: &str,
-) -> Result<Reply, FetchError> {
-    let request = Request::get(path)
-        .header(header::HOST, target.authority())
-        .header(header::ACCEPT, exposition::ACCEPT)
-        .header(header::USER_AGENT, "caravel-scrape")
-        .header("x-prometheus-scrape-timeout-seconds", TIMEOUT.as_secs())
-        .body(Full::default())?;
-    let server_name = match target.scheme {
-        Scheme::Http => None,
-        Scheme::Https => Some(ServerName::from(target.ip)),
+    let scheme = match url.scheme() {
+        "http" => Scheme::Http,
+        "https" => Scheme::Https,
+        _ => return None,
     };
-    let read = |response| read_response(response, target, path);
-    probe::exchange(stream, server_name, Protocol::Http1, request, read).await
-}
-
-async fn read_response(
-    response: Response<Incoming>,
-    target: &Target,
-    path: &str,
-) -> Result<Reply, FetchError> {
-    let text = |name| {
-        let value = response.headers().get(name)?;
-        Some(value.to_str().ok()?.to_owned())
+    let target = Target {
+        scheme,
+        ip,
+        port: url.port_or_known_default()?,
+        path: url[Position::BeforePath..Position::AfterQuery].to_owned(),
     };
-    let status = response.status();
-    if let Some(location) = text(header::LOCATION).filter(|_| status.is_redirection()) {
-        return redirect(target, path, &location).map(Reply::Redirect);
-    }
-    if status != StatusCode::OK {
-        return Err(FetchError::Status(status));
-    }
-    if let Some(encoding) = text(header::CONTENT_ENCODING).filter(|encoding| encoding != "identity")
-    {
-        return Err(FetchError::Encoding(encoding));
-    }
-    let content_type = text(header::CONTENT_TYPE);
-    let ends = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING];
-    let is_complete = ends
-        .iter()
-        .any(|name| response.headers().contains_key(name));
-    let body = Limited::new(response.into_body(), MAX_BYTES)
-        .collect()
-        .await;
-    let body = body.map_err(|error| {
-        if error.is::<LengthLimitError>() {
-            FetchError::TooLarge
-        } else {
-            FetchError::Body(error)
-        }
-    })?;
-    Ok(Reply::Fetched(Fetched {
-        content_type,
-        body: body.to_bytes(),
-        is_complete,
-    }))
-}
-
-/// Resolves a redirect to a path. A redirect to another server is rejected, so that a pod cannot
-/// make its node send requests elsewhere.
-fn redirect(target: &Target, from: &str, location: &str) -> Result<String, FetchError> {
-    let refused = || FetchError::Redirect(location.to_owned());
-    let uri: Uri = location.parse().map_err(|_| refused())?;
-    let same = uri.authority().is_none_or(|other| {
-        let scheme = match target.scheme {
-            Scheme::Http => "http",
-            Scheme::Https => "https",
-        };
-        other.as_str() == target.authority() && uri.scheme_str() == Some(scheme)
-    });
-    // A location that starts with two slashes names a host.
-    if !same || location.starts_with("//") {
-        return Err(refused());
-    }
-    let path = uri.path_and_query().ok_or_else(refused)?.as_str();
-    if path.starts_with('/') {
-        return Ok(path.to_owned());
-    }
-    let directory = from.split('?').next().unwrap_or_default();
-    let directory = &directory[..=directory.rfind('/').unwrap_or(0)];
-    Ok(format!("{directory}{path}"))
+    (ip == from.ip).then_some(target)
 }
 
 #[cfg(test)]

@@ -1,13 +1,13 @@
 //! The request counters of the node's Ingress proxy, as series for custom metrics and as text for Prometheus.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use caravel_exporter::text::family;
 use caravel_ingress_rules::traffic::{LOAD_PERIOD, LOAD_SOCKET, Load, SOCKET, Traffic};
-use caravel_scrape::{INGRESS_PREFIX, Recorded, Series};
+use caravel_scrape::{INGRESS_PREFIX, MetricType, Recorded, Sample, Samples, Series};
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncReadExt as _;
 
@@ -59,13 +59,16 @@ fn series<'a>(
 }
 
 /// Groups the samples by namespace.
-pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, HashMap<Series, f64>)> {
-    let mut by_namespace = BTreeMap::<String, HashMap<Series, f64>>::new();
+pub(super) fn samples(traffic: Vec<Traffic>) -> Vec<(Recorded, Samples)> {
+    let mut by_namespace = BTreeMap::<String, Samples>::new();
     for counters in traffic {
         let named = |(name, labels, value)| {
             Some((
                 Series::new(&format!("{INGRESS_PREFIX}{name}"), labels)?,
-                value,
+                Sample {
+                    value,
+                    metric_type: MetricType::Counter,
+                },
             ))
         };
         by_namespace

@@ -1,19 +1,17 @@
-//! Decides when each target is scraped next, and when its failures are reported as an Event.
+//! Decides when each target is scraped next.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::failures::Failures;
+
 const PERIOD: Duration = Duration::from_secs(15);
 /// One namespace's share of the node's eight concurrent scrapes, so that its slow pods do not starve the others.
 const MAX_PER_NAMESPACE: usize = 6;
 /// How many of a namespace's concurrent scrapes may be of failing targets.
 const MAX_FAILING_PER_NAMESPACE: usize = 4;
-/// The consecutive failures after which a target counts as failing. A pod that has just started may fail once.
-const FAILURE_THRESHOLD: u32 = 2;
-/// The minimum time between two events for one target.
-const EVENT_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Debug, Default)]
 pub(super) struct Schedule(BTreeMap<String, Entry>);
@@ -23,8 +21,7 @@ struct Entry {
     namespace: String,
     next: Instant,
     is_running: bool,
-    failures: u32,
-    reported: Option<Instant>,
+    failures: Failures,
 }
 
 impl Schedule {
@@ -43,8 +40,7 @@ impl Schedule {
                 namespace: namespace.to_owned(),
                 next: now,
                 is_running: false,
-                failures: 0,
-                reported: None,
+                failures: Failures::default(),
             });
             self.0.insert(pod.clone(), entry);
         }
@@ -58,7 +54,7 @@ impl Schedule {
         for entry in self.0.values().filter(|entry| entry.is_running) {
             let (all, failing) = running.entry(&entry.namespace).or_default();
             *all += 1;
-            *failing += usize::from(entry.failures >= FAILURE_THRESHOLD);
+            *failing += usize::from(entry.failures.is_failing());
         }
         let due = self
             .0
@@ -67,7 +63,7 @@ impl Schedule {
         let allowed = due.filter_map(|(pod, entry)| {
             let (all, failing) = running.get(&*entry.namespace).copied().unwrap_or_default();
             let is_allowed = all < MAX_PER_NAMESPACE
-                && (entry.failures < FAILURE_THRESHOLD || failing < MAX_FAILING_PER_NAMESPACE);
+                && (!entry.failures.is_failing() || failing < MAX_FAILING_PER_NAMESPACE);
             is_allowed.then_some((all, entry.next, pod))
         });
         let pod = allowed.min()?.2.clone();
@@ -78,27 +74,12 @@ impl Schedule {
         Some(pod)
     }
 
-    /// Records the result of a scrape, and returns whether to report its failure.
-    pub fn done(&mut self, pod: &str, succeeded: bool, now: Instant) -> bool {
-        let Some(entry) = self.0.get_mut(pod) else {
-            return false;
-        };
-        entry.is_running = false;
-        if succeeded {
-            entry.failures = 0;
-            return false;
-        }
-        entry.failures += 1;
-        if entry.failures < FAILURE_THRESHOLD {
-            return false;
-        }
-        let is_event_due = entry
-            .reported
-            .is_none_or(|reported| now - reported >= EVENT_INTERVAL);
-        if is_event_due {
-            entry.reported = Some(now);
-        }
-        is_event_due
+    /// Records a scrape with its error message, if any, and returns whether to report that.
+    pub fn done(&mut self, pod: &str, error: Option<&str>, now: Instant) -> bool {
+        self.0.get_mut(pod).is_some_and(|entry| {
+            entry.is_running = false;
+            entry.failures.record(error, now)
+        })
     }
 }
 
@@ -133,14 +114,17 @@ mod tests {
         let pods = ["a", "b", "c"].map(String::from);
         assert_eq!(schedule.due(in_one_namespace(&pods), 2, at(0)), ["a", "b"]);
         assert_eq!(schedule.due(in_one_namespace(&pods), 2, at(1)), ["c"]);
-        assert!(!schedule.done("a", true, at(1)) && !schedule.done("b", false, at(5)));
+        assert!(!schedule.done("a", None, at(1)) && !schedule.done("b", Some("refused"), at(5)));
         // `c` is still being scraped.
         assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(14)), [""; 0]);
         assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(15)), ["a", "b"]);
         // The second consecutive failure is reported, and `b` keeps its interval.
-        assert!(!schedule.done("a", true, at(16)) && schedule.done("b", false, at(20)));
+        assert!(!schedule.done("a", None, at(16)) && schedule.done("b", Some("refused"), at(20)));
         assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(30)), ["a", "b"]);
-        assert!(!schedule.done("b", false, at(35)), "reported a moment ago");
+        assert!(
+            !schedule.done("b", Some("refused"), at(35)),
+            "reported a moment ago"
+        );
         // A target that is removed and added again is due at once.
         schedule.due(in_one_namespace(&pods[..1]), 9, at(86));
         assert_eq!(schedule.due(in_one_namespace(&pods), 9, at(87)), ["b", "c"]);

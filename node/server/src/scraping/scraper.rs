@@ -9,9 +9,10 @@ use std::time::Duration;
 use caravel_api::ObjectMetaExt;
 use caravel_node_state::events::{Events, Kind};
 use caravel_node_state::pods::{PodView, Pods};
-use caravel_scrape::exposition::{self, BadPage, Format};
+use caravel_scrape::exposition::BadPage;
+use caravel_scrape::page::{self, Origin};
 use caravel_scrape::wire::Monitored;
-use caravel_scrape::{Recorded, Refusal, Target, relabel};
+use caravel_scrape::{Recorded, Refusal, Target};
 use caravel_supervisor::BoxError;
 use k8s_openapi::api::core::v1::{Pod, Service};
 use kube::runtime::reflector::Store;
@@ -20,15 +21,15 @@ use tokio::time::Instant;
 
 use super::fetch::{FetchError, fetch};
 use super::ingress;
+use super::oauth2::Token;
 use super::recorder::Recorder;
 use super::schedule::Schedule;
 
 const MAX_CONCURRENT: usize = 8;
 /// How often the schedule is checked for targets that are due.
 const TICK: Duration = Duration::from_secs(1);
-/// The time limit for relabeling. Parsing needs none, because the size of a response bounds it.
+/// The time limit for a monitor's page. Other pages need none, because their size bounds the work.
 const RELABEL_TIMEOUT: Duration = Duration::from_secs(5);
-const MAX_SERIES_PER_TARGET: usize = 10_000;
 
 #[derive(Debug, thiserror::Error)]
 enum ScrapeError {
@@ -38,8 +39,6 @@ enum ScrapeError {
     Fetch(#[from] FetchError),
     #[error(transparent)]
     Parse(#[from] BadPage),
-    #[error(transparent)]
-    Relabel(BoxError),
     #[error(transparent)]
     Record(BoxError),
 }
@@ -72,6 +71,7 @@ impl Scraper {
         let recorder = &self.recorder;
         let mut schedule = Schedule::default();
         let mut running = JoinSet::new();
+        let mut tokens: BTreeMap<String, Arc<Token>> = BTreeMap::new();
         loop {
             tokio::select! {
                 Some(joined) = running.join_next() => {
@@ -89,14 +89,16 @@ impl Scraper {
                 BTreeMap::new()
             };
             recorder.prune(|key| targets.contains_key(key));
+            tokens.retain(|key, _| targets.contains_key(key));
             let namespaces = targets
                 .iter()
                 .map(|(key, job)| (key, job.view.pod.metadata.namespace()));
             for key in schedule.due(namespaces, MAX_CONCURRENT - running.len(), Instant::now()) {
                 if let Some(job) = targets.get(&key).cloned() {
                     let scraper = self.clone();
+                    let token = tokens.entry(key.clone()).or_default().clone();
                     running.spawn(async move {
-                        let result = scraper.scrape(&key, &job).await;
+                        let result = scraper.scrape(&key, &job, &token).await;
                         Finished { key, job, result }
                     });
                 }
@@ -105,10 +107,11 @@ impl Scraper {
     }
 
     fn report(&self, schedule: &mut Schedule, Finished { key, job, result }: Finished) {
-        let is_event_due = schedule.done(&key, result.is_ok(), Instant::now());
-        let Err(error) = result else { return };
+        let error = result.err().map(|error| error.to_string());
+        let is_event_due = schedule.done(&key, error.as_deref(), Instant::now());
+        let Some(error) = error else { return };
         let message = match (&job.target, &job.monitored) {
-            (Err(_), _) => error.to_string(),
+            (Err(_), _) => error,
             (Ok(target), None) => format!("Get \"{}\": {error}", target.url()),
             (Ok(target), Some(monitored)) => {
                 format!("{}: Get \"{}\": {error}", monitored.monitor, target.url())
@@ -126,10 +129,10 @@ impl Scraper {
         }
     }
 
-    async fn scrape(&self, key: &str, job: &ScrapeJob) -> Result<(), ScrapeError> {
+    async fn scrape(&self, key: &str, job: &ScrapeJob, token: &Token) -> Result<(), ScrapeError> {
         let pod = &job.view.pod;
         let target = job.target.clone()?;
-        let fetched = fetch(&target).await?;
+        let fetched = fetch(&target, &job.monitored.clone().unwrap_or_default(), token).await?;
         let source = Recorded {
             key: key.to_owned(),
             namespace: pod.metadata.namespace().to_owned(),
@@ -144,22 +147,13 @@ impl Scraper {
         let monitored = job.monitored.clone();
         let has_services = !source.services.is_empty();
         let parse = move || {
-            let format = Format::of(fetched.content_type.as_deref());
-            let samples = exposition::parse(
-                format,
-                &fetched.body,
-                fetched.is_complete,
-                MAX_SERIES_PER_TARGET,
-            )?;
-            let began = std::time::Instant::now();
-            let relabeled = match monitored {
-                Some(monitored) => relabel::page(&monitored, &owner, samples, || {
-                    began.elapsed() > RELABEL_TIMEOUT
-                }),
-                None if has_services => relabel::export_service(samples),
-                None => Ok(samples),
+            let origin = Origin {
+                owner: &owner,
+                has_services,
+                monitored: monitored.as_deref(),
             };
-            relabeled.map_err(|error| ScrapeError::Relabel(error.into()))
+            let began = std::time::Instant::now();
+            page::samples(&fetched, &origin, || began.elapsed() > RELABEL_TIMEOUT)
         };
         let samples = caravel_host::spawn_blocking(parse).await?;
         let now = self.recorder.now();

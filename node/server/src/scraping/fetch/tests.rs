@@ -1,112 +1,163 @@
 //! Fetches from loopback servers that send valid and invalid responses.
 
+use std::cell::RefCell;
+
+use caravel_scrape::wire::{Credentials, TokenRequest};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 
 use super::*;
 
-/// Fetches from a server that sends these bytes, repeatedly if `endless`, and then closes.
-async fn fetch_from(response: &str, endless: bool) -> Result<Fetched, FetchError> {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let address = listener.local_addr().unwrap();
-    let target = Target {
-        scheme: Scheme::Http,
-        ip: address.ip(),
-        port: address.port(),
-        path: "/metrics".into(),
-    };
-    let serve = async {
-        loop {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            let mut request = vec![0; 4096];
-            let length = stream.read(&mut request).await.unwrap();
-            let request = String::from_utf8_lossy(&request[..length]).into_owned();
-            let response = response.replace("<path>", request.split(' ').nth(1).unwrap());
-            while stream.write_all(response.as_bytes()).await.is_ok() && endless {}
-        }
-    };
-    tokio::select! {
-        result = fetch(&target) => result,
-        () = serve => unreachable!(),
+const PAGE: &str = "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 4\r\n\r\na 1\n";
+
+struct Server {
+    listener: TcpListener,
+    target: Target,
+}
+
+impl Server {
+    async fn new() -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let target = Target {
+            scheme: Scheme::Http,
+            ip: address.ip(),
+            port: address.port(),
+            path: "/metrics".into(),
+        };
+        Self { listener, target }
     }
+
+    /// Fetches while `respond` maps each request to its response. One that ends in `...` never ends.
+    async fn fetch(
+        &self,
+        monitored: &Monitored,
+        token: &Token,
+        respond: impl Fn(&str) -> String,
+    ) -> Result<Response, FetchError> {
+        let serve = async {
+            loop {
+                let (mut stream, _) = self.listener.accept().await.unwrap();
+                let mut request = vec![0; 4096];
+                let length = stream.read(&mut request).await.unwrap();
+                let response = respond(&String::from_utf8_lossy(&request[..length]));
+                _ = stream.write_all(response.as_bytes()).await;
+                let more = vec![b'a'; 1 << 16];
+                while response.ends_with("...") && stream.write_all(&more).await.is_ok() {}
+            }
+        };
+        tokio::select! {
+            result = fetch(&self.target, monitored, token) => result,
+            () = serve => unreachable!(),
+        }
+    }
+}
+
+async fn fetch_from(monitored: &Monitored, response: &str) -> Result<Response, FetchError> {
+    let (server, token) = (Server::new().await, Token::default());
+    server.fetch(monitored, &token, |_| response.into()).await
 }
 
 #[tokio::test]
 async fn responses_are_read_or_rejected() {
-    let fetched = fetch_from(
-        "HTTP/1.1 200 OK\r\ncontent-type: text/plain\r\ncontent-length: 4\r\n\r\na 1\n",
-        false,
-    )
-    .await
-    .unwrap();
-    assert_eq!(
+    let mut monitored = Monitored::default();
+    let fetched = fetch_from(&monitored, PAGE).await.unwrap();
+    assert_eq!(fetched.content_type.as_deref(), Some("text/plain"));
+    assert_eq!(&fetched.body[..], b"a 1\n");
+    assert!(fetched.is_complete && !fetched.is_gzip);
+    let unframed = "HTTP/1.0 200 OK\r\ncontent-encoding: gzip\r\n\r\nx";
+    let fetched = fetch_from(&monitored, unframed).await.unwrap();
+    assert!(!fetched.is_complete && fetched.is_gzip);
+    let moved = "HTTP/1.1 302 Found\r\nlocation: again\r\n\r\n";
+    for (response, refuses_redirects, expected) in [
+        (moved, false, "stopped after 10 redirects"),
+        (moved, true, "server returned HTTP status 302 Found"),
         (
-            fetched.content_type.as_deref(),
-            &fetched.body[..],
-            fetched.is_complete
-        ),
-        (Some("text/plain"), &b"a 1\n"[..], true)
-    );
-    let fetched = fetch_from("HTTP/1.0 200 OK\r\n\r\na 1", false)
-        .await
-        .unwrap();
-    assert!(!fetched.is_complete);
-    for (response, endless, expected) in [
-        (
-            "HTTP/1.1 404 Not Found\r\ncontent-length: 0\r\n\r\n",
+            "HTTP/1.1 302 Found\r\nlocation: //127.0.0.2/\r\n\r\n",
             false,
-            "server returned HTTP status 404 Not Found",
+            "a redirect to \"//127.0.0.2/\" is not followed",
         ),
-        (
-            "HTTP/1.1 302 Found\r\nlocation: http://192.0.2.1/metrics\r\n\r\n",
-            false,
-            "a redirect to \"http://192.0.2.1/metrics\" is not followed",
-        ),
-        (
-            "HTTP/1.1 302 Found\r\nlocation: //192.0.2.1/\r\n\r\n",
-            false,
-            "a redirect to \"//192.0.2.1/\" is not followed",
-        ),
-        (
-            "HTTP/1.1 302 Found\r\nlocation: <path>/\r\n\r\n",
-            false,
-            "more than 3 redirects",
-        ),
-        (
-            "HTTP/1.1 200 OK\r\ncontent-encoding: gzip\r\ncontent-length: 1\r\n\r\nx",
-            false,
-            "the response has the Content-Encoding gzip, which was not requested",
-        ),
-        (
-            "HTTP/1.1 200 OK\r\n\r\n aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa",
-            true,
-            "more than 4 MiB",
-        ),
+        ("HTTP/1.1 200 OK\r\n\r\n...", false, "more than 16 MiB"),
     ] {
-        let error = fetch_from(response, endless).await.map(|_| ()).unwrap_err();
+        monitored.refuses_redirects = refuses_redirects;
+        let error = fetch_from(&monitored, response).await.err().unwrap();
         assert_eq!(error.to_string(), expected);
     }
 }
 
-#[tokio::test(start_paused = true)]
-async fn one_byte_a_second_times_out() {
-    let (client, mut server) = tokio::io::duplex(4096);
-    let target = Target {
+#[test]
+fn redirects_stay_at_the_pods_address() {
+    let from = Target {
         scheme: Scheme::Http,
-        ip: "127.0.0.1".parse().unwrap(),
-        port: 1,
-        path: "/".into(),
+        ip: "10.0.0.9".parse().unwrap(),
+        port: 8080,
+        path: "/a/b?c".into(),
     };
-    let slow = async {
-        server.read_exact(&mut [0; 16]).await.unwrap();
-        server.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
-        while server.write_all(b"a").await.is_ok() {
-            tokio::time::sleep(Duration::from_secs(1)).await;
-        }
+    for (location, expected) in [
+        ("d?e#f", Some("http://10.0.0.9:8080/a/d?e")),
+        ("../d", Some("http://10.0.0.9:8080/d")),
+        ("https://10.0.0.9/d", Some("https://10.0.0.9:443/d")),
+        ("http://10.0.0.9@10.0.0.8/", None),
+        ("//10.0.0.8:8080/", None),
+        ("http://example.com/", None),
+        ("ftp://10.0.0.9/", None),
+    ] {
+        let found = redirect(&from, location).map(|target| target.url());
+        assert_eq!(found.as_deref(), expected, "{location}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_silent_pod_times_out() {
+    let server = Server::new().await;
+    for (timeout_ms, expected) in [(0, "10s"), (20_000, "20s"), (u32::MAX, "30s")] {
+        let monitored = Monitored {
+            timeout_ms,
+            ..Monitored::default()
+        };
+        let error = fetch(&server.target, &monitored, &Token::default())
+            .await
+            .err();
+        let expected = format!("no complete response within {expected}");
+        assert_eq!(error.unwrap().to_string(), expected);
+    }
+}
+
+#[tokio::test]
+async fn a_token_is_kept_until_the_pod_refuses_it() {
+    let (server, token) = (Server::new().await, Token::default());
+    let token_request = Some(TokenRequest {
+        address: server.target.authority(),
+        url: "http://login.shop.svc/token".into(),
+        ..TokenRequest::default()
+    });
+    let monitored = Monitored {
+        credentials: Some(Credentials {
+            token_request,
+            ..Credentials::default()
+        }),
+        ..Monitored::default()
     };
-    let request = tokio::time::timeout(TIMEOUT, exchange(client, &target, "/"));
-    tokio::select! {
-        outcome = request => assert!(outcome.is_err()),
-        () = slow => unreachable!(),
+    let issued = RefCell::new(String::new());
+    for (valid, succeeds, all) in [
+        ("a", true, "a"),
+        ("a", true, "a"),
+        ("b", false, "a"),
+        ("b", true, "ab"),
+    ] {
+        let respond = |request: &str| {
+            if request.starts_with("POST /token ") {
+                *issued.borrow_mut() += valid;
+                format!(
+                    "HTTP/1.0 200 OK\r\n\r\n{{\"access_token\": \"{valid}\", \"expires_in\": 600}}"
+                )
+            } else if request.contains(&format!("Authorization: Bearer {valid}\r\n")) {
+                PAGE.into()
+            } else {
+                "HTTP/1.0 401 Unauthorized\r\n\r\n".into()
+            }
+        };
+        let fetched = server.fetch(&monitored, &token, respond).await;
+        assert_eq!((fetched.is_ok(), issued.borrow().as_str()), (succeeds, all));
     }
 }

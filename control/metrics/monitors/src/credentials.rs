@@ -1,0 +1,97 @@
+//! An endpoint's credentials and TLS settings: the references in its monitor, and the values that
+//! they have at a snapshot (ADR 110).
+//!
+//! A reference has no namespace, and is only resolved in that of its monitor. Fields that name a
+//! file are not supported.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use caravel_scrape::wire::Credentials;
+
+use crate::error::MonitorError;
+use crate::fields::{Fields, Finding};
+use crate::oauth2::OAuth2;
+use crate::reference::{Namespace, Reference};
+use crate::tls::TlsSettings;
+
+pub(crate) struct Settings {
+    authorization: Option<Authorization>,
+    tls: Option<TlsSettings>,
+}
+
+enum Authorization {
+    /// The user's name and password.
+    Basic(Option<Reference>, Option<Reference>),
+    /// The header's scheme, such as `Bearer`, and its token.
+    Token(String, Reference),
+    OAuth2(Box<OAuth2>),
+}
+
+impl Settings {
+    pub fn read(endpoint: &mut Fields, findings: &mut Vec<Finding>) -> Result<Self, MonitorError> {
+        let mut all = Vec::new();
+        let mut basic = endpoint.object("basicAuth")?;
+        let user = Reference::secret(&mut basic, "username")?;
+        let password = Reference::secret(&mut basic, "password")?;
+        if user.is_some() || password.is_some() {
+            all.push(Authorization::Basic(user, password));
+        }
+        basic.finish(findings)?;
+
+        let bearer = Reference::secret(endpoint, "bearerTokenSecret")?;
+        all.extend(bearer.map(|token| Authorization::Token("Bearer".into(), token)));
+
+        let mut header = endpoint.object("authorization")?;
+        let scheme = header.text("type", "Bearer")?.trim().to_owned();
+        if scheme.eq_ignore_ascii_case("basic") || scheme.len() > 256 {
+            return Err(header.invalid("type", "must be a short word other than Basic"));
+        }
+        let token = Reference::secret(&mut header, "credentials")?;
+        all.extend(token.map(|token| Authorization::Token(scheme, token)));
+        header.finish(findings)?;
+
+        let oauth2 = OAuth2::read(endpoint.object("oauth2")?, findings)?;
+        all.extend(oauth2.map(|oauth2| Authorization::OAuth2(oauth2.into())));
+        if all.len() > 1 {
+            return Err(MonitorError::field(
+                &endpoint.path,
+                "must have at most one of basicAuth, bearerTokenSecret, authorization and oauth2",
+            ));
+        }
+        Ok(Self {
+            authorization: all.pop(),
+            tls: TlsSettings::read(endpoint, findings)?,
+        })
+    }
+
+    pub fn has_references(&self) -> bool {
+        self.authorization.is_some() || self.tls.as_ref().is_some_and(TlsSettings::has_references)
+    }
+
+    pub fn resolve(&self, namespace: &dyn Namespace) -> Result<Credentials, MonitorError> {
+        let mut credentials = Credentials {
+            tls: Some(TlsSettings::resolve(self.tls.as_ref(), namespace)?),
+            ..Credentials::default()
+        };
+        match &self.authorization {
+            None => {}
+            Some(Authorization::Basic(user, password)) => {
+                let user = Reference::optional(user.as_ref(), namespace)?;
+                let password = Reference::optional(password.as_ref(), namespace)?;
+                let login = BASE64_STANDARD.encode([user, password].join(&b':'));
+                credentials.authorization = format!("Basic {login}").into();
+            }
+            Some(Authorization::Token(scheme, reference)) => {
+                let token = reference.value(namespace)?;
+                let header = [scheme.as_bytes(), token.trim_ascii()].join(&b' ');
+                if header.iter().any(u8::is_ascii_control) {
+                    return Err(reference.invalid("the value has a control character"));
+                }
+                credentials.authorization = header;
+            }
+            Some(Authorization::OAuth2(oauth2)) => {
+                credentials.token_request = Some(oauth2.resolve(namespace)?);
+            }
+        }
+        Ok(credentials)
+    }
+}

@@ -1,0 +1,96 @@
+//! Finds the ports of a pod that an endpoint selects, as Prometheus' service discovery and the
+//! operator's first relabelings do.
+
+use k8s_openapi::api::core::v1::{Container, ContainerPort, Pod, Service, ServicePort};
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+
+pub(crate) enum Port {
+    OfService(String),
+    OfContainer(IntOrString),
+    /// Every port. Relabelings usually select one.
+    Any,
+}
+
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Located<'a> {
+    /// 0 for a container that declares no port.
+    pub number: i32,
+    pub service_port: Option<&'a ServicePort>,
+    pub container: Option<&'a Container>,
+    pub container_port: Option<&'a ContainerPort>,
+}
+
+pub(crate) fn locate<'a>(
+    port: &Port,
+    service: Option<&'a Service>,
+    pod: &'a Pod,
+) -> Vec<Located<'a>> {
+    let spec = service.and_then(|service| service.spec.as_ref());
+    let served = spec
+        .into_iter()
+        .flat_map(|spec| spec.ports.iter().flatten());
+    let served = served.filter(|served| match port {
+        Port::OfService(name) => served.name.as_ref() == Some(name),
+        Port::OfContainer(_) | Port::Any => true,
+    });
+    let mut all = Vec::from_iter(served.filter_map(|served| behind(served, pod)));
+    if matches!(port, Port::OfService(_)) {
+        return all;
+    }
+    let is_served = |port: &Located<'_>| all.iter().any(|served| served.number == port.number);
+    let others = Vec::from_iter(declared(pod).filter(|port| !is_served(port)));
+    all.extend(others);
+    if let Port::OfContainer(wanted) = port {
+        all.retain(|port| is_declared_as(port, wanted));
+    } else if service.is_none() {
+        let portless = containers(pod).filter(|one| one.ports.iter().flatten().next().is_none());
+        all.extend(portless.map(|container| Located {
+            container: Some(container),
+            ..Located::default()
+        }));
+    }
+    all
+}
+
+/// The port of a pod that a Service's port routes to. The pod need not declare it.
+pub(crate) fn behind<'a>(served: &'a ServicePort, pod: &'a Pod) -> Option<Located<'a>> {
+    let wanted = served.target_port.clone();
+    let wanted = wanted.unwrap_or(IntOrString::Int(served.port));
+    let port = match (
+        declared(pod).find(|port| is_declared_as(port, &wanted)),
+        &wanted,
+    ) {
+        (Some(port), _) => port,
+        (None, &IntOrString::Int(number)) => Located {
+            number,
+            ..Located::default()
+        },
+        (None, IntOrString::String(_)) => return None,
+    };
+    Some(Located {
+        service_port: Some(served),
+        ..port
+    })
+}
+
+pub(crate) fn declared(pod: &Pod) -> impl Iterator<Item = Located<'_>> {
+    containers(pod).flat_map(|container| {
+        container.ports.iter().flatten().map(move |port| Located {
+            number: port.container_port,
+            service_port: None,
+            container: Some(container),
+            container_port: Some(port),
+        })
+    })
+}
+
+fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
+    pod.spec.iter().flat_map(caravel_pod::spec::long_running)
+}
+
+fn is_declared_as(port: &Located<'_>, wanted: &IntOrString) -> bool {
+    port.container_port.is_some_and(|port| match wanted {
+        IntOrString::Int(number) => port.container_port == *number,
+        IntOrString::String(name) => port.name.as_ref() == Some(name),
+    })
+}

@@ -1,0 +1,102 @@
+//! A monitor's reference to a key of a Secret or a ConfigMap in its own namespace.
+
+use std::net::SocketAddr;
+
+use k8s_openapi::api::core::v1::Pod;
+use serde::Deserialize;
+
+use crate::error::{Cause, MonitorError};
+use crate::fields::Fields;
+
+/// The size limit of a value, which is sent to a node with each of its targets.
+const MAX_VALUE_BYTES: usize = 64 << 10;
+
+/// The objects of one monitor's namespace.
+pub(crate) trait Namespace {
+    fn name(&self) -> &str;
+
+    /// Returns `None` if the object or its key does not exist.
+    fn value(&self, source: Source, name: &str, key: &str) -> Result<Option<Vec<u8>>, Cause>;
+
+    /// Returns the address of a ready pod behind a port of a Service.
+    fn backend(&self, service: &str, port: u16) -> Result<Option<SocketAddr>, Cause>;
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Secret,
+    ConfigMap,
+}
+
+pub(crate) struct Reference {
+    /// `spec.endpoints[0].basicAuth.password`
+    field: String,
+    source: Source,
+    selector: KeySelector,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct KeySelector {
+    name: String,
+    key: String,
+}
+
+impl Reference {
+    pub fn secret(fields: &mut Fields, name: &str) -> Result<Option<Self>, MonitorError> {
+        Self::read(fields, name, Source::Secret)
+    }
+
+    pub fn secret_or_config_map(
+        fields: &mut Fields,
+        name: &str,
+    ) -> Result<Option<Self>, MonitorError> {
+        let mut either = fields.object(name)?;
+        let secret = Self::secret(&mut either, "secret")?;
+        let config_map = Self::read(&mut either, "configMap", Source::ConfigMap)?;
+        if secret.is_some() && config_map.is_some() {
+            return Err(fields.invalid(name, "must not have both secret and configMap"));
+        }
+        Ok(secret.or(config_map))
+    }
+
+    fn read(fields: &mut Fields, name: &str, source: Source) -> Result<Option<Self>, MonitorError> {
+        let selector: KeySelector = fields.take(name)?;
+        Ok((!selector.name.is_empty()).then(|| Self {
+            field: format!("{}.{name}", fields.path),
+            source,
+            selector,
+        }))
+    }
+
+    pub fn value(&self, namespace: &dyn Namespace) -> Result<Vec<u8>, MonitorError> {
+        let KeySelector { name, key } = &self.selector;
+        match namespace.value(self.source, name, key) {
+            Ok(Some(value)) if value.len() <= MAX_VALUE_BYTES => Ok(value),
+            Ok(Some(_)) => Err(self.invalid(format!("longer than {MAX_VALUE_BYTES} bytes"))),
+            Ok(None) => Err(self.invalid(format!(
+                "the namespace has no {:?} {name:?} with the key {key:?}",
+                self.source
+            ))),
+            Err(cause) => Err(self.invalid(cause)),
+        }
+    }
+
+    /// The value, which is empty if there is no reference.
+    pub fn optional(
+        reference: Option<&Self>,
+        namespace: &dyn Namespace,
+    ) -> Result<Vec<u8>, MonitorError> {
+        reference.map_or(Ok(Vec::new()), |reference| reference.value(namespace))
+    }
+
+    pub fn invalid(&self, cause: impl Into<Cause>) -> MonitorError {
+        MonitorError::field(&self.field, cause)
+    }
+}
+
+/// A node chooses the namespace and the labels of its mirror pods, so these must get no referenced value.
+pub(crate) fn is_mirror(pod: &Pod) -> bool {
+    let annotations = pod.metadata.annotations.as_ref();
+    annotations.is_some_and(|all| all.contains_key("kubernetes.io/config.mirror"))
+}

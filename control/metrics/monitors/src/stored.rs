@@ -1,0 +1,91 @@
+//! Reads the objects that monitors refer to from a snapshot, within one namespace.
+
+use std::cell::Cell;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use caravel_api::{Kind, Selector};
+use caravel_store::{Entry, Snapshot};
+use k8s_openapi::api::core::v1::{ConfigMap, Pod, Secret, Service};
+
+use crate::error::Cause;
+use crate::port;
+use crate::reference::{Namespace, Source, is_mirror};
+
+/// The most bytes of objects that the monitors of one namespace may decode in one selection.
+const MAX_BYTES: usize = 32 << 20;
+
+pub(crate) struct Stored<'a> {
+    pub snapshot: &'a Snapshot,
+    pub namespace: &'a str,
+    /// The bytes that the namespace has decoded so far.
+    pub spent: &'a Cell<usize>,
+}
+
+impl Stored<'_> {
+    fn get<K: Kind>(&self, name: &str) -> Result<Option<Arc<K>>, Cause> {
+        let key = K::resource_type().key(self.namespace, name);
+        let entry = self.snapshot.entry(&key);
+        entry.map(|entry| self.decode(&entry)).transpose()
+    }
+
+    fn decode<K: Kind>(&self, entry: &Arc<Entry>) -> Result<Arc<K>, Cause> {
+        self.spent.set(self.spent.get() + entry.json.len());
+        if self.spent.get() > MAX_BYTES {
+            let most = MAX_BYTES >> 20;
+            return Err(format!("the namespace's monitors refer to more than {most} MiB").into());
+        }
+        // The decoder's error could quote a Secret.
+        let decoded = entry.decode().ok();
+        decoded.ok_or_else(|| "the object cannot be decoded".into())
+    }
+}
+
+impl Namespace for Stored<'_> {
+    fn name(&self) -> &str {
+        self.namespace
+    }
+
+    fn value(&self, source: Source, name: &str, key: &str) -> Result<Option<Vec<u8>>, Cause> {
+        Ok(match source {
+            Source::Secret => self
+                .get::<Secret>(name)?
+                .and_then(|secret| Some(secret.data.as_ref()?.get(key)?.0.clone())),
+            Source::ConfigMap => self
+                .get::<ConfigMap>(name)?
+                .and_then(|map| Some(map.data.as_ref()?.get(key)?.clone().into_bytes())),
+        })
+    }
+
+    /// The Service's selector finds the pod, since a tenant may write any address into an EndpointSlice.
+    fn backend(&self, service: &str, port: u16) -> Result<Option<SocketAddr>, Cause> {
+        let service = self.get::<Service>(service)?;
+        let Some(spec) = service.as_ref().and_then(|service| service.spec.as_ref()) else {
+            return Ok(None);
+        };
+        let labels = spec.selector.as_ref().filter(|labels| !labels.is_empty());
+        let mut ports = spec.ports.iter().flatten();
+        let port = ports.find(|one| one.port == i32::from(port));
+        let (Some(selector), Some(port)) = (labels.map(Selector::from_map), port) else {
+            return Ok(None);
+        };
+        let pods = Pod::resource_type().prefix(Some(self.namespace));
+        for entry in self.snapshot.list(&pods) {
+            if !selector.matches(&entry.meta.labels) {
+                continue;
+            }
+            let pod = self.decode::<Pod>(entry)?;
+            let address = || {
+                let ip = pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?;
+                let number = port::behind(port, &pod)?.number;
+                Some(SocketAddr::new(ip, number.try_into().ok()?))
+            };
+            if let Some(address) =
+                address().filter(|_| caravel_pod::status::is_ready(&pod) && !is_mirror(&pod))
+            {
+                return Ok(Some(address));
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,100 @@
+//! Turns the response of a metrics endpoint into the samples that a node keeps: it is decompressed,
+//! parsed and relabeled. Limits on series count only those that the relabeling keeps.
+
+use std::borrow::Cow;
+use std::io::Read as _;
+
+use bytes::Bytes;
+use flate2::bufread::MultiGzDecoder;
+
+use crate::Samples;
+use crate::exposition::{self, BadPage, Exposed, Format};
+use crate::relabel::PageRelabeler;
+use crate::wire::Monitored;
+
+/// The size limit of a response's body, both before and after decompression.
+pub const MAX_BODY_BYTES: usize = 16 << 20;
+const MAX_SERIES: usize = 10_000;
+
+pub struct Response {
+    pub content_type: Option<String>,
+    pub body: Bytes,
+    pub is_gzip: bool,
+    /// Whether the response has a length or is chunked, so that a truncation would have been
+    /// noticed.
+    pub is_complete: bool,
+}
+
+/// The pod that has sent a response, and the monitor that selects it.
+pub struct Origin<'a> {
+    /// The values of [`crate::TARGET_LABELS`].
+    pub owner: &'a [String; 3],
+    pub has_services: bool,
+    pub monitored: Option<&'a Monitored>,
+}
+
+/// Returns the samples of a response. `is_late` is called for each series of a monitor, and aborts
+/// the work if it returns true.
+///
+/// # Errors
+/// The page is invalid, a relabeling fails, or a limit is exceeded.
+pub fn samples(
+    response: &Response,
+    origin: &Origin<'_>,
+    is_late: impl Fn() -> bool,
+) -> Result<Samples, BadPage> {
+    let body = decompressed(response)?;
+    let format = Format::of(response.content_type.as_deref());
+    // A gzip stream ends with a checksum.
+    let whole = response.is_complete || response.is_gzip;
+    let Some(monitored) = origin.monitored else {
+        if !origin.has_services {
+            return exposition::parse(format, &body, whole, MAX_SERIES);
+        }
+        // The label `service` names the Services that select the pod.
+        let mut export = |name: &str, mut labels: Exposed<'_>| {
+            exposition::export(&mut labels, "service");
+            exposition::series(name, &labels).map(Some)
+        };
+        return exposition::parse_with(format, &body, whole, MAX_SERIES, &mut export);
+    };
+    let body_limit = monitored.limits.unwrap_or_default().body_bytes;
+    if body_limit > 0 && body.len() as u64 >= body_limit {
+        return Err(BadPage(format!(
+            "bodySizeLimit exceeded: {body_limit} bytes or more"
+        )));
+    }
+    let relabeler = PageRelabeler::new(monitored, origin.owner).map_err(BadPage)?;
+    let mut relabel = |name: &str, labels: Exposed<'_>| {
+        if is_late() {
+            return Err("metricRelabelings: they take too long for this many series".to_owned());
+        }
+        relabeler.series(name, &labels)
+    };
+    let samples = exposition::parse_with(format, &body, whole, MAX_SERIES, &mut relabel)?;
+    match monitored.sample_limit {
+        limit @ 1.. if samples.len() as u64 > limit => Err(BadPage(format!(
+            "sample limit exceeded: more than {limit} series"
+        ))),
+        _ => Ok(samples),
+    }
+}
+
+fn decompressed(response: &Response) -> Result<Cow<'_, [u8]>, BadPage> {
+    if !response.is_gzip {
+        return Ok(Cow::Borrowed(&response.body[..]));
+    }
+    let mut body = Vec::new();
+    MultiGzDecoder::new(&response.body[..])
+        .take(MAX_BODY_BYTES as u64 + 1)
+        .read_to_end(&mut body)
+        .map_err(|error| BadPage(format!("cannot decompress the response: {error}")))?;
+    if body.len() > MAX_BODY_BYTES {
+        let most = MAX_BODY_BYTES >> 20;
+        return Err(BadPage(format!("more than {most} MiB once decompressed")));
+    }
+    Ok(body.into())
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,171 @@
+//! Responses with the relabelings and limits of their monitors.
+
+use std::io::Write as _;
+
+use flate2::{Compression, write::GzEncoder};
+
+use super::*;
+use crate::wire::{Limits, Relabeling};
+
+fn plain(text: &str) -> Response {
+    Response {
+        content_type: None,
+        body: text.to_owned().into(),
+        is_gzip: false,
+        is_complete: true,
+    }
+}
+
+/// Returns the sorted series with their values and without quotes, or the error.
+fn outcome(monitored: Option<&Monitored>, response: &Response) -> String {
+    let origin = Origin {
+        owner: &["shop", "n1", "web"].map(String::from),
+        has_services: true,
+        monitored,
+    };
+    match samples(response, &origin, || false) {
+        Ok(samples) => {
+            let lines = samples.iter();
+            let mut lines = Vec::from_iter(lines.map(|(name, one)| format!("{name}{}", one.value)));
+            lines.sort();
+            lines.join(" ").replace('"', "")
+        }
+        Err(BadPage(why)) => why,
+    }
+}
+
+/// A monitor with one rule: its action, source, regex, target and replacement.
+fn monitor(rule: &str) -> Monitored {
+    let word = |at| rule.split(' ').nth(at).unwrap().to_owned();
+    let relabelings = vec![Relabeling {
+        action: word(0),
+        source_labels: vec![word(1)],
+        separator: ";".into(),
+        regex: word(2),
+        target_label: word(3),
+        replacement: word(4),
+        modulus: 1000,
+    }];
+    Monitored {
+        relabelings,
+        ..Monitored::default()
+    }
+}
+
+#[test]
+fn actions() {
+    for (rule, expected) in [
+        ("keep c a - -", "x{c=a}1"),
+        ("Drop c a - -", "x{c=aB}2"),
+        ("keepequal c - c -", "x{c=a}1 x{c=aB}2"),
+        ("dropequal c - c -", ""),
+        ("replace c a(.) __name__ y_$1", "x{c=a}1 y_B{c=aB}2"),
+        ("replace pod (.*) p $1", "x{c=a,p=web}1 x{c=aB,p=web}2"),
+        ("replace c a(.) __name__ y{$1}+z", "x{c=a}1 y_B__z{c=aB}2"),
+        ("replace c a(.*) ${1} v", "x{B=v,c=aB}2 x{c=a}1"),
+        ("lowercase c - c -", "x{c=a}1 x{c=ab}2"),
+        ("uppercase c - c -", "x{c=A}1 x{c=AB}2"),
+        ("labelmap - c - d.e", "x{c=a,d_e=a}1 x{c=aB,d_e=aB}2"),
+        ("labelkeep - c|__name__ - -", "x{c=a}1 x{c=aB}2"),
+        ("labeldrop - c - -", "x1"),
+        // The last 8 bytes of the MD5 sum of "web" are 0xc2c984033e06189d.
+        ("hashmod pod - c -", "x{c=669}1"),
+        (
+            "labelmap - c - pod",
+            "line 1: metricRelabelings: changing the label pod is not supported",
+        ),
+        ("shuffle c - d -", "action: \"shuffle\" is not supported"),
+    ] {
+        let page = plain("x{c=\"a\"} 1\nx{c=\"aB\"} 2\n");
+        assert_eq!(outcome(Some(&monitor(rule)), &page), expected, "{rule}");
+    }
+}
+
+#[test]
+fn conflicts_with_the_labels_of_the_target() {
+    let mut monitored = Monitored {
+        labels: [("job".into(), "j".into())].into(),
+        ..Monitored::default()
+    };
+    let page = plain("x{job=\"own\"} 1\ny{job=\"\"} 2\n");
+    let exported = "x{exported_job=own,job=j}1 y{job=j}2";
+    assert_eq!(outcome(Some(&monitored), &page), exported);
+    monitored.honor_labels = true;
+    assert_eq!(outcome(Some(&monitored), &page), "x{job=own}1 y2");
+    assert_eq!(
+        outcome(None, &plain("x{service=\"a\",exported_service=\"b\"} 1\n")),
+        "x{exported_exported_service=a,exported_service=b}1"
+    );
+}
+
+#[test]
+fn limits_count_what_is_kept() {
+    let many = String::from_iter((0..=MAX_SERIES).map(|at| format!("noise{{n=\"{at}\"}} 1\n")));
+    let long = "v".repeat(20_000);
+    let page = plain(&format!("{many}noise{{n=\"{long}\"}} 1\nx 1\n"));
+    let mut monitored = monitor("keep __name__ x - -");
+    monitored.sample_limit = 1;
+    assert_eq!(outcome(Some(&monitored), &page), "x1");
+    assert!(outcome(None, &page).ends_with("more than 10000 series"));
+    let two = plain("x 1\nx{a=\"b\"} 1\n");
+    assert!(outcome(Some(&monitored), &two).starts_with("sample limit exceeded"));
+
+    let page = plain("x{long_label=\"value\"} 1\n");
+    for ([labels, name_length, value_length, body_bytes], expected) in [
+        ([4, 10, 5, 25], "x{long_label=value}1"),
+        ([3, 0, 0, 0], "line 1: labelLimit exceeded: x has 4"),
+        ([0, 9, 0, 0], "line 1: labelNameLengthLimit exceeded"),
+        ([0, 0, 4, 0], "line 1: labelValueLengthLimit exceeded"),
+        ([0, 0, 0, 24], "bodySizeLimit exceeded"),
+    ] {
+        monitored.limits = Some(Limits {
+            labels,
+            name_length,
+            value_length,
+            body_bytes,
+        });
+        let found = outcome(Some(&monitored), &page);
+        assert!(found.starts_with(expected), "{found}");
+    }
+}
+
+#[test]
+fn slow_relabeling_is_aborted() {
+    let origin = Origin {
+        owner: &Default::default(),
+        has_services: false,
+        monitored: Some(&Monitored::default()),
+    };
+    let BadPage(why) = samples(&plain("x 1\n"), &origin, || true).unwrap_err();
+    assert!(why.contains("too long"), "{why}");
+}
+
+#[test]
+fn decompression_is_bounded() {
+    let gzip = |bytes: &[u8]| {
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
+        encoder.write_all(bytes).unwrap();
+        encoder.finish().unwrap()
+    };
+    let two_members = [gzip(b"x 1\n"), gzip(b"y 2")].concat();
+    for (body, expected) in [
+        (two_members.clone(), "x1 y2"),
+        (
+            two_members[..two_members.len() - 3].to_vec(),
+            "cannot decompress",
+        ),
+        (
+            gzip(&vec![b'\n'; 1 << 20]).repeat(1000),
+            "more than 16 MiB once decompressed",
+        ),
+    ] {
+        let response = Response {
+            body: body.into(),
+            is_gzip: true,
+            is_complete: false,
+            content_type: None,
+        };
+        let found = outcome(None, &response);
+        assert!(found.starts_with(expected), "{found}");
+    }
+}

@@ -1,0 +1,109 @@
+//! Rewrites a regular expression in Go's syntax, which Prometheus uses, for the crate `regex`.
+//!
+//! In Go, `\d`, `\s`, `\w` and `\b` concern only ASCII, `\Q...\E` quotes text, a brace that begins
+//! no repetition is literal, and classes have neither nesting nor set operations.
+
+pub(super) fn translate(mut rest: &str) -> String {
+    let (mut out, mut in_class) = (String::new(), false);
+    while let Some(character) = rest.chars().next() {
+        let after = &rest[character.len_utf8()..];
+        // The number of bytes that are copied unchanged, beginning with `character`.
+        let length = match character {
+            '\\' => {
+                rest = escape(after, &mut out);
+                continue;
+            }
+            '[' if !in_class => {
+                in_class = true;
+                let inner = after.strip_prefix('^').unwrap_or(after);
+                rest.len() - inner.strip_prefix(']').unwrap_or(inner).len()
+            }
+            '[' if after.starts_with(':') && after.contains(":]") => {
+                after.find(":]").unwrap_or_default() + 3
+            }
+            ']' => {
+                in_class = false;
+                1
+            }
+            '[' | '&' | '~' if in_class => {
+                out.push('\\');
+                1
+            }
+            '{' if !begins_repetition(after) => {
+                out.push('\\');
+                1
+            }
+            _ => character.len_utf8(),
+        };
+        out += &rest[..length];
+        rest = &rest[length..];
+    }
+    out
+}
+
+/// Translates the escape that follows a backslash, and returns the text after it.
+fn escape<'a>(text: &'a str, out: &mut String) -> &'a str {
+    let (name, after) = text.split_at(text.chars().next().map_or(0, char::len_utf8));
+    *out += match name {
+        "d" => "[0-9]",
+        "D" => "[^0-9]",
+        "s" => r"[\t\n\f\r ]",
+        "S" => r"[^\t\n\f\r ]",
+        "w" => "[0-9A-Za-z_]",
+        "W" => "[^0-9A-Za-z_]",
+        "b" => r"(?-u:\b)",
+        "<" | ">" => name,
+        "Q" => {
+            let (quoted, after) = after.split_once(r"\E").unwrap_or((after, ""));
+            *out += &regex::escape(quoted);
+            return after;
+        }
+        _ => {
+            // The braces of `\p{Greek}` and `\x{e9}` belong to the escape.
+            let has_braces = matches!(name, "p" | "P" | "x") && after.starts_with('{');
+            let end = text.find('}').filter(|_| has_braces);
+            let (whole, after) = text.split_at(end.map_or(name.len(), |end| end + 1));
+            out.extend(["\\", whole]);
+            return after;
+        }
+    };
+    after
+}
+
+/// Whether `text`, which follows a brace, begins like `2}`, `2,}` or `2,5}`.
+fn begins_repetition(text: &str) -> bool {
+    let Some((bounds, _)) = text.split_once('}') else {
+        return false;
+    };
+    let (least, most) = bounds.split_once(',').unwrap_or((bounds, ""));
+    let mut digits = least.bytes().chain(most.bytes());
+    !least.is_empty() && digits.all(|byte| byte.is_ascii_digit())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn expressions_match_as_in_go() {
+        for (expression, text, expected) in [
+            (r"\w+", "a_1", true),
+            (r"\w+", "é", false),
+            (r"\W\D\S", "é٣\u{a0}", true),
+            (r"[\w-.]+", "a-b.c", true),
+            (r"[^\d]", "7", false),
+            (r"a\bé", "aé", true),
+            (r"\Qa.b\E+", "a.bb", true),
+            (r"\Qa.b", "axb", false),
+            ("/users/{id}", "/users/{id}", true),
+            ("a{2}b{1,}c{,2}", "aabc{,2}", true),
+            ("[[a]+", "[a", true),
+            ("[]a&&b]+", "]a&b", true),
+            ("[[:digit:]x]+", "1x", true),
+            (r"\p{Greek}\x{e9}\<\\d", r"αé<\d", true),
+        ] {
+            let regex = regex::Regex::new(&format!("^(?:{})$", translate(expression))).unwrap();
+            assert_eq!(regex.is_match(text), expected, "{expression}");
+        }
+    }
+}

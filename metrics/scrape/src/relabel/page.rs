@@ -1,0 +1,99 @@
+//! Gives each series of a page the labels of its monitor, and applies the monitor's
+//! `metricRelabelings` and limits. Upstream: mutateSampleLabels and verifyLabelLimits in
+//! github.com/prometheus/prometheus/scrape/scrape.go.
+
+use super::{Labels, Relabeler, apply};
+use crate::exposition::{self, Exposed};
+use crate::wire::Monitored;
+use crate::{NAME, Series, names};
+
+/// The relabeling of one scrape's series.
+pub struct PageRelabeler<'a> {
+    monitored: &'a Monitored,
+    /// The values of [`crate::TARGET_LABELS`].
+    owner: &'a [String; 3],
+    rules: Vec<Relabeler>,
+}
+
+impl<'a> PageRelabeler<'a> {
+    /// # Errors
+    /// A rule is invalid.
+    pub fn new(monitored: &'a Monitored, owner: &'a [String; 3]) -> Result<Self, String> {
+        let rules = monitored.relabelings.iter().cloned().map(Relabeler::new);
+        Ok(Self {
+            monitored,
+            owner,
+            rules: rules.collect::<Result<_, _>>()?,
+        })
+    }
+
+    /// Returns the series to keep, or `None` if a rule drops it.
+    ///
+    /// # Errors
+    /// A rule fails, or a limit is exceeded.
+    pub fn series(&self, name: &str, own: &Exposed<'_>) -> Result<Option<Series>, String> {
+        let labels = apply(&self.rules, self.owner, self.merged(name, own));
+        let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
+            return Ok(None);
+        };
+        self.check_limits(name, &labels)?;
+        // A page is scraped once for all Services of its pod, and the server adds this label for
+        // each of them.
+        labels.retain(|label, value| label != "service" || *value != self.monitored.service);
+        let new_name = labels.remove(NAME);
+        let new_name =
+            new_name.ok_or_else(|| format!("metricRelabelings: {name} has no name left"))?;
+        let labels: Exposed<'_> = labels
+            .iter()
+            .map(|(label, value)| (label.into(), value.into()))
+            .collect();
+        exposition::series(&names::escaped(&new_name, true), &labels).map(Some)
+    }
+
+    fn merged(&self, name: &str, own: &Exposed<'_>) -> Labels {
+        let mut labels = self.monitored.labels.clone();
+        let mut conflicts = Vec::new();
+        for (label, value) in own {
+            if self.monitored.honor_labels || !labels.contains_key(&**label) {
+                labels.insert(label.to_string(), value.to_string());
+            } else if !value.is_empty() {
+                conflicts.push((label.to_string(), value.to_string()));
+            }
+        }
+        labels.retain(|_, value| !value.is_empty());
+        conflicts.sort_by_key(|(label, _)| label.len());
+        for (mut label, value) in conflicts {
+            while labels.contains_key(&label) {
+                label.insert_str(0, "exported_");
+            }
+            labels.insert(label, value);
+        }
+        labels.insert(NAME.into(), name.into());
+        labels
+    }
+
+    fn check_limits(&self, name: &str, labels: &Labels) -> Result<(), String> {
+        let limits = self.monitored.limits.unwrap_or_default();
+        // In Prometheus, a target has these two labels, but no `node`.
+        let [namespace, _, pod] = self.owner;
+        let all = || {
+            let own = labels.iter().map(|(label, value)| (label.as_str(), value));
+            own.chain([("namespace", namespace), ("pod", pod)])
+        };
+        let longest_name = all().map(|(label, _)| label.len()).max();
+        let longest_value = all().map(|(_, value)| value.len()).max();
+        for (field, limit, found) in [
+            ("labelLimit", limits.labels, Some(all().count())),
+            ("labelNameLengthLimit", limits.name_length, longest_name),
+            ("labelValueLengthLimit", limits.value_length, longest_value),
+        ] {
+            let found = found.unwrap_or_default() as u64;
+            if limit > 0 && found > limit {
+                return Err(format!(
+                    "{field} exceeded: {name} has {found}, and the limit is {limit}"
+                ));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,42 @@
+//! A series' value in one scrape, with the type that its page declares.
+
+use std::collections::HashMap;
+
+use crate::Series;
+
+/// The label by which a rule's `seriesQuery` selects a type. Prometheus 3 has it too, with the
+/// feature `type-and-unit-labels`.
+pub const TYPE: &str = "__type__";
+
+/// The samples of one scrape.
+pub type Samples = HashMap<Series, Sample>;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub struct Sample {
+    pub value: f64,
+    pub metric_type: MetricType,
+}
+
+/// The type of the family that a series belongs to. A histogram's `_count` is a `Histogram`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum MetricType {
+    #[default]
+    Unknown,
+    Counter,
+    Gauge,
+    Histogram,
+    Summary,
+}
+
+impl MetricType {
+    /// The value of the label [`TYPE`]. An unknown type has none, like all series of an older node.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Unknown => "",
+            Self::Counter => "counter",
+            Self::Gauge => "gauge",
+            Self::Histogram => "histogram",
+            Self::Summary => "summary",
+        }
+    }
+}

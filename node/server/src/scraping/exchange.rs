@@ -1,0 +1,81 @@
+//! Sends one request of a scrape to a pod, with a monitor's TLS settings. The caller sets the
+//! deadline.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use caravel_http::probe::{self, ClientError, Protocol};
+use caravel_http::{Roots, TlsError};
+use caravel_scrape::wire::Tls;
+use http::response::Parts;
+use http::{Request, Response};
+use http_body_util::{BodyExt, Full, LengthLimitError, Limited};
+use hyper::body::Incoming;
+use rustls::pki_types::{InvalidDnsNameError, ServerName};
+use tokio_rustls::TlsConnector;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ExchangeError {
+    #[error(transparent)]
+    Client(#[from] ClientError),
+    #[error("tlsConfig: {0}")]
+    Settings(#[from] TlsError),
+    #[error("tlsConfig.serverName: {0}")]
+    ServerName(#[from] InvalidDnsNameError),
+    #[error("more than {} MiB", .0 >> 20)]
+    TooLarge(usize),
+    #[error(transparent)]
+    Body(caravel_supervisor::BoxError),
+}
+
+pub(super) struct Peer<'a> {
+    pub address: SocketAddr,
+    pub https: bool,
+    pub tls: Option<&'a Tls>,
+}
+
+/// Returns the response's head, and its body of at most `most` bytes if the status is a success.
+pub(super) async fn send(
+    peer: &Peer<'_>,
+    request: Request<Full<Bytes>>,
+    most: usize,
+) -> Result<(Parts, Bytes), ExchangeError> {
+    let read = |response| read(response, most);
+    let name = match peer.tls.filter(|tls| !tls.server_name.is_empty()) {
+        Some(tls) => ServerName::try_from(tls.server_name.clone())?,
+        None => ServerName::from(peer.address.ip()),
+    };
+    let stream = probe::dial(&peer.address.to_string()).await?;
+    // If nothing is verified or presented, the probes' client serves, which has more cipher suites.
+    let needs_config = |tls: &&Tls| peer.https && !(tls.skip_verify && tls.identity.is_empty());
+    let Some(tls) = peer.tls.filter(needs_config) else {
+        let name = peer.https.then_some(name);
+        return probe::exchange(stream, name, Protocol::Http1, request, read).await;
+    };
+    let settings = caravel_http::Tls {
+        roots: if tls.ca.is_empty() {
+            Roots::System
+        } else {
+            Roots::Only(tls.ca.clone())
+        },
+        identity: Some(tls.identity.clone()).filter(|pem| !pem.is_empty()),
+        skip_verify: tls.skip_verify,
+    };
+    let config = caravel_host::blocking(|| settings.config())?;
+    let stream = TlsConnector::from(Arc::new(config)).connect(name, stream);
+    let stream = stream.await.map_err(ClientError::Tls)?;
+    probe::exchange(stream, None, Protocol::Http1, request, read).await
+}
+
+async fn read(response: Response<Incoming>, most: usize) -> Result<(Parts, Bytes), ExchangeError> {
+    let (head, body) = response.into_parts();
+    if !head.status.is_success() {
+        return Ok((head, Bytes::new()));
+    }
+    match Limited::new(body, most).collect().await {
+        Ok(body) => Ok((head, body.to_bytes())),
+        Err(error) if error.is::<LengthLimitError>() => Err(ExchangeError::TooLarge(most)),
+        Err(error) => Err(ExchangeError::Body(error)),
+    }
+}

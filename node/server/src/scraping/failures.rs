@@ -1,0 +1,88 @@
+//! Decides when a target's failed scrapes are reported as an Event. A new cause is reported at once,
+//! so that the newest Event names the present one.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// The consecutive failures after which a target counts as failing. A pod that has just started may fail once.
+const THRESHOLD: u32 = 2;
+/// The time after which the same cause is reported again.
+const REPEAT: Duration = Duration::from_secs(600);
+/// A target whose cause keeps changing gets this many Events, and then one in each [`REFILL`].
+const BURST: u32 = 6;
+const REFILL: Duration = Duration::from_secs(300);
+
+#[derive(Debug, Default)]
+pub(super) struct Failures {
+    consecutive: u32,
+    /// The cause and the time of the last Event.
+    reported: Option<(String, Instant)>,
+    /// When a whole burst is allowed again.
+    refilled: Option<Instant>,
+}
+
+impl Failures {
+    pub fn is_failing(&self) -> bool {
+        self.consecutive >= THRESHOLD
+    }
+
+    /// Records a scrape with its error message, if any, and returns whether to report that.
+    pub fn record(&mut self, error: Option<&str>, now: Instant) -> bool {
+        let Some(cause) = error.map(cause) else {
+            self.consecutive = 0;
+            return false;
+        };
+        self.consecutive = self.consecutive.saturating_add(1);
+        let is_known = |(known, at): &(String, Instant)| *known == cause && now - *at < REPEAT;
+        let refilled = self.refilled.unwrap_or(now).max(now) + REFILL;
+        if !self.is_failing()
+            || self.reported.as_ref().is_some_and(is_known)
+            || refilled > now + REFILL * BURST
+        {
+            return false;
+        }
+        (self.reported, self.refilled) = (Some((cause, now)), Some(refilled));
+        true
+    }
+}
+
+/// Removes what varies while the cause stays the same: numbers, and the quoted text of a page. An
+/// HTTP status remains by its reason phrase.
+fn cause(message: &str) -> String {
+    let unquoted = message.split('"').next().unwrap_or_default();
+    unquoted.replace(|character: char| character.is_ascii_digit(), "")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the positions of the reported scrapes, which are 15 s apart. `ok` is a success.
+    fn reported(errors: &[&str]) -> Vec<u32> {
+        let (mut failures, start) = (Failures::default(), Instant::now());
+        let scrapes = (0..).zip(errors).filter(|(at, error)| {
+            let error = Some(**error).filter(|error| *error != "ok");
+            failures.record(error, start + Duration::from_secs(15) * *at)
+        });
+        scrapes.map(|(at, _)| at).collect()
+    }
+
+    #[test]
+    fn each_new_cause_is_reported() {
+        let (refused, denied) = ("connection refused", "status 401 Unauthorized");
+        for (errors, expected) in [
+            (&[refused, "ok", refused, "ok"][..], &[][..]),
+            (&[refused, refused, refused, denied, denied], &[1, 3]),
+            (
+                &[denied, denied, "status 403 Forbidden", denied],
+                &[1, 2, 3],
+            ),
+            (&[refused, "line 9: at \"a\"", "line 10: at \"b\""], &[1]),
+            (&[denied; 43], &[1, 41]),
+            (&[refused, denied].repeat(22), &[1, 2, 3, 4, 5, 6, 21, 42]),
+        ] {
+            assert_eq!(reported(errors), expected, "{errors:?}");
+        }
+    }
+}
