@@ -7,7 +7,10 @@
 
 mod evaluate;
 mod parse;
+mod quantile;
 mod rate;
+
+use std::cmp::Ordering;
 
 use caravel_scrape::wire::Want;
 use caravel_scrape::{NAME, Selector};
@@ -29,8 +32,10 @@ pub enum Query {
     Over(Function, Selector, u64),
     Aggregate(Aggregate, Grouping, Box<Query>),
     Arithmetic(Operator, Box<Query>, Box<Query>),
-    /// `a > b`: the series of `a` for which the comparison holds.
-    Above(Box<Query>, Box<Query>),
+    /// `histogram_quantile(0.95, a)`
+    Quantile(f64, Box<Query>),
+    /// `a > b` or `a == b`: the series of `a` that compare with `b` in this way.
+    Filter(Ordering, Box<Query>, Box<Query>),
     /// `a or b`: the series of `a`, plus those of `b` whose labels match none in `a`.
     Or(Box<Query>, Box<Query>),
 }
@@ -133,10 +138,10 @@ impl Query {
         match self {
             Self::Number(_) | Self::Series(_) => 0,
             Self::Over(_, _, range) => *range,
-            Self::Aggregate(_, _, of) => of.range_ms(),
-            Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
-                left.range_ms().max(right.range_ms())
-            }
+            Self::Aggregate(_, _, of) | Self::Quantile(_, of) => of.range_ms(),
+            Self::Arithmetic(_, left, right)
+            | Self::Filter(_, left, right)
+            | Self::Or(left, right) => left.range_ms().max(right.range_ms()),
         }
     }
 
@@ -152,10 +157,10 @@ impl Query {
             Self::Aggregate(_, Grouping::By(labels), of) => {
                 labels.iter().any(|by| by == label) || of.groups_by(label)
             }
-            Self::Aggregate(_, _, of) => of.groups_by(label),
-            Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
-                left.groups_by(label) || right.groups_by(label)
-            }
+            Self::Aggregate(_, _, of) | Self::Quantile(_, of) => of.groups_by(label),
+            Self::Arithmetic(_, left, right)
+            | Self::Filter(_, left, right)
+            | Self::Or(left, right) => left.groups_by(label) || right.groups_by(label),
             Self::Number(_) | Self::Series(_) | Self::Over(..) => false,
         }
     }
@@ -164,8 +169,10 @@ impl Query {
         match self {
             Self::Number(_) => {}
             Self::Series(selector) | Self::Over(_, selector, _) => visit(selector),
-            Self::Aggregate(_, _, of) => of.selectors(visit),
-            Self::Arithmetic(_, left, right) | Self::Above(left, right) | Self::Or(left, right) => {
+            Self::Aggregate(_, _, of) | Self::Quantile(_, of) => of.selectors(visit),
+            Self::Arithmetic(_, left, right)
+            | Self::Filter(_, left, right)
+            | Self::Or(left, right) => {
                 left.selectors(visit);
                 right.selectors(visit);
             }

@@ -71,7 +71,8 @@ impl Rules {
     }
 
     /// Returns rules like prometheus-adapter's defaults: a series that ends in `_total` becomes a
-    /// rate, and any other keeps its value. The same applies to external metrics.
+    /// rate, and any other keeps its value. Further rules give rates and quantiles by
+    /// a series' type. The same applies to external metrics.
     pub fn defaults(source: Source) -> Self {
         // The simulation starts many servers in one process, and the regular expressions are slow to compile.
         static OF_NODES: LazyLock<Rules> = LazyLock::new(|| Rules::parse_defaults(Source::Nodes));

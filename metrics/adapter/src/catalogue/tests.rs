@@ -12,8 +12,16 @@ fn family(namespace: &str, name: &str, labels: &str) -> Family {
     }
 }
 
+/// Applies the default rules that go by names alone.
 fn by_default(families: &[Family]) -> Catalogue {
-    Catalogue::new(&Rules::defaults(Source::Nodes), families.iter())
+    let rules = Rules::defaults(Source::Nodes);
+    let by_name = |selector: &&(String, _)| selector.0.starts_with("{namespace");
+    let index = rules.selectors().iter().position(by_name).unwrap();
+    let mut families = families.to_vec();
+    for family in &mut families {
+        family.selectors = vec![index as u32];
+    }
+    Catalogue::new(&rules, families.iter())
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Gathers from the real `Windows` of two nodes, round by round.
 
-use caravel_api::Meta;
+use caravel_api::{Catalog, Meta, Selector};
 use caravel_scrape::exposition::{Format, parse};
 use caravel_scrape::{Recorded, Windows};
 
@@ -324,5 +324,60 @@ fn requests_per_second_are_those_that_arrive() {
             world.round(second * 1000);
         }
         assert_eq!(world.query(&query, 90_000), expected, "{what}");
+    }
+}
+
+#[test]
+fn the_default_rules_follow_the_types_of_a_page() {
+    let mut world = World::new();
+    for step in 0..4 {
+        let (all, fast) = (1000 + 150 * step, 1000 + 75 * step);
+        let page = format!(
+            "# TYPE hits counter\nhits {all}\nuntyped_total {all}\nplain {all}\n\
+             # TYPE seats_total gauge\nseats_total 7\n# TYPE open_count gauge\nopen_count 3\n\
+             # TYPE time histogram\ntime_bucket{{le=\"1\"}} {fast}\ntime_bucket{{le=\"2\"}} {all}\n\
+             time_bucket{{le=\"+Inf\"}} {all}\ntime_count {all}\n\
+             idle_bucket{{le=\"1\"}} 5\nidle_bucket{{le=\"+Inf\"}} 5\n\
+             # TYPE own counter\nown {all}\nown_per_second 4\n"
+        );
+        world.page(0, "shop/a", &[], 15_000 * (step + 1), &page);
+    }
+    world.round(60_000);
+    let catalogue = crate::Catalogue::of_nodes(&world.rules, &world.gathered.families, None);
+    let (kinds, everything) = (Catalog::built_in(), Selector::everything());
+    let pods = crate::resource(&kinds, "pods").unwrap();
+    for (metric, expected) in [
+        ("hits_per_second", Some("10")),
+        ("untyped_per_second", Some("10")),
+        ("time_count_per_second", Some("10")),
+        ("time_p50", Some("1")),
+        ("time_p95", Some("1.9")),
+        ("idle_p95", Some("0")),
+        ("seats_total", Some("7")),
+        ("plain_per_second", None),
+        ("seats_per_second", None),
+        ("open_count_per_second", None),
+        // These names had their meanings before types were read.
+        ("hits", Some("1450")),
+        ("time_count", Some("1450")),
+        ("seats", Some("0")),
+        ("own_per_second", Some("4")),
+    ] {
+        let custom = catalogue.custom(&kinds, pods, "shop", metric);
+        let custom = custom.map(|(entry, label)| {
+            (entry.rule).of_objects(&entry.series, &label, "shop", &["a"], &everything)
+        });
+        let external = catalogue.external("shop", metric);
+        let external =
+            external.map(|entry| entry.rule.of_namespace(&entry.series, "shop", &everything));
+        for (query, labels) in [(custom, "a"), (external, "")] {
+            let found = query.map(Result::unwrap).map(|query| {
+                world.want("shop", &query, 60_000).unwrap();
+                world.round(60_000);
+                world.query(&query, 60_000)
+            });
+            let expected = expected.map(|value| format!("{labels} {value}"));
+            assert_eq!(found, expected, "{metric}");
+        }
     }
 }

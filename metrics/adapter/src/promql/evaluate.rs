@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use caravel_scrape::{NAME, Selector, is_missing};
 
+use super::quantile::{Bucket, quantile};
 use super::rate::{Point, over};
 use super::{Aggregate, Grouping, Operator, Query};
 
@@ -84,10 +85,15 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
         Query::Arithmetic(operator, left, right) => {
             arithmetic(*operator, value(left, find), value(right, find))
         }
-        Query::Above(left, right) => {
+        Query::Quantile(fraction, of) => {
+            Value::Vector(quantiles(*fraction, samples(value(of, find))))
+        }
+        Query::Filter(ordering, left, right) => {
             let (mut left, right) = (samples(value(left, find)), value(right, find));
+            let holds =
+                |sample: &Sample, limit: &f64| sample.value.partial_cmp(limit) == Some(*ordering);
             if let Value::Number(limit) = right {
-                left.retain(|sample| sample.value > limit);
+                left.retain(|sample| holds(sample, &limit));
             } else {
                 let limits = samples(right)
                     .into_iter()
@@ -96,7 +102,7 @@ fn value<'a>(query: &Query, find: &impl Fn(&Selector) -> Vec<SelectedSeries<'a>>
                 left.retain(|sample| {
                     limits
                         .get(&nameless(sample))
-                        .is_some_and(|limit| sample.value > *limit)
+                        .is_some_and(|limit| holds(sample, limit))
                 });
             }
             Value::Vector(left)
@@ -122,6 +128,25 @@ fn nameless(sample: &Sample) -> Labels {
     let mut labels = sample.labels.clone();
     labels.remove(NAME);
     labels
+}
+
+/// Computes a quantile of each histogram. A series without a number as its `le` is no bucket.
+fn quantiles(fraction: f64, samples: Vec<Sample>) -> Vec<Sample> {
+    let mut histograms: BTreeMap<Labels, (Vec<Bucket>, u64)> = BTreeMap::new();
+    for mut sample in samples {
+        sample.labels.remove(NAME);
+        if let Some(Ok(bound)) = sample.labels.remove("le").map(|bound| bound.parse::<f64>()) {
+            let (buckets, age_ms) = histograms.entry(sample.labels).or_default();
+            buckets.push((bound, sample.value));
+            *age_ms = sample.age_ms.max(*age_ms);
+        }
+    }
+    let result = |(labels, (buckets, age_ms))| Sample {
+        labels,
+        value: quantile(fraction, buckets),
+        age_ms,
+    };
+    histograms.into_iter().map(result).collect()
 }
 
 fn aggregate(how: Aggregate, grouping: &Grouping, samples: Vec<Sample>) -> Vec<Sample> {

@@ -3,6 +3,8 @@
 //! The crate `promql-parser` is not used: it has no limit on nesting, and its parser generator
 //! would be compiled twice, for a grammar that is mostly rejected here.
 
+use std::cmp::Ordering;
+
 use caravel_scrape::{Matcher, NAME, Operator as Match, Selector};
 
 use super::{Aggregate, BadQuery, Function, Grouping, Operator, Query};
@@ -14,6 +16,7 @@ const DEEPEST: usize = 32;
 const MOST_OPERANDS: usize = 256;
 /// The longest range: nodes keep at most ten minutes of samples.
 const MAX_RANGE_MS: u64 = 600_000;
+const QUANTILE: &str = "histogram_quantile";
 
 pub(super) fn query(text: &str) -> Result<Query, BadQuery> {
     let mut parser = Parser {
@@ -69,11 +72,12 @@ impl<'a> Parser<'a> {
         Ok(left)
     }
 
-    /// `a > b`
+    /// `a > b` or `a == b`
     fn comparison(&mut self) -> Result<Query, BadQuery> {
         let mut left = self.sum()?;
-        while self.consume(">") {
-            left = Query::Above(vector(left, ">")?, self.sum()?.into());
+        let operators = [(">", Ordering::Greater), ("==", Ordering::Equal)];
+        while let Some((text, ordering)) = operators.iter().find(|(text, _)| self.consume(text)) {
+            left = Query::Filter(*ordering, vector(left, text)?, self.sum()?.into());
         }
         Ok(left)
     }
@@ -138,11 +142,15 @@ impl<'a> Parser<'a> {
         if !called {
             return self.series(Some(name));
         }
+        if name == QUANTILE {
+            return self.quantile();
+        }
         let known = Function::NAMES.iter().find(|(known, _)| *known == name);
         let (_, function) = known.ok_or_else(|| {
             let (functions, aggregates) = (Function::NAMES, Aggregate::NAMES);
             let functions = functions.iter().map(|(name, _)| *name);
             let known: Vec<_> = functions
+                .chain([QUANTILE])
                 .chain(aggregates.iter().map(|(name, _)| *name))
                 .collect();
             BadQuery(format!(
@@ -159,6 +167,17 @@ impl<'a> Parser<'a> {
         self.reject_modifiers()?;
         self.require(")")?;
         Ok(Query::Over(*function, selector, range))
+    }
+
+    /// Parses the arguments of `histogram_quantile`.
+    fn quantile(&mut self) -> Result<Query, BadQuery> {
+        self.require("(")?;
+        let fraction = self.number();
+        let fraction = fraction.ok_or_else(|| self.expected_error("a number"))?;
+        self.require(",")?;
+        let buckets = vector(self.union()?, QUANTILE)?;
+        self.require(")")?;
+        Ok(Query::Quantile(fraction, buckets))
     }
 
     /// Parses what follows an aggregation's name: `by (a, b) (...)` or `(...) by (a, b)`.
@@ -398,7 +417,7 @@ impl<'a> Parser<'a> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(self.expected_error("the end, or one of + - * / > or"))
+            Err(self.expected_error("the end, or one of + - * / > == or"))
         }
     }
 
@@ -441,8 +460,13 @@ mod tests {
                 "! nodes keep 10m of every series, which is less than 1h",
             ),
             (
-                "histogram_quantile(0.9, a)",
-                "! histogram_quantile is not supported, only rate, irate, increase, avg_over_time, max_over_time, min_over_time, sum_over_time, sum, avg, max, min, count",
+                "delta(a[1m])",
+                "! delta is not supported, only rate, irate, increase, avg_over_time, max_over_time, min_over_time, sum_over_time, histogram_quantile, sum, avg, max, min, count",
+            ),
+            ("histogram_quantile(0.9, rate(a[1m]))", " a 60000 pod=false"),
+            (
+                "histogram_quantile(a, b)",
+                "! expected a number at \"a, b)\"",
             ),
             ("a offset 5m", "! offset and @ are not supported"),
             (
@@ -457,7 +481,7 @@ mod tests {
             ("sum(a", "! expected ), not the end"),
             (
                 "a < 1",
-                "! expected the end, or one of + - * / > or at \"< 1\"",
+                "! expected the end, or one of + - * / > == or at \"< 1\"",
             ),
             ("a > b + 1 or orders", " a,  b,  orders 0 pod=false"),
             ("a or 1", "! or needs series, not a number"),

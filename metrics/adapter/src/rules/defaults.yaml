@@ -65,6 +65,35 @@ rules:
   resources: {template: '<<.Resource>>'}
   name: {matches: '^(.*)_seconds_total$'}
   metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+# The rest are Caravel's own, and follow the type that a page declares. A series without a type is judged by its name.
+- seriesQuery: '{__type__="counter",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  name: {matches: '^(.+?)(?:_total)?$', as: '${1}_per_second'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+- seriesQuery: '{__type__=~"histogram|summary|",__name__=~".+_(total|count|sum|bucket)",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  name: {matches: '^(.+?)(?:_total)?$', as: '${1}_per_second'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>)'
+- seriesQuery: '{__type__="gauge",__name__=~".+_total",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  metricsQuery: 'sum(<<.Series>>{<<.LabelMatchers>>}) by (<<.GroupBy>>)'
+# A histogram without observations has the quantile 0, not NaN, so that an idle workload can scale in.
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p50'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) == 0 or histogram_quantile(0.5, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le, <<.GroupBy>>))'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p90'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) == 0 or histogram_quantile(0.9, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le, <<.GroupBy>>))'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p95'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) == 0 or histogram_quantile(0.95, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le, <<.GroupBy>>))'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {template: '<<.Resource>>'}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p99'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (<<.GroupBy>>) == 0 or histogram_quantile(0.99, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le, <<.GroupBy>>))'
 
 # prometheus-adapter has none of these by itself: one value, of the asking namespace's series.
 externalRules:
@@ -80,3 +109,30 @@ externalRules:
   resources: {overrides: {namespace: {resource: namespace}}}
   name: {matches: '^(.*)_seconds_total$'}
   metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>]))'
+- seriesQuery: '{__type__="counter",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.+?)(?:_total)?$', as: '${1}_per_second'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>]))'
+- seriesQuery: '{__type__=~"histogram|summary|",__name__=~".+_(total|count|sum|bucket)",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.+?)(?:_total)?$', as: '${1}_per_second'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>]))'
+- seriesQuery: '{__type__="gauge",__name__=~".+_total",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  metricsQuery: 'sum(<<.Series>>{<<.LabelMatchers>>})'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p50'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) == 0 or histogram_quantile(0.5, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le))'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p90'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) == 0 or histogram_quantile(0.9, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le))'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p95'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) == 0 or histogram_quantile(0.95, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le))'
+- seriesQuery: '{__type__=~"histogram|",__name__=~".+_bucket",le!="",namespace!=""}'
+  resources: {overrides: {namespace: {resource: namespace}}}
+  name: {matches: '^(.+)_bucket$', as: '${1}_p99'}
+  metricsQuery: 'sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) == 0 or histogram_quantile(0.99, sum(rate(<<.Series>>{<<.LabelMatchers>>}[<rate>])) by (le))'

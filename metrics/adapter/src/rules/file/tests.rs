@@ -68,7 +68,7 @@ fn the_walkthrough_of_prometheus_adapter() {
 fn the_defaults() {
     for source in [Source::Nodes, Source::Prometheus] {
         let rules = Rules::defaults(source);
-        assert_eq!(rules.selectors().len(), 5);
+        assert_eq!(rules.selectors().len(), 9);
         let metric = |series: &str| {
             let found = rules.custom.iter().filter(|rule| {
                 rule.series.1.matches(|label| match label {
@@ -159,7 +159,7 @@ resourceRules: {cpu: {containerLabel: container}, window: 5m}
 
 #[test]
 fn an_empty_file_means_the_defaults() {
-    for (text, rules) in [("", 9), ("---\n# none yet\n", 9), ("rules: []\n", 0)] {
+    for (text, rules) in [("", 16), ("---\n# none yet\n", 16), ("rules: []\n", 0)] {
         assert_eq!(
             Rules::parse(text, Source::Nodes).unwrap().custom.len(),
             rules,
