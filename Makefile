@@ -46,7 +46,7 @@ help:
 	@echo "make bench  speed beside a peer measured in the same run"
 	@echo "make chaos  every fault under load, at length; ARGS='--kills 1000' for more"
 	@echo "make soak   churn with kills and reboots for MINUTES=60; fails if anything leaks. YEARS=10 instead moves the daemons' clocks"
-	@echo "make twin   the same scenarios on Caravel and on Kubernetes, compared; ONLY='job-*', 'kubelet-*' or 'writes-*', SEEDS=10 of each family from SEED=N, PROGRAM=FILE"
+	@echo "make twin   the same scenarios on Caravel and on Kubernetes, compared; ONLY='job-*', 'kubelet-*', 'scrape-*' or 'writes-*', SEEDS=10 of each family from SEED=N, PROGRAM=FILE"
 	@echo "make differential  the same requests through the Ingress proxy and nginx, compared; ONLY='path/*', SEEDS=20 from SEED=N, PROGRAM=FILE"
 	@echo "make vm     install, upgrade, systemd, NFS, quotas and AppArmor in a virtual machine; ONLY=nfs for one scenario, ARCH=arm64, PROGRAM=FILE; more in deploy/vm/run"
 	@echo "make build  the release program: $(CARAVEL)"
@@ -164,7 +164,7 @@ endif
 
 # Sequences of writes stop the controllers with a test hook, so they use the debug program that `make test` builds.
 TWIN_WRITES = $(filter writes-%,$(ONLY))
-twin: $(if $(PROGRAM),,$(if $(TWIN_WRITES),deps,build)) $(if $(filter kubelet-%,$(ONLY)),images)
+twin: $(if $(PROGRAM),,$(if $(TWIN_WRITES),deps,build)) $(if $(filter kubelet-% scrape-%,$(ONLY)),images)
 	$(if $(PROGRAM),,$(if $(TWIN_WRITES),cargo build $(TEST_BUILD) --bin caravel))
 	@set -f; CARAVEL=$(abspath $(or $(PROGRAM),$(if $(TWIN_WRITES),$(TARGET)/debug/caravel,$(CARAVEL)))) tests/twin/run --seeds $(or $(SEEDS),10) --first-seed $$(tests/seed) $(ARGS) $(ONLY)
 

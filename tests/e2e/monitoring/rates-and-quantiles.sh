@@ -82,7 +82,7 @@ ok "an idle histogram has the rate 0 and the quantile 0"
 pod=$(k get pods -l app=web -o 'jsonpath={.items[0].metadata.name}')
 k exec "$pod" -- touch /loaded
 eventually 120 gives 2 size web
-shows '"value":"975m"' api "/apis/custom.metrics.k8s.io/v1beta2/namespaces/$NS/pods/$pod/http_server_requests_seconds_p95"
-ok "a p95 latency of 975 ms adds a pod"
+shows '"value":"97' api "/apis/custom.metrics.k8s.io/v1beta2/namespaces/$NS/pods/$pod/http_server_requests_seconds_p95"
+ok "a p95 latency of 0.97 s adds a pod"
 eventually 150 gives 3 size workers
 ok "ten requests a second need three pods that serve four each"

@@ -1,0 +1,1 @@
+"""Serves the same pages and monitors to Prometheus and to Caravel, and compares the series."""
