@@ -1,9 +1,9 @@
-# Need recording-rules.yml. Each alert has a case in rules-test.yml.
+# Need recording-rules.yml. Each alert has a case in rules-test.yml that shows it firing and not firing.
 groups:
 - name: caravel-alerts
   rules:
   - alert: TargetDown
-    expr: up == 0
+    expr: min without (metrics_path) (up) == 0 # A node has four targets.
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "{{ $labels.job }} on {{ $labels.instance }} cannot be scraped."}
@@ -37,6 +37,11 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations: {summary: "Commits on {{ $labels.instance }} are slow. Check disks and network."}
+  - alert: CaravelReplicaLagging
+    expr: max by (server) (caravel_raft_replica_lag_entries) > 1000
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "Server {{ $labels.server }} is {{ $value }} log entries behind the leader. Check its disk and network."}
   - alert: CaravelDiskFull
     expr: caravel_store_disk_full == 1
     for: 1m
@@ -47,11 +52,41 @@ groups:
     for: 1m
     labels: {severity: warning}
     annotations: {summary: "Stored objects take {{ $value | humanizePercentage }} of the datastore quota. Run caravel doctor."}
+  # Two default intervals and an hour. Until the first snapshot, the age is that of the cluster.
+  - alert: CaravelSnapshotOverdue
+    expr: time() - (max(caravel_snapshot_saved_timestamp_seconds) or max(kube_namespace_created{namespace="kube-system"})) > 25 * 3600
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "No server has saved a snapshot for {{ $value | humanizeDuration }}. Run caravel doctor."}
+  - alert: CaravelSchedulingErrors
+    expr: sum(rate(scheduler_schedule_attempts_total{job="apiserver",result="error"}[5m])) > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "The scheduler keeps failing with errors. See the events of pending pods."}
   - alert: CaravelComponentUnhealthy
     expr: caravel_component_healthy == 0
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "Component {{ $labels.component }} on {{ $labels.instance }} is failing or stalled. `caravel doctor` has the reason."}
+  - alert: CoreDNSErrorsHigh
+    expr: |
+      sum by (node) (rate(coredns_dns_responses_total{job="coredns",rcode="SERVFAIL"}[5m]))
+      / sum by (node) (rate(coredns_dns_responses_total{job="coredns"}[5m])) > 0.05
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "More than 5% of DNS queries on node {{ $labels.node }} fail."}
+  - alert: CoreDNSUpstreamsDown
+    expr: rate(coredns_forward_healthcheck_broken_total{job="coredns"}[5m]) > 0
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "No upstream nameserver responds to node {{ $labels.node }}."}
+  - alert: CaravelIngressErrorsHigh
+    expr: |
+      sum by (namespace, service) (rate(caravel_ingress_requests_total{code="5xx"}[5m]))
+      / sum by (namespace, service) (rate(caravel_ingress_requests_total[5m])) > 0.05
+    for: 10m
+    labels: {severity: warning}
+    annotations: {summary: "More than 5% of the Ingress and Gateway requests to Service {{ $labels.namespace }}/{{ $labels.service }} fail."}
   - alert: CaravelSiteCertificateExpiring
     expr: |
       max without (instance) (caravel_site_certificate_overdue_timestamp_seconds) < time()
@@ -106,6 +141,26 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations: {summary: "Node {{ $labels.node }} is not ready."}
+  - alert: KubeNodePressure
+    expr: kube_node_status_condition{condition=~"(Disk|Memory|PID)Pressure",status="true"} == 1
+    for: 2m
+    labels: {severity: warning}
+    annotations: {summary: "Node {{ $labels.node }} has {{ $labels.condition }}, and may evict pods."}
+  - alert: CaravelImagePeersFailing
+    expr: sum by (node, reason) (rate(caravel_image_peer_failures_total[5m])) > 0
+    for: 15m
+    labels: {severity: info}
+    annotations: {summary: "Node {{ $labels.node }} keeps failing to pull images from other nodes: {{ $labels.reason }}."}
+  - alert: KubePersistentVolumeFillingUp
+    expr: min by (namespace, persistentvolumeclaim) (kubelet_volume_stats_available_bytes / kubelet_volume_stats_capacity_bytes) < 0.1
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "The volume of claim {{ $labels.namespace }}/{{ $labels.persistentvolumeclaim }} has {{ $value | humanizePercentage }} of its space left."}
+  - alert: KubePersistentVolumeErrors
+    expr: kube_persistentvolume_status_phase{phase="Failed"} == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations: {summary: "Volume {{ $labels.persistentvolume }} could not be reclaimed."}
   - alert: KubePodCrashLooping
     expr: max_over_time(kube_pod_container_status_waiting_reason{reason="CrashLoopBackOff"}[5m]) == 1
     for: 15m
@@ -143,6 +198,14 @@ groups:
     for: 15m
     labels: {severity: warning}
     annotations: {summary: "Autoscaler {{ $labels.namespace }}/{{ $labels.horizontalpodautoscaler }} is at its maximum."}
+  # ScalingActive is also false for a workload that was scaled to zero by hand.
+  - alert: KubeHpaMetricsMissing
+    expr: |
+      kube_horizontalpodautoscaler_status_condition{condition="ScalingActive",status="false"} == 1
+      and on (namespace, horizontalpodautoscaler) kube_horizontalpodautoscaler_status_current_replicas > 0
+    for: 15m
+    labels: {severity: warning}
+    annotations: {summary: "Autoscaler {{ $labels.namespace }}/{{ $labels.horizontalpodautoscaler }} cannot read its metrics, and does not scale."}
   - alert: CPUThrottlingHigh
     expr: rate(container_cpu_cfs_throttled_periods_total{container!=""}[5m]) / rate(container_cpu_cfs_periods_total[5m]) > 0.25
     for: 15m

@@ -42,3 +42,37 @@ scrape_configs:
   # Its series of containers repeat those of /metrics/cadvisor, and sums would double.
   metric_relabel_configs:
   - {source_labels: [__name__], regex: container_.*, action: drop}
+
+# Prometheus must be able to reach the pod network for these two jobs. They send no credentials.
+- job_name: coredns
+  kubernetes_sd_configs:
+  - {role: endpoints, namespaces: {names: [kube-system]}}
+  relabel_configs:
+  - {source_labels: [__meta_kubernetes_service_name, __meta_kubernetes_endpoint_port_name], regex: kube-dns;metrics, action: keep}
+  - {target_label: node, source_labels: [__meta_kubernetes_endpoint_node_name]}
+
+# Pods with the annotation prometheus.io/scrape. Autoscalers need their series if the servers have prometheus-url.
+- job_name: kubernetes-pods
+  tls_config: {insecure_skip_verify: true}
+  sample_limit: 10000
+  kubernetes_sd_configs:
+  - {role: pod}
+  relabel_configs:
+  - {source_labels: [__meta_kubernetes_pod_annotation_prometheus_io_scrape, __meta_kubernetes_pod_phase], regex: true;Running, action: keep}
+  - {source_labels: [__meta_kubernetes_pod_annotation_prometheus_io_port, __meta_kubernetes_pod_container_port_protocol], regex: ;(UDP|SCTP), action: drop}
+  - target_label: __address__
+    source_labels: [__meta_kubernetes_pod_ip, __meta_kubernetes_pod_annotation_prometheus_io_port]
+    regex: ([0-9.]+);([0-9]+)
+    replacement: $1:$2
+  - target_label: __address__
+    source_labels: [__meta_kubernetes_pod_ip, __meta_kubernetes_pod_annotation_prometheus_io_port]
+    regex: (.*:.*);([0-9]+)
+    replacement: "[$1]:$2"
+  - {target_label: __scheme__, source_labels: [__meta_kubernetes_pod_annotation_prometheus_io_scheme], regex: "(https?)"}
+  - {target_label: __metrics_path__, source_labels: [__meta_kubernetes_pod_annotation_prometheus_io_path], regex: (.+)}
+  - {target_label: namespace, source_labels: [__meta_kubernetes_namespace]}
+  - {target_label: pod, source_labels: [__meta_kubernetes_pod_name]}
+  - {target_label: node, source_labels: [__meta_kubernetes_pod_node_name]}
+  # A pod must not fire or silence the cluster's alerts. The rules and panels select all other names by their job.
+  metric_relabel_configs:
+  - {source_labels: [__name__], regex: "(apiserver|caravel|container|kube|kubelet|prober)_.*|(code|instance|namespace|node_resource):.*", action: drop}

@@ -46,7 +46,9 @@ tests:
 # Each fault begins at minute 20.
 - interval: 1m
   input_series:
-  - {series: 'up', values: 1+0x19 0+0x40}
+  - {series: 'up{metrics_path="/metrics"}', values: 1+0x19 0+0x40}
+  - {series: 'up{metrics_path="/metrics/cadvisor"}', values: 1+0x19 0+0x40}
+  - {series: 'up{metrics_path="/metrics/probes"}', values: 1+0x60}
   promql_expr_test:
   - {expr: 'ALERTS{alertname="TargetDown"}', eval_time: 19m, exp_samples: []}
   - {expr: 'count(ALERTS{alertname="TargetDown",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
@@ -208,3 +210,59 @@ tests:
   promql_expr_test:
   - {expr: 'ALERTS{alertname="CaravelComponentUnhealthy"}', eval_time: 19m, exp_samples: []}
   - {expr: 'count(ALERTS{alertname="CaravelComponentUnhealthy",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+- interval: 1m
+  input_series:
+  - {series: 'caravel_raft_replica_lag_entries{server="2"}', values: 900+0x19 1100+0x40}
+  - {series: 'caravel_snapshot_saved_timestamp_seconds{server="1"}', values: -88800+0x60}
+  - {series: 'caravel_snapshot_saved_timestamp_seconds{server="2"}', values: -999999+0x60}
+  - {series: 'kube_namespace_created{namespace="kube-system"}', values: -999999+0x60}
+  - {series: 'scheduler_schedule_attempts_total{job="apiserver",result="error"}', values: 0+0x19 60+60x40}
+  - {series: 'scheduler_schedule_attempts_total{job="apiserver",result="unschedulable"}', values: 0+60x60}
+  - {series: 'scheduler_schedule_attempts_total{job="kubernetes-pods",result="error"}', values: 0+60x60}
+  - {series: 'coredns_dns_responses_total{job="coredns",node="a",rcode="SERVFAIL"}', values: 0+2x19 98+60x40}
+  - {series: 'coredns_dns_responses_total{job="coredns",node="a",rcode="NXDOMAIN"}', values: 0+60x60}
+  - {series: 'coredns_forward_healthcheck_broken_total{job="coredns"}', values: 0+0x19 60+60x40}
+  - {series: 'caravel_ingress_requests_total{node="a",service="web",code="5xx"}', values: 0+2x19 98+60x40}
+  - {series: 'caravel_ingress_requests_total{node="b",service="web",code="4xx"}', values: 0+60x60}
+  - {series: 'kube_node_status_condition{condition="DiskPressure",status="true"}', values: 0+0x19 1+0x40}
+  - {series: 'kube_node_status_condition{condition="MemoryPressure",status="false"}', values: 1+0x60}
+  - {series: 'caravel_image_peer_failures_total{reason="unreachable"}', values: 0+0x19 60+60x40}
+  - {series: 'kubelet_volume_stats_capacity_bytes{node="a",persistentvolumeclaim="shared"}', values: 100+0x60}
+  - {series: 'kubelet_volume_stats_available_bytes{node="a",persistentvolumeclaim="shared"}', values: 11+0x19 9+0x40}
+  - {series: 'kubelet_volume_stats_capacity_bytes{node="b",persistentvolumeclaim="shared"}', values: 100+0x60}
+  - {series: 'kubelet_volume_stats_available_bytes{node="b",persistentvolumeclaim="shared"}', values: 11+0x19 9+0x40}
+  - {series: 'kube_persistentvolume_status_phase{phase="Failed"}', values: 0+0x19 1+0x40}
+  - {series: 'kube_horizontalpodautoscaler_status_condition{horizontalpodautoscaler="web",condition="ScalingActive",status="false"}', values: 0+0x19 1+0x40}
+  - {series: 'kube_horizontalpodautoscaler_status_current_replicas{horizontalpodautoscaler="web"}', values: 1+0x60}
+  - {series: 'kube_horizontalpodautoscaler_status_condition{horizontalpodautoscaler="stopped",condition="ScalingActive",status="false"}', values: 1+0x60}
+  - {series: 'kube_horizontalpodautoscaler_status_current_replicas{horizontalpodautoscaler="stopped"}', values: 0+0x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelReplicaLagging"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelReplicaLagging",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelSnapshotOverdue"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelSnapshotOverdue",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelSchedulingErrors"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelSchedulingErrors",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CoreDNSErrorsHigh"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CoreDNSErrorsHigh",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CoreDNSUpstreamsDown"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CoreDNSUpstreamsDown",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelIngressErrorsHigh"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelIngressErrorsHigh",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="KubeNodePressure"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeNodePressure",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="CaravelImagePeersFailing"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelImagePeersFailing",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="KubePersistentVolumeFillingUp"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubePersistentVolumeFillingUp",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="KubePersistentVolumeErrors"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubePersistentVolumeErrors",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+  - {expr: 'ALERTS{alertname="KubeHpaMetricsMissing"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="KubeHpaMetricsMissing",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
+# A cluster that has never saved a snapshot.
+- interval: 1m
+  input_series:
+  - {series: 'kube_namespace_created{namespace="kube-system"}', values: -88800+0x60}
+  promql_expr_test:
+  - {expr: 'ALERTS{alertname="CaravelSnapshotOverdue"}', eval_time: 19m, exp_samples: []}
+  - {expr: 'count(ALERTS{alertname="CaravelSnapshotOverdue",alertstate="firing"})', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
