@@ -51,7 +51,9 @@ struct Status {
 }
 
 #[derive(Default, Deserialize)]
+#[serde(default)]
 struct NodeSpec {
+    unschedulable: bool,
     taints: Option<Vec<Taint>>,
 }
 
@@ -92,6 +94,13 @@ pub(crate) fn check_nodes(scan: &Scan<'_>) {
                     about.name
                 );
                 scan.add(Finding::warning(&about, "OutOfService", cause));
+            }
+            _ if node.spec.unschedulable => {
+                let cause = format!(
+                    "It is Ready, but gets no new pods. If its maintenance is over, run `kubectl uncordon {}`.",
+                    about.name
+                );
+                scan.add(Finding::warning(&about, "Cordoned", cause));
             }
             _ => {}
         }

@@ -5,6 +5,7 @@
 //! not a finding.
 
 pub mod backups;
+mod bindings;
 mod certificates;
 mod conditions;
 mod events;
@@ -42,6 +43,7 @@ pub fn diagnose(snapshot: &caravel_store::Snapshot, request: &Request<'_>) -> Re
     certificates::check(&scan);
     ingresses::check_degraded(&scan);
     k3s::check(&scan);
+    bindings::check(&scan);
     conditions::check_all_kinds(&scan);
     warnings::check(&scan, &pods.explained);
     scan.finish()

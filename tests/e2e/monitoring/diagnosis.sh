@@ -8,7 +8,7 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 own_lab --server-config 'node-failure-profile: fast'
-kubectl cordon node-2 > /dev/null
+kubectl taint node node-2 spare:NoSchedule > /dev/null
 
 object() { echo "---"$'\n'"{apiVersion: $1, kind: $2, metadata: {name: $3}, ${4:-}}"; } # VERSION KIND NAME [FIELDS]
 serve='command: [httpd, -f, -p, "8080", -h, /etc]'

@@ -1,0 +1,118 @@
+//! Finds NetworkPolicies that leave a pod without DNS.
+//!
+//! Policies add up, so a pod is affected only if none of the egress policies that select it allows DNS. A rule that
+//! might allow it, such as one with an `ipBlock`, counts as one that does.
+
+use crate::object::Object;
+use crate::report::{Finding, Fix};
+use crate::scan::{BRIEF, Scan, VISIT};
+use caravel_api::Selector;
+use caravel_store::Entry;
+use k8s_openapi::api::networking::v1::{
+    NetworkPolicyEgressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
+};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
+use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::BTreeMap;
+
+const DNS_PORT: i32 = 53;
+const DNS_NAMESPACE: &str = "kube-system";
+const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
+
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct PodSpec {
+    host_network: bool,
+}
+
+/// The egress policies of one namespace, by the pods that they select.
+#[derive(Default)]
+struct Policies<'a> {
+    with_dns: Vec<Selector>,
+    without_dns: Vec<(&'a Entry, Selector)>,
+}
+
+pub(super) fn check(scan: &Scan<'_>) {
+    let mut namespaces = BTreeMap::<&str, Policies<'_>>::new();
+    for (entry, Object { spec, .. }) in scan.mentioning::<Object<NetworkPolicySpec, IgnoredAny>>(
+        "networkpolicies.networking.k8s.io",
+        "Egress",
+    ) {
+        let namespace = entry.meta.namespace.as_str();
+        let selector = Selector::from_label_selector(Some(&spec.pod_selector.unwrap_or_default()));
+        let mut types = spec.policy_types.iter().flatten();
+        let (true, Ok(selector)) = (types.any(|name| name == "Egress"), selector) else {
+            continue;
+        };
+        let policies = namespaces.entry(namespace).or_default();
+        let mut rules = spec.egress.iter().flatten();
+        if rules.any(|rule| may_allow_dns(rule, namespace)) {
+            policies.with_dns.push(selector);
+        } else if scan.age(entry.meta.created) > BRIEF {
+            policies.without_dns.push((entry, selector));
+        }
+    }
+    for policies in namespaces.values() {
+        for (policy, selector) in &policies.without_dns {
+            let Some(pod) = blocked_pod(scan, policy, selector, &policies.with_dns) else {
+                continue;
+            };
+            let about = scan.reference(policy);
+            let cause = format!(
+                "Pod {pod} cannot resolve names. Allow egress to UDP and TCP port {DNS_PORT} in {DNS_NAMESPACE}."
+            );
+            scan.add(Finding {
+                fix: Fix::Edit(about.clone()),
+                ..Finding::warning(&about, "DnsBlocked", cause)
+            });
+        }
+    }
+}
+
+/// Returns the name of a pod that `selector` matches, and none of `with_dns`.
+fn blocked_pod<'a>(
+    scan: &Scan<'a>,
+    policy: &'a Entry,
+    selector: &Selector,
+    with_dns: &[Selector],
+) -> Option<&'a str> {
+    scan.select("pods", policy, selector)?
+        .into_iter()
+        .take_while(|_| scan.spend(policy, VISIT * with_dns.len()))
+        .filter(|pod| !with_dns.iter().any(|other| other.matches(&pod.meta.labels)))
+        .find(|&pod| {
+            scan.parse::<Object<PodSpec, IgnoredAny>>(pod)
+                .is_some_and(|pod| !pod.spec.host_network)
+        })
+        .map(|pod| pod.meta.name.as_str())
+}
+
+fn may_allow_dns(rule: &NetworkPolicyEgressRule, namespace: &str) -> bool {
+    let ports = rule.ports.as_deref().unwrap_or_default();
+    let peers = rule.to.as_deref().unwrap_or_default();
+    (ports.is_empty() || ports.iter().any(may_be_dns_port))
+        && (peers.is_empty() || peers.iter().any(|peer| may_be_nameserver(peer, namespace)))
+}
+
+/// Resolvers start with UDP, and a port without a protocol is a TCP port.
+fn may_be_dns_port(port: &NetworkPolicyPort) -> bool {
+    port.protocol.as_deref() == Some("UDP")
+        && match port.port {
+            Some(IntOrString::Int(first)) => {
+                (first..=port.end_port.unwrap_or(first)).contains(&DNS_PORT)
+            }
+            Some(IntOrString::String(_)) | None => true,
+        }
+}
+
+fn may_be_nameserver(peer: &NetworkPolicyPeer, namespace: &str) -> bool {
+    match &peer.namespace_selector {
+        Some(LabelSelector { match_labels, .. }) => match_labels
+            .as_ref()
+            .and_then(|labels| labels.get(NAMESPACE_NAME))
+            .is_none_or(|name| name == DNS_NAMESPACE),
+        None => peer.ip_block.is_some() || namespace == DNS_NAMESPACE,
+    }
+}
