@@ -10,6 +10,9 @@ pub struct Report {
     pub findings: Vec<Finding>,
     /// The number of findings beyond the report's limits.
     pub omitted: usize,
+    /// The number of findings that their objects' annotations have silenced.
+    #[serde(default)]
+    pub silenced: usize,
     /// The number of objects that were checked, and of their kinds.
     pub objects: usize,
     pub kinds: usize,

@@ -8,12 +8,13 @@
 //! incomplete: namespace shop has too many objects
 //! ```
 
+use crate::object::Object;
 use crate::report::{Finding, Reference, Report, truncated};
 use caravel_api::{Catalog, Kind, ObjectName, ResourceType, Selector};
 use caravel_controllers::Cluster;
 use caravel_store::{Entry, Snapshot};
 use jiff::Timestamp;
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -38,6 +39,9 @@ const MAX_OF_A_NAMESPACE: usize = 50;
 const MAX_INCOMPLETE: usize = 10;
 pub(crate) const MAX_REASON: usize = 64;
 pub(crate) const MAX_CAUSE: usize = 600;
+
+/// The annotation that lists, with commas, the reasons of the findings that are intended for its object.
+const SILENCE: &str = "caravel.io/silence";
 
 pub struct Request<'a> {
     /// `None` for the whole cluster.
@@ -93,6 +97,7 @@ pub(crate) struct Scan<'a> {
     spent_by_namespace: RefCell<BTreeMap<&'a str, usize>>,
     findings: RefCell<BTreeMap<String, Vec<Finding>>>,
     reported: RefCell<BTreeSet<Reference>>,
+    silenced: RefCell<BTreeSet<Reference>>,
     report: RefCell<Report>,
 }
 
@@ -114,6 +119,7 @@ impl<'a> Scan<'a> {
             spent_by_namespace: RefCell::default(),
             findings: RefCell::default(),
             reported: RefCell::default(),
+            silenced: RefCell::default(),
             report: RefCell::default(),
         }
     }
@@ -178,15 +184,15 @@ impl<'a> Scan<'a> {
         resource: &str,
         text: &str,
     ) -> Vec<(&'a Arc<Entry>, T)> {
-        let mut found = Vec::new();
-        for entry in self.list(resource) {
-            if self.spend(entry, entry.json.len() / SEARCH_SPEEDUP)
-                && std::str::from_utf8(&entry.json).is_ok_and(|json| json.contains(text))
-            {
-                found.extend(self.parse(entry).map(|object| (entry, object)));
-            }
-        }
-        found
+        self.list(resource)
+            .filter(|&entry| self.mentions(entry, text))
+            .filter_map(|entry| Some((entry, self.parse(entry)?)))
+            .collect()
+    }
+
+    fn mentions(&self, entry: &'a Entry, text: &str) -> bool {
+        self.spend(entry, entry.json.len() / SEARCH_SPEEDUP)
+            && std::str::from_utf8(&entry.json).is_ok_and(|json| json.contains(text))
     }
 
     pub fn covers(&self, namespace: &str) -> bool {
@@ -363,8 +369,20 @@ impl<'a> Scan<'a> {
         self.report.borrow_mut().in_progress += 1;
     }
 
-    /// Adds a finding, unless there already is one about the same object.
+    fn is_silenced(&self, Finding { about, reason, .. }: &Finding) -> bool {
+        self.get(&about.resource, &about.namespace, &about.name)
+            .filter(|&entry| self.mentions(entry, SILENCE))
+            .and_then(|entry| self.parse::<Object<IgnoredAny, IgnoredAny>>(entry))
+            .and_then(|mut object| object.metadata.annotations.remove(SILENCE))
+            .is_some_and(|reasons| reasons.split(',').any(|listed| listed.trim() == reason))
+    }
+
+    /// Adds a finding, unless it is silenced, or there already is one about the same object.
     pub fn add(&self, mut finding: Finding) {
+        if self.is_silenced(&finding) {
+            self.silenced.borrow_mut().insert(finding.about);
+            return;
+        }
         if !self.reported.borrow_mut().insert(finding.about.clone()) {
             return;
         }
@@ -405,6 +423,7 @@ impl<'a> Scan<'a> {
         report
             .findings
             .sort_by(|a, b| (a.severity, &a.about).cmp(&(b.severity, &b.about)));
+        report.silenced = self.silenced.borrow().len();
         report.omitted = self.reported.borrow().len() - report.findings.len();
         report
     }

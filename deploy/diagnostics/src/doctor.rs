@@ -90,6 +90,18 @@ impl Diagnosis {
         }
     }
 
+    /// Drops the findings with one of these codes, and says how many they were.
+    pub fn silence(&mut self, codes: &[String]) {
+        let before = self.findings.len();
+        self.findings
+            .retain(|finding| codes.iter().all(|code| code != finding.code));
+        let silenced = before - self.findings.len();
+        if silenced > 0 {
+            self.checked
+                .push(format!("{silenced} finding(s) are silenced by their code"));
+        }
+    }
+
     pub fn has_problems(&self) -> bool {
         let is_problem = |finding: &Finding| finding.severity == Severity::Problem;
         self.findings.iter().any(is_problem)

@@ -8,7 +8,12 @@
 source "$(dirname "${BASH_SOURCE[0]}")/../support/lib.bash"
 source "$(dirname "${BASH_SOURCE[0]}")/../support/own-lab.bash"
 own_lab --server-config 'node-failure-profile: fast'
-kubectl taint node node-2 spare:NoSchedule > /dev/null
+kubectl cordon node-2 > /dev/null
+shows 'Node node-2: Cordoned' "$CARAVEL" doctor
+lacks Cordoned "$CARAVEL" doctor --silence object-unhealthy
+kubectl annotate node node-2 caravel.io/silence=Cordoned > /dev/null
+shows '1 object(s) have a silenced finding' "$CARAVEL" doctor
+ok 'a cordon is a finding, which can be silenced'
 
 object() { echo "---"$'\n'"{apiVersion: $1, kind: $2, metadata: {name: $3}, ${4:-}}"; } # VERSION KIND NAME [FIELDS]
 serve='command: [httpd, -f, -p, "8080", -h, /etc]'

@@ -14,6 +14,14 @@ pub struct DoctorArgs {
     /// Show only the predicted impact of a failure of this machine, or of each machine.
     #[arg(long, value_name = "MACHINE", num_args = 0..=1, default_missing_value = "", conflicts_with_all = ["bundle", "network"])]
     pub what_if: Option<String>,
+    /// Leave out the findings with these codes, such as `no-backup`. The annotation caravel.io/silence does that for one object.
+    #[arg(
+        long,
+        value_name = "CODE",
+        value_delimiter = ',',
+        conflicts_with = "what_if"
+    )]
+    pub silence: Vec<String>,
     /// Also write a support bundle to this file, with secrets redacted.
     #[arg(long, value_name = "FILE.tar.gz")]
     pub bundle: Option<PathBuf>,

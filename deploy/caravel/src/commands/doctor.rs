@@ -17,7 +17,8 @@ pub async fn run(args: DoctorArgs) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let probe_image = args.network.then_some(args.image.as_str());
-    let diagnosis = Diagnosis::of(&kubeconfig, probe_image).await;
+    let mut diagnosis = Diagnosis::of(&kubeconfig, probe_image).await;
+    diagnosis.silence(&args.silence);
     match args.output {
         Output::Table => print!("{}", diagnosis.table()),
         Output::Json => println!("{:#}", diagnosis.document()),

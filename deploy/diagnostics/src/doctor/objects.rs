@@ -107,6 +107,9 @@ fn merge(report: Report, findings: &mut Vec<Finding>) -> String {
         "the desired state and the repeating warnings of {} objects of {} kinds",
         report.objects, report.kinds
     );
+    if report.silenced > 0 {
+        checked += &format!("; {} object(s) have a silenced finding", report.silenced);
+    }
     if report.in_progress > 0 {
         checked += &format!(
             "; {} workload(s) are still starting or stopping",
