@@ -139,7 +139,8 @@ impl ImageStore {
                     Err(failure) => failure,
                 };
                 tracing::debug!(image = %name, endpoint = endpoint.host, %failure, "pull failed");
-                let text = format!("{}: {failure}", endpoint.host);
+                let (host, cause) = (format!("{}: ", endpoint.host), failure.to_string());
+                let text = format!("{host}{}", cause.trim_start_matches(&host));
                 if !failures.contains(&text) {
                     failures.push(text);
                 }

@@ -289,12 +289,9 @@ async fn a_registry_that_refuses_fails_at_once() {
     let case = case();
     let error = case.store.pull("127.0.0.1:1/x:1", &[]).await.unwrap_err();
     assert_eq!(error.reason.as_str(), "ErrImagePull");
-    assert!(
-        error
-            .message
-            .contains("failed to pull and unpack image \"127.0.0.1:1/x:1\""),
-        "{}",
-        error.message
+    assert_eq!(
+        error.message,
+        "failed to pull and unpack image \"127.0.0.1:1/x:1\": 127.0.0.1:1: Connection refused (os error 111)"
     );
     assert_eq!(
         case.store

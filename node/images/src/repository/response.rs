@@ -47,11 +47,20 @@ pub(crate) enum RegistryError {
     Tls(#[from] TlsError),
 }
 
+/// Names the innermost cause. The errors around it only name the layers of the HTTP client.
 fn explain(error: &reqwest::Error) -> String {
-    if !caravel_http::is_plaintext_response(error) {
-        return caravel_http::describe(error);
+    if caravel_http::is_plaintext_response(error) {
+        return "server gave HTTP response to HTTPS client; to allow plain HTTP, give the registry an endpoint with http:// in registries.yaml".to_owned();
     }
-    "server gave HTTP response to HTTPS client; to allow plain HTTP, give the registry an endpoint with http:// in registries.yaml".to_owned()
+    let mut cause: &dyn std::error::Error = error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    // A redirect or a token service can make this another host than the registry.
+    match error.url() {
+        Some(url) => format!("{}: {cause}", url.authority()),
+        None => cause.to_string(),
+    }
 }
 
 impl From<reqwest::Error> for RegistryError {
