@@ -6,6 +6,8 @@ from pathlib import Path
 
 MANUAL = Path(__file__).parents[3] / "docs/reference/network.md"
 NO_NAME, NO_DATA = "NXDOMAIN, authority SOA", "NOERROR, authority SOA"
+# This is removed from the original's answer, which must then equal Caravel's.
+DASHED_POINTER = re.compile(r", \S+ PTR (\d+(-\d+){3}|fd00-[0-9a-f-]+)\.[^,]+")
 
 # Each pattern is for the whole of `subject aspect: caravel <> original`.
 RULES = [
@@ -19,6 +21,7 @@ RULES = [
     ("srv-details", r"\S+ SRV .* weight: 100 <> \d+"),
     ("srv-details", r"\S+ SRV .* glue of many: - <> .*"),
     ("srv-details", r"(pod|missing-namespace) SRV .* answer: NOERROR, authority SOA <> NOERROR, \S+ SRV 0 0 \S+"),
+    ("reverse-hostname", r"reverse PTR .* answer: (NOERROR, \S+ PTR .*) <> \1"),
     ("version-ttl", r"version TXT .* ttl: 5 <> 28800"),
     ("old-coredns", rf"below-alias .* answer: {NO_NAME} <> NOERROR, .*"),
     ("old-coredns", rf"hyphen-endpoint .* answer: {NO_NAME} <> NOERROR, .*"),
@@ -34,6 +37,8 @@ RULES = [
 
 
 def explain(difference: str) -> str | None:
+    ours, separator, original = difference.partition(" <> ")
+    difference = ours + separator + DASHED_POINTER.sub("", original)
     return next((name for name, pattern in RULES if re.fullmatch(pattern, difference)), None)
 
 
