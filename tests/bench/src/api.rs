@@ -6,6 +6,7 @@ mod clients;
 mod config_maps;
 mod connection;
 mod fan_out;
+mod grpc;
 mod namespace;
 mod nodes;
 mod objects;
@@ -46,6 +47,8 @@ enum Workload {
     Create(Load),
     /// Get one ConfigMap repeatedly
     Get(Load),
+    /// List 500 ConfigMaps repeatedly, in a namespace that had none
+    ListConfigMaps(Load),
     /// Create ConfigMaps, and time their events at each watcher
     Watch {
         #[arg(long)]
@@ -92,6 +95,7 @@ async fn measure(args: Args) -> Result<Value> {
     match args.workload {
         Workload::Create(load) => config_maps::create(&namespace, load).await,
         Workload::Get(load) => config_maps::get(&namespace, load).await,
+        Workload::ListConfigMaps(load) => config_maps::list(&namespace, load).await,
         Workload::Watch { watchers, load } => fan_out::run(&namespace, watchers, load).await,
         Workload::Status(load) => status::run(&namespace, load).await,
         Workload::SeedPods(load) => pods::seed(&namespace, load).await,

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use http::Method;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use super::connection::{Connection, discard};
+use super::grpc;
 use super::namespace::Namespace;
 use super::requests::{Protocol, Request};
 use crate::figures::{per_second, summary};
@@ -54,8 +54,12 @@ impl Load {
         namespace: &Namespace,
         request: impl Fn(usize) -> Result<Request>,
     ) -> Result<Clients> {
+        let encode = |index| match self.protocol {
+            Protocol::Grpc => grpc::call(request(index)?),
+            _ => request(index),
+        };
         let queue = Arc::new(Queue {
-            requests: (0..self.count).map(request).collect::<Result<_>>()?,
+            requests: (0..self.count).map(encode).collect::<Result<_>>()?,
             accept: self.protocol.media_type(),
             next: AtomicUsize::new(0),
         });
@@ -83,7 +87,7 @@ impl Clients {
     /// Sends the requests, and returns their rate, latencies and CPU time.
     pub async fn measure(self, namespace: &Namespace) -> Result<Value> {
         let requests = &self.queue.requests;
-        let writes = requests.iter().any(|request| request.method != Method::GET);
+        let writes = requests.iter().any(|request| request.is_write);
         let meter = namespace.control_plane.meter()?;
         let start = Instant::now();
         let timings = self.send().await?;

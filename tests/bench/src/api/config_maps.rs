@@ -1,4 +1,4 @@
-//! The workloads that create and get ConfigMaps of 1 KB.
+//! The workloads that create, get and list ConfigMaps of 1 KB.
 
 use anyhow::Result;
 use serde_json::{Value, json};
@@ -8,6 +8,7 @@ use super::namespace::Namespace;
 use super::requests::Request;
 
 const WARM_UP_REQUESTS: usize = 100;
+const LISTED: usize = 500;
 
 pub fn name(run_id: i64, index: usize) -> String {
     format!("c-{run_id}-{index}")
@@ -39,5 +40,16 @@ pub async fn get(namespace: &Namespace, load: Load) -> Result<Value> {
     writers(namespace, one, 0).await?.send().await?;
     let path = format!("{}/{}", namespace.config_maps, name(namespace.run_id, 0));
     let clients = load.prepare(namespace, |_| Ok(Request::get(&path))).await?;
+    clients.measure(namespace).await
+}
+
+pub async fn list(namespace: &Namespace, load: Load) -> Result<Value> {
+    let listed = Load {
+        count: LISTED,
+        ..load
+    };
+    writers(namespace, listed, 0).await?.send().await?;
+    let request = |_| Ok(Request::get(&namespace.config_maps));
+    let clients = load.prepare(namespace, request).await?;
     clients.measure(namespace).await
 }

@@ -8,6 +8,7 @@ use hyper::body::Incoming;
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::TokioExecutor;
 
+use super::grpc;
 use super::objects::List;
 use super::requests::{JSON, Protocol, Request};
 use crate::endpoint::Endpoint;
@@ -100,6 +101,7 @@ impl Connection {
                 String::from_utf8_lossy(&message).trim_end()
             );
         }
+        grpc::check_status(response.headers())?;
         Ok(response.into_body())
     }
 
@@ -111,6 +113,7 @@ impl Connection {
             JSON
         };
         let request = Request {
+            is_write: method != Method::GET,
             method,
             path: path.to_owned(),
             content_type,
@@ -134,7 +137,11 @@ impl Connection {
 pub async fn discard(mut body: Incoming) -> Result<usize> {
     let mut length = 0;
     while let Some(frame) = body.frame().await {
-        length += frame?.data_ref().map_or(0, Bytes::len);
+        let frame = frame?;
+        length += frame.data_ref().map_or(0, Bytes::len);
+        if let Some(trailers) = frame.trailers_ref() {
+            grpc::check_status(trailers)?;
+        }
     }
     Ok(length)
 }

@@ -25,6 +25,10 @@ const STREAMS: usize = 10;
 const PAUSE: Duration = Duration::from_secs(1);
 
 pub async fn run(namespace: &Namespace, watchers: usize, load: Load) -> Result<Value> {
+    anyhow::ensure!(
+        load.protocol != Protocol::Grpc,
+        "watches are not measured over gRPC"
+    );
     let Namespace {
         endpoint, run_id, ..
     } = namespace;
@@ -107,7 +111,7 @@ async fn watch(
 
 fn take_event(buffer: &mut BytesMut, protocol: Protocol) -> Option<BytesMut> {
     let length = match protocol {
-        Protocol::Json => memchr::memchr(b'\n', buffer)? + 1,
+        Protocol::Json | Protocol::JsonHttp2 | Protocol::Grpc => memchr::memchr(b'\n', buffer)? + 1,
         Protocol::Protobuf => 4 + u32::from_be_bytes(*buffer.first_chunk()?) as usize,
     };
     (length <= buffer.len()).then(|| buffer.split_to(length))
@@ -116,7 +120,9 @@ fn take_event(buffer: &mut BytesMut, protocol: Protocol) -> Option<BytesMut> {
 /// An `ERROR` event does not decode.
 fn resource_version(event: &[u8], protocol: Protocol) -> Result<String> {
     let object: Object = match protocol {
-        Protocol::Json => serde_json::from_slice::<Event>(event)?.object,
+        Protocol::Json | Protocol::JsonHttp2 | Protocol::Grpc => {
+            serde_json::from_slice::<Event>(event)?.object
+        }
         Protocol::Protobuf => {
             // The object's document is the event's last field.
             let start = memchr::memmem::find(event, b"k8s\0").context("no object")?;

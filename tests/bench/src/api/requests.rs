@@ -20,12 +20,16 @@ pub enum Protocol {
     Json,
     /// Protobuf on shared HTTP/2 connections, as in client-go
     Protobuf,
+    /// JSON on shared HTTP/2 connections
+    JsonHttp2,
+    /// Caravel's gRPC API, on shared HTTP/2 connections; it only creates, gets and lists
+    Grpc,
 }
 
 impl Protocol {
     pub fn media_type(self) -> &'static str {
         match self {
-            Self::Json => JSON,
+            Self::Json | Self::JsonHttp2 | Self::Grpc => JSON,
             Self::Protobuf => caravel_protobuf::MEDIA_TYPE,
         }
     }
@@ -36,6 +40,7 @@ pub struct Request {
     pub path: String,
     pub content_type: &'static str,
     pub body: Bytes,
+    pub is_write: bool,
 }
 
 impl Request {
@@ -45,12 +50,13 @@ impl Request {
             path: path.to_owned(),
             content_type: JSON,
             body: Bytes::new(),
+            is_write: false,
         }
     }
 
     pub fn create(collection: &str, json: String, protocol: Protocol) -> Result<Self> {
         let body = match protocol {
-            Protocol::Json => json.into_bytes(),
+            Protocol::Json | Protocol::JsonHttp2 | Protocol::Grpc => json.into_bytes(),
             Protocol::Protobuf => caravel_protobuf::from_json(&with_zero_values(&json)?)?,
         };
         Ok(Self {
@@ -58,6 +64,7 @@ impl Request {
             path: collection.to_owned(),
             content_type: protocol.media_type(),
             body: body.into(),
+            is_write: true,
         })
     }
 
@@ -69,6 +76,7 @@ impl Request {
             path: format!("{pod_path}/status?fieldManager=kubelet"),
             content_type: "application/strategic-merge-patch+json",
             body: patch.replace("$UID", uid).replace("$IP", ip).into(),
+            is_write: true,
         }
     }
 }

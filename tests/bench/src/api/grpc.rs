@@ -1,0 +1,74 @@
+//! Turns an HTTP request into the equivalent gRPC call, so that one client measures both.
+
+use anyhow::{Result, bail, ensure};
+use caravel_rpc::cluster::v1::{
+    CreateObjectRequest, GetObjectRequest, ListObjectsRequest, Resource,
+};
+use http::{HeaderMap, Method};
+use prost::Message as _;
+
+use super::requests::Request;
+
+pub const MEDIA_TYPE: &str = "application/grpc";
+
+/// Supports creating, getting and listing the namespaced objects of the core group.
+pub fn call(request: Request) -> Result<Request> {
+    let segments: Vec<&str> = request.path.split('/').collect();
+    let ["", "api", "v1", "namespaces", namespace, plural, rest @ ..] = segments.as_slice() else {
+        bail!("{} is not measured over gRPC", request.path);
+    };
+    let namespace = (*namespace).to_owned();
+    let resource = Some(Resource {
+        group: String::new(),
+        version: "v1".to_owned(),
+        resource: (*plural).to_owned(),
+    });
+    let (method, message) = match (request.method.as_str(), rest) {
+        ("POST", []) => {
+            let message = CreateObjectRequest {
+                resource,
+                namespace,
+                object: request.body.to_vec(),
+                ..CreateObjectRequest::default()
+            };
+            ("CreateObject", message.encode_to_vec())
+        }
+        ("GET", []) => {
+            let message = ListObjectsRequest {
+                resource,
+                namespace,
+                ..ListObjectsRequest::default()
+            };
+            ("ListObjects", message.encode_to_vec())
+        }
+        ("GET", [name]) => {
+            let message = GetObjectRequest {
+                resource,
+                namespace,
+                name: (*name).to_owned(),
+                ..GetObjectRequest::default()
+            };
+            ("GetObject", message.encode_to_vec())
+        }
+        (method, _) => bail!("{method} {} is not measured over gRPC", request.path),
+    };
+    // A message follows its compression flag and its length.
+    let length = u32::try_from(message.len())?.to_be_bytes();
+    Ok(Request {
+        method: Method::POST,
+        path: format!("/caravel.cluster.v1.Objects/{method}"),
+        content_type: MEDIA_TYPE,
+        body: [[0].as_slice(), &length, &message].concat().into(),
+        is_write: request.is_write,
+    })
+}
+
+/// A failed call has the HTTP status 200. Its own status is in the response's headers or trailers.
+pub fn check_status(metadata: &HeaderMap) -> Result<()> {
+    let code = metadata.get("grpc-status");
+    ensure!(
+        code.is_none_or(|code| code == "0"),
+        "the gRPC call failed: {metadata:?}"
+    );
+    Ok(())
+}
