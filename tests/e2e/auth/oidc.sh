@@ -105,14 +105,15 @@ has "$response" hello
 for offered in "$(protocol "$(provider token '{"exp": 1000}')")" "$(protocol "$token")=!" "$(protocol "$token"), $(protocol "$token")"; do
   has "$(socket "$offered")" 'HTTP/1.1 401'
 done
-kubectl create clusterrole reflection --verb=post --non-resource-url='/grpc.reflection.v1alpha.ServerReflection/*'
-kubectl create clusterrolebinding reflection --clusterrole=reflection --group=system:authenticated
-grpc() { # TOKEN ARGS...
+source "$here/../support/grpc.bash"
+generate_stubs "$dir"
+grpc() { # TOKEN COMMAND...
   kubectl config view --minify --flatten --output json | json "json.dumps(it | {'users': [{'name': it['users'][0]['name'], 'user': {'token': '$1'}}]})" > "$dir/grpc.json"
-  KUBECONFIG=$dir/grpc.json /var/lib/caravel-tests/grpc/bin/python "$here/../../../examples/grpc/client.py" "${@:2}"
+  KUBECONFIG=$dir/grpc.json "${@:2}"
 }
-shows "PERMISSION_DENIED: pods \"a\" is forbidden: User \"$issuer#1001\"" grpc "$token" delete kube-system a
-shows UNAUTHENTICATED grpc "$(provider token '{"exp": 1000}')" delete kube-system a
+shows "PERMISSION_DENIED: secrets is forbidden: User \"$issuer#1001\"" grpc "$token" "${EXAMPLE_CLIENT[@]}" list v1/secrets kube-system
+shows UNAUTHENTICATED grpc "$(provider token '{"exp": 1000}')" "$GRPC_PYTHON" -B -c 'import client
+client.connect().unary_unary("/caravel.cluster.v1.Cluster/Members")(b"", timeout=60)'
 ok "TokenReview, WebSockets and gRPC know the same user"
 
 is "$(http /ui/oidc/providers | json 'it[0]["clientID"], it[0]["authorizationEndpoint"], it[0]["scopes"], it[0]["promptConsent"]')" \
@@ -150,7 +151,7 @@ has "$(relay '"refreshToken": "a"')" 'is unavailable'
 has "$(http '/ui/oidc/token?[1-100]' --data '{}')" 'too many sign-in requests'
 ok "while the provider hangs or is down, its cached keys work; the relay is rate-limited"
 
-grep -q 'ServerReflectionInfo.*"code":401' "$dir/audit.log" || die "a refused gRPC call is not audited with its code"
+grep -q 'Cluster/Members.*"code":401' "$dir/audit.log" || die "a refused gRPC call is not audited with its code"
 for absent in "$refresh" "$verifier"; do
   if grep -qF -- "$absent" "$dir/audit.log"; then die "the audit log has $absent"; fi
 done

@@ -44,3 +44,11 @@ END
 eventually 60 shows "DaemonSet $NS/add-on installs a CNI plugin, but node node-" "$CARAVEL" doctor
 shows 'give it /run/caravel/cri/cri.sock' "$CARAVEL" doctor
 ok 'an add-on that waits for containerd, or for calls of its CNI plugin, is named'
+
+source "$(dirname "${BASH_SOURCE[0]}")/../support/grpc.bash"
+stubs=$(mktemp -d)
+generate_stubs "$stubs"
+has_same_findings() { { "$CARAVEL" doctor --output json || true; } | "$GRPC_PYTHON" -B "$CHECKOUT/tests/e2e/monitoring/grpc_doctor.py"; }
+eventually 30 has_same_findings
+rm -rf "$stubs"
+ok 'a tool gets the same findings over gRPC'
