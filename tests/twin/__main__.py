@@ -30,7 +30,10 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--reproductions", type=int, default=50, help="most symptoms of writes for which a short sequence is searched")
     parser.add_argument("--logs", type=Path, help="gets the steps and differences of each play, and the servers' logs")
     parser.add_argument("--self-check", action="store_true", help="compare Kubernetes with itself, to find a scenario's ties and races")
+    parser.add_argument("--grpc", action="store_true", help="send sequences of writes to Caravel over gRPC")
     options = parser.parse_args()
+    if options.grpc and (options.self_check or not options.patterns[0].startswith(writes.PREFIX)):
+        parser.error("--grpc needs sequences of writes, and Caravel")
     if len({pattern.startswith(writes.PREFIX) for pattern in options.patterns}) > 1:
         parser.error("sequences of writes need servers without controllers, so they cannot run with other scenarios")
     return options
@@ -67,7 +70,7 @@ def main() -> int:
     gc.set_threshold(100_000)  # Decoded JSON has no cycles.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     if is_writes:
-        return writes.run(names, logs, options.self_check, options.reproductions)
+        return writes.run(names, logs, options.self_check, options.grpc, options.reproductions)
     started: list[Future[Verdict]] = []
     with ThreadPoolExecutor(options.jobs) as pool, ExitStack() as stack:
         subjects, reference = start(stack, names, logs, options.self_check)

@@ -3,6 +3,7 @@
 import base64
 import http.client
 import json
+import re
 import ssl
 import subprocess
 import tempfile
@@ -63,6 +64,8 @@ class Mirror:
 
 
 class Cluster:
+    over_http: "Cluster | None" = None  # A cluster that is called over gRPC has the same server here.
+
     def __init__(self, kubeconfig: Path, address: str = "") -> None:
         config = json.loads(subprocess.check_output(["kubectl", "--kubeconfig", kubeconfig, "config", "view", "--flatten", "--minify", "-o", "json"]))
         cluster, user = config["clusters"][0]["cluster"], config["users"][0]["user"]
@@ -122,7 +125,7 @@ class Cluster:
         self.local.connection.request(method, url, body, {"Content-Type": media})
         response = self.local.connection.getresponse()
         answer = json.load(response)
-        self.local.warnings = response.getheader("Warning", "")
+        self.local.warnings = [re.sub(r"\\(.)", r"\1", header[len('299 - "') : -1]) for header in response.headers.get_all("Warning", [])]
         self.local.stale = time.monotonic() + 8
         return response.status, answer
 

@@ -18,7 +18,7 @@ METADATA: list[Path] = [("metadata", name) for name in ("resourceVersion", "gene
 
 @dataclass(frozen=True)
 class Difference:
-    aspect: str  # verdict, object, generation, ownership, version or answer
+    aspect: str  # verdict, object, generation, ownership, version, answer, reason, causes or warnings
     path: str
     ours: str
     theirs: str
@@ -86,6 +86,21 @@ def verdict(outcome: Outcome) -> str:
     return f"{outcome.code} {outcome.answer.get('message', '')[:400]!r}" if outcome.code >= 400 else f"{outcome.code}{' warned' * outcome.is_tolerated}"
 
 
+def explanation(outcome: Outcome) -> Json:
+    refusal = outcome.answer if outcome.code >= 400 else {}
+    causes = {f"{cause.get('reason', '')} {cause.get('field', '')}" for cause in at(refusal, ("details", "causes")) or []}
+    return {"reason": refusal.get("reason", ""), "causes": sorted(causes), "warnings": sorted(outcome.warnings)}
+
+
+def of_explanations(ours: Outcome, theirs: Outcome) -> list[Difference]:
+    """Caravel's causes and warnings are not always those of Kubernetes. Where they differ, gRPC must have those that Caravel has over HTTP."""
+    if not ours.rehearsal:
+        return []
+    told, expected, own = map(explanation, (ours, theirs, ours.rehearsal))
+    differing = [aspect for aspect in told if told[aspect] != expected[aspect] and (aspect == "reason" or told[aspect] != own[aspect])]
+    return [Difference(aspect, "-", compact(told[aspect]), compact(expected[aspect])) for aspect in differing]
+
+
 def of_write(kind: Kind, ours: Outcome, theirs: Outcome) -> list[Difference]:
     """The most significant difference comes first."""
     if ours.code != theirs.code:
@@ -98,7 +113,7 @@ def of_write(kind: Kind, ours: Outcome, theirs: Outcome) -> list[Difference]:
         known = {difference.path for difference in found}
         answers = of_objects(kind, ours.answer, theirs.answer)
         found += [Difference(f"answer-{each.aspect}", each.path, each.ours, each.theirs) for each in answers if each.path not in known]
-    return found
+    return found + of_explanations(ours, theirs)
 
 
 def generalized(difference: Difference) -> str:

@@ -4,7 +4,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from fnmatch import fnmatch
 from pathlib import Path
 from typing import TypeVar
@@ -94,9 +94,19 @@ def compare(selected: list[str], pair: tuple[Cluster, Cluster], stop_controllers
     return int(bool(failed))
 
 
-def run(selected: list[str], logs: Path, is_self_check: bool, reproductions: int) -> int:
+def run(selected: list[str], logs: Path, is_self_check: bool, is_grpc: bool, reproductions: int) -> int:
     with ExitStack() as stack:
         subject, reference = servers.start(stack, logs, is_self_check)
         if missing := kinds.without_sample(reference):
             raise SystemExit(f"tests/twin/writes/samples.py lacks {', '.join(missing)}")
-        return compare(selected, (subject, reference), lambda: None if is_self_check else servers.stop_controllers(subject), logs, reproductions)
+        if not is_grpc:
+            return compare(selected, (subject, reference), lambda: None if is_self_check else servers.stop_controllers(subject), logs, reproductions)
+        from .rpc import GrpcCluster  # Other runs do not need grpcio.
+
+        over_grpc = stack.enter_context(closing(GrpcCluster(subject)))
+
+        def restart() -> None:
+            servers.stop_controllers(subject)
+            over_grpc.reconnect()
+
+        return compare(selected, (over_grpc, reference), restart, logs, reproductions)

@@ -1,7 +1,7 @@
 """The object of a sequence on one server: sends writes to it, observes the result, and removes it afterwards."""
 
 import time
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlencode
 
@@ -24,7 +24,12 @@ class Outcome:
     answer: Json
     stored: Json | None
     is_new_version: bool
-    is_tolerated: bool  # A warning says that Kubernetes refuses the write.
+    warnings: list[str]
+    rehearsal: "Outcome | None" = None  # For a write over gRPC, this is its dry run over HTTP.
+
+    @property
+    def is_tolerated(self) -> bool:
+        return any("Kubernetes refuses" in warning for warning in self.warnings)
 
 
 @dataclass
@@ -41,15 +46,22 @@ class Side:
 
     def play(self, write: Write) -> Outcome:
         before = self.version
+        rehearsal = self.rehearse(write)
         code, answer = self.send(write)
-        is_tolerated = "Kubernetes refuses" in self.cluster.local.warnings
+        warnings = self.cluster.local.warnings
         self.read()
         self.unprotect()
         if before and self.version != before:
             self.stale_version = before
         stored = self.aliases.hide(self.stored)
         # The values that a dry run allocates must not use up numbers.
-        return Outcome(code, Aliases(dict(self.aliases.names)).hide(answer), stored, self.version != before, is_tolerated)
+        return Outcome(code, Aliases(dict(self.aliases.names)).hide(answer), stored, self.version != before, warnings, rehearsal)
+
+    def rehearse(self, write: Write) -> Outcome | None:
+        if not (cluster := self.cluster.over_http):
+            return None
+        code, answer = replace(self, cluster=cluster).send(replace(write, is_dry_run=True))
+        return Outcome(code, answer, None, False, cluster.local.warnings)
 
     def send(self, write: Write) -> tuple[int, Json]:
         url = self.kind.url(write.api_version, write.subresource)
