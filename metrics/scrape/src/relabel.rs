@@ -115,6 +115,18 @@ impl Relabeler {
         Some(out)
     }
 
+    /// The length of the text that the rule examines: its source labels, or the names of all labels.
+    fn input_bytes(&self, labels: &Labels) -> usize {
+        if let Action::LabelMap | Action::LabelKeep | Action::LabelDrop = self.action {
+            return labels.keys().map(String::len).sum();
+        }
+        let length = |name: &String| {
+            let value = labels.get(&*names::escaped(name, false));
+            value.map_or(0, String::len) + self.written.separator.len()
+        };
+        self.written.source_labels.iter().map(length).sum()
+    }
+
     /// Applies the rule, and returns false if it drops the series or target.
     fn apply(&self, labels: &mut Labels) -> bool {
         let value = |name: &String| {
@@ -196,7 +208,8 @@ fn bytes(labels: &Labels) -> usize {
 }
 
 /// Applies all rules, and returns the resulting labels, or `None` if a rule drops them. The rules
-/// see `owner` as the values of [`TARGET_LABELS`], which are removed from the result.
+/// see `owner` as the values of [`TARGET_LABELS`], which are removed from the result. The bytes
+/// that the rules read and leave are added to `work`.
 ///
 /// # Errors
 /// The labels grow too large, or a rule changes one of the [`TARGET_LABELS`].
@@ -204,6 +217,7 @@ pub fn apply(
     rules: &[Relabeler],
     owner: &[String; 3],
     mut labels: Labels,
+    work: &mut usize,
 ) -> Result<Option<Labels>, String> {
     labels.extend(
         TARGET_LABELS
@@ -212,13 +226,21 @@ pub fn apply(
             .zip(owner.clone()),
     );
     labels.retain(|_, value| !value.is_empty());
+    let mut size = bytes(&labels);
+    *work += size;
     for rule in rules {
-        if bytes(&labels) > MOST_BYTES {
-            return Err(format!("labels of more than {MOST_BYTES} bytes"));
+        if size > MOST_BYTES {
+            break;
         }
+        *work += rule.input_bytes(&labels);
         if !rule.apply(&mut labels) {
             return Ok(None);
         }
+        let before = std::mem::replace(&mut size, bytes(&labels));
+        *work += size.saturating_sub(before);
+    }
+    if size > MOST_BYTES && !rules.is_empty() {
+        return Err(format!("labels of more than {MOST_BYTES} bytes"));
     }
     for (name, own) in TARGET_LABELS.iter().zip(owner) {
         if labels.remove(*name).is_some_and(|value| value != *own) {

@@ -25,6 +25,8 @@ const MOST_MONITORS: usize = 1000;
 const MOST_REGEX_BYTES: usize = 128 << 20;
 /// Of those of one namespace.
 const MOST_REGEX_BYTES_OF_NAMESPACE: usize = 32 << 20;
+/// The bytes of labels that one namespace's monitors may relabel in a selection, since all namespaces wait for it.
+pub(crate) const MAX_WORK_OF_NAMESPACE: usize = 256 << 20;
 const MOST_PAGES_OF_POD: usize = 16;
 /// The most ports of a pod that one endpoint relabels.
 const MAX_PORTS: usize = 32;
@@ -54,6 +56,8 @@ pub struct Selection {
     bytes: HashMap<(String, String), usize>,
     /// For each of `pages`: its pod's namespace, and its monitor's position.
     owners: HashMap<String, Vec<(String, usize)>>,
+    /// The bytes that have been relabeled, by the monitors' namespace.
+    pub(crate) work: HashMap<String, usize>,
     /// The position of the monitor that is being added.
     pub(crate) current: usize,
 }
@@ -251,7 +255,9 @@ impl Selection {
         let (Some(node), "Running") = (node, caravel_pod::status::phase(pod)) else {
             return;
         };
-        for (endpoint, credentials) in &resolved.endpoints {
+        let namespace = &resolved.monitor.namespace;
+        let mut work = self.work.get(namespace).copied().unwrap_or_default();
+        'endpoints: for (endpoint, credentials) in &resolved.endpoints {
             if is_mirror(pod) && endpoint.credentials.has_references() {
                 let refusal = MonitorError::field(&endpoint.field, TargetError::MirrorPod);
                 findings.insert(Finding::skipped(refusal));
@@ -259,6 +265,10 @@ impl Selection {
             }
             let ports = port::locate(&endpoint.port, service, pod);
             for port in ports.into_iter().take(MAX_PORTS) {
+                if work > MAX_WORK_OF_NAMESPACE {
+                    findings.insert(Finding::skipped(TargetError::TooMuchWork));
+                    break 'endpoints;
+                }
                 let target = Target {
                     monitor: resolved.monitor,
                     endpoint,
@@ -266,7 +276,7 @@ impl Selection {
                     pod,
                     port,
                 };
-                let added = match target.page() {
+                let added = match target.page(&mut work) {
                     Ok(Some(mut page)) => {
                         page.credentials = Some(credentials.clone());
                         self.add_page(node, pod.metadata.namespace(), page)
@@ -276,6 +286,10 @@ impl Selection {
                 };
                 findings.extend(added.err().map(Finding::skipped));
             }
+        }
+        self.work.insert(namespace.clone(), work);
+        while findings.len() > MOST_FINDINGS {
+            findings.pop_first();
         }
     }
 
@@ -339,6 +353,8 @@ enum TargetError {
     Duplicate(String),
     #[error("a pod has more than {MOST_PAGES_OF_POD} metrics endpoints")]
     PodIsFull,
+    #[error("the namespace's monitors relabel more than {} MiB of labels", MAX_WORK_OF_NAMESPACE >> 20)]
+    TooMuchWork,
     #[error("credentials are not sent to static pods")]
     MirrorPod,
     #[error(

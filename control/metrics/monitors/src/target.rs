@@ -40,17 +40,17 @@ pub(crate) struct Target<'a> {
 }
 
 impl Target<'_> {
-    /// Returns `None` if a relabeling drops the target.
-    pub fn page(&self) -> Result<Option<Monitored>, MonitorError> {
-        self.relabeled()
+    /// Returns `None` if a relabeling drops the target. Adds the bytes that were relabeled to `work`.
+    pub fn page(&self, work: &mut usize) -> Result<Option<Monitored>, MonitorError> {
+        self.relabeled(work)
             .map_err(|cause| MonitorError::field(&self.endpoint.field, cause))
     }
 
-    fn relabeled(&self) -> Result<Option<Monitored>, String> {
+    fn relabeled(&self, work: &mut usize) -> Result<Option<Monitored>, String> {
         let (meta, spec) = (&self.pod.metadata, self.pod.spec.as_ref());
         let node = spec.and_then(|spec| spec.node_name.as_deref());
         let owner = [meta.namespace(), node.unwrap_or_default(), meta.name()].map(String::from);
-        let labels = relabel::apply(&self.endpoint.relabelings, &owner, self.labels());
+        let labels = relabel::apply(&self.endpoint.relabelings, &owner, self.labels(), work);
         let Some(mut labels) = labels.map_err(|why| format!("relabelings: {why}"))? else {
             return Ok(None);
         };
@@ -59,7 +59,7 @@ impl Target<'_> {
         let https = match get(SCHEME) {
             "http" => false,
             "https" => true,
-            other => return Err(format!("relabelings: {SCHEME} is {other:?}")),
+            _ => return Err(format!("relabelings: {SCHEME} must be http or https")),
         };
         let port = self.port_of(get(ADDRESS), https)?;
         let timeout = units::milliseconds(get(TIMEOUT));

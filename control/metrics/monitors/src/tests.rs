@@ -8,7 +8,7 @@ use crate::Selection;
 use crate::error::Cause;
 use crate::monitor::Monitor;
 use crate::reference::{Namespace, Source};
-use crate::selection::Resolved;
+use crate::selection::{MAX_WORK_OF_NAMESPACE, Resolved};
 
 /// A namespace with the Service `login`, and the Secret `s`, in which each value is its key.
 struct Shop;
@@ -34,6 +34,10 @@ fn outcome(kind: &str, spec: &Value) -> String {
 
 /// The same for a monitor in any namespace.
 fn outcome_in(namespace: &str, kind: &str, spec: &Value) -> String {
+    outcome_after(&mut Selection::default(), namespace, kind, spec)
+}
+
+fn outcome_after(selection: &mut Selection, namespace: &str, kind: &str, spec: &Value) -> String {
     let pod = from_value(json!({
         "metadata": {"name": "p", "namespace": "shop", "uid": "u", "labels": {"a.b/c": "d"}},
         "spec": {"nodeName": "n1", "containers": [{"name": "c", "ports": [{"name": "http", "containerPort": 8080}]}]},
@@ -48,7 +52,7 @@ fn outcome_in(namespace: &str, kind: &str, spec: &Value) -> String {
         Ok(monitor) => monitor,
         Err(error) => return error.to_string(),
     };
-    let (mut selection, mut findings) = (Selection::default(), findings.into_iter().collect());
+    let mut findings = findings.into_iter().collect();
     selection.add_pod(
         &Resolved::new(&monitor, &Shop, &mut findings),
         monitor.of_services.then_some(&service),
@@ -356,4 +360,25 @@ fn a_mirror_pod_gets_no_credentials() {
     let paths = Vec::from_iter(selection.pages["n1"].iter().map(|page| &page.path));
     assert_eq!(paths, ["/metrics"]);
     assert_eq!(findings.len(), 1);
+}
+
+#[test]
+fn relabeling_is_bounded_for_each_target_and_namespace() {
+    let grow = json!({"sourceLabels": ["a"], "targetLabel": "a", "replacement": "$1".repeat(100)});
+    let rules = json!([{"targetLabel": "a", "replacement": "0123456789"}, grow, grow]);
+    let large =
+        json!({"selector": {}, "podMetricsEndpoints": [{"port": "http", "relabelings": rules}]});
+    let plain = json!({"selector": {}, "podMetricsEndpoints": [{"port": "http"}]});
+    let mut selection = Selection::default();
+    selection
+        .work
+        .insert("shop".into(), MAX_WORK_OF_NAMESPACE - 50_000);
+    for (namespace, spec, expected) in [
+        ("shop", &large, "labels of more than 32768 bytes"),
+        ("shop", &plain, "relabel more than 256 MiB"),
+        ("other", &plain, ":8080/metrics"),
+    ] {
+        let outcome = outcome_after(&mut selection, namespace, "PodMonitor", spec);
+        assert!(outcome.contains(expected), "{outcome}");
+    }
 }

@@ -32,7 +32,7 @@ impl<'a> PageRelabeler<'a> {
     /// # Errors
     /// A rule fails, or a limit is exceeded.
     pub fn series(&self, name: &str, own: &Exposed<'_>) -> Result<Option<Series>, String> {
-        let labels = apply(&self.rules, self.owner, self.merged(name, own));
+        let labels = apply(&self.rules, self.owner, self.merged(name, own), &mut 0);
         let Some(mut labels) = labels.map_err(|why| format!("metricRelabelings: {why}"))? else {
             return Ok(None);
         };
