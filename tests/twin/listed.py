@@ -62,14 +62,9 @@ ACCEPTED = [
         "demand-above-target", r"HorizontalPodAutoscaler/.*reason: \w+ <> (ScaleDownLimit|ScaleDownStabilized|TooFewReplicas)", situations.is_above_target,
         "HorizontalPodAutoscaler/.*ScalingLimited.status",
     ),
-    Rule("rollout-size", r"StatefulSet/.* spec.replicas: .*", situations.keeps_unready_pods, "Pod/.* exists|(StatefulSet|HorizontalPodAutoscaler)/.* status"),
     Rule(
-        "rollout-size", r"HorizontalPodAutoscaler/.*reason: \w+ <> (ScaleDownLimit|ScaleDownStabilized|TooFewReplicas)", situations.has_value_and_unready_pod,
-        "HorizontalPodAutoscaler/.*ScalingLimited.status",
-    ),
-    Rule(
-        "rollout-size", r"StatefulSet/.* spec.replicas: .*|HorizontalPodAutoscaler/.*reason: \w+ <> (ScaleUpLimit|ScaleUpStabilized|TooManyReplicas)",
-        situations.counts_terminating_pod, "Pod/.* exists|(StatefulSet|HorizontalPodAutoscaler)/.* status",
+        "rollout-size", r"StatefulSet/.* spec.replicas: .*|HorizontalPodAutoscaler/.* status.conditions.\w+.reason: .*", situations.counts_other_pods,
+        "Pod/.* exists|(StatefulSet|HorizontalPodAutoscaler)/.* status",
     ),
     Rule(
         "foreground-chain",

@@ -183,32 +183,19 @@ def is_above_target(situation: Situation, name: str) -> bool:
     )
 
 
-def keeps_unready_pods(situation: Situation, name: str) -> bool:
-    """Kubernetes has scaled in further than Caravel, because it counted only the ready pods."""
-    before, ours, theirs = (view.get("StatefulSet", name) for view in (situation.before, situation.subject, situation.reference))
-    if not (before and ours and theirs and theirs["spec"]["replicas"] < ours["spec"]["replicas"] <= before["spec"]["replicas"]):
-        return False
-    return has_value_and_unready_pod(situation, name)
-
-
-def counts_terminating_pod(situation: Situation, name: str) -> bool:
-    """A pod is terminating, an Object or External metric applies, and Caravel's size is not the larger one."""
+def counts_other_pods(situation: Situation, name: str) -> bool:
+    """Kubernetes weighs an Object or External metric against terminating pods, or a `Value` below its target only against ready ones."""
     autoscaler = situation.subject.get("HorizontalPodAutoscaler", name)
-    ours, theirs = situation.subject.get("StatefulSet", name), situation.reference.get("StatefulSet", name)
-    if not (autoscaler and ours and theirs and ours["spec"]["replicas"] <= theirs["spec"]["replicas"]):
+    if autoscaler is None:
         return False
-    return any(map(is_deleting, situation.subject.select("Pod/"))) and any(it["type"] in ("Object", "External") for it in autoscaler["spec"]["metrics"])
-
-
-def has_value_and_unready_pod(situation: Situation, name: str) -> bool:
-    """A pod is or was unready, and a metric with a `Value` target is above zero."""
-    autoscaler = situation.subject.get("HorizontalPodAutoscaler", name)
     pods = [*situation.before.select("Pod/"), *situation.subject.select("Pod/")]
-    return autoscaler is not None and not (pods and all(map(is_ready, pods))) and any(
-        amount(status[source]["current"].get("value", 0)) > 0
-        for status in autoscaler["status"].get("currentMetrics") or []
-        for source in status.keys() - {"type"}
-    )
+    totals = [
+        (spec[source]["target"], status[source]["current"])
+        for spec, status in zip(autoscaler["spec"]["metrics"], autoscaler["status"].get("currentMetrics") or [], strict=False)
+        for source in status.keys() & {"object", "external"}
+    ]
+    is_below = any(0 < amount(current["value"]) < amount(target["value"]) for target, current in totals if "value" in target)
+    return bool(totals) and (any(map(is_deleting, pods)) or (is_below and not (pods and all(map(is_ready, pods)))))
 
 
 def active_sets(view: View) -> list[tuple[int, int]]:

@@ -150,7 +150,7 @@ impl ReplicaCalculator<'_> {
         let idle = (ratio > 1.0).then_some(&groups.unready);
         let idle = idle.filter(|unready| !unready.is_empty());
         if idle.is_none() && groups.missing.is_empty() {
-            return Ok(propose(if self.tolerance.holds(ratio) {
+            return Ok(propose(if self.is_on_target(ratio, groups.ready as f64) {
                 self.asked
             } else {
                 self.in_direction(ratio, up(ratio * groups.ready as f64))
@@ -175,12 +175,21 @@ impl ReplicaCalculator<'_> {
         let is_against_metric =
             (new < 1.0 && replicas > self.asked) || (new > 1.0 && replicas < self.asked);
         Ok(propose(
-            if self.tolerance.holds(new) || is_reversed || is_against_metric {
+            if self.is_on_target(new, samples.len() as f64) || is_reversed || is_against_metric {
                 self.asked
             } else {
                 replicas
             },
         ))
+    }
+
+    /// Whether the load of `measured` pods is within the tolerance, also if it were spread over `spec.replicas` pods.
+    /// A rollout spreads the same load over more or fewer.
+    fn is_on_target(&self, ratio: f64, measured: f64) -> bool {
+        self.tolerance.holds(ratio)
+            || self
+                .tolerance
+                .holds(ratio * measured / f64::from(self.asked))
     }
 
     /// Keeps the size from moving against the metric. During a rollout, more or fewer pods run than `spec.replicas`,

@@ -12,6 +12,8 @@ fn extra_or_missing_pods_never_scale_against_the_metric() {
         (2, "RRRR", 1500, 6),
         (4, "RR", 1500, 4),
         (9, "R", 1500, 9),
+        (10, "RRRRRRRR", 1350, 10),
+        (20, &"R".repeat(22), 836, 20),
     ] {
         let pods = pods(kinds, &["1"]);
         let counting = counting(&pods, asked, (0.1, 0.1), &tuning);
