@@ -4,6 +4,8 @@ use serde::Serialize;
 
 /// Failed checks that are closer together than this are one line of the timeline.
 const SAME_BURST: f64 = 3.0;
+/// A check that passes is a gap too if it takes this much longer than any did before the fault.
+const STALL: f64 = 1.0;
 
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Sample {
@@ -40,7 +42,7 @@ impl Statistics {
     /// `samples` are in the order of their starts. Those that ended before the injection do not count.
     pub(crate) fn of(samples: &[Sample], end: f64) -> Self {
         let mut statistics = Self::default();
-        let (mut gap_start, mut recovery) = (None, 0.0);
+        let (mut gap_start, mut recovery) = (None, 0.0_f64);
         let mut longest: f64 = 0.0;
         for sample in samples.iter().filter(|sample| sample.end() >= 0.0) {
             statistics.checks += 1;
@@ -52,6 +54,10 @@ impl Statistics {
                 longest = longest.max(recovery - start);
             }
         }
+        for (start, end) in stalls(samples) {
+            recovery = end.max(recovery);
+            longest = longest.max(end - start);
+        }
         statistics.longest_gap_seconds = rounded(longest.max(end - gap_start.unwrap_or(end)));
         statistics.recovery_seconds = gap_start.is_none().then_some(rounded(recovery));
         statistics
@@ -60,6 +66,24 @@ impl Statistics {
     pub(crate) fn failed_percent(&self) -> f64 {
         100.0 * self.failed_checks as f64 / self.checks.max(1) as f64
     }
+}
+
+/// Returns the starts and ends of the periods in which a check hung before it passed, while no other passed.
+fn stalls(samples: &[Sample]) -> Vec<(f64, f64)> {
+    let mut passed = Vec::from_iter(samples.iter().filter(|sample| sample.error.is_none()));
+    passed.sort_by(|one, other| one.end().total_cmp(&other.end()));
+    let before = passed.iter().filter(|sample| sample.end() < 0.0);
+    let usual = before.map(|sample| sample.seconds).fold(0.0, f64::max);
+    let mut last_end = f64::MIN;
+    let periods = passed.iter().map(|sample| {
+        let start = sample
+            .at
+            .max(std::mem::replace(&mut last_end, sample.end()));
+        (start, sample.end())
+    });
+    periods
+        .filter(|(start, end)| end - start > usual + STALL)
+        .collect()
 }
 
 /// Describes each burst of failed checks, with its start and its first error.
@@ -116,6 +140,19 @@ mod tests {
                 Statistics::of(&samples(pattern), 10.0),
                 expected,
                 "{pattern}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_check_that_hangs_is_a_gap_unless_others_pass() {
+        for (pattern, gap, recovery) in [("....", 8.0, 9.0), ("............", 0.0, 0.0)] {
+            let mut samples = samples(pattern);
+            samples[3].seconds = 8.0;
+            let statistics = Statistics::of(&samples, 10.0);
+            assert_eq!(
+                (statistics.longest_gap_seconds, statistics.recovery_seconds),
+                (gap, Some(recovery))
             );
         }
     }
