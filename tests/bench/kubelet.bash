@@ -50,7 +50,7 @@ measure_our_node_with_bridge() {
 measure_kubelet() {
   local host peer=(node_network kubectl --kubeconfig "$plane/kubeconfig" --cache-dir "$plane/cache")
   small_lab || return
-  for host in node-1 server-1; do "$program" lab reboot --dir "$lab" --no-daemon $host > /dev/null || return; done
+  for host in node-1 server-1; do "$program" lab reboot --dir "$lab" --no-start $host > /dev/null || return; done
   node_network "$top/tests/bench/kubernetes-peer" up "$plane" > /dev/null || return
   mapfile -t plane_pids < <(cat "$plane"/*.pid)
   (IMAGES=$IMAGES "$program" lab exec --dir "$lab" node-1 -- "$top/tests/bench/kubelet-node" "$lab/kubelet" "$plane/kubeconfig" &) \

@@ -33,7 +33,11 @@ pub(crate) fn power_on(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     }
     attach(layout, &Record::load(layout)?, host)?;
     let marker = layout.off_marker(&host.name);
-    std::fs::remove_file(&marker).with_context(|| format!("remove {}", marker.display()))
+    match std::fs::remove_file(&marker) {
+        // Another command has powered the host on at the same time.
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
+        removed => removed.with_context(|| format!("remove {}", marker.display())),
+    }
 }
 
 pub fn is_off(layout: &Layout, host: &Host) -> bool {

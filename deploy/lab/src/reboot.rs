@@ -25,10 +25,23 @@ pub fn shut_down(layout: &Layout, host: &Host) -> anyhow::Result<()> {
     process.end(Signal::SIGPWR, SHUTDOWN_TIMEOUT)
 }
 
-/// Cuts the host's power and boots it again, up to the point at which its daemon would start.
+/// The content of the marker of a host that is off only until something runs on it.
+const REBOOTING: &str = "rebooting";
+
+/// Cuts the host's power. It is silent until [`daemon::start`] or [`resume_boot`].
 pub fn power_cycle(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()> {
     power_off(layout, record, host)?;
-    isolation::power_on(layout, host)
+    let marker = layout.off_marker(&host.name);
+    std::fs::write(&marker, REBOOTING).with_context(|| format!("write {}", marker.display()))
+}
+
+/// Connects a host that [`power_cycle`] has left off. Its daemon is not started.
+pub fn resume_boot(layout: &Layout, host: &Host) -> anyhow::Result<()> {
+    let marker = std::fs::read_to_string(layout.off_marker(&host.name));
+    if marker.is_ok_and(|content| content == REBOOTING) {
+        isolation::power_on(layout, host)?;
+    }
+    Ok(())
 }
 
 /// Cuts the host's power. It is silent until [`daemon::start`], and closes none of its connections.

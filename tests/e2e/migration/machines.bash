@@ -26,7 +26,7 @@ start_machines() { # HOST...
   mkdir "$work/programs"
   cp "$CARAVEL" "$work/programs/caravel"
   cp "$(dirname "$(realpath "$(command -v containerd)")")"/{containerd,containerd-shim-runc-v2,ctr} "$work/programs"
-  for host; do lab reboot --no-daemon "$host" > /dev/null; done
+  for host; do lab reboot --no-start "$host" > /dev/null; done
   for host; do
     mkdir -p "$work/$host/bin"
     ln "$work/programs/caravel" "$work/$host/bin"

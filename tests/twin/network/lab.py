@@ -100,7 +100,8 @@ def start(logs: Path) -> Iterator[Lab]:
             address = re.findall(r"CARAVEL_SERVERS=\S*?([\d.]+:\d+)", lab("env"))[0]  # The kubeconfig names a load balancer.
             cluster = Cluster(directory / "kubeconfig.yaml", address)
             nodes = {name: cluster.call("GET", path("Node", name=name))[1] for name in (NODE, "node-2")}
-            lab("reboot", "--no-daemon", "node-2")
+            lab("reboot", "--no-start", "node-2")
+            lab("exec", "node-2", "--", "true")  # This connects the host without starting its daemon.
             hosts = [
                 Host(Namespace(directory / f"ns/{name}.net"), {family_of(entry["address"]): entry["address"] for entry in node["status"]["addresses"] if entry["type"] == "InternalIP"})
                 for name, node in nodes.items()

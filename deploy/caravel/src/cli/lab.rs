@@ -114,14 +114,11 @@ pub enum LabCommand {
         /// Shut down gracefully first, as `systemctl reboot` does: a node terminates its pods.
         #[arg(long)]
         graceful: bool,
-        /// Leave the host powered off and silent until `caravel lab start`.
+        /// Leave the host silent until `caravel lab start`, or until `caravel lab exec` boots it without its daemon.
         #[arg(long)]
         no_start: bool,
-        /// Boot the host with its network, but leave its daemon stopped until `caravel lab start`.
-        #[arg(long, conflicts_with = "no_start")]
-        no_daemon: bool,
     },
-    /// Cut a host's power, as `reboot --no-start` does. It answers no packet until `caravel lab start`.
+    /// Cut a host's power. It answers no packet until `caravel lab start`.
     PowerOff {
         #[command(flatten)]
         dir: LabDir,

@@ -89,8 +89,10 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
         }
         LabCommand::Exec { dir, host, command } => {
             let layout = layout(&dir)?;
-            let host = Record::load(&layout)?.host(&host)?.name.clone();
-            return exec(&layout, &host, &command);
+            let record = Record::load(&layout)?;
+            let host = record.host(&host)?;
+            reboot::resume_boot(&layout, host)?;
+            return exec(&layout, &host.name, &command);
         }
         LabCommand::Stop { dir, host } => on_host(&layout(&dir)?, &host, daemon::stop)?,
         LabCommand::Start { dir, host } => on_host(&layout(&dir)?, &host, daemon::start)?,
@@ -100,7 +102,6 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             host,
             graceful,
             no_start,
-            no_daemon,
         } => {
             let layout = layout(&dir)?;
             let record = Record::load(&layout)?;
@@ -108,12 +109,8 @@ pub async fn run(command: LabCommand) -> anyhow::Result<ExitCode> {
             if graceful {
                 reboot::shut_down(&layout, host)?;
             }
-            if no_daemon {
-                reboot::power_cycle(&layout, &record, host)?;
-            } else {
-                reboot::power_off(&layout, &record, host)?;
-            }
-            if !no_start && !no_daemon {
+            reboot::power_cycle(&layout, &record, host)?;
+            if !no_start {
                 daemon::start(&layout, host)?;
             }
         }
