@@ -119,8 +119,7 @@ impl Dialer {
                 validity: (0, u32::MAX.into()),
             });
         }
-        let stream = caravel_host::net::connect((node.host.as_str(), node.port)).await?;
-        stream.set_nodelay(true)?;
+        let stream = connect(&node.host, node.port).await?;
         let name = ServerName::try_from(node.host.clone()).map_err(io::Error::other)?;
         self.secure(Box::new(stream), name, node, false).await
     }
@@ -231,5 +230,27 @@ impl Dialer {
     pub fn sweep(&self) {
         let now = Instant::now();
         self.probed.lock().retain(|_, (_, until)| now < *until);
+    }
+}
+
+/// Connects with TCP keepalive, so that an idle exec session or log stream ends within a minute if its node goes silent.
+async fn connect(host: &str, port: u16) -> io::Result<tokio::net::TcpStream> {
+    let stream = caravel_host::net::connect((host, port)).await?;
+    stream.set_nodelay(true)?;
+    let probes = socket2::TcpKeepalive::new()
+        .with_time(std::time::Duration::from_secs(15))
+        .with_interval(std::time::Duration::from_secs(5));
+    socket2::SockRef::from(&stream).set_tcp_keepalive(&probes)?;
+    Ok(stream)
+}
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test]
+    async fn a_direct_connection_probes_a_silent_node() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let stream = super::connect("127.0.0.1", port).await.unwrap();
+        assert!(socket2::SockRef::from(&stream).keepalive().unwrap());
     }
 }
