@@ -75,6 +75,10 @@ impl Compression {
 #[error("the message cannot be decompressed: {0}")]
 struct Corrupt(std::io::Error);
 
+#[derive(Debug, thiserror::Error)]
+#[error("the last message is incomplete")]
+struct Incomplete;
+
 /// Decompresses a message if its flag says so. The limit applies before and after that.
 async fn plain(
     message: Bytes,
@@ -178,7 +182,7 @@ impl Messages {
                 if self.buffer.is_empty() {
                     return Ok(None);
                 }
-                return Err(ReadError::Cut("the last message is incomplete".into()));
+                return Err(ReadError::Cut(Box::new(Incomplete)));
             };
             if let Some(data) = frame.map_err(ReadError::Cut)?.data_ref() {
                 self.charge(self.buffer.len() + data.len())?;
@@ -210,6 +214,8 @@ pub(super) fn refusal(error: &ReadError) -> Status {
         ReadError::Cut(cause) if cause.is::<Corrupt>() => {
             Status::invalid_argument(cause.to_string())
         }
+        // tonic would take `CANCELLED` for the regular end of a stream.
+        ReadError::Cut(cause) if cause.is::<Incomplete>() => Status::internal(cause.to_string()),
         ReadError::Cut(_) => Status::cancelled(error.to_string()),
     }
 }
@@ -238,6 +244,14 @@ mod tests {
         let body = StreamBody::new(futures::stream::iter(frames)).boxed_unsync();
         let request = Request::builder().header("grpc-encoding", "gzip");
         request.body(body).unwrap()
+    }
+
+    #[tokio::test]
+    async fn a_stream_that_ends_inside_a_message_fails() {
+        let mut streamed = request(&framed(0, b"standard input")[..9]);
+        read_stream(&Inbox::default(), Holder::Server, SMALL, &mut streamed).unwrap();
+        let error = streamed.into_body().collect().await.err().unwrap();
+        assert_eq!(Status::from_error(error).code(), Code::Internal);
     }
 
     #[tokio::test]
