@@ -287,6 +287,31 @@ async fn a_collection_is_paged_and_deleted() {
 }
 
 #[tokio::test]
+async fn a_large_deleted_collection_is_counted_but_not_returned() {
+    let api = server().await;
+    let mut client = admin(&api);
+    for index in 0..5 {
+        let map =
+            json!({"metadata": {"name": format!("m{index}")}, "data": {"a": "x".repeat(900_000)}});
+        client
+            .create_object(creation("configmaps", &map))
+            .await
+            .unwrap();
+    }
+    let request = DeleteCollectionRequest {
+        resource: core("configmaps"),
+        namespace: "default".into(),
+        ..Default::default()
+    };
+    let deleted = client
+        .delete_collection(request)
+        .await
+        .unwrap()
+        .into_inner();
+    assert_eq!((deleted.count, deleted.objects.len()), (5, 3));
+}
+
+#[tokio::test]
 async fn a_watch_marks_its_initial_events_and_says_why_it_ended() {
     let api = server().await;
     let mut client = admin(&api);

@@ -352,18 +352,30 @@ fn expired(position: Position) -> ApiError {
     }
 }
 
-/// The response that lists what was deleted.
+/// With its warnings and framing, a gRPC response with this many bytes of objects is below the default limit of 4 MiB.
+const MAX_DELETED_OVER_GRPC: usize = 3 << 20;
+
+/// The response that lists what was deleted. For a gRPC call, it lists only the first objects and counts the others.
 pub(crate) fn deleted(
     context: &RequestContext,
     resource_type: &ResourceTypeRef,
     revision: Revision,
-    objects: Vec<Bytes>,
+    mut objects: Vec<Bytes>,
 ) -> Result<Response<Body>, ApiError> {
+    let mut metadata = json!({ "resourceVersion": revision.to_string() });
+    if context.is_from_grpc {
+        let (count, mut size) = (objects.len(), 0);
+        objects.retain(|object| {
+            size += object.len();
+            size <= MAX_DELETED_OVER_GRPC
+        });
+        metadata["remainingItemCount"] = json!(count - objects.len());
+    }
     respond_with_list(
         context,
         resource_type,
         objects.into_iter().map(Item::from).collect(),
-        json!({ "resourceVersion": revision.to_string() }),
+        metadata,
     )
 }
 

@@ -10,9 +10,6 @@ use http::Method;
 use serde_json::{Value, json};
 use tonic::Status;
 
-/// With its warnings and framing, a response with this many bytes of objects is below gRPC's default limit of 4 MiB.
-const MAX_RETURNED: usize = 3 << 20;
-
 pub(super) async fn object(
     call: &Call,
     request: DeleteObjectRequest,
@@ -49,15 +46,11 @@ pub(super) async fn collection(
     );
     let content = (JSON, options.to_string().into_bytes());
     let deleted = write::send(call, Method::DELETE, url, content).await?;
-    let mut objects = read::split(&deleted.object).await?.objects;
-    let count = u32::try_from(objects.len()).unwrap_or(u32::MAX);
-    let mut size = 0;
-    objects.retain(|object| {
-        size += object.len();
-        size <= MAX_RETURNED
-    });
+    let list = read::split(&deleted.object).await?;
+    let omitted = usize::try_from(list.remaining_item_count.unwrap_or(0)).unwrap_or(0);
+    let count = u32::try_from(list.objects.len().saturating_add(omitted)).unwrap_or(u32::MAX);
     Ok(DeleteCollectionResponse {
-        objects,
+        objects: list.objects,
         warnings: deleted.warnings,
         count,
     })
