@@ -87,7 +87,7 @@ def watch(objects: ObjectsStub, **selection: Any) -> Iterator[tuple[str, Json]]:
         except grpc.RpcError as error:
             if error.code() == grpc.StatusCode.OUT_OF_RANGE:
                 version = ""
-            else:
+            elif error.code() != grpc.StatusCode.CANCELLED:  # The server resets a watch that is not read for a minute.
                 time.sleep(retry_delay(error))
 
 
