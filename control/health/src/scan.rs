@@ -361,8 +361,9 @@ impl<'a> Scan<'a> {
         workload.unwrap_or_else(|| self.reference(entry))
     }
 
+    /// Whether the object has a finding, also a silenced one, which explains its other symptoms.
     pub fn is_reported(&self, about: &Reference) -> bool {
-        self.reported.borrow().contains(about)
+        self.reported.borrow().contains(about) || self.silenced.borrow().contains(about)
     }
 
     pub fn count_in_progress(&self) {

@@ -25,6 +25,13 @@ const NAMESPACE_NAME: &str = "kubernetes.io/metadata.name";
 #[serde(default, rename_all = "camelCase")]
 struct PodSpec {
     host_network: bool,
+    dns_policy: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct PodStatus {
+    phase: String,
 }
 
 /// The egress policies of one namespace, by the pods that they select.
@@ -82,11 +89,13 @@ fn blocked_pod<'a>(
         .into_iter()
         .take_while(|_| scan.spend(policy, VISIT * with_dns.len()))
         .filter(|pod| !with_dns.iter().any(|other| other.matches(&pod.meta.labels)))
-        .find(|&pod| {
-            scan.parse::<Object<PodSpec, IgnoredAny>>(pod)
-                .is_some_and(|pod| !pod.spec.host_network)
-        })
+        .find(|&pod| scan.parse(pod).is_some_and(|pod| needs_dns(&pod)))
         .map(|pod| pod.meta.name.as_str())
+}
+
+/// Policies do not apply to the host's network, and a pod with its own nameservers may have them in its namespace.
+fn needs_dns(Object { spec, status, .. }: &Object<PodSpec, PodStatus>) -> bool {
+    status.phase == "Running" && !spec.host_network && spec.dns_policy != "None"
 }
 
 fn may_allow_dns(rule: &NetworkPolicyEgressRule, namespace: &str) -> bool {
