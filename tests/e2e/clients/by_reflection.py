@@ -163,7 +163,9 @@ refused(grpc.StatusCode.UNAUTHENTICATED, liar, OBJECTS, "GetObject", **path)
 as_jane = (("impersonate-user", "jane"),)
 said = refused(grpc.StatusCode.PERMISSION_DENIED, admin, OBJECTS, "GetObject", as_jane, **path)
 assert 'User "jane" cannot get' in said, said
-for bad in ("../secrets", "a?dryRun=All", ""):
+said = refused(grpc.StatusCode.NOT_FOUND, admin, OBJECTS, "GetObject", **path | {"name": "by-grpc?dryRun=All"})
+assert '"by-grpc?dryRun=All" not found' in said, said
+for bad in ("../secrets", ""):
     refused(grpc.StatusCode.INVALID_ARGUMENT, admin, OBJECTS, "GetObject", resource=maps, namespace=NAMESPACE, name=bad)
 print("ok   nobody, a weak token, a false token and an impersonated user are refused; so are false paths")
 
