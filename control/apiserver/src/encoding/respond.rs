@@ -114,7 +114,7 @@ pub(crate) fn error(error: &ApiError, accepted: Accepted) -> Response<Body> {
     response
 }
 
-/// Adds `Warning: 299 - "text"` headers.
+/// Adds `Warning: 299 - "text"` headers, each text once.
 pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
     for text in warnings.iter().take(32) {
         let mut quoted = String::with_capacity(text.len() + 10);
@@ -127,7 +127,9 @@ pub(crate) fn warn(response: &mut Response<Body>, warnings: &[String]) {
             }
         }
         quoted.push('"');
-        if let Ok(value) = HeaderValue::from_bytes(quoted.as_bytes()) {
+        let is_repeated = (response.headers().get_all(header::WARNING).iter())
+            .any(|sent| sent.as_bytes() == quoted.as_bytes());
+        if !is_repeated && let Ok(value) = HeaderValue::from_bytes(quoted.as_bytes()) {
             response.headers_mut().append(header::WARNING, value);
         }
     }

@@ -262,8 +262,9 @@ async fn resource(
             .deprecated_apis
             .with_label_values(&labels)
             .set(1.0);
-        if let Ok(response) = &mut result {
-            respond::warn(response, &[text]);
+        match &mut result {
+            Ok(response) => respond::warn(response, &[text]),
+            Err(_) => context.annotations.warn(&text),
         }
     }
     result

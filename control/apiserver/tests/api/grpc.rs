@@ -216,6 +216,18 @@ async fn discovery_lists_resources_and_their_subresources() {
 }
 
 #[tokio::test]
+async fn a_deprecation_is_reported_once_also_with_a_refusal() {
+    let api = server().await;
+    let mut client = admin(&api);
+    let endpoints = || creation("endpoints", &json!({"metadata": {"name": "a"}}));
+    let created = client.create_object(endpoints()).await.unwrap();
+    assert_eq!(created.get_ref().warnings.len(), 1);
+    let refused = client.create_object(endpoints()).await.unwrap_err();
+    let info: ErrorInfo = detail(&refused, "ErrorInfo");
+    assert_eq!(info.metadata["warnings"], created.get_ref().warnings[0]);
+}
+
+#[tokio::test]
 async fn a_write_reports_its_warnings_reason_and_causes() {
     let api = server().await;
     let mut client = admin(&api);
