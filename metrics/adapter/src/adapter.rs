@@ -20,6 +20,8 @@ const NEW_SERIES_WAIT: Duration = Duration::from_secs(10);
 const EXTRA_ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the list of series is fetched from Prometheus.
 const RELIST_PERIOD: Duration = Duration::from_secs(60);
+/// The time at which an adapter's clock starts. The nodes' samples can be older than this server.
+const CLOCK_START: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, thiserror::Error)]
 pub enum QueryError {
@@ -98,9 +100,9 @@ impl Adapter {
         }
     }
 
-    /// Converts `time` to milliseconds since this adapter was created.
+    /// Converts `time` to milliseconds on this adapter's clock.
     pub(crate) fn at(&self, time: Instant) -> u64 {
-        let since = time.saturating_duration_since(self.began).as_millis();
+        let since = (time.saturating_duration_since(self.began) + CLOCK_START).as_millis();
         u64::try_from(since).unwrap_or(u64::MAX)
     }
 

@@ -123,8 +123,8 @@ async fn what_a_node_tells_of_a_pod() {
 
     let mut windows = Windows::new("n1");
     for (now, page) in [
-        (0, "done_total 0\njobs 4\nodd NaN\n"),
-        (15_000, "done_total 30\njobs 5\nodd NaN\n"),
+        (0, "done_total 100\njobs 4\nodd NaN\n"),
+        (15_000, "done_total 130\njobs 5\nodd NaN\n"),
     ] {
         let of = Recorded {
             key: "u".into(),
@@ -183,6 +183,8 @@ async fn what_a_node_tells_of_a_pod() {
         .await;
     for (path, expected) in [
         ("namespaces/shop/pods/web/jobs", json!([["web", "5"]])),
+        // The first sample is older than the server.
+        ("namespaces/shop/pods/web/done", json!([["web", "750m"]])),
         ("namespaces/shop/metrics/jobs", json!([["shop", "5"]])),
         ("nodes/*/jobs?labelSelector=a%3Db", json!([["n1", "5"]])),
         (
