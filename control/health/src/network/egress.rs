@@ -9,12 +9,11 @@ use crate::scan::{BRIEF, Scan, VISIT};
 use caravel_api::Selector;
 use caravel_store::Entry;
 use k8s_openapi::api::networking::v1::{
-    NetworkPolicyEgressRule, NetworkPolicyPeer, NetworkPolicyPort, NetworkPolicySpec,
+    NetworkPolicy, NetworkPolicyEgressRule, NetworkPolicyPeer, NetworkPolicyPort,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use std::collections::BTreeMap;
 
 const DNS_PORT: i32 = 53;
@@ -43,12 +42,14 @@ struct Policies<'a> {
 
 pub(super) fn check(scan: &Scan<'_>) {
     let mut namespaces = BTreeMap::<&str, Policies<'_>>::new();
-    for (entry, Object { spec, .. }) in scan.mentioning::<Object<NetworkPolicySpec, IgnoredAny>>(
-        "networkpolicies.networking.k8s.io",
-        "Egress",
-    ) {
+    for entry in scan.list("networkpolicies.networking.k8s.io") {
+        let policy = scan.decode::<NetworkPolicy>(entry);
+        let Some(spec) = policy.as_ref().and_then(|policy| policy.spec.as_ref()) else {
+            continue;
+        };
         let namespace = entry.meta.namespace.as_str();
-        let selector = Selector::from_label_selector(Some(&spec.pod_selector.unwrap_or_default()));
+        let selector =
+            Selector::from_label_selector(Some(&spec.pod_selector.clone().unwrap_or_default()));
         let mut types = spec.policy_types.iter().flatten();
         let (true, Ok(selector)) = (types.any(|name| name == "Egress"), selector) else {
             continue;
