@@ -96,7 +96,7 @@ impl Diagnosis {
         self.findings
             .retain(|finding| codes.iter().all(|code| code != finding.code));
         let silenced = before - self.findings.len();
-        if silenced > 0 {
+        if !codes.is_empty() {
             self.checked
                 .push(format!("{silenced} finding(s) are silenced by their code"));
         }

@@ -11,6 +11,7 @@ own_lab --server-config 'node-failure-profile: fast'
 kubectl cordon node-2 > /dev/null
 shows 'Node node-2: Cordoned' "$CARAVEL" doctor
 lacks Cordoned "$CARAVEL" doctor --silence object-unhealthy
+shows '0 finding(s) are silenced' "$CARAVEL" doctor --silence mistyped
 kubectl annotate node node-2 caravel.io/silence=Cordoned > /dev/null
 shows '1 object(s) have a silenced finding' "$CARAVEL" doctor
 ok 'a cordon is a finding, which can be silenced'
