@@ -87,7 +87,7 @@ fn main() -> ExitCode {
         Ok(file) => file,
         Err(config_file::FileError::Mistakes(mistakes)) => {
             for mistake in mistakes {
-                fail(&anyhow::anyhow!(mistake));
+                _ = fail(&anyhow::anyhow!(mistake));
             }
             return ExitCode::FAILURE;
         }
