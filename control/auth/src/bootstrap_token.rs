@@ -11,7 +11,7 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use k8s_openapi::jiff::Timestamp;
-use rand::Rng as _;
+use rand::RngExt as _;
 use ring::hmac;
 use sha2::{Digest as _, Sha256};
 

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use caravel_api::Key;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use crate::CONTROLLERS;

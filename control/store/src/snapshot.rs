@@ -204,7 +204,7 @@ mod tests {
     use crate::state::NotDone;
     use crate::txn::{Change, Committed, Conflict, Expect};
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const KINDS: [&str; 3] = [
         "/registry/apps/deployments/",

@@ -59,7 +59,7 @@ mod tests {
     use crate::txn::{Change, Expect, Txn};
     use caravel_api::Revision;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     #[test]
     fn a_log_has_the_same_outcomes_over_stubs() {

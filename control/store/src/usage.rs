@@ -135,7 +135,7 @@ mod tests {
     use crate::state::State;
     use crate::txn::{Change, Expect, Txn};
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
     use serde_json::json;
 
     #[test]

@@ -295,10 +295,11 @@ fn log_to_stderr(cli: &cli::Cli, file: &config_file::Merged) {
     use tracing_subscriber::prelude::*;
     // Commands print their own output, so they log less than daemons. Failed Raft heartbeats are
     // left out, because other messages report the same problem.
+    // netlink_proto would warn of every remaining entry of an interrupted dump.
     let default = if cli.command.is_daemon() {
-        "info,kube_client::client::builder=off,tower=warn,openraft=warn,openraft::core::heartbeat=error,hyper=warn,boringtun=off"
+        "info,kube_client::client::builder=off,tower=warn,openraft=warn,openraft::core::heartbeat=error,hyper=warn,boringtun=off,netlink_proto=error"
     } else {
-        "warn,openraft=error,kube_client=off"
+        "warn,openraft=error,kube_client=off,netlink_proto=error"
     };
     let given = cli.log.as_deref().unwrap_or_default();
     let filter = log_filter::parse(given, default);

@@ -12,7 +12,6 @@ use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs;
 use std::io::ErrorKind;
 use std::ops::RangeInclusive;
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::process::Command;
@@ -66,7 +65,7 @@ pub fn fill(layout: &Layout, record: &Record, host: &Host) -> anyhow::Result<()>
         .with_context(|| format!("create {}", path.display()))?;
     // The request always exceeds the free space, and ext4 keeps what it could allocate.
     let length = i64::try_from(bytes)?;
-    match fallocate(file.as_raw_fd(), FallocateFlags::empty(), 0, length) {
+    match fallocate(&file, FallocateFlags::empty(), 0, length) {
         Ok(()) | Err(Errno::ENOSPC) => Ok(()),
         Err(error) => Err(error).with_context(|| format!("fill the disk of {}", host.name)),
     }

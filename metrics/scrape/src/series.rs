@@ -107,7 +107,7 @@ impl fmt::Debug for Series {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     #[test]
     fn order_does_not_matter_and_a_label_is_there_once() {

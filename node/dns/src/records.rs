@@ -138,7 +138,7 @@ mod tests {
     use caravel_endpoints::Update;
     use kube::runtime::watcher::Event;
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use serde_json::{from_value, json};
 
     use super::*;

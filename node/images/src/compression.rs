@@ -3,7 +3,7 @@
 
 use std::io::{self, BufRead, BufReader, Read};
 
-use zstd::zstd_safe::{get_error_name, zstd_sys::ZSTD_ErrorCode};
+use zstd::zstd_safe::zstd_sys::ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge;
 
 pub(crate) const BUFFER: usize = 256 << 10;
 
@@ -33,11 +33,10 @@ pub(crate) fn decompressed<'a>(
     })
 }
 
-/// Whether `error` means that the window limit is too small. The zstd crate reports errors only as
-/// text, so this compares with the library's own text for that code.
+/// Whether `error` means that the window limit is too small.
 pub(crate) fn needs_larger_window(error: &io::Error) -> bool {
-    let code = ZSTD_ErrorCode::ZSTD_error_frameParameter_windowTooLarge as usize;
     error
-        .to_string()
-        .contains(get_error_name(code.wrapping_neg()))
+        .get_ref()
+        .and_then(|cause| cause.downcast_ref::<zstd::Error>())
+        .is_some_and(|cause| cause.is(ZSTD_error_frameParameter_windowTooLarge))
 }

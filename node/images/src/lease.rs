@@ -15,7 +15,6 @@
 
 use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -69,12 +68,10 @@ impl Inner {
     pub(crate) fn pin(&self, lease: &Lease, path: &Path) -> Result<(), StoreError> {
         let _no_collection = self.lock(USERS, FlockOperation::LockShared)?;
         if let Some(range) = range(path, libc::F_RDLCK) {
-            fcntl(lease.pins.as_raw_fd(), FcntlArg::F_OFD_SETLK(&range)).map_err(|errno| {
-                StoreError::Io {
-                    operation: "lease",
-                    path: path.to_owned(),
-                    source: io::Error::from(errno),
-                }
+            fcntl(&lease.pins, FcntlArg::F_OFD_SETLK(&range)).map_err(|errno| StoreError::Io {
+                operation: "lease",
+                path: path.to_owned(),
+                source: io::Error::from(errno),
             })?;
         }
         Ok(())
@@ -102,7 +99,7 @@ impl Lease {
     /// Whether another lease has pinned `path`. Returns true if that cannot be determined.
     pub fn is_pinned_by_others(&self, path: &Path) -> bool {
         range(path, libc::F_WRLCK).is_some_and(|mut range| {
-            fcntl(self.pins.as_raw_fd(), FcntlArg::F_OFD_GETLK(&mut range)).is_err()
+            fcntl(&self.pins, FcntlArg::F_OFD_GETLK(&mut range)).is_err()
                 || libc::c_int::from(range.l_type) != libc::F_UNLCK
         })
     }

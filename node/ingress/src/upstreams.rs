@@ -253,7 +253,7 @@ mod tests {
     use caravel_ingress_rules::Rules;
     use kube::runtime::watcher::Event;
     use rand::rngs::StdRng;
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     use serde_json::{Value, from_value, json};
 
     #[test]

@@ -5,6 +5,7 @@
 mod drift;
 mod host_routes;
 mod peer;
+mod query;
 mod routing;
 mod survey;
 mod vxlan;
@@ -14,13 +15,12 @@ use std::net::IpAddr;
 use std::os::fd::AsRawFd;
 use std::path::Path;
 
-use futures::TryStreamExt;
 use ipnet::IpNet;
-use rtnetlink::packet_route::address::{
-    AddressAttribute, AddressFlags, AddressHeaderFlags, CacheInfo,
-};
+use rtnetlink::packet_route::address::{AddressFlags, AddressHeaderFlags};
 use rtnetlink::packet_route::link::{InfoData, InfoVeth, LinkAttribute};
-use rtnetlink::{Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth};
+use rtnetlink::{
+    AddressMessageBuilder, Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth,
+};
 
 pub use host_routes::Overlap;
 pub use survey::Interface;
@@ -77,10 +77,13 @@ pub struct Links {
 /// Treats the errno `code` as success, which makes an addition or a removal idempotent.
 fn ignore_errno<T>(result: Result<T, rtnetlink::Error>, code: i32) -> Result<(), rtnetlink::Error> {
     match result {
-        Ok(_) => Ok(()),
-        Err(rtnetlink::Error::NetlinkError(e)) if e.raw_code() == -code => Ok(()),
-        Err(e) => Err(e),
+        Err(error) if !is_errno(&error, code) => Err(error),
+        _ => Ok(()),
     }
+}
+
+fn is_errno(error: &rtnetlink::Error, code: i32) -> bool {
+    matches!(error, rtnetlink::Error::NetlinkError(refusal) if refusal.to_io().raw_os_error() == Some(code))
 }
 
 impl Links {
@@ -98,19 +101,9 @@ impl Links {
 
     /// The index of the link, if it is there.
     pub async fn index(&self, name: &str) -> Result<Option<u32>, LinkError> {
-        match self
-            .handle
-            .link()
-            .get()
-            .match_name(name.to_owned())
-            .execute()
-            .try_next()
-            .await
-        {
-            Ok(link) => Ok(link.map(|l| l.header.index)),
-            Err(rtnetlink::Error::NetlinkError(e)) if e.raw_code() == -libc::ENODEV => Ok(None),
-            Err(e) => Err(e).doing(|| format!("look up link {name}")),
-        }
+        let link = query::link(self.handle.link().dump().match_name(name)).await;
+        let link = link.doing(|| format!("look up link {name}"))?;
+        Ok(link.map(|link| link.header.index))
     }
 
     async fn must_index(&self, name: &str) -> Result<u32, LinkError> {
@@ -126,11 +119,7 @@ impl Links {
             let [a, b, c, d] = crate::tunnel::node_bytes(gateway);
             let bridge = LinkBridge::new(name).address(vec![0x02, 0xca, a, b, c, d]);
             ignore_errno(
-                self.handle
-                    .link()
-                    .add(bridge.down().build())
-                    .execute()
-                    .await,
+                self.handle.link().add(bridge.build()).execute().await,
                 libc::EEXIST,
             )
             .doing(|| format!("create bridge {name}"))?;
@@ -141,7 +130,7 @@ impl Links {
     /// Brings a link up with this MTU.
     pub async fn raise(&self, name: &str, mtu: u32) -> Result<u32, LinkError> {
         let index = self.must_index(name).await?;
-        let change = LinkUnspec::new_with_index(index).mtu(mtu).up();
+        let change = LinkUnspec::new_with_ifindex(index).mtu(mtu).up();
         (self.set(change, || format!("bring up {name} with MTU {mtu}"))).await?;
         Ok(index)
     }
@@ -162,9 +151,9 @@ impl Links {
     /// Adds an address to a link. IPv6 duplicate address detection is skipped, because nothing else
     /// allocates these addresses.
     pub async fn add_address(&self, index: u32, address: IpNet) -> Result<(), LinkError> {
-        let mut add = (self.handle.address()).add(index, address.addr(), address.prefix_len());
+        let mut add = (self.handle.address()).add_ip(index, address.addr(), address.prefix_len());
         if address.addr().is_ipv6() {
-            add.message_mut().header.flags = AddressHeaderFlags::Nodad;
+            add.message_mut().header.flags = AddressHeaderFlags::NoDad;
         }
         ignore_errno(add.execute().await, libc::EEXIST).doing(|| format!("add address {address}"))
     }
@@ -178,15 +167,14 @@ impl Links {
         seconds: u32,
     ) -> Result<(), LinkError> {
         let bits = IpNet::from(address).prefix_len();
-        let mut add = self.handle.address().add(index, address, bits).replace();
-        let mut lifetime = CacheInfo::default();
-        lifetime.ifa_valid = seconds;
-        let attributes = &mut add.message_mut().attributes;
-        attributes.push(AddressAttribute::CacheInfo(lifetime));
+        let mut lease = AddressMessageBuilder::<IpAddr>::new()
+            .ifindex(index)
+            .address(address, bits)
+            .lifetimes(0, seconds);
         if address.is_ipv6() {
-            let flags = AddressFlags::Nodad | AddressFlags::Noprefixroute;
-            attributes.push(AddressAttribute::Flags(flags));
+            lease = lease.flags(AddressFlags::NoDad | AddressFlags::NoPrefixRoute);
         }
+        let add = self.handle.address().replace(lease.build());
         (add.execute().await).doing(|| format!("add address {address}"))
     }
 
@@ -221,14 +209,14 @@ impl Links {
                 .build();
             let pair = LinkVeth::new(name, "eth0")
                 .mtu(mtu)
-                .set_info_data(InfoData::Veth(InfoVeth::Peer(peer)))
+                .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer)]))
                 .build();
             ignore_errno(self.handle.link().add(pair).execute().await, libc::EEXIST)
                 .doing(|| format!("create veth {name}"))?;
         }
         let index = self.must_index(name).await?;
         self.set(
-            LinkUnspec::new_with_index(index).controller(bridge).up(),
+            LinkUnspec::new_with_ifindex(index).controller(bridge).up(),
             || format!("put {name} on the bridge"),
         )
         .await?;
@@ -251,8 +239,10 @@ impl Links {
         mtu: u32,
     ) -> Result<(), LinkError> {
         let lo = self.must_index("lo").await?;
-        self.set(LinkUnspec::new_with_index(lo).up(), || "bring up lo".into())
-            .await?;
+        self.set(LinkUnspec::new_with_ifindex(lo).up(), || {
+            "bring up lo".into()
+        })
+        .await?;
         let eth0 = self.raise("eth0", mtu).await?;
         for (address, gateway) in addresses {
             self.add_address(eth0, IpNet::from(*address)).await?;
@@ -266,20 +256,16 @@ impl Links {
         let Some(index) = self.index(name).await? else {
             return Ok(());
         };
-        ignore_errno(self.handle.link().del(index).execute().await, libc::ENODEV)
-            .doing(|| format!("remove link {name}"))
+        ignore_errno(
+            self.handle.link().del_ifindex(index).execute().await,
+            libc::ENODEV,
+        )
+        .doing(|| format!("remove link {name}"))
     }
 
     /// Names of all links that begin with `prefix`.
     pub async fn names(&self, prefix: &str) -> Result<Vec<String>, LinkError> {
-        let links: Vec<_> = self
-            .handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .doing(|| "list links".into())?;
+        let links = self.all_links().await?;
         Ok(links
             .into_iter()
             .flat_map(|l| l.attributes)

@@ -2,7 +2,12 @@
 
 use std::future::Future;
 
+use rtnetlink::proto::NetlinkProtoError;
+
 /// Runs a netlink connection until every handle to it is dropped.
-pub(crate) fn drive(connection: impl Future<Output = ()> + Send + 'static) {
-    caravel_host::spawn(connection);
+pub(crate) fn drive(
+    connection: impl Future<Output = Result<(), NetlinkProtoError>> + Send + 'static,
+) {
+    // Every pending and later request fails if the connection does, so its error is not lost.
+    caravel_host::spawn(async { _ = connection.await });
 }

@@ -72,7 +72,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
 
 /// Moves the control socket away from descriptor 0, which the container's process will get.
 fn take_control_socket() -> std::io::Result<OwnedFd> {
-    let control = fds::own(0)?;
+    let control = fds::own(std::io::stdin())?;
     let null: OwnedFd = OpenOptions::new()
         .read(true)
         .write(true)

@@ -69,7 +69,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ! {
     detach();
     crate::host::inherited::reset_umask();
     crate::host::inherited::reset_affinity();
-    let stdout = || fds::own(1).map(File::from);
+    let stdout = || fds::own(std::io::stdout()).map(File::from);
     let code = match verb.to_str() {
         Some("parent") => parent::run(run),
         // The daemon of an earlier release uses this verb, between the replacement of its executable and its restart.

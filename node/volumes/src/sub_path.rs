@@ -7,12 +7,11 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 
-use nix::dir::Dir;
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
+use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat, openat2};
 use nix::sys::stat::{Mode, fchmod, mkdirat};
 
 use crate::content::inside;
@@ -104,11 +103,7 @@ fn open_inside(volume: &Path, sub: &str) -> io::Result<OwnedFd> {
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
         .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_MAGICLINKS);
-    let fd = openat2(root.as_raw_fd(), sub, how)?;
-    // SAFETY: openat2 has just returned this descriptor and nobody else holds it.
-    #[allow(unsafe_code)]
-    let owned = unsafe { OwnedFd::from_raw_fd(fd) };
-    Ok(owned)
+    Ok(openat2(root, sub, how)?)
 }
 
 /// Creates the missing directories of `sub` one by one. They get the volume's mode, so that whoever
@@ -122,13 +117,13 @@ fn create_inside(volume: &Path, sub: &str) -> io::Result<()> {
         } else {
             open_inside(volume, &so_far)?
         };
-        match mkdirat(Some(parent.as_raw_fd()), part, mode) {
+        match mkdirat(&parent, part, mode) {
             // Restore the bits that the umask cleared. A container may have replaced the directory
             // with a symlink by now, which must not be followed.
             Ok(()) => {
                 let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-                let made = Dir::openat(Some(parent.as_raw_fd()), part, flags, Mode::empty())?;
-                fchmod(made.as_raw_fd(), mode)?;
+                let made = openat(&parent, part, flags, Mode::empty())?;
+                fchmod(made, mode)?;
             }
             Err(nix::Error::EEXIST) => {}
             Err(error) => return Err(error.into()),

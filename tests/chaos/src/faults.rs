@@ -2,7 +2,7 @@
 
 use crate::lab::Lab;
 use anyhow::{Context as _, ensure};
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;

@@ -7,7 +7,7 @@
 use crate::client::{Client, Register};
 use crate::history::{Action, Mark, Operation, Outcome, Time};
 use parking_lot::Mutex;
-use rand::Rng as _;
+use rand::RngExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

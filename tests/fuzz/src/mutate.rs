@@ -1,6 +1,6 @@
 //! Mutations of bytes and of JSON values. Besides damage, they repeat and nest, which is how amplification shows.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use serde_json::{Value, json};

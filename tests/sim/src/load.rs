@@ -7,7 +7,7 @@ use std::time::Duration;
 use caravel_api::{Encoded, Key, Revision};
 use caravel_store::{Change, CommitError, Committed, Expect, Store, Txn};
 use caravel_support::history::{Action, Operation, Outcome};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::time::{Instant, sleep};
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use caravel_store::{Level, Store};
 use caravel_support::history::Operation;
 use caravel_support::linear::{self, Violation};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use caravel_api::{KeyRange, Revision};
 use caravel_store::{EventKind, WatchError, WatchItem};
-use rand::Rng as _;
+use rand::RngExt as _;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::model::{Event, marks};

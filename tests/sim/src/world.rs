@@ -13,7 +13,7 @@ use caravel_store::simulation::Disk;
 use caravel_store::{LogId, Store, Vote};
 use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

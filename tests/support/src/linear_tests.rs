@@ -159,7 +159,7 @@ fn bad_histories_are_rejected_at_the_answer_that_is_wrong() {
 /// Every order of answers of a few concurrent operations, judged by trying all orders.
 #[test]
 fn agrees_with_trying_every_order() {
-    use rand::{Rng as _, SeedableRng as _};
+    use rand::{RngExt as _, SeedableRng as _};
     let mut random = rand::rngs::StdRng::seed_from_u64(7);
     let (mut good, mut bad) = (0, 0);
     for _ in 0..4000 {

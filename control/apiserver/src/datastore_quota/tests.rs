@@ -4,7 +4,7 @@ use super::limit::Priority::{self, Healing, Ordinary, Small, Status, System};
 use super::*;
 use caravel_api::{Encoded, Key};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 const MB: usize = 1_000_000;

@@ -11,7 +11,7 @@ use caravel_store::{Change, Expect, Txn, visits};
 use http_body_util::BodyExt;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -90,7 +90,7 @@ impl Query {
     fn random(random: &mut StdRng) -> Self {
         let mut some = |choices: &[&str]| {
             let count = *[0, 1, 1, 2].choose(random).unwrap();
-            Vec::from_iter(choices.choose_multiple(random, count).copied()).join(",")
+            Vec::from_iter(choices.sample(random, count).copied()).join(",")
         };
         Query {
             labels: some(&[

@@ -189,7 +189,7 @@ impl<K: Selects> View for OfKind<K> {
 mod tests {
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 
@@ -214,10 +214,7 @@ mod tests {
             let namespace = ["n", "nn"][random.random_range(0..2)];
             let name = ObjectName::new(namespace, random.random_range(0..30).to_string());
             let count = random.random_range(0..4);
-            let text: Vec<&str> = REQUIREMENTS
-                .choose_multiple(random, count)
-                .copied()
-                .collect();
+            let text: Vec<&str> = REQUIREMENTS.sample(random, count).copied().collect();
             let selector = Selector::parse(&text.join(",")).unwrap();
             if let Some(old) = all.insert(name.clone(), selector.clone()) {
                 trie.remove(&name, &old);

@@ -9,7 +9,7 @@ use caravel_auth::Attributes;
 use caravel_registry::certificates::x509::Request;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::testing::{Harness, Reconcile, Rule, writes};

@@ -9,7 +9,7 @@ use caravel_api::{Encoded, Key, KeyRange};
 use caravel_store::Snapshot;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::parse;

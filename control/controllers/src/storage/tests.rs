@@ -8,7 +8,7 @@ use caravel_api::{Kind, ObjectName};
 use caravel_store::{Snapshot, Store};
 use k8s_openapi::api::core::v1::{PersistentVolume, PersistentVolumeClaim};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::{binding, claim, matching, protection, volume};

@@ -215,7 +215,7 @@ fn base64_offset(text: &str) -> Option<usize> {
         .or_else(|| text.strip_prefix("Invalid last symbol "))
     {
         let digits = rest.split_once("offset ")?.1;
-        return digits.trim_end_matches('.').parse().ok();
+        return digits.split(['.', ',']).next()?.parse().ok();
     }
     (text.starts_with("Invalid padding") || text.starts_with("Invalid input length")).then_some(0)
 }

@@ -217,7 +217,7 @@ fn equalities(selector: &Selector) -> impl Iterator<Item = &Requirement> {
 mod tests {
     use rand::rngs::StdRng;
     use rand::seq::IndexedRandom;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     use super::*;
 

@@ -9,7 +9,7 @@ use caravel_exporter::warnings::Warning;
 use caravel_host::Backoff;
 use caravel_store::backup::BackupHead;
 use sha2::{Digest as _, Sha256};
-use std::io::Read as _;
+use std::io::{BufRead as _, BufReader, Read as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -110,7 +110,11 @@ fn check(path: &Path) -> Result<()> {
     let file = std::fs::File::open(path)?;
     let (mut sum, mut stored) = (Sha256::new(), Vec::new());
     let length = file.metadata()?.len().saturating_sub(32);
-    std::io::copy(&mut (&file).take(length), &mut sum)?;
+    let mut content = BufReader::new((&file).take(length));
+    while let read @ 1.. = content.fill_buf()?.len() {
+        sum.update(content.buffer());
+        content.consume(read);
+    }
     file.take(32).read_to_end(&mut stored)?;
     ensure!(sum.finalize()[..] == stored, "it is damaged");
     Ok(())

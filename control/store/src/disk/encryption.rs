@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use caravel_cipher::{NONCE, TAG};
 use parking_lot::RwLock;
-use rand::RngCore;
+use rand::Rng;
 
 pub(crate) use crate::keys::KeyRing;
 use crate::keys::{KEY, KeyError};

@@ -10,7 +10,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rand::RngCore;
+use rand::Rng;
 
 use crate::config::{BackendKind, StoreConfig};
 use crate::disk::backend::Backend;

@@ -72,7 +72,7 @@ fn equal<I: Iterator<Item: PartialEq>>(a: I, b: I) -> usize {
 mod tests {
     use super::*;
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     fn text(random: &mut StdRng, most: usize) -> Vec<u8> {
         let length = random.random_range(0..most);

@@ -1,7 +1,7 @@
 //! A commit reuses what its author and the stored entries have parsed, and gives the same state as parsing would.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::*;

@@ -8,7 +8,7 @@ use caravel_api::{Encoded, Key};
 use openraft::EntryPayload;
 use openraft::storage::IOFlushed;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng};
+use rand::{RngExt as _, SeedableRng};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 

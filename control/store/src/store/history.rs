@@ -55,7 +55,7 @@ mod tests {
     use crate::{Change, Expect, RingLimits, StoreConfig, Txn};
     use caravel_api::{Encoded, Key, KeyRange};
     use rand::rngs::StdRng;
-    use rand::{Rng, SeedableRng};
+    use rand::{RngExt, SeedableRng};
 
     const KINDS: [&str; 2] = ["/registry/core/pods/", "/registry/core/configmaps/"];
 

@@ -13,7 +13,7 @@ use caravel_store::{
 };
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use tokio::time::{Instant, sleep};
 
 /// Each key that was written, and its object unless that was deleted.

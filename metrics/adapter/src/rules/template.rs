@@ -262,7 +262,7 @@ mod tests {
     fn no_name_or_selector_changes_a_query() {
         use crate::promql::Query;
         use rand::rngs::StdRng;
-        use rand::{Rng, SeedableRng};
+        use rand::{RngExt, SeedableRng};
 
         let escaped = Template::of_query("<<.Series>>{<<.LabelMatchers>>}").unwrap();
         let bare = r#"<<.Series>>{namespace="<<.LabelValuesByName.namespace>>",pod=~"<<.LabelValuesByName.pod>>"}"#;

@@ -2,7 +2,7 @@
 
 use prost::encoding::encode_varint;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::{is_label_name, is_metric_name};

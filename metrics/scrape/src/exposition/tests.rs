@@ -2,7 +2,7 @@
 
 use super::*;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 /// Returns the page's series, sorted and one per line, or the error.
 fn read(format: Format, body: &[u8], whole: bool) -> String {

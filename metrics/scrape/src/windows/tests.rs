@@ -5,7 +5,7 @@ use crate::exposition::{Format, parse};
 use crate::wire::{SeriesRequest, Want};
 use crate::{Matcher, Operator, Sample, Selector, TYPE};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 fn pod(name: &str, services: &[&str]) -> Recorded {
     Recorded {

@@ -13,9 +13,9 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use fuser::{
     Errno, FileAttr, FileHandle, FileType, FopenFlags, Generation, INodeNo, InitFlags,
-    KernelConfig, LockOwner, OpenFlags, PollEvents, PollFlags, PollNotifier, ReplyAttr, ReplyData,
-    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyPoll, ReplyXattr, Request, Session,
-    SessionACL,
+    KernelConfig, LockOwner, OpenFlags, PollEvents, PollNotifier, ReplyAttr, ReplyData,
+    ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyPoll, ReplyStatx, ReplyXattr,
+    Request, RequestId, Session, SessionACL, StatxMask,
 };
 use rustix::fs::FileType as Type;
 use rustix::mount::{
@@ -159,6 +159,8 @@ fn reply_sized(value: Result<Vec<u8>, Errno>, size: u32, reply: ReplyXattr) {
 
 impl fuser::Filesystem for Server {
     fn init(&mut self, _: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        // One large read must not become several that each wait for `STALE_READ`.
+        config.remove_capabilities(InitFlags::FUSE_ASYNC_DIO);
         // A listing then carries the files' metadata, which saves a request for each.
         let added = config.add_capabilities(InitFlags::FUSE_DO_READDIRPLUS);
         added.map_err(|_| io::ErrorKind::Unsupported.into())
@@ -207,7 +209,7 @@ impl fuser::Filesystem for Server {
         }
     }
 
-    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, reply: ReplyOpen) {
+    fn open(&self, _: &Request, _: INodeNo, _: OpenFlags, _: bool, reply: ReplyOpen) {
         // Bypass the page cache, which already holds the originals.
         reply.opened(FileHandle(0), FopenFlags::FOPEN_DIRECT_IO);
     }
@@ -240,8 +242,23 @@ impl fuser::Filesystem for Server {
         }
     }
 
-    // The kernel sends `flush` and `poll` only once after ENOSYS. fuser's default implementations
-    // would log a warning.
+    // The kernel sends each of the next four requests only once after ENOSYS. fuser's default
+    // implementations would log a warning.
+    fn interrupt(&self, _: &Request, _: RequestId) -> Result<(), Errno> {
+        Err(Errno::ENOSYS)
+    }
+
+    fn statx(
+        &self,
+        _: &Request,
+        _: INodeNo,
+        _: Option<FileHandle>,
+        _: StatxMask,
+        reply: ReplyStatx,
+    ) {
+        reply.error(Errno::ENOSYS);
+    }
+
     fn flush(&self, _: &Request, _: INodeNo, _: FileHandle, _: LockOwner, reply: ReplyEmpty) {
         reply.error(Errno::ENOSYS);
     }
@@ -251,9 +268,8 @@ impl fuser::Filesystem for Server {
         _: &Request,
         _: INodeNo,
         _: FileHandle,
-        _: PollNotifier,
         _: PollEvents,
-        _: PollFlags,
+        _: Option<PollNotifier>,
         reply: ReplyPoll,
     ) {
         reply.error(Errno::ENOSYS);
@@ -278,7 +294,7 @@ impl fuser::Filesystem for Server {
             {
                 let name = OsStr::from_bytes(view.index.name(record));
                 let found = attributes(view, record);
-                if reply.add(found.ino, next, name, &TTL, &found, Generation(0)) {
+                if reply.add(next, name, &TTL, &found, Generation(0)) {
                     break;
                 }
             }

@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use caravel_ingress_rules::htpasswd::Hash;
 use md5::{Digest as _, Md5};
-use sha_crypt::{Sha256Params, Sha512Params, sha256_crypt_b64, sha512_crypt_b64};
+use sha_crypt::{Params, sha256_crypt, sha512_crypt};
 use sha1::Sha1;
 use subtle::ConstantTimeEq as _;
 
@@ -13,7 +13,10 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
     match Hash::parse(hash) {
         Err(_) => false,
         Ok(Hash::Plain(expected)) => is_same(expected.as_bytes(), password),
-        Ok(Hash::Bcrypt(hash)) => bcrypt::verify(password, hash).unwrap_or(false),
+        // The library reads only a cost of two digits, and treats all versions alike.
+        Ok(Hash::Bcrypt { cost, digest }) => {
+            bcrypt::verify(password, &format!("$2b${cost:02}${digest}")).unwrap_or(false)
+        }
         Ok(Hash::Sha1(encoded)) => {
             let decoded = STANDARD.decode(encoded).unwrap_or_default();
             decoded.split_at_checked(20).is_some_and(|(digest, salt)| {
@@ -38,23 +41,30 @@ pub(super) fn verify(hash: &str, password: &[u8]) -> bool {
             rounds,
             salt,
             digest,
-        }) => {
-            let salt = salt.as_bytes();
-            let found = if is_512 {
-                Sha512Params::new(rounds)
-                    .and_then(|params| sha512_crypt_b64(password, salt, &params))
-            } else {
-                Sha256Params::new(rounds)
-                    .and_then(|params| sha256_crypt_b64(password, salt, &params))
-            };
-            found.is_ok_and(|found| is_same(digest.as_bytes(), found.as_bytes()))
-        }
+        }) => Params::new(rounds).is_ok_and(|params| {
+            let found = sha_crypt(password, is_512, salt.as_bytes(), params);
+            is_same(digest.as_bytes(), &found)
+        }),
     }
+}
+
+/// The library encodes a digest only within its own parser of hashes, which refuses some salts that OpenSSL accepts.
+fn sha_crypt(password: &[u8], is_512: bool, salt: &[u8], params: Params) -> Vec<u8> {
+    let (digest, turn, last): (&[u8], usize, &[usize]) = if is_512 {
+        (&sha512_crypt(password, salt, params), 1, &[63])
+    } else {
+        (&sha256_crypt(password, salt, params), 2, &[31, 30])
+    };
+    // A group takes one byte from each third of the digest, in an order that rotates.
+    let third = digest.len() / 3;
+    let group = |index: usize| [0, 1, 2].map(|place| index + (place + index * turn) % 3 * third);
+    let groups = Vec::from_iter((0..third).map(group));
+    let groups = groups.iter().map(|group| &group[..]);
+    encode(digest, groups.chain([last]))
 }
 
 /// Apache's `apr1`, the default of `htpasswd`, is MD5-crypt with another prefix.
 fn md5_crypt(password: &[u8], prefix: &str, salt: &[u8]) -> Vec<u8> {
-    const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let alternate = Md5::digest([password, salt, password].concat());
     let mut first = [password, prefix.as_bytes(), salt].concat();
     first.extend(alternate.iter().cycle().take(password.len()));
@@ -82,6 +92,12 @@ fn md5_crypt(password: &[u8], prefix: &str, salt: &[u8]) -> Vec<u8> {
         &[4, 10, 5],
         &[11],
     ];
+    encode(&digest, groups)
+}
+
+/// The Base64 of `crypt`. Each group lists up to three indexes into the digest.
+fn encode<'a>(digest: &[u8], groups: impl IntoIterator<Item = &'a [usize]>) -> Vec<u8> {
+    const DIGITS: &[u8; 64] = b"./0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let encode = |group: &[usize]| {
         let bits = group
             .iter()
@@ -103,6 +119,8 @@ mod tests {
             "$5$saltsalt$xy1CKeGcb2yz9u/yVt9iRAA0p.xGsGD8M782MTBCch2",
             "$6$saltsalt$uiz3mh16PvcFgZBsYSgV/4zvnTBtPB1JKa9Dqk6T5V5OdOVF6Li3bqBTt2NQTihpkXTF.aaufLjbBfTXBDSyg0",
             "$2y$04$abcdefghijklmnopqrstuuT/Lsl8DvihtdfaIMqrSwi9RwSh.1QWK",
+            "$2a$4$abcdefghijklmnopqrstuuT/Lsl8DvihtdfaIMqrSwi9RwSh.1QWK",
+            "$5$a_b=c$GMV9fc1YrVaaKdNlYG0JaVr2qUWQKZVMzTz7Lfe9E32",
             "$6$rounds=1000$salt$bkxrc.93.sHeb7o.uK7Vv/ybo7CaY.R5L9oSLtDQyknihpuUMq76uTEf9ljV1OPsOIWWtkS3LuotJy8qBp7El0",
             "{SHA}6P6QoqDBTSm8rwkTZ+v5EfPUOPk=",
             "{SSHA}E+p78fTCXI7oYm48sWybToJ2NTtzYWx0",

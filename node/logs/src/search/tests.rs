@@ -3,7 +3,7 @@
 use std::fs;
 
 use caravel_log_search::Limit;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::Search;
 use crate::testing::{Node, at, complete, namespace, request};

@@ -4,7 +4,6 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressAttribute, AddressMessage};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags};
@@ -15,8 +14,7 @@ impl Links {
     /// Returns the links that are up and attached to a bridge, by name, each with the bridge's
     /// index and its own MTU.
     pub(crate) async fn ports(&self) -> Result<BTreeMap<String, (u32, u32)>, LinkError> {
-        let request = self.handle.link().get().execute();
-        let links: Vec<_> = request.try_collect().await.doing(|| "list links".into())?;
+        let links = self.all_links().await?;
         let up = links
             .into_iter()
             .filter(|link| link.header.flags.contains(LinkFlags::Up));
@@ -37,10 +35,10 @@ impl Links {
 
     /// Whether any link of this machine has the address.
     pub async fn is_local(&self, address: IpAddr) -> Result<bool, LinkError> {
-        let request = self.handle.address().get().set_address_filter(address);
-        let found: Vec<_> = (request.execute().try_collect().await)
-            .doing(|| format!("look up address {address}"))?;
-        Ok(address.is_loopback() || !found.is_empty())
+        let all = self.all_addresses().await?;
+        let mut attributes = all.iter().flat_map(|message| &message.attributes);
+        let is_assigned = attributes.any(|attribute| matches!(attribute, AddressAttribute::Local(ip) | AddressAttribute::Address(ip) if *ip == address));
+        Ok(address.is_loopback() || is_assigned)
     }
 
     /// Removes the addresses of a link that `unwanted` selects.
@@ -49,10 +47,11 @@ impl Links {
         link: u32,
         unwanted: impl Fn(IpNet) -> bool,
     ) -> Result<(), LinkError> {
-        let request = self.handle.address().get().set_link_index_filter(link);
-        let all: Vec<_> =
-            (request.execute().try_collect().await).doing(|| "list addresses".into())?;
-        for message in all {
+        let all = self.all_addresses().await?;
+        for message in all
+            .into_iter()
+            .filter(|message| message.header.index == link)
+        {
             if let Some(address) = address_of(&message).filter(|address| unwanted(*address)) {
                 let removed = self.handle.address().del(message).execute().await;
                 ignore_errno(removed, libc::EADDRNOTAVAIL)

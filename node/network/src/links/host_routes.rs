@@ -4,11 +4,10 @@
 use std::net::IpAddr;
 
 use caravel_net::Family;
-use futures::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol, RouteType};
 
-use super::routing::{Observed, blank, to};
+use super::routing::{Observed, to};
 use super::{ErrorContext, Interface, LinkError, Links, ignore_errno};
 use crate::routes::PROTOCOL;
 
@@ -101,18 +100,12 @@ impl Links {
     }
 
     async fn has_default_route(&self, family: Family) -> Result<bool, LinkError> {
-        let request = blank(family);
-        let wanted = request.header.address_family;
-        let mut routes = self.handle.route().get(request).execute();
-        let mut found = false;
-        while let Some(route) = routes.try_next().await.doing(|| "list routes".into())? {
-            let header = &route.header;
-            found |= header.address_family == wanted
-                && header.destination_prefix_length == 0
+        let routes = self.all_routes(family).await?;
+        Ok(routes.iter().map(|route| &route.header).any(|header| {
+            header.destination_prefix_length == 0
                 && header.table == RouteHeader::RT_TABLE_MAIN
-                && header.kind == RouteType::Unicast;
-        }
-        Ok(found)
+                && header.kind == RouteType::Unicast
+        }))
     }
 }
 

@@ -1,10 +1,9 @@
 //! Reads how a link is connected: its kind, its veth peer, and the kind of link, such as a bridge,
 //! that it is a port of.
 
-use futures::TryStreamExt;
 use rtnetlink::packet_route::link::{InfoKind, InfoPortKind, LinkAttribute, LinkInfo};
 
-use super::{ErrorContext, LinkError, Links};
+use super::{ErrorContext, LinkError, Links, query};
 
 #[derive(Default)]
 pub(crate) struct Connection {
@@ -17,18 +16,8 @@ pub(crate) struct Connection {
 impl Links {
     /// `None` if there is no such link.
     pub(crate) async fn connection(&self, index: u32) -> Result<Option<Connection>, LinkError> {
-        let link = match self
-            .handle
-            .link()
-            .get()
-            .match_index(index)
-            .execute()
-            .try_next()
-            .await
-        {
-            Err(rtnetlink::Error::NetlinkError(error)) if error.raw_code() == -libc::ENODEV => None,
-            other => other.doing(|| format!("look up link {index}"))?,
-        };
+        let link = query::link(self.handle.link().dump().match_ifindex(index)).await;
+        let link = link.doing(|| format!("look up link {index}"))?;
         let Some(link) = link else { return Ok(None) };
         let mut found = Connection::default();
         for attribute in link.attributes {

@@ -4,9 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use caravel_net::Family;
-use futures::TryStreamExt;
 use ipnet::IpNet;
-use rtnetlink::RouteMessageBuilder;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::route::{
     RouteAddress, RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteProtocol, RouteScope,
@@ -28,12 +26,7 @@ impl Links {
     pub(super) async fn routes(&self) -> Result<Vec<Observed>, LinkError> {
         let mut found = Vec::new();
         for family in Family::BOTH {
-            let mut all = self.handle.route().get(blank(family)).execute();
-            while let Some(route) = all.try_next().await.doing(|| "list routes".into())? {
-                // A kernel without IPv6 answers a dump of that family with the routes of all
-                // others.
-                found.extend(read(&route).filter(|observed| family.has(observed.to.addr())));
-            }
+            found.extend(self.all_routes(family).await?.iter().filter_map(read));
         }
         Ok(found)
     }
@@ -67,9 +60,9 @@ impl Links {
         let mut message = peer_route_message(route);
         if let Some(link) = tunnel.filter(|_| route.is_tunnelled()) {
             message.attributes.push(RouteAttribute::Oif(link));
-            message.header.flags = RouteFlags::Onlink;
+            message.header.flags = RouteFlags::OnLink;
         }
-        let put = self.handle.route().add(message).replace().execute().await;
+        let put = self.handle.route().replace(message).execute().await;
         put.doing(|| format!("route {} by {}", route.cidr, route.via))
     }
 
@@ -99,13 +92,20 @@ impl Links {
     }
 }
 
-/// Returns an empty route message of the family.
-pub(super) fn blank(family: Family) -> RouteMessage {
-    let mut route = RouteMessageBuilder::<IpAddr>::new().build();
-    route.header.address_family = match family {
+pub(super) fn address_family(family: Family) -> AddressFamily {
+    match family {
         Family::V4 => AddressFamily::Inet,
         Family::V6 => AddressFamily::Inet6,
-    };
+    }
+}
+
+/// Returns the message for a static unicast route of the main table, without any attribute.
+fn blank(family: Family) -> RouteMessage {
+    let mut route = RouteMessage::default();
+    route.header.address_family = address_family(family);
+    route.header.table = RouteHeader::RT_TABLE_MAIN;
+    route.header.protocol = RouteProtocol::Static;
+    route.header.kind = RouteType::Unicast;
     route
 }
 

@@ -3,13 +3,12 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use futures::TryStreamExt;
 use ipnet::IpNet;
 use rtnetlink::packet_route::address::{AddressHeaderFlags, AddressScope};
 use rtnetlink::packet_route::link::{LinkAttribute, LinkFlags, LinkLayerType};
 
 use super::drift::address_of;
-use super::{ErrorContext, LinkError, Links};
+use super::{LinkError, Links};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Interface {
@@ -43,11 +42,10 @@ impl Interface {
 impl Links {
     pub async fn interfaces(&self) -> Result<Vec<Interface>, LinkError> {
         let mut all = BTreeMap::new();
-        let mut links = self.handle.link().get().execute();
-        while let Some(link) = links.try_next().await.doing(|| "list links".into())? {
+        for link in self.all_links().await? {
             let (index, flags) = (link.header.index, link.header.flags);
             let has_neighbours = link.header.link_layer_type == LinkLayerType::Ether
-                && !flags.contains(LinkFlags::Noarp);
+                && !flags.contains(LinkFlags::NoArp);
             let mut found = Interface {
                 index,
                 is_running: flags.contains(LinkFlags::Up | LinkFlags::LowerUp),
@@ -65,12 +63,7 @@ impl Links {
             }
             all.insert(index, found);
         }
-        let mut addresses = self.handle.address().get().execute();
-        while let Some(message) = addresses
-            .try_next()
-            .await
-            .doing(|| "list addresses".into())?
-        {
+        for message in self.all_addresses().await? {
             let (Some(link), Some(address)) =
                 (all.get_mut(&message.header.index), address_of(&message))
             else {

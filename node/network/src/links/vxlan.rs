@@ -5,15 +5,14 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use caravel_net::Cidrs;
-use futures::TryStreamExt;
-use rtnetlink::LinkVxlan;
 use rtnetlink::packet_route::AddressFamily;
 use rtnetlink::packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
 };
+use rtnetlink::{LinkVxlan, NeighbourMessageBuilder};
 
-use super::{ErrorContext, LinkError, Links, ignore_errno};
+use super::{ErrorContext, LinkError, Links, ignore_errno, query};
 use crate::ipam::gateway;
 use crate::tunnel::{LINK, Remote, Tunnel, VNI, mac};
 
@@ -36,13 +35,8 @@ impl Links {
             IpAddr::V6(address) => link.local6(address),
         };
         let wanted = link.address(mac(ranges).to_vec()).down().build();
-        let mut found = self
-            .handle
-            .link()
-            .get()
-            .match_name(LINK.to_owned())
-            .execute();
-        let found = found.try_next().await.ok().flatten();
+        let found = query::link(self.handle.link().dump().match_name(LINK)).await;
+        let found = found.ok().flatten();
         if found.is_none_or(|found| immutable_settings(&found) != immutable_settings(&wanted)) {
             self.remove(LINK).await?;
             let created = self.handle.link().add(wanted).execute().await;
@@ -76,10 +70,10 @@ impl Links {
             ]
         };
         let mut missing: BTreeSet<Entry> = remotes.iter().flat_map(entries).collect();
-        let (neighbours, mut refused) = (self.handle.neighbours(), Vec::new());
+        let (neighbours, mut refused) = (self.handle.neighbour(), Vec::new());
         for family in [AddressFamily::Unspec, AddressFamily::Bridge] {
-            let listed = neighbours.get().set_address_family(family).execute();
-            let all: Vec<_> = (listed.try_collect().await).doing(|| "list neighbours".into())?;
+            let listed = query::list(|| neighbours.dump().match_family(family).execute()).await;
+            let all = listed.doing(|| "list neighbours".into())?;
             for found in all
                 .into_iter()
                 .filter(|neighbour| neighbour.header.ifindex == link)
@@ -91,12 +85,16 @@ impl Links {
             }
         }
         for (is_fdb, mac, address) in missing {
-            let add = match is_fdb {
-                true => (neighbours.add_bridge(link, &mac).destination(address))
-                    .flags(NeighbourFlags::Own),
-                false => neighbours.add(link, address).link_layer_address(&mac),
-            };
-            let added = add.replace().execute().await;
+            let mut message = NeighbourMessageBuilder::new()
+                .ifindex(link)
+                .destination(address)
+                .link_layer_address(&mac);
+            if is_fdb {
+                message = message
+                    .family(AddressFamily::Bridge)
+                    .flags(NeighbourFlags::Own);
+            }
+            let added = neighbours.replace(message.build()).execute().await;
             refused.extend(added.doing(|| format!("add {address} to {LINK}")).err());
         }
         Ok(refused)
@@ -139,12 +137,6 @@ fn entry(message: &NeighbourMessage) -> Option<Entry> {
             }
             NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => {
                 address = Some((*ip).into())
-            }
-            NeighbourAttribute::Destination(NeighbourAddress::Other(bytes)) => {
-                let four = <[u8; 4]>::try_from(&bytes[..]).map(IpAddr::from);
-                address = four
-                    .or(<[u8; 16]>::try_from(&bytes[..]).map(IpAddr::from))
-                    .ok();
             }
             _ => {}
         }

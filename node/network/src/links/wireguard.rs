@@ -8,14 +8,13 @@ use std::net::IpAddr;
 
 use caravel_net::{Cidrs, Family};
 use caravel_wireguard::{Implementation, LINK};
-use futures::TryStreamExt;
+use rtnetlink::LinkWireguard;
 use rtnetlink::packet_route::link::{InfoKind, LinkAttribute, LinkInfo, LinkMessage};
 use rtnetlink::packet_route::route::{RouteAttribute, RouteMessage, RouteProtocol};
-use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute};
-use rtnetlink::{IpVersion, LinkWireguard};
+use rtnetlink::packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 
-use super::routing::{blank, to};
-use super::{ErrorContext, LinkError, Links, ignore_errno};
+use super::routing::{address_family, to};
+use super::{ErrorContext, LinkError, Links, ignore_errno, query};
 use crate::encryption::MARK;
 use crate::ipam::gateway;
 use crate::routes::PROTOCOL;
@@ -53,11 +52,8 @@ impl Links {
         for address in wanted {
             self.add_address(index, address.into()).await?;
         }
-        let mut found = self.handle.link().get().match_index(index).execute();
-        let found = found
-            .try_next()
-            .await
-            .doing(|| format!("look up link {LINK}"))?;
+        let found = query::link(self.handle.link().dump().match_ifindex(index)).await;
+        let found = found.doing(|| format!("look up link {LINK}"))?;
         let implementation = if found.as_ref().is_some_and(is_wireguard) {
             Implementation::Kernel
         } else {
@@ -81,8 +77,7 @@ impl Links {
             self.add_rule(family, range.prefix_len(), &source).await?;
             let mark = [RuleAttribute::FwMark(MARK), RuleAttribute::FwMask(MARK)];
             self.add_rule(family, 0, &mark).await?;
-            let all = self.handle.route().get(blank(family)).execute();
-            let all: Vec<_> = all.try_collect().await.doing(|| "list routes".into())?;
+            let all = self.all_routes(family).await?;
             for route in all.into_iter().filter(is_node_route) {
                 if !super::routing::destination(&route).is_some_and(|ip| missing.remove(&ip)) {
                     let removed = self.handle.route().del(route).execute().await;
@@ -96,7 +91,7 @@ impl Links {
             route.header.table = TABLE;
             route.header.protocol = RouteProtocol::Other(PROTOCOL);
             route.attributes.push(RouteAttribute::Oif(link));
-            let added = self.handle.route().add(route).replace().execute().await;
+            let added = self.handle.route().replace(route).execute().await;
             added.doing(|| format!("route {address} by {LINK}"))?;
         }
         Ok(())
@@ -108,32 +103,31 @@ impl Links {
         source_prefix: u8,
         selectors: &[RuleAttribute],
     ) -> Result<(), LinkError> {
-        let rule = self.handle.rule().add().action(RuleAction::ToTable);
-        let mut rule = rule.table_id(TABLE.into()).priority(TABLE.into());
-        let message = rule.message_mut();
-        message.header.family = blank(family).header.address_family;
+        let mut message = RuleMessage::default();
+        message.header.family = address_family(family);
+        message.header.action = RuleAction::ToTable;
+        message.header.table = TABLE;
         message.header.src_len = source_prefix;
+        message
+            .attributes
+            .push(RuleAttribute::Priority(TABLE.into()));
         message.attributes.extend_from_slice(selectors);
         // systemd-networkd removes the rules of other programs, unless they have this protocol.
         message
             .attributes
             .push(RuleAttribute::Protocol(RouteProtocol::Kernel));
-        ignore_errno(rule.execute().await, libc::EEXIST)
+        let added = self.handle.rule().add(message).execute().await;
+        ignore_errno(added, libc::EEXIST)
             .doing(|| format!("add an {} routing rule for {LINK}", family.name()))
     }
 
     /// Removes the link with its routes, and the rules.
     pub async fn remove_wireguard(&self) -> Result<(), LinkError> {
         self.remove(LINK).await?;
-        for version in [IpVersion::V4, IpVersion::V6] {
+        for family in Family::BOTH.map(address_family) {
             // A kernel without policy routing has no rules to list.
-            let all: Result<Vec<_>, _> = self
-                .handle
-                .rule()
-                .get(version)
-                .execute()
-                .try_collect()
-                .await;
+            let all =
+                query::list(|| self.handle.rule().dump().match_family(family).execute()).await;
             let priority = RuleAttribute::Priority(TABLE.into());
             for rule in all.unwrap_or_default() {
                 if rule.header.table == TABLE && rule.attributes.contains(&priority) {

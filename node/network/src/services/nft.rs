@@ -2,14 +2,14 @@
 
 use std::fs::File;
 use std::io::{ErrorKind, Read as _, Seek as _, Write as _};
-use std::os::fd::{AsFd as _, AsRawFd as _};
+use std::os::fd::AsFd as _;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use caravel_net::Family;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::memfd::{MemFdCreateFlag, memfd_create};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 
 use super::{Firewall, FirewallError, RuleDiff};
 use crate::syntax::Syntax as _;
@@ -109,11 +109,11 @@ fn run(
 fn prefilled_stdin(input: &str) -> std::io::Result<Stdio> {
     let (reader, mut writer) = std::io::pipe()?;
     let size = i32::try_from(input.len().max(1));
-    if size.is_ok_and(|size| fcntl(writer.as_raw_fd(), FcntlArg::F_SETPIPE_SZ(size)).is_ok()) {
+    if size.is_ok_and(|size| fcntl(&writer, FcntlArg::F_SETPIPE_SZ(size)).is_ok()) {
         writer.write_all(input.as_bytes())?;
         return Ok(reader.into());
     }
-    let mut memory = File::from(memfd_create(c"nft", MemFdCreateFlag::MFD_CLOEXEC)?);
+    let mut memory = File::from(memfd_create(c"nft", MFdFlags::MFD_CLOEXEC)?);
     memory.write_all(input.as_bytes())?;
     memory.rewind()?;
     Ok(memory.into())

@@ -2,7 +2,7 @@
 #![allow(unsafe_code)]
 
 use std::io::{self, IoSlice, IoSliceMut};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::net::UnixListener;
 
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -68,7 +68,6 @@ pub fn receive(socket: &impl AsRawFd) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
 /// Accepts one connection within five seconds, and receives one descriptor over it.
 pub fn receive_one(listener: &UnixListener) -> io::Result<OwnedFd> {
     use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-    use std::os::fd::AsFd;
     let mut waiting = [PollFd::new(listener.as_fd(), PollFlags::POLLIN)];
     if poll(&mut waiting, PollTimeout::from(5000u16))? == 0 {
         return Err(io::Error::from(io::ErrorKind::TimedOut));
@@ -79,9 +78,9 @@ pub fn receive_one(listener: &UnixListener) -> io::Result<OwnedFd> {
         .ok_or_else(|| io::Error::other("no descriptor was sent"))
 }
 
-pub fn set_nonblocking(fd: &impl AsRawFd) -> io::Result<()> {
-    let flags = OFlag::from_bits_retain(fcntl(fd.as_raw_fd(), FcntlArg::F_GETFL)?);
-    fcntl(fd.as_raw_fd(), FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
+pub fn set_nonblocking(fd: &impl AsFd) -> io::Result<()> {
+    let flags = OFlag::from_bits_retain(fcntl(fd, FcntlArg::F_GETFL)?);
+    fcntl(fd, FcntlArg::F_SETFL(flags | OFlag::O_NONBLOCK))?;
     Ok(())
 }
 
@@ -101,17 +100,15 @@ pub fn resize(terminal: &impl AsRawFd, size: Size) -> io::Result<()> {
 
 /// Redirects this process's stdin, stdout and stderr.
 pub fn redirect(stdin: &OwnedFd, stdout: &OwnedFd, stderr: &OwnedFd) -> io::Result<()> {
-    for (from, to) in [(stdin, 0), (stdout, 1), (stderr, 2)] {
-        nix::unistd::dup2(from.as_raw_fd(), to)?;
-    }
+    nix::unistd::dup2_stdin(stdin)?;
+    nix::unistd::dup2_stdout(stdout)?;
+    nix::unistd::dup2_stderr(stderr)?;
     Ok(())
 }
 
 /// Duplicates one of this process's descriptors to a number above 2.
-pub fn own(fd: RawFd) -> io::Result<OwnedFd> {
-    let copy = fcntl(fd, FcntlArg::F_DUPFD_CLOEXEC(3))?;
-    // SAFETY: the kernel has just made this descriptor for us.
-    Ok(unsafe { OwnedFd::from_raw_fd(copy) })
+pub fn own(fd: impl AsFd) -> io::Result<OwnedFd> {
+    fd.as_fd().try_clone_to_owned()
 }
 
 /// Brings up a network interface in this thread's network namespace.

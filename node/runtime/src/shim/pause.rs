@@ -3,7 +3,6 @@
 
 use std::fs::File;
 use std::io::{Read, Write};
-use std::os::fd::AsRawFd;
 use std::path::Path;
 
 use libcontainer::syscall::syscall::create_syscall;
@@ -62,7 +61,7 @@ fn start(dir: &Path) -> std::io::Result<Pid> {
     let flags = libc::OPEN_TREE_CLONE | libc::OPEN_TREE_CLOEXEC;
     let root = create_syscall().open_tree(libc::AT_FDCWD, root.to_str(), flags);
     let root = root.map_err(std::io::Error::other)?;
-    nix::unistd::fchdir(root.as_raw_fd())?;
+    nix::unistd::fchdir(&root)?;
     nix::unistd::chroot(".")?;
     for namespace in [net, ipc, uts, users].into_iter().flatten() {
         setns(namespace, CloneFlags::empty())?;

@@ -5,7 +5,7 @@
 //! disconnected.
 
 use std::io::{self, Read, Write};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -326,7 +326,7 @@ impl Relay {
         };
         let Some(fd) = slot.as_ref() else { return };
         let mut buffer = [0u8; 32 * 1024];
-        match nix::unistd::read(fd.as_raw_fd(), &mut buffer) {
+        match nix::unistd::read(fd, &mut buffer) {
             Err(Errno::EAGAIN | Errno::EINTR) => {}
             // EIO: the last process has closed the terminal.
             Ok(0) | Err(_) => *slot = None,

@@ -1,7 +1,7 @@
 //! A terminal's master side as an async stream. EIO means that the other side is closed, and is reported as the end of the stream.
 
 use std::io;
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::OwnedFd;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
@@ -50,7 +50,7 @@ impl AsyncRead for Terminal {
         }
         if let Reading::Rest(left) = self.1 {
             let room = buf.initialize_unfilled_to(left.min(buf.remaining()));
-            let length = nix::unistd::read(self.0.as_raw_fd(), room).unwrap_or(0);
+            let length = nix::unistd::read(&self.0, room).unwrap_or(0);
             buf.advance(length);
             self.1 = Reading::Rest(if length == 0 { 0 } else { left - length });
             return Poll::Ready(Ok(()));
@@ -58,8 +58,7 @@ impl AsyncRead for Terminal {
         loop {
             let mut guard = ready!(self.0.poll_read_ready(cx))?;
             let read = guard.try_io(|fd| {
-                nix::unistd::read(fd.as_raw_fd(), buf.initialize_unfilled())
-                    .map_err(io::Error::from)
+                nix::unistd::read(fd, buf.initialize_unfilled()).map_err(io::Error::from)
             });
             match read {
                 Ok(Ok(length)) => {

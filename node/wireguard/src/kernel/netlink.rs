@@ -32,7 +32,7 @@ pub(super) struct Netlink {
 
 impl Netlink {
     pub fn open(link: u32) -> io::Result<Self> {
-        let mut socket = Socket::new(netlink_sys::protocols::NETLINK_GENERIC)?;
+        let socket = Socket::new(libc::NETLINK_GENERIC)?;
         socket.bind_auto()?;
         // Without this option, an error reply would echo the request, including the private key.
         socket.set_cap_ack(true)?;

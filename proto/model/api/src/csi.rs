@@ -4,7 +4,7 @@ use sha2::{Digest as _, Sha256};
 
 /// SHA-256 of the joined parts, in hexadecimal.
 pub fn digest(parts: &[&str]) -> String {
-    format!("{:x}", Sha256::digest(parts.concat()))
+    hex::encode(Sha256::digest(parts.concat()))
 }
 
 /// The volume's name in a Node's `volumesAttached` and `volumesInUse`.

@@ -2,7 +2,7 @@
 //!
 //! Follows `k8s.io/apiserver/pkg/storage/names` and `k8s.io/apimachinery/pkg/util/rand`: no vowels, so no words.
 
-use rand::Rng;
+use rand::RngExt;
 
 use crate::key::Uid;
 

@@ -1,5 +1,7 @@
 //! Parses source text into a syntax tree of bounded depth.
 
+mod lenient;
+
 use cel::IdedExpr;
 use cel::common::ast::{CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue};
 use cel::parser::PrattParser;
@@ -19,6 +21,7 @@ pub(crate) fn parse(source: &str) -> Result<Node, String> {
         return Err(format!("expression is longer than {MAX_BYTES} bytes"));
     }
     let parsed = std::panic::catch_unwind(|| {
+        let source = &lenient::standard(source);
         measure(source)?;
         let parser = PrattParser::new().enable_optional_syntax(true);
         parser.parse(source).map_err(|all| {

@@ -41,6 +41,7 @@ fn true_expressions_evaluate_to_true() {
         semver('1.2.3').minor() == 2 && semver('1.0.0-rc.1').isLessThan(semver('1.0.0')) && semver('1.0.0+a') == semver('1.0.0+b') && semver('1.10.0').compareTo(semver('1.9.0')) == 1
         !isSemver('v1.0') && isSemver('v1.0', true) && semver('01.00.03-0a', true) == semver('1.0.3-0a') && !isSemver('1-rc', true) && !isSemver('', true)
         {'a': 'x', 'b': 'y'}.transformMapEntry(k, v, k != 'b', {v: k}) == {'x': 'a'} && [5].transformMapEntry(i, v, {v: i})[5] == 0
+        ['b'] + dyn({'a': 2}) == ['b', 'a']
         optional.unwrap([optional.of(1), optional.none()]) == [1] && [optional.none()].unwrapOpt() == []"#;
     let wrong: Vec<_> = all
         .lines()
@@ -74,6 +75,11 @@ fn bad_expressions_fail() {
         ("semver('1').major()", "unexpected end of input"),
         ("[1][-1]", "index out of bounds: -1"),
         ("9223372036854775807 + 1", "verflow"),
+        ("duration('2000000h') + duration('2000000h')", "overflow"),
+        (
+            "timestamp('2400-01-01T00:00:00Z') - timestamp('2000-01-01T00:00:00Z')",
+            "overflow",
+        ),
         ("dyn(1) + 'a'", "no such overload"),
         ("[0.0 / 0.0, 1.0].sort()", "comparable"),
     ] {

@@ -7,8 +7,8 @@ use k8s_openapi::api::core::v1::Secret;
 const MAX_BYTES: usize = 32 << 10;
 /// The highest bcrypt cost, at which an attempt takes about a quarter of a second.
 const MAX_BCRYPT_COST: u32 = 12;
-const MAX_ROUNDS: usize = 100_000;
-const DEFAULT_ROUNDS: usize = 5000;
+const MAX_ROUNDS: u32 = 100_000;
+const DEFAULT_ROUNDS: u32 = 5000;
 
 /// How a Secret holds its users.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +57,11 @@ pub enum Hash<'a> {
     Plain(&'a str),
     /// Base64 of the digest and the salt, if there is one.
     Sha1(&'a str),
-    Bcrypt(&'a str),
+    /// `digest` begins with the salt.
+    Bcrypt {
+        cost: u32,
+        digest: &'a str,
+    },
     /// `prefix` is `$apr1$` or `$1$`.
     Md5Crypt {
         prefix: &'a str,
@@ -66,7 +70,7 @@ pub enum Hash<'a> {
     },
     ShaCrypt {
         is_512: bool,
-        rounds: usize,
+        rounds: u32,
         salt: &'a str,
         digest: &'a str,
     },
@@ -86,7 +90,7 @@ impl<'a> Hash<'a> {
         let (kind, rounds, salt, digest) = match Vec::from_iter(text.splitn(6, '$'))[..] {
             ["", "2a" | "2b" | "2y", cost, digest] if digest.len() == 53 => {
                 return match cost.parse::<u32>() {
-                    Ok(4..=MAX_BCRYPT_COST) => Ok(Self::Bcrypt(text)),
+                    Ok(cost @ 4..=MAX_BCRYPT_COST) => Ok(Self::Bcrypt { cost, digest }),
                     _ => Err("its bcrypt cost is not from 4 to 12"),
                 };
             }

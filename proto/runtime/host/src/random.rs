@@ -4,12 +4,14 @@
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
+use std::convert::Infallible;
 use std::sync::LazyLock;
 
 use rand::distr::uniform::{SampleRange, SampleUniform};
 use rand::distr::{Distribution, StandardUniform};
-use rand::rngs::OsRng;
-use rand::{CryptoRng, Rng as _, RngCore};
+use rand::rand_core::UnwrapErr;
+use rand::rngs::SysRng;
+use rand::{Rng, RngExt as _, TryCryptoRng, TryRng};
 use uuid::Uuid;
 
 thread_local! {
@@ -51,7 +53,7 @@ pub fn uuid() -> Uuid {
     uuid::Builder::from_random_bytes(value()).into_uuid()
 }
 
-fn with_generator<T>(draw: impl FnOnce(&mut dyn RngCore) -> T) -> T {
+fn with_generator<T>(draw: impl FnOnce(&mut dyn Rng) -> T) -> T {
     #[cfg(any(test, feature = "test-hooks"))]
     if let Some(host) = crate::simulation::Host::current() {
         return draw(&mut *host.rng());
@@ -61,26 +63,28 @@ fn with_generator<T>(draw: impl FnOnce(&mut dyn RngCore) -> T) -> T {
         IS_INHERITED.set(generator.reseed().is_err());
     }
     if IS_INHERITED.get() || !*DETECTS_FORKS {
-        return draw(&mut rand::TryRngCore::unwrap_err(OsRng));
+        return draw(&mut UnwrapErr(SysRng));
     }
     draw(&mut generator)
 }
 
-impl RngCore for HostRng {
-    fn next_u32(&mut self) -> u32 {
-        value()
+impl TryRng for HostRng {
+    type Error = Infallible;
+
+    fn try_next_u32(&mut self) -> Result<u32, Infallible> {
+        Ok(value())
     }
 
-    fn next_u64(&mut self) -> u64 {
-        value()
+    fn try_next_u64(&mut self) -> Result<u64, Infallible> {
+        Ok(value())
     }
 
-    fn fill_bytes(&mut self, bytes: &mut [u8]) {
-        with_generator(|generator| generator.fill_bytes(bytes));
+    fn try_fill_bytes(&mut self, bytes: &mut [u8]) -> Result<(), Infallible> {
+        with_generator(|generator| generator.try_fill_bytes(bytes))
     }
 }
 
-impl CryptoRng for HostRng {}
+impl TryCryptoRng for HostRng {}
 
 #[cfg(test)]
 mod tests {

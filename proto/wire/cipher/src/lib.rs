@@ -2,7 +2,7 @@
 //!
 //! The library is generic, so it gets the optimization level of the crate that calls it. This crate is optimized in every profile.
 
-use chacha20poly1305::{AeadInPlace as _, KeyInit as _, XChaCha20Poly1305};
+use chacha20poly1305::{AeadInOut as _, KeyInit as _, XChaCha20Poly1305};
 
 pub const NONCE: usize = 24;
 pub const TAG: usize = 16;
@@ -17,7 +17,7 @@ impl Cipher {
     /// Encrypts `text` in place, and returns the tag that must follow it.
     pub fn encrypt(&self, nonce: &[u8; NONCE], associated: &[u8], text: &mut [u8]) -> [u8; TAG] {
         self.0
-            .encrypt_in_place_detached(nonce.into(), associated, text)
+            .encrypt_inout_detached(nonce.into(), associated, text.into())
             .expect("texts are far shorter than the cipher's limit of 256 GiB")
             .into()
     }
@@ -27,7 +27,12 @@ impl Cipher {
         let (nonce, rest) = message.split_first_chunk_mut::<NONCE>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG>()?;
         self.0
-            .decrypt_in_place_detached((&*nonce).into(), associated, text, (&*tag).into())
+            .decrypt_inout_detached(
+                (&*nonce).into(),
+                associated,
+                (&mut *text).into(),
+                (&*tag).into(),
+            )
             .ok()?;
         Some(text)
     }

@@ -6,7 +6,7 @@ use caravel_protobuf::{List, from_json, is_known, to_json};
 use caravel_schema::tree::{Scalar, Shape};
 use caravel_schema::{Schema, TypeRef};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Map, Value, json};
 
 const LIMIT: usize = 64 << 20;

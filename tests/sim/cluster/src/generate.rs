@@ -4,7 +4,7 @@ mod outage;
 
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use crate::apps::{self, AUTOSCALED, BROKEN_IMAGE};
 use crate::host::HostId;
@@ -20,7 +20,7 @@ pub fn story(seed: u64) -> Story {
     let mut dice = Dice(StdRng::seed_from_u64(seed));
     let servers = dice.pick(&[3, 3, 3, 5]);
     let (all, amount) = (Vec::from_iter(apps::workloads()), dice.pick(&[1, 2, 3]));
-    let workloads = Vec::from_iter(all.choose_multiple(&mut dice.0, amount).copied());
+    let workloads = Vec::from_iter(all.sample(&mut dice.0, amount).copied());
     let disruptions =
         Vec::from_iter((0..KINDS_OF_DISRUPTION).filter(|_| dice.0.random_ratio(1, 3)));
     let create = |workload: &&Object| {

@@ -10,7 +10,7 @@ use anyhow::{Context as _, ensure};
 use caravel_api::{KeyRange, Revision};
 use caravel_store::simulation::{self, Disk};
 use caravel_store::{Links, Store, StoreConfig};
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom as _;
 use tokio::time::{Instant, sleep};

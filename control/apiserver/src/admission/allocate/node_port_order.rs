@@ -5,7 +5,7 @@
 
 use std::ops::RangeInclusive;
 
-use rand::Rng;
+use rand::{Rng, RngExt as _};
 
 /// Every port of the range once: the upper band from a random start, and then the static band likewise.
 pub(super) fn candidates<R: Rng>(

@@ -11,7 +11,7 @@ use caravel_schema::managed::{self, Lists, Scope};
 use caravel_store::{Change, Expect, Store, Txn};
 use generator::{Generator, WORDS};
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::Value;
 
 use super::{NO_OWNERS, Stored, Target, for_comparison, for_storage, plain, text};

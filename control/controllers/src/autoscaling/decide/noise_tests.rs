@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 
 use caravel_scrape::rise::{Detector, MEASURED_TICKS, TICK};
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{Value, json};
 
 use super::tests::{samples, seen};

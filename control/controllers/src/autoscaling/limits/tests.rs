@@ -2,7 +2,7 @@
 //! `TestNormalizeDesiredReplicas`, `TestScalingWithRules`), and invariants for random inputs.
 
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::*;

@@ -5,7 +5,7 @@ use caravel_ingress_rules::Table;
 use k8s_openapi::ByteString;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::{Value, json};
 
 use super::*;

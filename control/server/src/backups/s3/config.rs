@@ -1,7 +1,6 @@
 //! The settings of the S3 bucket for backups. They contain no secrets.
 
 use anyhow::{Context as _, Result, ensure};
-use rusty_s3::{Bucket, UrlStyle};
 use std::path::PathBuf;
 use std::time::Duration;
 use url::Url;
@@ -81,19 +80,21 @@ impl S3Config {
 
     /// The bucket's base URL, which ends with a slash.
     pub(super) fn bucket_url(&self) -> Result<Url> {
-        let host = self.endpoint.domain();
-        let amazon = host.is_some_and(|host| host.ends_with(".amazonaws.com"));
-        let style = match self.lookup {
-            Lookup::Dns => UrlStyle::VirtualHost,
+        let host = self.endpoint.host_str().unwrap_or_default();
+        let is_in_host = match self.lookup {
+            Lookup::Dns => true,
             // Amazon's wildcard certificate does not cover a bucket with a dot.
-            Lookup::Auto if amazon && !self.bucket.contains('.') => UrlStyle::VirtualHost,
-            Lookup::Auto | Lookup::Path => UrlStyle::Path,
+            Lookup::Auto => host.ends_with(".amazonaws.com") && !self.bucket.contains('.'),
+            Lookup::Path => false,
         };
-        let (name, region) = (self.bucket.clone(), self.region.clone());
-        let bucket = Bucket::new(self.endpoint.clone(), style, name, region).ok();
-        let bucket =
-            bucket.context("--s3-bucket-lookup-type=dns needs a host name in --s3-endpoint")?;
-        Ok(bucket.base_url().clone())
+        if !is_in_host {
+            return Ok(self.endpoint.join(&format!("{}/", self.bucket))?);
+        }
+        let mut url = self.endpoint.clone();
+        url.set_host(Some(&format!("{}.{host}", self.bucket)))
+            .ok()
+            .context("--s3-bucket-lookup-type=dns needs a host name in --s3-endpoint")?;
+        Ok(url)
     }
 }
 
@@ -138,6 +139,7 @@ mod tests {
                 Lookup::Auto,
                 "https://s3.amazonaws.com/a.b/",
             ),
+            ("https://s3.example", "B", Lookup::Dns, "//b.s3.example/"),
             ("http://127.0.0.1:9", "b", Lookup::Dns, "needs a host name"),
             ("https://s3.example/b", "b", Lookup::Auto, "without a path"),
             (

@@ -6,7 +6,7 @@ use std::path::Path;
 use caravel_api::{Encoded, Revision};
 use openraft::impls::leader_id_adv::LeaderId;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use super::*;
 use crate::backup::{Source, restore};

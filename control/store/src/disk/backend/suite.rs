@@ -6,7 +6,7 @@ use std::path::Path;
 
 use caravel_api::Key;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::Backend;
 use super::memory::MemoryDisk;

@@ -6,7 +6,7 @@ use caravel_api::selector::Selector;
 use caravel_api::{Encoded, Key, Kind};
 use k8s_openapi::api::core::v1::Pod;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 use crate::{Change, Entry, Expect, Index, Snapshot, State, Txn, View, visits};
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 use serde_json::json;
 
 use super::*;

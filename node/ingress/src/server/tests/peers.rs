@@ -1,7 +1,7 @@
 //! A proxy between a client and a pod that the test plays, all in memory, so that they can run on paused time.
 
 use hyper::client::conn::http1;
-use rand::Rng as _;
+use rand::RngExt as _;
 use rand::rngs::StdRng;
 use serde_json::Value;
 use tokio::io::{DuplexStream, duplex};

@@ -17,6 +17,14 @@ static ENV: LazyLock<Arc<Env>> = LazyLock::new(|| {
 });
 
 pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Evaluated {
+    // Stored rules may add a map to a list, which appends its keys. The crate refuses that.
+    if let ("_+_", [list @ Value::List(..), other]) = (name, arguments)
+        && let Value::Map(members) | Value::Object(members) | Value::Domains(members) = other
+    {
+        budget.spend(members.len() * UNIT)?;
+        let keys = Value::list(members.keys().map(Value::of_key));
+        return call(name, &[list.clone(), keys], budget);
+    }
     // Setting up the call takes as long as several nodes do.
     budget.spend(8 * UNIT)?;
     budget.spend(surcharge(name, arguments))?;
@@ -33,6 +41,10 @@ pub(super) fn call(name: &str, arguments: &[Value], budget: &mut Budget) -> Eval
         args,
     }));
     let value = match catch_unwind(AssertUnwindSafe(|| context.resolve(&call))) {
+        // As in Kubernetes, a duration is at most 292 years. The crate allows 10,000.
+        Ok(Ok(cel::Value::Duration(duration))) if duration.num_nanoseconds().is_none() => {
+            return Err(Failure::of("integer overflow"));
+        }
         Ok(Ok(value)) => Value::import(&value),
         Ok(Err(
             ExecutionError::NoSuchOverload(_)

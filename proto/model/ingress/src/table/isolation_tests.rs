@@ -8,7 +8,7 @@ use caravel_gateway::matcher::Request;
 use caravel_gateway::table::{Compiled, Table};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 use serde_json::{from_value, json};
 
 use super::ownership_tests::{Cluster, reached};

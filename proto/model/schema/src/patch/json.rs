@@ -67,8 +67,7 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
                 "the patch inserts into or removes from long lists too many times".into(),
             ));
         }
-        json_patch::patch_unsafe(&mut patched, std::slice::from_ref(operation))
-            .map_err(|error| explain(operation, &error.to_string()))?;
+        perform(&mut patched, operation)?;
         depth_bound = depth_bound.max(deepest(operation, depth_bound));
         if depth_bound > MAX_DEPTH {
             depth_bound = depth(&patched);
@@ -81,6 +80,21 @@ pub fn apply(original: &Value, patch: &[u8]) -> Result<Value, PatchError> {
         }
     }
     Ok(patched)
+}
+
+/// Applies one operation. The crate takes `1.0` for `1` in a test and can move the root onto
+/// itself, but upstream does neither.
+fn perform(document: &mut Value, operation: &PatchOperation) -> Result<(), PatchError> {
+    match operation {
+        PatchOperation::Test(test) if document.pointer(test.path.as_str()) != Some(&test.value) => {
+            Err(explain(operation, "the values differ"))
+        }
+        PatchOperation::Move(moved) if moved.from.is_root() && moved.path.is_root() => {
+            Err(explain(operation, "the whole document cannot be moved"))
+        }
+        _ => json_patch::patch_unsafe(document, std::slice::from_ref(operation))
+            .map_err(|error| explain(operation, &error.to_string())),
+    }
 }
 
 /// Returns the number of list items that an operation shifts.
@@ -183,6 +197,16 @@ mod tests {
             (
                 json!({"a": 1}),
                 json!([{"op": "test", "path": "/a", "value": 3}]),
+                Err(422),
+            ),
+            (
+                json!({"a": 1}),
+                json!([{"op": "test", "path": "/a", "value": 1.0}]),
+                Err(422),
+            ),
+            (
+                json!({}),
+                json!([{"op": "move", "from": "", "path": ""}]),
                 Err(422),
             ),
             (json!({}), json!([{"op": "remove", "path": "/a"}]), Err(422)),

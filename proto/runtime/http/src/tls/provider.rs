@@ -45,13 +45,8 @@ impl Ecdsa {
                 .verify_prehash(hash, &p256::ecdsa::Signature::from_der(signature)?),
             Curve::P384 => p384::ecdsa::VerifyingKey::from_sec1_bytes(key)?
                 .verify_prehash(hash, &p384::ecdsa::Signature::from_der(signature)?),
-            Curve::P521 => {
-                // The crate refuses a hash of less than half the field's size.
-                let mut padded = [0; 66];
-                padded[66 - hash.len()..].copy_from_slice(hash);
-                p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
-                    .verify_prehash(&padded, &p521::ecdsa::Signature::from_der(signature)?)
-            }
+            Curve::P521 => p521::ecdsa::VerifyingKey::from_sec1_bytes(key)?
+                .verify_prehash(hash, &p521::ecdsa::Signature::from_der(signature)?),
         }
     }
 }

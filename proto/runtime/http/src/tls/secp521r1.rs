@@ -1,8 +1,8 @@
 //! ECDHE on P-521. A TLS 1.2 server with a P-521 certificate refuses a client that does not offer the curve.
 
 use p521::elliptic_curve::point::AffineCoordinates;
-use p521::elliptic_curve::sec1::ToEncodedPoint;
-use p521::{EncodedPoint, PublicKey, SecretKey};
+use p521::elliptic_curve::sec1::ToSec1Point;
+use p521::{PublicKey, Sec1Point, SecretKey};
 use rustls::crypto::{ActiveKeyExchange, SharedSecret, SupportedKxGroup};
 use rustls::{Error, NamedGroup, PeerMisbehaved};
 
@@ -11,7 +11,7 @@ pub(super) struct Group;
 
 struct Exchange {
     secret: SecretKey,
-    public: EncodedPoint,
+    public: Sec1Point,
 }
 
 impl SupportedKxGroup for Group {
@@ -20,7 +20,7 @@ impl SupportedKxGroup for Group {
         // 521 bits.
         bytes[0] &= 1;
         let secret = SecretKey::from_slice(&bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-        let public = secret.public_key().to_encoded_point(false);
+        let public = secret.public_key().to_sec1_point(false);
         Ok(Box::new(Exchange { secret, public }))
     }
 

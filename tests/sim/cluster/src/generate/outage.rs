@@ -1,6 +1,6 @@
 //! Faults that are aimed at a database's node, and at the moments of its failover.
 
-use rand::Rng as _;
+use rand::RngExt as _;
 
 use super::{Dice, KINDS_OF_DISRUPTION};
 use crate::apps;

@@ -8,7 +8,7 @@ use caravel_codec::JsonSource;
 use caravel_schema::tree::{Scalar, Schema, Shape, TypeRef};
 use k8s_openapi::api::core::v1::Pod;
 use rand::rngs::StdRng;
-use rand::{Rng, SeedableRng};
+use rand::{RngExt, SeedableRng};
 
 const ODD: &[&str] = &[
     "null",

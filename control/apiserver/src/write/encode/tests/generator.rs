@@ -2,7 +2,7 @@
 
 use caravel_schema::tree::{Scalar, Shape};
 use caravel_schema::{Schema, TypeRef};
-use rand::Rng;
+use rand::RngExt;
 use rand::rngs::StdRng;
 use serde_json::{Value, json};
 

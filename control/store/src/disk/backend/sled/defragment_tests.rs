@@ -5,7 +5,7 @@ use std::path::Path;
 
 use caravel_api::Key;
 use rand::rngs::StdRng;
-use rand::{Rng as _, SeedableRng as _};
+use rand::{RngExt as _, SeedableRng as _};
 
 use super::*;
 use crate::disk::backend::Backend;

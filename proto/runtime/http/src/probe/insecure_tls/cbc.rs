@@ -6,7 +6,7 @@ use std::marker::PhantomData;
 use std::sync::LazyLock;
 
 use aes::cipher::consts::U16;
-use aes::cipher::{BlockDecrypt, BlockEncrypt, BlockSizeUser, KeyInit};
+use aes::cipher::{BlockCipherDecrypt, BlockCipherEncrypt, BlockSizeUser, KeyInit};
 use aes::{Aes128, Aes256, Block};
 use ring::hmac;
 use rustls::crypto::CipherSuiteCommon;
@@ -65,7 +65,13 @@ pub(super) fn suites() -> impl Iterator<Item = SupportedCipherSuite> {
 }
 
 trait Aes:
-    KeyInit + BlockEncrypt + BlockDecrypt + BlockSizeUser<BlockSize = U16> + Send + Sync + 'static
+    KeyInit
+    + BlockCipherEncrypt
+    + BlockCipherDecrypt
+    + BlockSizeUser<BlockSize = U16>
+    + Send
+    + Sync
+    + 'static
 {
 }
 impl Aes for Aes128 {}
@@ -111,9 +117,16 @@ impl<C: Aes> Keys<C> {
     fn new(mac: &AeadKey, key: &[u8]) -> Self {
         Keys {
             mac: hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, mac.as_ref()),
-            cipher: C::new(key.into()),
+            cipher: C::new_from_slice(key).expect("`key_block_shape` asks for the size of the key"),
         }
     }
+}
+
+/// The block before `start`, and the block that begins there.
+fn blocks_at(record: &mut [u8], start: usize) -> (&Block, &mut Block) {
+    let (blocks, _) = Block::slice_as_chunks_mut(&mut record[start - BLOCK..]);
+    let (previous, rest) = blocks.split_at_mut(1);
+    (&previous[0], &mut rest[0])
 }
 
 fn xor(block: &mut [u8], with: &[u8]) {
@@ -138,9 +151,9 @@ impl<C: Aes> MessageEncrypter for Keys<C> {
         let padding = BLOCK - record.len() % BLOCK;
         record.resize(record.len() + padding, (padding - 1) as u8);
         for start in (BLOCK..record.len()).step_by(BLOCK) {
-            let (previous, block) = record[start - BLOCK..start + BLOCK].split_at_mut(BLOCK);
+            let (previous, block) = blocks_at(&mut record, start);
             xor(block, previous);
-            self.cipher.encrypt_block(Block::from_mut_slice(block));
+            self.cipher.encrypt_block(block);
         }
         let payload = PrefixedPayload::from(&record[..]);
         Ok(OutboundOpaqueMessage::new(
@@ -166,8 +179,8 @@ impl<C: Aes> MessageDecrypter for Keys<C> {
             return Err(Error::DecryptError);
         }
         for start in (BLOCK..record.len()).step_by(BLOCK).rev() {
-            let (previous, block) = record[start - BLOCK..start + BLOCK].split_at_mut(BLOCK);
-            self.cipher.decrypt_block(Block::from_mut_slice(block));
+            let (previous, block) = blocks_at(record, start);
+            self.cipher.decrypt_block(block);
             xor(block, previous);
         }
         let padding = usize::from(record[record.len() - 1]) + 1;
