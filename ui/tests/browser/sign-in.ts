@@ -41,7 +41,10 @@ await browse([SERVER, env("ISSUER")], {
     await signIn(page, kubectl("create token viewer"));
     await sees(page, "system:serviceaccount:default:viewer");
     await sees(region(page, "Needs attention").getByRole("listitem").filter({ hasText: "greedy" }), "Insufficient cpu");
-    await sees(page, "Not checked, since you may not list them: nodes, secrets.");
+    await sees(
+      page,
+      "Not checked, since you may not list them: nodes, rolebindings.rbac.authorization.k8s.io, secrets.",
+    );
     assert.equal(await page.getByRole("alert").count(), 0);
     await open(page, "#/pods/default/greedy");
     await sees(region(page, "Why is this pod pending?"), "need the right to list nodes");
