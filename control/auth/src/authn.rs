@@ -6,13 +6,13 @@
 use crate::authority::Authority;
 use crate::bootstrap_token::{self, BootstrapToken};
 use crate::certificate::UID_ATTRIBUTE;
-use crate::impersonation::unescape;
 use crate::revocation::{MACHINE_EXTRA, Machine, NODE_EXTRA};
 use crate::tls::TlsError;
 use crate::token::{Claims, TokenError};
 use crate::user::{AUTHENTICATED, UNAUTHENTICATED, UserInfo};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use caravel_api::percent;
 use http::{HeaderMap, HeaderValue};
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -371,7 +371,10 @@ fn front_proxy_user(headers: &HeaderMap) -> Option<UserInfo> {
         if let (Some(key), Some(value)) =
             (key.as_str().strip_prefix("x-remote-extra-"), text(value))
         {
-            user.extra.entry(unescape(key)).or_default().push(value);
+            user.extra
+                .entry(percent::decode(key).into_owned())
+                .or_default()
+                .push(value);
         }
     }
     Some(user)

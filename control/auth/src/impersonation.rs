@@ -8,6 +8,7 @@ use crate::authz::Authorizer;
 use crate::node_authorizer::NodeView;
 use crate::rbac::RbacView;
 use crate::user::{ANONYMOUS, AUTHENTICATED, SERVICE_ACCOUNTS, UNAUTHENTICATED, UserInfo};
+use caravel_api::percent;
 use http::HeaderMap;
 
 const EXTRA: &str = "impersonate-extra-";
@@ -50,7 +51,11 @@ pub fn requested(headers: &HeaderMap) -> Result<Option<UserInfo>, ImpersonationE
             _ => {
                 if let Some(extra) = key.strip_prefix(EXTRA) {
                     others.push(format!("extra {extra:?}"));
-                    wanted.extra.entry(unescape(extra)).or_default().push(value);
+                    wanted
+                        .extra
+                        .entry(percent::decode(extra).into_owned())
+                        .or_default()
+                        .push(value);
                 }
             }
         }
@@ -109,22 +114,6 @@ pub fn impersonate<V: RbacView + NodeView + ?Sized>(
         wanted.groups.push(implicit_group.to_owned());
     }
     Ok(wanted)
-}
-
-/// Percent-decodes the key of an extra. Invalid escapes are left as they are.
-pub(crate) fn unescape(key: &str) -> String {
-    let bytes = key.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut i = 0;
-    while i < bytes.len() {
-        let decoded = (bytes[i] == b'%')
-            .then(|| key.get(i + 1..i + 3))
-            .flatten()
-            .and_then(|h| u8::from_str_radix(h, 16).ok());
-        out.push(decoded.unwrap_or(bytes[i]));
-        i += if decoded.is_some() { 3 } else { 1 };
-    }
-    String::from_utf8(out).unwrap_or_else(|_| key.to_owned())
 }
 
 #[cfg(test)]

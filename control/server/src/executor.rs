@@ -2,6 +2,7 @@
 //! its own identity and fenced by the leader's epoch. Also makes the autoscaler's API requests.
 
 use async_trait::async_trait;
+use caravel_api::percent;
 use caravel_api::{ApiError, Revision};
 use caravel_apiserver::{ApiServer, DeleteOptions, Input, Internal, Propagation};
 use caravel_auth::UserInfo;
@@ -41,15 +42,6 @@ fn account(controller: &str) -> &str {
         "daemonset-controller" => "daemon-set-controller",
         other => other,
     }
-}
-
-/// Percent-encodes a name, since that of a CertificateSigningRequest may contain characters that a path may not.
-fn escaped(name: &str) -> String {
-    let escape = |byte: u8| match byte.is_ascii_alphanumeric() {
-        true => char::from(byte).to_string(),
-        false => format!("%{byte:02X}"),
-    };
-    name.bytes().map(escape).collect()
 }
 
 fn input(object: Payload) -> Input {
@@ -127,7 +119,7 @@ impl Executor for ApiExecutor {
             Action::Approve { name, object } => {
                 let path = format!(
                     "/apis/certificates.k8s.io/v1/certificatesigningrequests/{}/approval",
-                    escaped(&name.name)
+                    percent::encode(&name.name)
                 );
                 verbs.put(&path, &object).await?;
                 let revision = self.api.store().snapshot().revision();

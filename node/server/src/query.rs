@@ -1,5 +1,7 @@
 //! Parses a request's query string, in which names may repeat.
 
+use caravel_api::percent::decode_query;
+
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("invalid value for {name}: {value:?}")]
 pub(crate) struct InvalidNumber {
@@ -15,7 +17,7 @@ impl Query {
     pub fn parse(text: &str) -> Self {
         let pairs = text.split('&').filter(|pair| !pair.is_empty()).map(|pair| {
             let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-            (decode(name), decode(value))
+            (decode_query(name), decode_query(value))
         });
         Self(pairs.collect())
     }
@@ -54,33 +56,6 @@ impl Query {
             }),
         }
     }
-}
-
-fn decode(text: &str) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let hex = || {
-            bytes
-                .get(at + 1..at + 3)
-                .and_then(|pair| std::str::from_utf8(pair).ok())
-                .and_then(|pair| u8::from_str_radix(pair, 16).ok())
-        };
-        match bytes[at] {
-            b'%' => match hex() {
-                Some(byte) => {
-                    out.push(byte);
-                    at += 2;
-                }
-                None => out.push(b'%'),
-            },
-            b'+' => out.push(b' '),
-            byte => out.push(byte),
-        }
-        at += 1;
-    }
-    String::from_utf8_lossy(&out).into_owned()
 }
 
 #[cfg(test)]

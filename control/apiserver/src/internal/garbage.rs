@@ -8,7 +8,7 @@ use super::resources::{self, Item, StoredKind};
 use crate::internal::Internal;
 use crate::request::freshness;
 use crate::request::offload;
-use crate::request::query::escape;
+use caravel_api::percent;
 use caravel_api::{ApiError, KeyRange};
 use caravel_store::Snapshot;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
@@ -176,7 +176,7 @@ fn dependents(snapshot: &Snapshot, kinds: &[StoredKind]) -> Vec<GcObject> {
             &resource_type.plural,
             namespace,
         );
-        let path = format!("{collection}/{}", escape(&entry.meta.name));
+        let path = format!("{collection}/{}", percent::encode(&entry.meta.name));
         Some(GcObject {
             path,
             meta,

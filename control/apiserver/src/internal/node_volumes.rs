@@ -7,6 +7,7 @@
 use crate::connection::body::empty;
 use crate::internal::Internal;
 use crate::write::Written;
+use caravel_api::percent;
 use caravel_api::storage::{NODE_PATH, SIZE_ENFORCED, annotation, volume_bytes};
 use caravel_api::{ApiError, Kind};
 use http::{Method, Request, StatusCode};
@@ -84,9 +85,9 @@ impl Internal {
     ) -> Result<Directory, ApiError> {
         let request = Request::builder().method(method).uri(format!(
             "/volumes/{}?node={}&path={}&size={size}",
-            escaped(of),
-            escaped(name),
-            escaped(path)
+            percent::encode(of),
+            percent::encode(name),
+            percent::encode(path)
         ));
         let response = self.send_to_node(name, request, empty()).await?;
         let status = response.status();
@@ -116,16 +117,6 @@ fn is_volume_path(path: &str, name: &str) -> bool {
         && path.ends_with(&format!("/volumes/{name}"))
         && !path.split('/').any(|part| part == "..")
         && !path.contains(char::is_control)
-}
-
-fn escaped(text: &str) -> String {
-    let escape = |byte: u8| match byte {
-        b'-' | b'_' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => {
-            char::from(byte).to_string()
-        }
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(escape).collect()
 }
 
 #[cfg(test)]

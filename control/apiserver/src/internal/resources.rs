@@ -4,8 +4,8 @@ use crate::aggregation::Aggregator;
 use crate::aggregation::{name, remotes};
 use crate::internal::Internal;
 use crate::request::offload;
-use crate::request::query::escape;
 use caravel_api::ApiError;
+use caravel_api::percent;
 use caravel_registry::aggregation::group_version;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ListMeta, ObjectMeta};
 use serde::Deserialize;
@@ -36,7 +36,7 @@ impl StoredKind {
         (can("list") && can("delete")).then(|| StoredKind {
             api_version: api_version.to_owned(),
             kind: resource["kind"].as_str().unwrap_or_default().to_owned(),
-            plural: escape(plural),
+            plural: percent::encode(plural),
             namespaced: resource["namespaced"] == true,
             deletes_collections: can("deletecollection"),
         })
@@ -52,7 +52,7 @@ impl StoredKind {
     }
 
     pub fn path(&self, namespace: Option<&str>, name: &str) -> String {
-        format!("{}/{}", self.collection(namespace), escape(name))
+        format!("{}/{}", self.collection(namespace), percent::encode(name))
     }
 }
 
@@ -65,7 +65,7 @@ pub(super) fn collection(api_version: &str, plural: &str, namespace: Option<&str
     match namespace {
         Some(namespace) => format!(
             "/{root}/{api_version}/namespaces/{}/{plural}",
-            escape(namespace)
+            percent::encode(namespace)
         ),
         None => format!("/{root}/{api_version}/{plural}"),
     }
@@ -135,7 +135,7 @@ impl Internal {
             let page = offload::run(page.len(), || serde_json::from_slice::<Page>(&page)).await;
             let page = page.map_err(ApiError::internal)?;
             all.extend(page.items.into_iter().flatten().map(|item| item.metadata));
-            token = escape(&page.metadata.continue_.unwrap_or_default());
+            token = percent::encode(&page.metadata.continue_.unwrap_or_default());
             if token.is_empty() {
                 return Ok(all);
             }

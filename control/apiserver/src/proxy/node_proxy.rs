@@ -11,8 +11,9 @@ use crate::outbound::kubelet;
 use crate::outbound::nodes::Nodes;
 use crate::proxy::path::{add_slash, wanted};
 use crate::request::context::RequestContext;
-use crate::request::query::{Query, escape};
+use crate::request::query::Query;
 use crate::request::target::Target;
+use caravel_api::percent;
 use caravel_api::{ApiError, FieldError, FieldErrors, ObjectMetaExt, ObjectName, Path};
 use caravel_store::Store;
 use caravel_tunnel::protocol::{ROUTE, VALIDITY};
@@ -173,7 +174,7 @@ pub(crate) async fn log(
             context
                 .query
                 .text(option)
-                .map(|value| format!("{option}={}", escape(value)))
+                .map(|value| format!("{option}={}", percent::encode(value)))
         })
         .collect();
     let path = format!(
@@ -230,7 +231,7 @@ pub(crate) async fn stream(
                     .all("ports")
                     .flat_map(|ports| ports.split(','))
                     .filter(|port| !port.is_empty())
-                    .map(|port| format!("port={}", escape(port))),
+                    .map(|port| format!("port={}", percent::encode(port))),
             );
             format!("/portForward/{}/{}", target.namespace, target.name)
         }
@@ -273,7 +274,7 @@ pub(crate) async fn stream(
             options.extend(
                 query
                     .all("command")
-                    .map(|word| format!("command={}", escape(word))),
+                    .map(|word| format!("command={}", percent::encode(word))),
             );
             let container = container(&pod, query.text("container"))?;
             format!(

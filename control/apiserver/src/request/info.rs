@@ -4,8 +4,9 @@
 //!
 //! A path that is not served is authorized before it gets 404, so an unauthorized client cannot learn which paths exist.
 
-use crate::request::query::{Query, unescape};
+use crate::request::query::Query;
 use caravel_api::kinds::Subresource;
+use caravel_api::percent;
 use caravel_api::selector::{BadSelector, FieldRequirement, parse_fields};
 use caravel_api::{Catalog, ResourceTypeRef};
 use caravel_auth::{Attributes, UserInfo};
@@ -86,9 +87,9 @@ impl RequestInfo {
         let whole = path.trim_start_matches('/');
         let path = whole.trim_end_matches('/');
         let raw: Vec<&str> = path.splitn(SEGMENTS, '/').collect();
-        let parts: Vec<_> = raw.iter().map(|part| unescape(part, false)).collect();
+        let parts: Vec<_> = raw.iter().map(|part| percent::decode(part)).collect();
         let mut info = Self {
-            path: ["/", &unescape(path, false)].concat(),
+            path: ["/", &percent::decode(path)].concat(),
             verb: method.as_str().to_ascii_lowercase(),
             ..Self::default()
         };

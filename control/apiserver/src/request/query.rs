@@ -3,7 +3,7 @@
 //! Repeated keys are kept in order (`command=` of exec). A key that is absent and a key that is empty
 //! differ only where upstream makes a difference. It must never fail: a broken escape is kept as it is.
 
-use std::borrow::Cow;
+use caravel_api::percent;
 
 /// Decoded query parameters in the order they were sent.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,10 +21,7 @@ impl Query {
             pairs
                 .map(|pair| {
                     let (key, value) = pair.split_once('=').unwrap_or((pair, ""));
-                    (
-                        unescape(key, true).into_owned(),
-                        unescape(value, true).into_owned(),
-                    )
+                    (percent::decode_query(key), percent::decode_query(value))
                 })
                 .collect(),
         )
@@ -70,53 +67,6 @@ impl Query {
             Some(text) => text.parse().map(Some).map_err(|_| text.to_owned()),
         }
     }
-}
-
-/// Percent-decoding; `plus` turns `+` into a space (query strings do, paths do not).
-#[must_use]
-pub fn unescape(text: &str, plus: bool) -> Cow<'_, str> {
-    if !(text.contains('%') || plus && text.contains('+')) {
-        return text.into();
-    }
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while at < bytes.len() {
-        let digit = |offset: usize| {
-            bytes
-                .get(at + offset)
-                .and_then(|byte| (*byte as char).to_digit(16))
-        };
-        match bytes[at] {
-            b'%' => {
-                if let (Some(high), Some(low)) = (digit(1), digit(2)) {
-                    out.push(u8::try_from(high * 16 + low).unwrap_or(b'%'));
-                    at += 3;
-                    continue;
-                }
-                out.push(b'%');
-            }
-            b'+' if plus => out.push(b' '),
-            byte => out.push(byte),
-        }
-        at += 1;
-    }
-    String::from_utf8(out)
-        .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
-        .into()
-}
-
-/// Percent-encodes a query value or a path segment.
-pub(crate) fn escape(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~') {
-            out.push(byte as char);
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
 }
 
 #[cfg(test)]

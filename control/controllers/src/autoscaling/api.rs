@@ -4,6 +4,7 @@
 //! Follows `pkg/controller/podautoscaler/metrics/client.go` and `k8s.io/metrics/pkg/client`. A malformed value, such as
 //! a quantity that is NaN, fails the whole metric.
 
+use caravel_api::percent;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -146,7 +147,7 @@ pub async fn read(
     selector: &Selector,
     spec: &MetricSpec,
 ) -> Result<Reading, String> {
-    let pods = encoded(&selector.to_string());
+    let pods = percent::encode(&selector.to_string());
     if let Some(source) = &spec.resource {
         return resource(api, namespace, &pods, &source.name, None).await;
     }
@@ -159,7 +160,7 @@ pub async fn read(
         let labels = labels(metric.selector.as_ref())?;
         let path = format!(
             "/namespaces/{namespace}/pods/*/{}?labelSelector={pods}&metricLabelSelector={labels}",
-            encoded(&metric.name)
+            percent::encode(&metric.name)
         );
         let found = custom(api, &path).await;
         return found
@@ -183,7 +184,7 @@ pub async fn read(
     let labels = labels(metric.selector.as_ref())?;
     let path = format!(
         "{EXTERNAL}/namespaces/{namespace}/{}?labelSelector={labels}",
-        encoded(&metric.name)
+        percent::encode(&metric.name)
     );
     let found = items(api, &path, "external", "external.metrics.k8s.io").await;
     found.and_then(|items| total(&items)).map_err(|error| {
@@ -266,7 +267,7 @@ async fn object(
     selector: Option<&LabelSelector>,
 ) -> Result<Reading, String> {
     let (group, version) = kinds::split_api_version(of.api_version.as_deref().unwrap_or_default());
-    let (labels, metric) = (labels(selector)?, encoded(metric));
+    let (labels, metric) = (labels(selector)?, percent::encode(metric));
     let path = if (group, of.kind.as_str()) == ("", "Namespace") {
         // An autoscaler may read only the metrics of its own namespace, whichever one it names.
         format!("/namespaces/{namespace}/metrics/{metric}?metricLabelSelector={labels}")
@@ -279,7 +280,7 @@ async fn object(
         };
         format!(
             "/namespaces/{namespace}/{resource}/{}/{metric}?metricLabelSelector={labels}",
-            encoded(&of.name)
+            percent::encode(&of.name)
         )
     };
     match custom(api, &path).await?.as_slice() {
@@ -368,20 +369,7 @@ fn labels(selector: Option<&LabelSelector>) -> Result<String, String> {
     };
     let selector =
         Selector::from_label_selector(Some(selector)).map_err(|error| error.to_string())?;
-    Ok(encoded(&selector.to_string()))
-}
-
-/// Percent-encodes text for a path segment or a query value.
-fn encoded(text: &str) -> String {
-    let mut out = String::with_capacity(text.len());
-    for byte in text.bytes() {
-        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
+    Ok(percent::encode(&selector.to_string()))
 }
 
 #[cfg(test)]

@@ -2,11 +2,11 @@
 
 use super::parse::{Object, Reference};
 use caravel_api::ApiError;
+use caravel_api::percent;
 use caravel_apiserver::{ApiServer, full_body};
 use caravel_auth::UserInfo;
 use http::{Method, Request, header};
 use http_body_util::{BodyExt as _, Limited};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Value, json};
 use std::sync::Arc;
 
@@ -15,7 +15,6 @@ const ANNOTATION: &str = "caravel.io/manifest";
 const MANAGER: &str = "caravel-manifests";
 const USER: &str = "system:caravel:manifests";
 const MAX_RESPONSE: usize = 16 << 20;
-const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
 /// Where the API serves an object.
 pub(super) struct Location {
@@ -25,10 +24,13 @@ pub(super) struct Location {
 
 /// `None` if its kind is not served in that version.
 async fn locate(api: &Arc<ApiServer>, object: &Reference) -> Result<Option<Location>, ApiError> {
-    let escape = |text: &str| utf8_percent_encode(text, ESCAPED).to_string();
     let base = match object.api_version.split_once('/') {
-        Some((group, version)) => format!("/apis/{}/{}", escape(group), escape(version)),
-        None => format!("/api/{}", escape(&object.api_version)),
+        Some((group, version)) => format!(
+            "/apis/{}/{}",
+            percent::encode(group),
+            percent::encode(version)
+        ),
+        None => format!("/api/{}", percent::encode(&object.api_version)),
     };
     let catalog = api.store().snapshot().catalog();
     let resource = match catalog.by_api_version(&object.api_version, &object.kind) {
@@ -40,10 +42,14 @@ async fn locate(api: &Arc<ApiServer>, object: &Reference) -> Result<Option<Locat
     };
     Ok(resource.map(|(plural, namespaced)| {
         let scope = match namespaced {
-            true => format!("/namespaces/{}", escape(&object.namespace)),
+            true => format!("/namespaces/{}", percent::encode(&object.namespace)),
             false => String::new(),
         };
-        let url = format!("{base}{scope}/{}/{}", escape(&plural), escape(&object.name));
+        let url = format!(
+            "{base}{scope}/{}/{}",
+            percent::encode(&plural),
+            percent::encode(&object.name)
+        );
         Location { url, namespaced }
     }))
 }

@@ -21,6 +21,7 @@ pub mod kinds;
 pub mod meta;
 pub mod names;
 mod object_meta;
+pub mod percent;
 mod printer;
 pub mod quantity;
 pub mod release;

@@ -2,9 +2,10 @@
 
 use super::{Caller, Dynamic, Review};
 use crate::request::context::RequestContext;
-use crate::request::query::{Query, escape};
+use crate::request::query::Query;
 use crate::request::target::Target;
 use caravel_api::ApiError;
+use caravel_api::percent;
 use serde_json::{Value, json};
 
 /// Returns a replacement for the request's query, if a mutation changed the options.
@@ -56,7 +57,11 @@ pub(crate) async fn admit(
             let text = value
                 .as_str()
                 .map_or_else(|| value.to_string(), str::to_owned);
-            pairs.push(format!("{}={}", escape(key), escape(&text)));
+            pairs.push(format!(
+                "{}={}",
+                percent::encode(key),
+                percent::encode(&text)
+            ));
         }
     }
     Ok(Some(Query::parse(Some(&pairs.join("&")))))

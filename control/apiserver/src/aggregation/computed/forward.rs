@@ -8,6 +8,7 @@ use crate::connection::body::{Body, empty, full};
 use crate::outbound::kubelet::{self, Endpoint};
 use crate::request::context::RequestContext;
 use caravel_api::ApiError;
+use caravel_api::percent;
 use caravel_auth::UserInfo;
 use http::header::{ACCEPT, CONTENT_TYPE, HOST, RETRY_AFTER, USER_AGENT, WARNING};
 use http::uri::PathAndQuery;
@@ -129,24 +130,11 @@ pub(crate) fn of_user(user: &UserInfo) -> Result<HeaderMap, http::Error> {
         headers.append("x-remote-group", group);
     }
     for (key, values) in &user.extra {
-        let name = HeaderName::from_bytes(format!("x-remote-extra-{}", escaped(key)).as_bytes())?;
+        let name =
+            HeaderName::from_bytes(format!("x-remote-extra-{}", percent::encode(key)).as_bytes())?;
         for value in values {
             headers.append(&name, HeaderValue::from_bytes(value.as_bytes())?);
         }
     }
     Ok(headers)
-}
-
-/// Percent-encodes an extra's key, which may contain characters that a header name may not.
-fn escaped(key: &str) -> String {
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
-    let mut out = String::with_capacity(key.len());
-    for byte in key.bytes() {
-        if plain(byte) {
-            out.push(char::from(byte));
-        } else {
-            out.push_str(&format!("%{byte:02X}"));
-        }
-    }
-    out
 }
