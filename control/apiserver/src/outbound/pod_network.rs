@@ -6,6 +6,7 @@ use crate::outbound::kubelet;
 use crate::outbound::nodes::{Nodes, is_stock_kubelet};
 use caravel_api::ObjectName;
 use caravel_codec::tape::{Node, Tape};
+use caravel_pod::status::is_terminal_phase;
 use caravel_store::{Index, Snapshot};
 use http::Request;
 use hyper_util::rt::TokioIo;
@@ -30,7 +31,8 @@ static PODS_BY_IP: Index<Pod> = Index::of_entry(|pod| {
     let Some(status) = tape.as_ref().and_then(|tape| tape.root().get("status")) else {
         return Vec::new();
     };
-    if let Some("Succeeded" | "Failed") = status.get("phase").and_then(Node::string) {
+    let phase = status.get("phase").and_then(Node::string);
+    if phase.is_some_and(is_terminal_phase) {
         return Vec::new();
     }
     let listed = status.get("podIPs").into_iter().flat_map(Node::children);

@@ -1,5 +1,6 @@
 //! Reads a pod's phase and conditions without decoding the rest, for controllers that check many pods and act on few.
 
+use caravel_pod::status::is_terminal_phase;
 use caravel_store::Entry;
 use serde::Deserialize;
 
@@ -28,7 +29,7 @@ impl PodStatus {
     }
 
     pub fn is_terminal(&self) -> bool {
-        matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
+        self.phase.as_deref().is_some_and(is_terminal_phase)
     }
 
     pub fn is_evicted(&self) -> bool {

@@ -23,6 +23,7 @@ pub mod warnings;
 
 use caravel_api::FieldErrors;
 use caravel_pod::qos;
+use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{Pod, PodCondition, PodSpec, PodStatus};
 use k8s_openapi::apimachinery::pkg::api::resource::Quantity as Amount;
 
@@ -178,11 +179,7 @@ impl Strategy for Pod {
     /// A pod that is unscheduled or has terminated is deleted without a grace period.
     fn grace(&self, requested: Option<i64>) -> Grace {
         let spec = spec_of(self);
-        let phase = self
-            .status
-            .as_ref()
-            .and_then(|status| status.phase.as_deref());
-        if text(&spec.node_name).is_none() || matches!(phase, Some("Failed" | "Succeeded")) {
+        if text(&spec.node_name).is_none() || is_terminal(self) {
             return Grace::Immediate;
         }
         match requested

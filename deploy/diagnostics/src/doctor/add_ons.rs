@@ -6,6 +6,7 @@
 use super::findings::{Finding, Severity};
 use caravel_client::{Api, Kubeconfig, connect};
 use caravel_net::node::POD_NETWORK;
+use caravel_pod::status::{is_terminal, phase};
 use k8s_openapi::api::core::v1::{Container, HostPathVolumeSource, Node, Pod};
 use kube::api::ListParams;
 use std::collections::BTreeMap;
@@ -104,12 +105,7 @@ fn pod_network(node: Node) -> Option<(String, String)> {
 }
 
 fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
-    let Some(spec) = (pod.spec.as_ref()).filter(|_| !matches!(phase, Some("Succeeded" | "Failed")))
-    else {
+    let Some(spec) = (pod.spec.as_ref()).filter(|_| !is_terminal(pod)) else {
         return Vec::new();
     };
     let volumes = spec.volumes.iter().flatten();
@@ -142,7 +138,7 @@ fn of_pod(pod: &Pod, modes: &Modes) -> Vec<Finding> {
     let mode = spec.node_name.as_ref().and_then(|node| modes.get(node));
     let is_on_caravel = mode.is_none_or(|mode| mode != STOCK);
     let mut found = Vec::new();
-    if is_on_caravel && let Some((path, runtime)) = absent_runtime(&paths, phase == Some("Running"))
+    if is_on_caravel && let Some((path, runtime)) = absent_runtime(&paths, phase(pod) == "Running")
     {
         let remedy = match NEED_MORE.iter().find(|(image, _)| has_image(image)) {
             Some((_, instead)) => format!("it needs more than the CRI: {instead}"),

@@ -10,6 +10,7 @@ use super::report::{Report, Severity};
 use caravel_api::kinds::{self, KINDS};
 use caravel_api::{ApiError, Kind as _, ResourceType};
 use caravel_net::Cidrs;
+use caravel_pod::status::is_terminal_phase;
 use caravel_registry::support::{self, NewlyEnforced};
 use k8s_openapi::api::core::v1::Node;
 use serde_json::Value;
@@ -75,7 +76,7 @@ pub async fn check(
             report.objects += 1;
             let subject = subject(resource_type, &object);
             match (resource_type.kind.as_str(), text(&object, "/status/phase")) {
-                ("Pod", "Succeeded" | "Failed") => terminated_pods += 1,
+                ("Pod", phase) if is_terminal_phase(phase) => terminated_pods += 1,
                 ("Ingress", _) => ingress_hosts.add(&subject, &object),
                 ("Node", _) => {
                     let ranges = items(&object["spec"]["podCIDRs"])

@@ -6,6 +6,7 @@ use super::object::{Object, text};
 use super::selection::{Component, HELM_CHARTS, Selection, addon};
 use crate::installation::Installation;
 use crate::report::{Report, Section};
+use caravel_pod::status::is_terminal_phase;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::Path;
@@ -179,7 +180,7 @@ fn is_renamed(path: &str, installation: &Installation) -> bool {
 }
 
 fn of_pod(pod: &Object, installation: &Installation, report: &mut Report) {
-    if matches!(pod.text("/status/phase"), "Succeeded" | "Failed") {
+    if is_terminal_phase(pod.text("/status/phase")) {
         return;
     }
     if pod.owners().is_empty() {

@@ -1,5 +1,6 @@
 //! Image garbage collection: periodically, under disk pressure, and at the request of a CRI client.
 
+use caravel_pod::status::is_terminal;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -236,11 +237,7 @@ impl ImageCollector {
 
 /// Returns the images of the pod's containers and volumes. A terminated pod needs no image.
 fn names(pod: &Pod) -> Vec<String> {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
-    if matches!(phase, Some("Succeeded" | "Failed")) {
+    if is_terminal(pod) {
         return Vec::new();
     }
     let containers = pod.spec.iter().flat_map(order::containers);

@@ -9,6 +9,7 @@ mod resizes;
 pub(crate) mod standalone;
 mod statics;
 
+use caravel_pod::status::is_terminal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -301,9 +302,7 @@ impl Bound {
     fn counts(&self, uid: &str, actor: &watch::Sender<PodUpdate>) -> Option<Arc<Pod>> {
         let update = actor.borrow();
         let seen = self.inputs.node.pods.by_uid(uid);
-        let status = |pod: &Pod| pod.status.as_ref().and_then(|status| status.phase.clone());
-        let over = |phase: Option<String>| matches!(phase.as_deref(), Some("Succeeded" | "Failed"));
-        let ended = over(status(&update.pod)) || seen.is_some_and(|view| over(status(&view.pod)));
+        let ended = is_terminal(&update.pod) || seen.is_some_and(|view| is_terminal(&view.pod));
         (!update.gone && !ended && !self.refused.contains(uid)).then(|| update.pod.clone())
     }
 

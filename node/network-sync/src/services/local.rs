@@ -1,6 +1,7 @@
 //! The part of the Service rules that needs no API server: the machine's addresses and reserved
 //! ports, masquerading, and host ports.
 
+use caravel_pod::status::is_terminal;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -94,14 +95,8 @@ impl LocalRules {
         let mut own = BTreeSet::new();
         let mut mapped = BTreeSet::new();
         for view in self.pods.list() {
-            let is_terminal = view
-                .pod
-                .status
-                .as_ref()
-                .and_then(|status| status.phase.as_deref())
-                .is_some_and(|phase| matches!(phase, "Succeeded" | "Failed"));
             let spec = view.pod.spec.as_ref();
-            if is_terminal || spec.and_then(|spec| spec.host_network) == Some(true) {
+            if is_terminal(&view.pod) || spec.and_then(|spec| spec.host_network) == Some(true) {
                 continue;
             }
             let ports = if self.attachments.was_given(&view.uid, PORT_MAPPINGS) {

@@ -13,7 +13,12 @@ pub fn phase(pod: &Pod) -> &str {
 }
 
 pub fn is_terminal(pod: &Pod) -> bool {
-    matches!(phase(pod), "Succeeded" | "Failed")
+    is_terminal_phase(phase(pod))
+}
+
+/// For a pod that is not decoded whole.
+pub fn is_terminal_phase(phase: &str) -> bool {
+    matches!(phase, "Succeeded" | "Failed")
 }
 
 /// Whether the pod counts towards its controller's replicas: neither terminated nor being deleted.

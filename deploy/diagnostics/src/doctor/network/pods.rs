@@ -1,6 +1,7 @@
 //! Builds the objects of the network test, and interprets their status. Does no I/O.
 
 use caravel_net::{Family, host_port, node};
+use caravel_pod::status::is_terminal;
 use k8s_openapi::api::core::v1::{ContainerState, Node, Pod, Service};
 use serde_json::{Value, json};
 
@@ -108,13 +109,8 @@ pub(super) fn report(pod: &Pod) -> Option<String> {
 }
 
 pub(super) fn has_failed(pod: &Pod) -> bool {
-    let phase = pod
-        .status
-        .as_ref()
-        .and_then(|status| status.phase.as_deref());
     let waiting = state(pod).and_then(|state| state.waiting.as_ref()?.reason.as_deref());
-    matches!(phase, Some("Failed" | "Succeeded"))
-        || waiting.is_some_and(|reason| reason != "ContainerCreating")
+    is_terminal(pod) || waiting.is_some_and(|reason| reason != "ContainerCreating")
 }
 
 /// Explains why a test pod did not start or finish.
