@@ -8,21 +8,7 @@ const LONGEST: Duration = Duration::from_secs(1000 * 365 * 86_400);
 
 /// Parses a duration in Go's format, such as `5m0s`. Also accepts days, which count as 24 hours.
 pub fn parse(text: &str) -> Result<Duration, String> {
-    let text = text.trim();
-    if text == "0" {
-        return Ok(Duration::ZERO);
-    }
-    let with_days = || {
-        text.parse::<jiff::Span>()?
-            .to_duration(jiff::SpanRelativeTo::days_are_24_hours())
-    };
-    let signed = text
-        .parse::<jiff::SignedDuration>()
-        .or_else(|_| with_days())
-        .ok();
-    signed
-        .and_then(|signed| Duration::try_from(signed).ok())
-        .ok_or_else(|| EXPECTED.to_owned())
+    caravel_api::duration::parse_setting(text.trim()).ok_or_else(|| EXPECTED.to_owned())
 }
 
 /// Parses a duration or a bare number of hours. The result must be zero or at least a minute.

@@ -93,11 +93,7 @@ fn version(text: &str, group: &str) -> Result<(), String> {
 
 /// Parses a Go duration such as `12h0m0s`.
 pub(super) fn duration(text: &str) -> Result<Duration, String> {
-    let signed = if text == "0" { "0s" } else { text }
-        .parse::<jiff::SignedDuration>()
-        .ok();
-    signed
-        .and_then(|signed| signed.try_into().ok())
+    caravel_api::duration::parse_setting(text)
         .ok_or_else(|| format!("{text:?} is not a duration such as 12h"))
 }
 

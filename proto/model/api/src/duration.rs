@@ -57,6 +57,20 @@ pub fn nanoseconds(
     }
 }
 
+/// Parses a duration that an administrator wrote in a flag, a file or an annotation. Besides Go's
+/// syntax, it accepts days of 24 hours, spelled-out units and ISO 8601. A negative one is `None`.
+pub fn parse_setting(text: &str) -> Option<std::time::Duration> {
+    if text == "0" {
+        return Some(std::time::Duration::ZERO);
+    }
+    let with_days = |_| {
+        let span = text.parse::<jiff::Span>()?;
+        span.to_duration(jiff::SpanRelativeTo::days_are_24_hours())
+    };
+    let signed = text.parse::<SignedDuration>().or_else(with_days).ok()?;
+    signed.try_into().ok()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

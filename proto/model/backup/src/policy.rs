@@ -1,5 +1,6 @@
 //! The backup settings of a StorageClass. They are annotations, because parameters are immutable.
 
+use caravel_api::duration::parse_setting;
 use std::time::Duration;
 
 use caravel_api::storage::{LOCAL_PATH, annotation, is_node_path};
@@ -69,7 +70,7 @@ impl Policy {
         Ok(Some(Self {
             repository: repository.to_owned(),
             secret: secret.to_owned(),
-            interval: duration(text(INTERVAL).unwrap_or("24h")).ok_or(PolicyError(
+            interval: parse_setting(text(INTERVAL).unwrap_or("24h")).ok_or(PolicyError(
                 INTERVAL,
                 "a duration such as 30m, 6h or 7d, or 0",
             ))?,
@@ -77,13 +78,13 @@ impl Policy {
                 last: count(KEEP, "7", 1).ok_or(PolicyError(KEEP, "from 1 to 400"))?,
                 daily: count(KEEP_DAILY, "0", 0).ok_or(PolicyError(KEEP_DAILY, "from 0 to 400"))?,
             },
-            max_pause: duration(text(MAX_PAUSE).unwrap_or("30s"))
+            max_pause: parse_setting(text(MAX_PAUSE).unwrap_or("30s"))
                 .filter(|pause| !pause.is_zero() && pause.as_secs() <= 3600)
                 .ok_or(PolicyError(
                     MAX_PAUSE,
                     "a duration such as 30s, and at most 1h",
                 ))?,
-            read_period: duration(text(READ_PERIOD).unwrap_or("30d"))
+            read_period: parse_setting(text(READ_PERIOD).unwrap_or("30d"))
                 .ok_or(PolicyError(READ_PERIOD, "a duration such as 7d, or 0"))?,
         }))
     }
@@ -94,15 +95,6 @@ fn is_bucket(location: &str) -> bool {
     schemes
         .find_map(|scheme| location.strip_prefix(scheme)?.split_once('/'))
         .is_some_and(|(host, _)| !host.is_empty() && !location.contains(['?', '#', '@']))
-}
-
-fn duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let span: jiff::Span = text.parse().ok()?;
-    let signed = span.to_duration(jiff::SpanRelativeTo::days_are_24_hours());
-    signed.ok()?.try_into().ok()
 }
 
 #[cfg(test)]
