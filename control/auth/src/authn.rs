@@ -304,27 +304,12 @@ pub fn bearer(headers: &HeaderMap) -> Result<Option<String>, AuthnError> {
 pub fn certificate_user(leaf: &CertificateDer<'_>) -> Result<UserInfo, AuthnError> {
     let (_, cert) = x509_parser::parse_x509_certificate(leaf)
         .map_err(|e| AuthnError::Certificate(e.to_string()))?;
-    let name = cert
-        .subject()
-        .iter_common_name()
-        .next()
-        .and_then(|cn| cn.as_str().ok())
-        .unwrap_or_default();
-    if name.is_empty() {
-        return Err(AuthnError::Certificate(
-            "the certificate's subject has no common name".into(),
-        ));
-    }
-    let mut groups: Vec<String> = cert
-        .subject()
-        .iter_organization()
-        .filter_map(|o| o.as_str().ok())
-        .map(str::to_owned)
-        .collect();
-    groups.push(AUTHENTICATED.to_owned());
+    let (name, groups) = caravel_tls::user_of(cert.subject()).ok_or_else(|| {
+        AuthnError::Certificate("the certificate's subject has no common name".into())
+    })?;
     let fingerprint = hex::encode(Sha256::digest(leaf));
     let mut user = UserInfo {
-        name: name.to_owned(),
+        name,
         groups,
         extra: [(
             CREDENTIAL.to_owned(),

@@ -20,15 +20,8 @@ impl Caller {
     /// The common name is the user, and the organizations are its groups. Returns `None` without a name.
     pub(crate) fn of_certificate(der: &[u8]) -> Option<Self> {
         let (_, certificate) = X509Certificate::from_der(der).ok()?;
-        let subject = certificate.subject();
-        let name = subject.iter_common_name().next()?.as_str().ok()?.to_owned();
-        let mut groups: Vec<String> = subject
-            .iter_organization()
-            .filter_map(|group| group.as_str().ok())
-            .map(str::to_owned)
-            .collect();
-        groups.push("system:authenticated".into());
-        (!name.is_empty()).then_some(Self {
+        let (name, groups) = caravel_tls::user_of(certificate.subject())?;
+        Some(Self {
             name,
             groups,
             ..Self::default()

@@ -3,6 +3,7 @@
 
 mod cause;
 pub mod pake;
+mod subject;
 mod unverified;
 mod verifier;
 
@@ -17,6 +18,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
 pub use cause::tls_cause;
+pub use subject::user_of;
 pub use unverified::AnyCertificate;
 pub use verifier::{Presented, verifier};
 
