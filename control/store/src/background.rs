@@ -297,7 +297,7 @@ pub(crate) fn start_housekeeping(owned: &Owned, served: &SharedState, tail: Arc<
         let mut tick = interval(SHRINK_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut applied_before = 0;
-        for round in 1_u64.. {
+        for round in 1..=u64::MAX {
             tick.tick().await;
             hub.shrink(Instant::now());
             cache::sweep(round);

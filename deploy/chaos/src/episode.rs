@@ -190,7 +190,7 @@ impl Stage<'_> {
     /// For a drain, evicts the node's pods until it is dropped. For other faults, it does nothing.
     async fn drain(&self, step: &Step, recording: &Mutex<Recording>) -> Infallible {
         if step.fault != Fault::Drain {
-            return std::future::pending().await;
+            std::future::pending::<!>().await;
         }
         let mut refused = BTreeSet::new();
         loop {

@@ -147,7 +147,7 @@ fn interpretations(address: &Address, base: &Endpoint) -> Vec<Endpoint> {
 
 fn tls_files(config: &RegistryConfig) -> Option<TlsFiles> {
     let tls = config.tls.as_ref()?;
-    let path = |text: &String| Some(PathBuf::from(text)).filter(|_| !text.is_empty());
+    let path = |text: &String| (!text.is_empty()).then(|| PathBuf::from(text));
     Some(TlsFiles {
         ca: path(&tls.ca_file),
         identity: [&tls.cert_file, &tls.key_file]

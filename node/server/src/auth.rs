@@ -16,11 +16,11 @@ pub(crate) async fn admit(
     node: &str,
     certificate: Option<Caller>,
     request: &Request<RequestBody>,
-) -> Result<Caller, Response<Body>> {
-    let unauthorized = || text(StatusCode::UNAUTHORIZED, "Unauthorized");
+) -> Result<Caller, Box<Response<Body>>> {
+    let unauthorized = || Box::new(text(StatusCode::UNAUTHORIZED, "Unauthorized"));
     let review_failed = |error: access::AccessError| {
         tracing::warn!(%error, "cannot authenticate or authorize a request to this node");
-        text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string())
+        Box::new(text(StatusCode::INTERNAL_SERVER_ERROR, &error.to_string()))
     };
     let caller = match (certificate, identity::bearer(request.headers())) {
         (Some(caller), _) => caller,
@@ -42,8 +42,6 @@ pub(crate) async fn admit(
             return Ok(caller);
         }
     }
-    Err(text(
-        StatusCode::FORBIDDEN,
-        &attributes.refusal(&caller.name),
-    ))
+    let refusal = attributes.refusal(&caller.name);
+    Err(Box::new(text(StatusCode::FORBIDDEN, &refusal)))
 }

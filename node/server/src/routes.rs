@@ -29,7 +29,7 @@ pub(crate) async fn handle(
     }
     let caller = match auth::admit(&*state.access, &state.node, certificate, &request).await {
         Ok(caller) => caller,
-        Err(refusal) => return refusal,
+        Err(refusal) => return *refusal,
     };
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty()).collect();
     slot.pass_to(Holder::of(&caller.name, &parts));

@@ -551,7 +551,7 @@ fn image_layers() {
     ];
     fuzz("image-layers", 64, &seeds, |bytes| {
         let mut archive = Vec::new();
-        for (flag, content) in [b'x', b'0']
+        for (flag, content) in (*b"x0")
             .into_iter()
             .zip(bytes.splitn(2, |byte| *byte == b'|'))
         {

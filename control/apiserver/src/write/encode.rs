@@ -25,8 +25,7 @@ pub(super) fn for_storage(
     old: Option<&Stored>,
 ) -> Result<Encoded, ApiError> {
     let shortcut = || {
-        let list =
-            Some(str::from_utf8(managed_fields).ok()?).filter(|_| NO_OWNERS != managed_fields);
+        let list = (NO_OWNERS != managed_fields).then_some(str::from_utf8(managed_fields).ok()?);
         let spliced =
             old.and_then(|old| text::members(&old.entry, &changed_members(new, old)?, list));
         spliced.or_else(|| text::object(target, new, list))

@@ -39,7 +39,7 @@ async fn backend(authority: Arc<Authority>) -> u16 {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     caravel_host::spawn(async move {
-        for number in 1.. {
+        for number in 1..=i32::MAX {
             let (stream, _) = listener.accept().await.unwrap();
             let stream = acceptor.accept(stream).await.unwrap();
             let chain = stream.get_ref().1.peer_certificates().unwrap().to_vec();

@@ -172,7 +172,7 @@ impl Execution<'_> {
                     Err((attempt, error)) => {
                         done.unknown |= error.code == 504;
                         all_done = false;
-                        done.outcomes.refused.push((attempt, error));
+                        done.outcomes.refused.push((attempt, *error));
                     }
                 }
             }
@@ -186,7 +186,7 @@ impl Execution<'_> {
     }
 
     /// Applies one action, and emits the Event of its [`Note`]. Returns `Ok(None)` if nothing was written.
-    async fn one(&self, mut action: Action) -> Result<Option<Applied>, (Attempt, ApiError)> {
+    async fn one(&self, mut action: Action) -> Result<Option<Applied>, (Attempt, Box<ApiError>)> {
         let note = match action {
             Action::Emit(record) => {
                 self.emit(record);
@@ -221,7 +221,7 @@ impl Execution<'_> {
                 Ok(Some(applied))
             }
             // The rest of the plan may rely on this update.
-            Err(error) if is_lone_update && error.is_not_found() => Err((attempt, error)),
+            Err(error) if is_lone_update && error.is_not_found() => Err((attempt, Box::new(error))),
             // The object is already gone. That was the goal of a delete, and affects no other action otherwise.
             Err(error) if attempt.verb != Verb::Create && error.is_not_found() => Ok(None),
             Err(error) => {
@@ -233,7 +233,7 @@ impl Execution<'_> {
                 } else {
                     tracing::warn!(controller = self.identity, action = line, %error, "refused");
                 }
-                Err((attempt, error))
+                Err((attempt, Box::new(error)))
             }
         }
     }

@@ -54,7 +54,11 @@ impl Splice {
 }
 
 fn common_prefix(a: &[u8], b: &[u8]) -> usize {
-    let blocks = BLOCK * equal(a.chunks_exact(BLOCK), b.chunks_exact(BLOCK));
+    let blocks = BLOCK
+        * equal(
+            a.as_chunks::<BLOCK>().0.iter(),
+            b.as_chunks::<BLOCK>().0.iter(),
+        );
     blocks + equal(a[blocks..].iter(), b[blocks..].iter())
 }
 

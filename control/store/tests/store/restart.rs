@@ -191,7 +191,7 @@ async fn write_until_killed(dir: &Path) {
     let writers = (0..8_u64).map(|writer| {
         let store = store.clone();
         async move {
-            for n in 0_u64.. {
+            for n in 0..=u64::MAX {
                 let size = if n % 50 == 3 { 150_000 } else { 200 };
                 let committed = store
                     .commit(put(&format!("w{writer}-{start}-{}", n % 40), size))

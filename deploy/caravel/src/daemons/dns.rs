@@ -182,7 +182,7 @@ async fn supervise(
 ) -> std::convert::Infallible {
     if !is_enabled {
         resident.terminate();
-        return resident.run(|| false, || true).await;
+        resident.run(|| false, || true).await;
     }
     let residents = &resident.residents;
     let file = resident.run_dir.join("dns.status");

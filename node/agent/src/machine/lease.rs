@@ -57,9 +57,9 @@ impl Renewer {
     /// Fails if its thread cannot be started.
     pub async fn run(self) -> io::Result<Infallible> {
         let thread = DedicatedThread::start("lease")?;
-        Ok(thread
+        thread
             .run(monitored(self.renew_periodically().boxed()))
-            .await)
+            .await
     }
 
     async fn renew_periodically(mut self) -> Infallible {

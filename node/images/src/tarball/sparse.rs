@@ -47,7 +47,12 @@ pub(super) fn gnu_map(block: &Block, archive: &mut impl Read) -> io::Result<Map>
     let mut numbers = Vec::new();
     let mut table = block.0[386..483].to_vec();
     for _ in 0..MAX_METADATA / BLOCK as u64 {
-        for extent in table.chunks_exact(24).take_while(|extent| extent[0] != 0) {
+        for extent in table
+            .as_chunks::<24>()
+            .0
+            .iter()
+            .take_while(|extent| extent[0] != 0)
+        {
             numbers.extend([header::size(&extent[..12])?, header::size(&extent[12..])?]);
         }
         if table[table.len() / 24 * 24] == 0 {

@@ -174,7 +174,7 @@ impl Connection {
         let one_more = |open| (open < limit).then_some(open + 1);
         self.streams
             .open
-            .fetch_update(Relaxed, Relaxed, one_more)
+            .try_update(Relaxed, Relaxed, one_more)
             .ok()?;
         let stream = Stream {
             streams: self.streams.clone(),

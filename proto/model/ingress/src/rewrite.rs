@@ -84,7 +84,7 @@ impl Rewrite {
             Some(query) => query.expand(request, &values(QUERY))?,
             None => String::new(),
         };
-        let kept = Some(query).filter(|_| !self.text.ends_with('?'));
+        let kept = (!self.text.ends_with('?')).then_some(query);
         let queries = [&own, kept.unwrap_or_default()]
             .into_iter()
             .filter(|part| !part.is_empty());

@@ -10,9 +10,8 @@ use crate::simulation::Host;
 #[inline]
 pub fn is_simulated() -> bool {
     #[cfg(any(test, feature = "test-hooks"))]
-    if Host::current().is_some() {
-        return true;
-    }
+    return Host::current().is_some();
+    #[cfg(not(any(test, feature = "test-hooks")))]
     false
 }
 

@@ -84,7 +84,7 @@ pub fn reconcile(
     });
     // The Service is written last, so that a quota that refuses it cannot keep the status from
     // reporting that.
-    let config = Some((&config, &shared)).filter(|_| refusal.is_none());
+    let config = refusal.is_none().then_some((&config, &shared));
     plan.actions
         .extend(configs::publish(cluster, &key, config)?);
     plan.actions

@@ -23,7 +23,7 @@ pub(super) async fn join_command(
     check_description(description)?;
     let (_, client) = admin_client(admin).await?;
     let end = caravel_host::clock::machine_now().checked_add(ttl);
-    let expires = Some(end.context("--ttl is too long")?).filter(|_| !ttl.is_zero());
+    let expires = (!ttl.is_zero()).then_some(end.context("--ttl is too long")?);
     let (token, secret) = bootstrap_token::create(expires, description);
     let (id, _) = bootstrap_token::parse(&token).context("generate a bootstrap token")?;
     let secrets = Api::<Secret>::namespaced(client.clone(), SECRET_NAMESPACE);

@@ -128,7 +128,7 @@ fn silence_before_the_response_is_blamed_on_its_side_after_the_timeout() {
             case.wait().await;
             case.pass(&call.upload, call.request.body_mut()).await;
         }
-        let unfinished = Some(call.upload).filter(|_| case.random.random());
+        let unfinished = case.random.random::<bool>().then_some(call.upload);
         let start = Instant::now();
         let status = call.response.await.unwrap().unwrap().status();
         let expected = if unfinished.is_some() { 408 } else { 504 };

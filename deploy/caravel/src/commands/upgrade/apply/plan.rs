@@ -236,9 +236,7 @@ mod tests {
         Machine {
             name: pick("skipped", "skipped", "other"),
             server,
-            status: Some(status)
-                .filter(|_| !has("down"))
-                .ok_or_else(String::new),
+            status: (!has("down")).then_some(status).ok_or_else(String::new),
             ..Machine::default()
         }
     }
