@@ -27,6 +27,7 @@ use crate::host::process::pidfd_open;
 use crate::host::socket_path::SocketPath;
 use crate::paths::{self, LIBCONTAINER_ID, read_json};
 use crate::security::confinement::{self, Confinement};
+use crate::security::seccomp;
 use crate::shim::Order;
 use crate::spec::ContainerSpec;
 use crate::state::Sandbox;
@@ -101,7 +102,11 @@ fn payload(
     subreaper: bool,
 ) -> std::io::Result<(Payload, Option<OpenptyResult>)> {
     let gone = || std::io::Error::other("the container is gone");
-    let container = Spec::load(dir.join("config.json")).map_err(std::io::Error::other)?;
+    let config = dir.join("config.json");
+    let mut container = Spec::load(&config).map_err(std::io::Error::other)?;
+    if seccomp::migrate(&mut container) {
+        paths::write_atomic(&config, &serde_json::to_vec(&container)?)?;
+    }
     let spec: ContainerSpec = read_json(&dir.join(paths::SPEC))?.ok_or_else(gone)?;
     let mut process: Process = read_json(file)?.ok_or_else(gone)?;
     let mut terminal = None;

@@ -29,3 +29,10 @@ k wait --for=condition=Ready pod/options --timeout=60s > /dev/null
 is "$(inside 'echo $(stat -c %a /work) $(stat -Lc %u /keys/a /keys/b)')" '750 7 8'
 has "$(inside '/work/true 2>&1 || true')" 'Permission denied'
 ok "volumes have the mode, owners and mount options that the pod asks for"
+
+k create -f - > /dev/null << 'END'
+{apiVersion: v1, kind: Pod, metadata: {name: over-proc}, spec: {restartPolicy: Never, volumes: [{name: fake, emptyDir: {}}],
+  containers: [{name: main, image: 'busybox:1.36', command: ['true'], volumeMounts: [{name: fake, mountPath: /proc/sys}]}]}}
+END
+watch_gives 60 StartError k get pod over-proc --output 'jsonpath={.status.containerStatuses[0].state.terminated.reason}{"\n"}'
+ok "a volume cannot be mounted into /proc"

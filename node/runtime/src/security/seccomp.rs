@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use oci_spec::OciSpecError;
 use oci_spec::runtime::{
     Arch, LinuxSeccomp, LinuxSeccompAction, LinuxSeccompArg, LinuxSeccompArgBuilder,
-    LinuxSeccompBuilder, LinuxSeccompOperator, LinuxSyscall, LinuxSyscallBuilder,
+    LinuxSeccompBuilder, LinuxSeccompOperator, LinuxSyscall, LinuxSyscallBuilder, Spec,
 };
 
 /// Each entry has the capabilities of which any one permits the calls, and then the calls. With `""`, they are never permitted.
@@ -149,7 +149,36 @@ pub fn localhost(json: &[u8]) -> Result<LinuxSeccomp, OciSpecError> {
         call.set_args(args);
     }
     profile.set_syscalls(calls);
+    drop_needless_errnos(&mut profile);
     Ok(profile)
+}
+
+/// Removes the error numbers of actions that return none. runc ignores them, but libcontainer refuses the profile.
+pub fn drop_needless_errnos(profile: &mut LinuxSeccomp) {
+    use LinuxSeccompAction::{ScmpActErrno, ScmpActTrace};
+    if !matches!(profile.default_action(), ScmpActErrno | ScmpActTrace) {
+        profile.set_default_errno_ret(None);
+    }
+    let mut calls = profile.syscalls().clone();
+    for call in calls.iter_mut().flatten() {
+        if !matches!(call.action(), ScmpActErrno | ScmpActTrace) {
+            call.set_errno_ret(None);
+        }
+    }
+    profile.set_syscalls(calls);
+}
+
+/// Applies [`drop_needless_errnos`] to the configuration of a container that release 0.5.0 or an
+/// earlier one started, because libcontainer validates it again for each exec. Returns whether it changed.
+pub fn migrate(container: &mut Spec) -> bool {
+    let Some(linux) = container.linux_mut() else {
+        return false;
+    };
+    let mut profile = linux.seccomp().clone();
+    profile.iter_mut().for_each(drop_needless_errnos);
+    let has_changed = profile != *linux.seccomp();
+    linux.set_seccomp(profile);
+    has_changed
 }
 
 /// Denies the call if its first argument, masked with `mask`, equals `value`.
@@ -229,6 +258,29 @@ mod tests {
         assert_eq!(
             refusals(runtime_default(&BTreeSet::new()).unwrap(), calls),
             want
+        );
+    }
+
+    #[test]
+    fn only_actions_that_return_an_error_keep_its_number() {
+        let json = r#"{"defaultAction": "SCMP_ACT_LOG", "defaultErrnoRet": 1, "syscalls": [
+            {"names": ["read"], "action": "SCMP_ACT_ALLOW", "errnoRet": 1}, {"names": ["bpf"], "action": "SCMP_ACT_ERRNO", "errnoRet": 38}]}"#;
+        let profile = localhost(json.as_bytes()).unwrap();
+        let numbers = profile
+            .syscalls()
+            .iter()
+            .flatten()
+            .map(LinuxSyscall::errno_ret);
+        assert_eq!(profile.default_errno_ret(), None);
+        assert_eq!(Vec::from_iter(numbers), [None, Some(38)]);
+
+        let stored = format!(r#"{{"ociVersion": "1.0.2", "linux": {{"seccomp": {json}}}}}"#);
+        let mut container: Spec = serde_json::from_str(&stored).unwrap();
+        assert!(migrate(&mut container));
+        assert!(!migrate(&mut container));
+        assert_eq!(
+            container.linux().as_ref().unwrap().seccomp(),
+            &Some(profile)
         );
     }
 
