@@ -9,10 +9,14 @@ use std::collections::BTreeMap;
 const INSTANCES: [(&str, &str, usize); 2] = [
     (
         "decoders",
-        "::Visitor as serde_core::de::Visitor>::visit_map",
+        "::Visitor as serde_core::de::Visitor>::visit_map::<",
         1,
     ),
-    ("encoders", " as serde_core::ser::Serialize>::serialize", 4),
+    (
+        "encoders",
+        " as serde_core::ser::Serialize>::serialize::<",
+        4,
+    ),
 ];
 
 /// Small types that the scheduler's configuration file embeds.
@@ -26,9 +30,11 @@ const IN_CONFIGURATION: [&str; 4] = [
 /// Every type with surplus copies, from demangled symbol names. Also complains when it recognizes no symbol at all.
 pub fn surplus<'a>(symbols: impl Iterator<Item = &'a str> + Clone) -> Vec<String> {
     let mut found = Vec::new();
-    for (what, suffix, allowed) in INSTANCES {
+    for (what, function, allowed) in INSTANCES {
         let mut counts = BTreeMap::<&str, usize>::new();
-        for symbol in symbols.clone().filter(|symbol| symbol.ends_with(suffix)) {
+        // A function's symbol ends with its type arguments, and that of its closure with a brace.
+        let is_instance = |symbol: &&str| symbol.ends_with('>') && symbol.contains(function);
+        for symbol in symbols.clone().filter(is_instance) {
             let ty = symbol.trim_start_matches('<').split(' ').next();
             if let Some(ty) = ty.filter(|ty| is_checked(ty)) {
                 *counts.entry(ty).or_default() += 1;
@@ -58,10 +64,11 @@ mod tests {
 
     #[test]
     fn a_second_decoder_is_reported() {
-        let decoder = "<<k8s_openapi::api::Pod as serde_core::de::Deserialize>::deserialize::Visitor as serde_core::de::Visitor>::visit_map";
-        let encoder = "<k8s_openapi::api::Pod as serde_core::ser::Serialize>::serialize";
+        let decoder = "<<k8s_openapi::api::Pod as serde_core::de::Deserialize>::deserialize::Visitor as serde_core::de::Visitor>::visit_map::<A>";
+        let encoder = "<k8s_openapi::api::Pod as serde_core::ser::Serialize>::serialize::<S>";
         let of = |symbols: &[&str]| surplus(symbols.iter().copied());
-        assert_eq!(of(&[decoder, encoder, encoder]), [""; 0]);
+        let closure = format!("{decoder}::{{closure#0}}");
+        assert_eq!(of(&[decoder, &closure, encoder, encoder]), [""; 0]);
         assert_eq!(
             of(&[decoder, decoder, encoder]),
             ["k8s_openapi::api::Pod has 2 decoders"]
