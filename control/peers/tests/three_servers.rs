@@ -248,8 +248,9 @@ async fn the_leader_follows_a_server_to_its_new_address() {
 async fn servers_that_have_all_moved_find_each_other() {
     let authority = Authority::create(DEFAULT_ISSUER).unwrap();
     let mut servers = three(&authority).await;
+    // No other test uses this address, so its ports are free.
     for moved in &mut servers {
-        moved.address = moved.address.replace("127.0.0.1", "127.0.0.2");
+        moved.address = moved.address.replace("127.0.0.1", "127.0.77.2");
         let listener = TcpListener::bind(&moved.address).await.unwrap();
         let served = serve(listener, &moved.tls, &moved.store, moved.transport.clone()).unwrap();
         std::mem::replace(&mut moved.served, served).stop().await;
@@ -259,7 +260,7 @@ async fn servers_that_have_all_moved_find_each_other() {
         store: &server.store,
         transport: &server.transport,
         own_address: &server.address,
-        hosts: vec!["127.0.0.2".into()],
+        hosts: vec!["127.0.77.2".into()],
     });
     let all_serve = async {
         for server in &servers {
