@@ -5,6 +5,8 @@
 use caravel_api::ObjectMetaExt;
 use caravel_api::quantity::Quantity;
 use k8s_openapi::api::core::v1::{Pod, ResourceFieldSelector, ResourceRequirements};
+use regex::Regex;
+use std::sync::LazyLock;
 
 /// The values that come from the node, because the Pod object does not have them, or not yet.
 #[derive(Debug, Clone, Default)]
@@ -89,10 +91,11 @@ fn quoted(value: &str) -> String {
     text
 }
 
-/// Whether this is a letter, mark, number, punctuation, symbol or the ASCII space. `escape_debug` leaves the same characters alone, but
-/// marks only after the start of a string.
+/// Whether this is a letter, mark, number, punctuation, symbol or the ASCII space.
 fn is_printable(character: char) -> bool {
-    matches!(character, ' '..='~') || format!("a{character}").escape_debug().count() == 2
+    static PRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\pL\pM\pN\pP\pS]").expect("the class is valid"));
+    matches!(character, ' '..='~') || PRINTABLE.is_match(character.encode_utf8(&mut [0; 4]))
 }
 
 /// The value of a `resourceFieldRef`. `current_container` is the default for `containerName`. A
