@@ -92,7 +92,9 @@ def explain(pod: str, record: Json, is_old: bool) -> tuple[set[str], dict[str, s
     for key in ours | theirs:
         if ours.get(key) != theirs.get(key):
             difference = f"{key}: {ours.get(key)!r} <> {theirs.get(key)!r}"
-            if name := next((rule.name for rule in rules if re.fullmatch(rule.pattern, difference)), None):
+            if key.startswith("log:") and str(ours.get(key)).replace("\r\n", "\n") == theirs.get(key):
+                names.add("carriage-return")
+            elif name := next((rule.name for rule in rules if re.fullmatch(rule.pattern, difference)), None):
                 names.add(name)
             else:
                 rest[key] = difference
