@@ -182,6 +182,7 @@ async fn supervise(
 ) -> std::convert::Infallible {
     if !is_enabled {
         resident.terminate();
+        // This never returns.
         resident.run(|| false, || true).await;
     }
     let residents = &resident.residents;

@@ -54,7 +54,7 @@ pub(crate) struct Renewer {
 }
 
 impl Renewer {
-    /// Fails if its thread cannot be started.
+    /// Returns only if its thread cannot be started.
     pub async fn run(self) -> io::Result<Infallible> {
         let thread = DedicatedThread::start("lease")?;
         thread
