@@ -225,6 +225,7 @@ pub(crate) fn start_ticker_control(owned: &Owned, raft: Raft, mut metrics: Roles
 }
 
 /// The state that the task which monitors the leader reads and updates.
+#[derive(Clone)]
 pub(crate) struct LeaderContact {
     pub detector: Arc<Detector>,
     pub contact: watch::Sender<bool>,

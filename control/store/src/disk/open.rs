@@ -17,11 +17,11 @@ use crate::disk::backend::Backend;
 use crate::disk::backend::memory::MemoryDisk;
 use crate::disk::backend::sled::{self, SledBackend};
 use crate::disk::durable::make_dir;
-use crate::disk::encryption::{EncryptionError, Encryptor};
+use crate::disk::encryption::Encryptor;
 use crate::disk::guard::Guard;
 use crate::disk::io::reencrypt::OldRecords;
 use crate::disk::io::{Behind, Redone, Resume, Writer, open_log_entry};
-use crate::disk::record::{self, Identity, MetaRecords, RecordError, names};
+use crate::disk::record::{self, Identity, names};
 use crate::disk::repair::{self, Lost, Received};
 use crate::keys::{KEY, KeyRing};
 use crate::raft::log::Tail;
@@ -29,8 +29,10 @@ use crate::raft::{LogId, Membership, Vote};
 use crate::replication::level;
 use crate::replication::required_level;
 use crate::state::State;
+use meta::Meta;
 use objects::{load_applied, load_state};
 
+mod meta;
 mod objects;
 mod spawn;
 
@@ -259,73 +261,73 @@ fn open_backend(
     guard_file: GuardFile,
 ) -> Result<Recovered, OpenError> {
     let file = config.dir.join(DATABASE);
-    let wrong = |what: String| damaged(&file, what);
     let encryptor = Arc::new(Encryptor::new(keys));
-    let mut meta = MetaRecords::new();
     let mut old = OldRecords::default();
-    for (name, encrypted) in backend.meta().map_err(|cause| from_disk(&file, cause))? {
-        old.see(encryptor.is_old(&encrypted));
-        let record = encryptor
-            .open("meta", name.as_bytes(), encrypted)
-            .map_err(|error| decryption_error(&file, config, &name, error))?;
-        meta.insert(name, record);
-    }
-    let read =
-        |error: RecordError| from_disk(&file, io::Error::new(error.kind(), error.to_string()));
-    let vote: Option<Vote> = meta
-        .get(names::VOTE)
-        .map(|record| record::read_vote(record))
-        .transpose()
-        .map_err(read)?;
-    let committed = meta
-        .get(names::COMMITTED)
-        .map(|record| record::read_log_id(record))
-        .transpose()
-        .map_err(read)?;
-    let purged = meta
-        .get(names::PURGED)
-        .map(|record| record::read_log_id(record))
-        .transpose()
-        .map_err(read)?;
-    let generation = meta
-        .get(names::GENERATION)
-        .map(|record| record::read_number(record))
-        .transpose()
-        .map_err(read)?
-        .unwrap_or(0);
-    let identity = meta
-        .get(names::IDENTITY)
-        .map(|record| record::read_identity(record))
-        .transpose()
-        .map_err(read)?;
-
-    let tail = load_log(
+    let meta = Meta::load(&mut *backend, &encryptor, config, &mut old)?;
+    let tail = load_log(&mut *backend, &encryptor, config, &meta, &mut old)
+        .map_err(|cause| from_disk(&file, cause))?;
+    let log_end = tail.last.map_or(0, |last| last.index + 1);
+    let identity = match meta.identity {
+        Some(identity) => identity,
+        None if log_end > 0 || meta.vote.is_some() => {
+            let what = "it does not say which server it belongs to";
+            return Err(damaged(&file, what.into()));
+        }
+        None => create_identity(&mut *backend, &encryptor, config)
+            .map_err(|cause| from_disk(&file, cause))?,
+    };
+    check_cluster(config, identity)?;
+    let guard = check_or_create_guard(guard_file, config, identity, log_end, meta.vote)?;
+    let objects = load_objects(
         &mut *backend,
         &encryptor,
         config,
-        purged,
-        vote,
-        committed,
+        &meta,
+        &tail,
+        identity,
         &mut old,
-    )
-    .map_err(|cause| from_disk(&file, cause))?;
-    let log_end = tail.last.map_or(0, |last| last.index + 1);
-    let identity = match identity {
-        Some(identity) => identity,
-        None if log_end > 0 || vote.is_some() => {
-            return Err(wrong("it does not say which server it belongs to".into()));
-        }
-        None => {
-            let new = new_identity(config);
-            let encrypted =
-                encryptor.encrypt("meta", names::IDENTITY.as_bytes(), &record::identity(&new));
-            backend
-                .put_meta(names::IDENTITY, &encrypted)
-                .and_then(|()| backend.flush())
-                .map_err(|cause| from_disk(&file, cause))?;
-            new
-        }
+    )?;
+    let stale = backend
+        .generations()
+        .map_err(|cause| from_disk(&file, cause))?
+        .into_iter()
+        .filter(|other| *other != meta.generation)
+        .collect();
+    let resume = Resume {
+        generation: meta.generation,
+        log_end,
+        purged_below: meta.purged.map_or(0, |purged| purged.index + 1),
+        vote: meta.vote,
+        stale,
+        old,
+        behind: Behind::new(config.limits.behind, objects.written, objects.redone),
     };
+    let writer = Writer::new(backend, encryptor, guard, resume);
+    Ok(Recovered {
+        writer,
+        tail,
+        state: objects.state,
+        applied: objects.applied.log_id,
+        membership: objects.applied.membership,
+        identity,
+        lost: objects.lost,
+    })
+}
+
+/// Gives a new database its identity, and flushes it to the disk.
+fn create_identity(
+    backend: &mut dyn Backend,
+    encryptor: &Encryptor,
+    config: &StoreConfig,
+) -> io::Result<Identity> {
+    let new = new_identity(config);
+    let encrypted = encryptor.encrypt("meta", names::IDENTITY.as_bytes(), &record::identity(&new));
+    backend.put_meta(names::IDENTITY, &encrypted)?;
+    backend.flush()?;
+    Ok(new)
+}
+
+fn check_cluster(config: &StoreConfig, identity: Identity) -> Result<(), OpenError> {
     if config
         .cluster
         .is_some_and(|named| named != identity.cluster)
@@ -336,6 +338,19 @@ fn open_backend(
             identity.cluster
         )));
     }
+    Ok(())
+}
+
+/// Checks that the database has everything that the guard file recorded. A database that was never
+/// used gets a new guard file.
+fn check_or_create_guard(
+    guard_file: GuardFile,
+    config: &StoreConfig,
+    identity: Identity,
+    log_end: u64,
+    vote: Option<Vote>,
+) -> Result<Option<Guard>, OpenError> {
+    let wrong = |what: String| damaged(&config.dir.join(DATABASE), what);
     let guard = match guard_file {
         GuardFile::None => None,
         GuardFile::ToCreate(path) if log_end > 0 || vote.is_some() => {
@@ -370,27 +385,41 @@ fn open_backend(
             Some(guard)
         }
     };
+    Ok(guard)
+}
 
-    let redo = meta
-        .get(names::REDO)
-        .map(|record| record::read_redo(record))
-        .transpose()
-        .map_err(read)?
-        .filter(|redo| redo.generation == generation);
-    let applied = load_applied(&mut *backend, &encryptor, generation, &mut old);
+/// The objects as they were recovered from the disk.
+struct Objects {
+    state: State,
+    applied: record::Applied,
+    /// The log entry that the applied record on the disk names.
+    written: Option<LogId>,
+    redone: Redone,
+    /// If this is set, the objects are unreadable and `state` is empty.
+    lost: Option<Lost>,
+}
+
+/// Loads the objects. Corrupt objects are reported in [`Objects::lost`] and not as an error, because
+/// they can be repaired.
+fn load_objects(
+    backend: &mut dyn Backend,
+    encryptor: &Encryptor,
+    config: &StoreConfig,
+    meta: &Meta,
+    tail: &Tail,
+    identity: Identity,
+    old: &mut OldRecords,
+) -> Result<Objects, OpenError> {
+    let file = config.dir.join(DATABASE);
+    let (generation, purged) = (meta.generation, meta.purged);
+    let redo = meta.redo(&file)?;
+    let applied = load_applied(backend, encryptor, generation, old);
     let written = applied.as_ref().ok().and_then(|applied| applied.log_id);
     let loaded = match &applied {
         Ok(applied) if applied.log_id < purged => Err(invalid(
             "its objects are older than the start of its log".into(),
         )),
-        Ok(applied) => load_state(
-            &mut *backend,
-            &encryptor,
-            generation,
-            (applied, redo),
-            config,
-            &mut old,
-        ),
+        Ok(applied) => load_state(backend, encryptor, generation, (applied, redo), config, old),
         Err(cause) => Err(io::Error::new(cause.kind(), cause.to_string())),
     };
     let mut lost = None;
@@ -419,53 +448,13 @@ fn open_backend(
         }
         (Err(cause), _) | (_, Err(cause)) => return Err(from_disk(&file, cause)),
     };
-    let stale = backend
-        .generations()
-        .map_err(|cause| from_disk(&file, cause))?
-        .into_iter()
-        .filter(|other| *other != generation)
-        .collect();
-    let resume = Resume {
-        generation,
-        log_end,
-        purged_below: purged.map_or(0, |purged| purged.index + 1),
-        vote,
-        stale,
-        old,
-        behind: Behind::new(config.limits.behind, written, redone),
-    };
-    let writer = Writer::new(backend, encryptor, guard, resume);
-    Ok(Recovered {
-        writer,
-        tail,
+    Ok(Objects {
         state,
-        applied: applied.log_id,
-        membership: applied.membership,
-        identity,
+        applied,
+        written,
+        redone,
         lost,
     })
-}
-
-fn decryption_error(
-    file: &Path,
-    config: &StoreConfig,
-    name: &str,
-    error: EncryptionError,
-) -> OpenError {
-    match error {
-        EncryptionError::NoKey(_) => OpenError::Config(format!(
-            "{}: {error}. Restore the keys in {}",
-            file.display(),
-            config.keys_dir.display()
-        )),
-        _ => damaged(
-            file,
-            format!(
-                "its record {name}: {error} (or the keys in {} are not the ones it was encrypted with)",
-                config.keys_dir.display()
-            ),
-        ),
-    }
 }
 
 fn new_identity(config: &StoreConfig) -> Identity {
@@ -487,15 +476,14 @@ fn load_log(
     backend: &mut dyn Backend,
     encryptor: &Encryptor,
     config: &StoreConfig,
-    purged: Option<LogId>,
-    vote: Option<Vote>,
-    committed: Option<LogId>,
+    meta: &Meta,
     old: &mut OldRecords,
 ) -> io::Result<Tail> {
+    let purged = meta.purged;
     let mut tail = Tail {
         appended: None,
-        vote,
-        committed,
+        vote: meta.vote,
+        committed: meta.committed,
         purged,
         last: purged,
         entries: Default::default(),

@@ -2,18 +2,17 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::time::timeout;
 
 use super::{Inner, Owner, Store, read};
-use crate::background::{self, Owned};
+use crate::background::{self, LeaderContact, Owned};
 use crate::config::{BackendKind, StoreConfig};
-use crate::disk::io::IoHandle;
+use crate::disk::io::{IoHandle, Writer};
 use crate::disk::open::{OpenError, Recovered};
 use crate::latency::Durations;
 use crate::raft::detector::Detector;
@@ -28,6 +27,7 @@ use crate::replication::peer::Installation;
 use crate::replication::propose::Route;
 use crate::replication::retention::{Followers, Retention};
 use crate::replication::survey::{self, Survey};
+use crate::txn::Epoch;
 use crate::watch::Hub;
 
 /// How long a single voter may take to elect itself.
@@ -68,68 +68,18 @@ impl Store {
         let alarm =
             (config.backend == BackendKind::Sled).then(|| writer.watch_room(config.dir.clone()));
         let tasks = Owned::default();
-        let (io, disk_ended) = match owner {
-            Owner::Sender => (IoHandle::Inline(Arc::new(Mutex::new(writer))), None),
-            #[cfg(any(test, feature = "test-hooks"))]
-            Owner::Task(latency) => {
-                let io = background::start_simulated_disk(&tasks, writer, latency);
-                (io, None)
-            }
-            Owner::Thread => {
-                let started = background::start_disk(writer).map_err(|cause| OpenError::Io {
-                    file: config.dir.clone(),
-                    cause,
-                })?;
-                (started.0, Some(started.1))
-            }
-        };
+        let (io, disk_ended) = start_writer(&tasks, writer, owner, &config)?;
         let hub = Hub::new(config.rings, state.revision());
         let served = Arc::new(SharedState::new(state, hub, applied));
         let log = LogStore::new(tail, io.clone(), config.supports);
         let machine = Machine::new(served.clone(), applied, membership, io.clone(), &config);
-        let settings =
-            raft_config(&config).map_err(|error| OpenError::Config(error.to_string()))?;
-        let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
-        let guard = Arc::new(RollbackGuard::new(survey_lifetime));
-        let detector = Arc::new(Detector::new(identity.node, config.timing));
-        let followers = Arc::new(Followers::default());
-        let network = Factory {
-            followers: followers.clone(),
-            transport: transport.clone(),
-            guard: guard.clone(),
-            detector: detector.clone(),
-        };
-        let raft = Raft::new(
-            identity.node,
-            Arc::new(settings),
-            network,
-            log.clone(),
-            machine,
-        )
-        .await
-        .map_err(|error| OpenError::Raft(error.to_string()))?;
-        detector.metrics.get_or_init(|| raft.metrics());
-        let survey = Survey {
-            raft: raft.clone(),
-            transport: transport.clone(),
-            guard: guard.clone(),
-        };
-        background::start_survey(&tasks, survey).await;
-        let leadership = watch::Sender::new(None);
-        let contact = watch::Sender::new(true);
-        let leaders = Arc::new(AtomicU64::new(0));
-        let led: Arc<Mutex<Option<Instant>>> = Arc::default();
-        let seen = background::LeaderContact {
-            detector: detector.clone(),
-            contact: contact.clone(),
-            leaders: leaders.clone(),
-            led: led.clone(),
-        };
-        background::start_contact(&tasks, raft.clone(), seen, config.timing.contact);
-        let roles = background::start_roles(&tasks, &raft);
-        background::start_leadership(&tasks, roles.clone(), &served, leadership.clone());
-        background::start_ticker_control(&tasks, raft.clone(), roles.clone());
-        background::start_elections(&tasks, raft.clone(), roles, detector.clone());
+        let Consensus {
+            raft,
+            guard,
+            detector,
+            followers,
+        } = start_raft(&tasks, &config, identity.node, &log, machine, &transport).await?;
+        let (leadership, leader) = start_leader_tasks(&tasks, &config, &raft, &served, &detector);
         background::start_view_maintenance(&tasks, &served);
         background::start_housekeeping(&tasks, &served, log.tail.clone());
         let retention = Retention {
@@ -147,14 +97,8 @@ impl Store {
         if let Some(alarm) = &alarm {
             alarm.set_transport(transport.clone());
             background::start_hand_over(&tasks, members.clone(), alarm.clone());
-            let reclaim = config.limits.reclaim;
-            background::start_reclaim(
-                &tasks,
-                served.clone(),
-                log.tail.clone(),
-                io.clone(),
-                reclaim,
-            );
+            let (tail, limits) = (log.tail.clone(), config.limits.reclaim);
+            background::start_reclaim(&tasks, served.clone(), tail, io.clone(), limits);
         }
         let route = Route {
             raft: raft.clone(),
@@ -180,9 +124,9 @@ impl Store {
             rounds: read::Rounds::default(),
             leadership,
             detector,
-            contact,
-            leaders,
-            led,
+            contact: leader.contact,
+            leaders: leader.leaders,
+            led: leader.led,
             flushes,
             appends,
             commits: Durations::default(),
@@ -253,4 +197,100 @@ impl Store {
         }
         Ok(())
     }
+}
+
+/// Hands the disk writer to its `owner`. For a thread, also returns a receiver that completes when
+/// the thread exits.
+#[cfg_attr(not(any(test, feature = "test-hooks")), allow(unused_variables))]
+fn start_writer(
+    tasks: &Owned,
+    writer: Writer,
+    owner: Owner,
+    config: &StoreConfig,
+) -> Result<(IoHandle, Option<oneshot::Receiver<()>>), OpenError> {
+    Ok(match owner {
+        Owner::Sender => (IoHandle::Inline(Arc::new(Mutex::new(writer))), None),
+        #[cfg(any(test, feature = "test-hooks"))]
+        Owner::Task(latency) => {
+            let io = background::start_simulated_disk(tasks, writer, latency);
+            (io, None)
+        }
+        Owner::Thread => {
+            let started = background::start_disk(writer).map_err(|cause| OpenError::Io {
+                file: config.dir.clone(),
+                cause,
+            })?;
+            (started.0, Some(started.1))
+        }
+    })
+}
+
+/// A running Raft node, and the state that its network layer shares with the rest of the store.
+struct Consensus {
+    raft: Raft,
+    guard: Arc<RollbackGuard>,
+    detector: Arc<Detector>,
+    followers: Arc<Followers>,
+}
+
+/// Starts Raft, and the survey of the other voters that opens the rollback guard.
+async fn start_raft(
+    tasks: &Owned,
+    config: &StoreConfig,
+    node: u64,
+    log: &LogStore,
+    machine: Machine,
+    transport: &Arc<dyn Transport>,
+) -> Result<Consensus, OpenError> {
+    let settings = raft_config(config).map_err(|error| OpenError::Config(error.to_string()))?;
+    let survey_lifetime = config.timing.election_max * survey::ELECTIONS;
+    let guard = Arc::new(RollbackGuard::new(survey_lifetime));
+    let detector = Arc::new(Detector::new(node, config.timing));
+    let followers = Arc::new(Followers::default());
+    let network = Factory {
+        followers: followers.clone(),
+        transport: transport.clone(),
+        guard: guard.clone(),
+        detector: detector.clone(),
+    };
+    let raft = Raft::new(node, Arc::new(settings), network, log.clone(), machine)
+        .await
+        .map_err(|error| OpenError::Raft(error.to_string()))?;
+    detector.metrics.get_or_init(|| raft.metrics());
+    let survey = Survey {
+        raft: raft.clone(),
+        transport: transport.clone(),
+        guard: guard.clone(),
+    };
+    background::start_survey(tasks, survey).await;
+    Ok(Consensus {
+        raft,
+        guard,
+        detector,
+        followers,
+    })
+}
+
+/// Starts the tasks that track the leader and hold elections. Returns the state that they update:
+/// this replica's own leadership, and its contact with a leader.
+fn start_leader_tasks(
+    tasks: &Owned,
+    config: &StoreConfig,
+    raft: &Raft,
+    served: &SharedState,
+    detector: &Arc<Detector>,
+) -> (watch::Sender<Option<Epoch>>, LeaderContact) {
+    let leadership = watch::Sender::new(None);
+    let leader = LeaderContact {
+        detector: detector.clone(),
+        contact: watch::Sender::new(true),
+        leaders: Arc::default(),
+        led: Arc::default(),
+    };
+    background::start_contact(tasks, raft.clone(), leader.clone(), config.timing.contact);
+    let roles = background::start_roles(tasks, raft);
+    background::start_leadership(tasks, roles.clone(), served, leadership.clone());
+    background::start_ticker_control(tasks, raft.clone(), roles.clone());
+    background::start_elections(tasks, raft.clone(), roles, detector.clone());
+    (leadership, leader)
 }

@@ -1,0 +1,89 @@
+//! Decrypts and decodes the records of the database's `meta` tree when a store is opened.
+
+use std::io;
+use std::path::Path;
+
+use super::{DATABASE, OpenError, damaged, from_disk};
+use crate::config::StoreConfig;
+use crate::disk::backend::Backend;
+use crate::disk::encryption::{EncryptionError, Encryptor};
+use crate::disk::io::reencrypt::OldRecords;
+use crate::disk::record::{self, Identity, MetaRecords, RecordError, Redo, names};
+use crate::raft::{LogId, Vote};
+
+/// The contents of the `meta` tree. A new database has none of these records.
+pub(super) struct Meta {
+    pub vote: Option<Vote>,
+    pub committed: Option<LogId>,
+    pub purged: Option<LogId>,
+    pub generation: u64,
+    pub identity: Option<Identity>,
+    records: MetaRecords,
+}
+
+impl Meta {
+    pub fn load(
+        backend: &mut dyn Backend,
+        encryptor: &Encryptor,
+        config: &StoreConfig,
+        old: &mut OldRecords,
+    ) -> Result<Meta, OpenError> {
+        let file = config.dir.join(DATABASE);
+        let mut records = MetaRecords::new();
+        for (name, encrypted) in backend.meta().map_err(|cause| from_disk(&file, cause))? {
+            old.see(encryptor.is_old(&encrypted));
+            let record = encryptor
+                .open("meta", name.as_bytes(), encrypted)
+                .map_err(|error| decryption_error(&file, config, &name, error))?;
+            records.insert(name, record);
+        }
+        Ok(Meta {
+            vote: decode(&records, names::VOTE, record::read_vote, &file)?,
+            committed: decode(&records, names::COMMITTED, record::read_log_id, &file)?,
+            purged: decode(&records, names::PURGED, record::read_log_id, &file)?,
+            generation: decode(&records, names::GENERATION, record::read_number, &file)?
+                .unwrap_or(0),
+            identity: decode(&records, names::IDENTITY, record::read_identity, &file)?,
+            records,
+        })
+    }
+
+    /// Returns the redo record, if it belongs to the current generation of objects.
+    pub fn redo(&self, file: &Path) -> Result<Option<Redo>, OpenError> {
+        let redo = decode(&self.records, names::REDO, record::read_redo, file)?;
+        Ok(redo.filter(|redo| redo.generation == self.generation))
+    }
+}
+
+/// Decodes the record `name`, if it exists. An error blames `file`.
+fn decode<T>(
+    records: &MetaRecords,
+    name: &str,
+    read: fn(&[u8]) -> Result<T, RecordError>,
+    file: &Path,
+) -> Result<Option<T>, OpenError> {
+    let decoded = records.get(name).map(|record| read(record)).transpose();
+    decoded.map_err(|error| from_disk(file, io::Error::new(error.kind(), error.to_string())))
+}
+
+fn decryption_error(
+    file: &Path,
+    config: &StoreConfig,
+    name: &str,
+    error: EncryptionError,
+) -> OpenError {
+    match error {
+        EncryptionError::NoKey(_) => OpenError::Config(format!(
+            "{}: {error}. Restore the keys in {}",
+            file.display(),
+            config.keys_dir.display()
+        )),
+        _ => damaged(
+            file,
+            format!(
+                "its record {name}: {error} (or the keys in {} are not the ones it was encrypted with)",
+                config.keys_dir.display()
+            ),
+        ),
+    }
+}
