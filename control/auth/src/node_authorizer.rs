@@ -30,16 +30,7 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
     let Some(node) = request.user.as_node() else {
         return Decision::NoOpinion(String::new());
     };
-    let no_opinion = |reason: &str| Decision::NoOpinion(reason.to_owned());
-    let allow_if = |is_related: bool| {
-        if is_related {
-            Decision::Allow(String::new())
-        } else {
-            Decision::NoOpinion(format!(
-                "no relationship found between node '{node}' and this object"
-            ))
-        }
-    };
+    let allow_if = |is_related| allow_if_related(node, is_related);
     // A node creates mirror pods itself, so their references must not grant it access to anything.
     let used_anywhere = |uses: &dyn Fn(&Pod) -> bool| {
         view.any_pod_on(node, None, &|pod| !is_mirror(pod) && uses(pod))
@@ -50,7 +41,6 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             namespace == request.namespace && !is_mirror(pod) && uses(pod)
         })
     };
-    let is_own_pod = || view.pod_on(node, request.namespace, request.name).is_some();
     let own = |verbs: &[&str]| match assigned::check(request, node, verbs, || view.node_of(request))
     {
         Ok(()) => Decision::Allow(String::new()),
@@ -113,36 +103,8 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
         ("", "serviceaccounts") => allow_if(used_in_namespace(&|pod| {
             service_account(pod) == request.name
         })),
-        ("coordination.k8s.io", "leases") => match request.verb {
-            "get" | "create" | "update" | "patch" | "delete"
-                if request.namespace != NODE_LEASES =>
-            {
-                Decision::NoOpinion(format!(
-                    "can only access leases in the {NODE_LEASES:?} system namespace"
-                ))
-            }
-            "create" => Decision::Allow(String::new()),
-            "get" | "update" | "patch" | "delete" if request.name == node => {
-                Decision::Allow(String::new())
-            }
-            "get" | "update" | "patch" | "delete" => {
-                no_opinion("can only access node lease with the same name as the requesting node")
-            }
-            _ => no_opinion("can only get, create, update, patch, or delete a node lease"),
-        },
-        ("storage.k8s.io", "csinodes") => match request.verb {
-            _ if !request.subresource.is_empty() => {
-                no_opinion("cannot authorize CSINode subresources")
-            }
-            "create" => Decision::Allow(String::new()),
-            "get" | "update" | "patch" | "delete" if request.name == node => {
-                Decision::Allow(String::new())
-            }
-            "get" | "update" | "patch" | "delete" => {
-                no_opinion("can only access CSINode with the same name as the requesting node")
-            }
-            _ => no_opinion("can only get, create, update, patch, or delete a CSINode"),
-        },
+        ("coordination.k8s.io", "leases") => authorize_lease(request, node),
+        ("storage.k8s.io", "csinodes") => authorize_csi_node(request, node),
         ("storage.k8s.io", "volumeattachments") => own(&["get"]),
         ("certificates.k8s.io", "podcertificaterequests") => {
             own(&["create", "get", "list", "watch"])
@@ -154,49 +116,106 @@ pub fn authorize<V: NodeView + ?Sized>(request: &Attributes<'_>, view: &V) -> De
             })),
             _ => no_opinion("can only get individual resources of this type"),
         },
-        ("", "nodes") => match (request.verb, request.subresource) {
-            // NodeRestriction admission checks which Node is written, because a create has no name yet at this point.
-            ("create" | "update" | "patch", "") | ("update" | "patch", "status") => {
-                Decision::Allow(String::new())
-            }
-            ("get" | "list" | "watch", "") if request.name == node => {
-                Decision::Allow(String::new())
-            }
-            ("get" | "list" | "watch", "") if request.name.is_empty() => Decision::NoOpinion(
-                format!("node '{node}' cannot read all nodes, only its own Node object"),
-            ),
-            ("get" | "list" | "watch", "") => Decision::NoOpinion(format!(
-                "node '{node}' cannot read '{}', only its own Node object",
-                request.name
-            )),
-            _ => no_opinion(""),
-        },
-        ("", "pods") => match (request.verb, request.subresource) {
-            ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => {
-                Decision::Allow(String::new())
-            }
-            ("get", "" | "status") => allow_if(is_own_pod()),
-            ("list" | "watch", "") => {
-                let own = request.fields.iter().any(|field| {
-                    field.equal && field.path == "spec.nodeName" && field.value == node
-                });
-                if own || is_own_pod() {
-                    Decision::Allow(String::new())
-                } else {
-                    no_opinion("can only list/watch pods with spec.nodeName field selector")
-                }
-            }
-            _ => no_opinion(""),
-        },
-        _ => {
-            static RULES: OnceLock<Vec<k8s_openapi::api::rbac::v1::PolicyRule>> = OnceLock::new();
-            let rules = RULES.get_or_init(policy::node_rules);
-            if rules.iter().any(|rule| rbac::rule_allows(request, rule)) {
+        ("", "nodes") => authorize_node(request, node),
+        ("", "pods") => authorize_pod(request, node, view),
+        _ => authorize_by_rules(request),
+    }
+}
+
+fn no_opinion(reason: &str) -> Decision {
+    Decision::NoOpinion(reason.to_owned())
+}
+
+fn allow_if_related(node: &str, is_related: bool) -> Decision {
+    if is_related {
+        Decision::Allow(String::new())
+    } else {
+        Decision::NoOpinion(format!(
+            "no relationship found between node '{node}' and this object"
+        ))
+    }
+}
+
+fn authorize_lease(request: &Attributes<'_>, node: &str) -> Decision {
+    match request.verb {
+        "get" | "create" | "update" | "patch" | "delete" if request.namespace != NODE_LEASES => {
+            Decision::NoOpinion(format!(
+                "can only access leases in the {NODE_LEASES:?} system namespace"
+            ))
+        }
+        "create" => Decision::Allow(String::new()),
+        "get" | "update" | "patch" | "delete" if request.name == node => {
+            Decision::Allow(String::new())
+        }
+        "get" | "update" | "patch" | "delete" => {
+            no_opinion("can only access node lease with the same name as the requesting node")
+        }
+        _ => no_opinion("can only get, create, update, patch, or delete a node lease"),
+    }
+}
+
+fn authorize_csi_node(request: &Attributes<'_>, node: &str) -> Decision {
+    match request.verb {
+        _ if !request.subresource.is_empty() => no_opinion("cannot authorize CSINode subresources"),
+        "create" => Decision::Allow(String::new()),
+        "get" | "update" | "patch" | "delete" if request.name == node => {
+            Decision::Allow(String::new())
+        }
+        "get" | "update" | "patch" | "delete" => {
+            no_opinion("can only access CSINode with the same name as the requesting node")
+        }
+        _ => no_opinion("can only get, create, update, patch, or delete a CSINode"),
+    }
+}
+
+fn authorize_node(request: &Attributes<'_>, node: &str) -> Decision {
+    match (request.verb, request.subresource) {
+        // NodeRestriction admission checks which Node is written, because a create has no name yet at this point.
+        ("create" | "update" | "patch", "") | ("update" | "patch", "status") => {
+            Decision::Allow(String::new())
+        }
+        ("get" | "list" | "watch", "") if request.name == node => Decision::Allow(String::new()),
+        ("get" | "list" | "watch", "") if request.name.is_empty() => Decision::NoOpinion(format!(
+            "node '{node}' cannot read all nodes, only its own Node object"
+        )),
+        ("get" | "list" | "watch", "") => Decision::NoOpinion(format!(
+            "node '{node}' cannot read '{}', only its own Node object",
+            request.name
+        )),
+        _ => no_opinion(""),
+    }
+}
+
+fn authorize_pod<V: NodeView + ?Sized>(request: &Attributes<'_>, node: &str, view: &V) -> Decision {
+    let is_own_pod = || view.pod_on(node, request.namespace, request.name).is_some();
+    match (request.verb, request.subresource) {
+        ("create" | "delete", "") | ("update" | "patch", "status") | ("create", "eviction") => {
+            Decision::Allow(String::new())
+        }
+        ("get", "" | "status") => allow_if_related(node, is_own_pod()),
+        ("list" | "watch", "") => {
+            let own = request
+                .fields
+                .iter()
+                .any(|field| field.equal && field.path == "spec.nodeName" && field.value == node);
+            if own || is_own_pod() {
                 Decision::Allow(String::new())
             } else {
-                no_opinion("")
+                no_opinion("can only list/watch pods with spec.nodeName field selector")
             }
         }
+        _ => no_opinion(""),
+    }
+}
+
+/// Allows what the fixed rules grant to every node.
+fn authorize_by_rules(request: &Attributes<'_>) -> Decision {
+    static RULES: OnceLock<Vec<k8s_openapi::api::rbac::v1::PolicyRule>> = OnceLock::new();
+    let rules = RULES.get_or_init(policy::node_rules);
+    if rules.iter().any(|rule| rbac::rule_allows(request, rule)) {
+        Decision::Allow(String::new())
+    } else {
+        no_opinion("")
     }
 }
 
