@@ -209,14 +209,7 @@ async fn connection(
         return Ok(());
     };
     let stream = stream?.inspect_err(|error| server.wrong_clocks.note(address.ip(), error))?;
-    let certificates = stream
-        .get_ref()
-        .1
-        .peer_certificates()
-        .map(<[_]>::to_vec)
-        .unwrap_or_default();
-    let mut peer = Peer::new(Some(address), certificates);
-    peer.pake = Binding::of(stream.get_ref().1).map(|binding| Arc::new(Session::new(binding)));
+    let peer = peer_of(address, stream.get_ref().1);
     let revoked = server.authority.revoked(peer.certificates.clone());
     let identity = (server.authority.clone(), peer.clone());
     let requests = activity.clone();
@@ -271,6 +264,41 @@ async fn connection(
                 Ok::<_, std::convert::Infallible>(response.map(|body| open.until_sent(body)))
             }
         });
+    let builder = http_builder(streams);
+    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+    tokio::pin!(serving);
+    let ends_gracefully = rare(async {
+        tokio::select! {
+            () = revoked => false,
+            () = closed.cancelled() => false,
+            () = shutdown.cancelled() => true,
+            // A client that has sent no request has nothing to finish.
+            () = activity.idle(FIRST_REQUEST_TIMEOUT, IDLE) => activity.had_request(),
+        }
+    });
+    tokio::select! {
+        done = CLIENT.scope(identity, serving.as_mut()) => return done,
+        is_graceful = ends_gracefully => if !is_graceful {
+            return Ok(());
+        },
+    }
+    serving.as_mut().graceful_shutdown();
+    tokio::time::timeout(GRACE, serving).await?
+}
+
+/// Describes the client of a connection whose TLS handshake has completed.
+fn peer_of(address: SocketAddr, tls: &rustls::ServerConnection) -> Peer {
+    let certificates = tls
+        .peer_certificates()
+        .map(<[_]>::to_vec)
+        .unwrap_or_default();
+    let mut peer = Peer::new(Some(address), certificates);
+    peer.pake = Binding::of(tls).map(|binding| Arc::new(Session::new(binding)));
+    peer
+}
+
+/// Sets the limits and timeouts of HTTP/1 and HTTP/2.
+fn http_builder(streams: Streams) -> auto::Builder<Streams> {
     let mut builder = auto::Builder::new(streams);
     builder
         .http1()
@@ -293,25 +321,7 @@ async fn connection(
         .max_send_buf_size(SEND_BUFFER)
         .keep_alive_interval(Duration::from_secs(30))
         .keep_alive_timeout(Duration::from_secs(20));
-    let serving = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
-    tokio::pin!(serving);
-    let ends_gracefully = rare(async {
-        tokio::select! {
-            () = revoked => false,
-            () = closed.cancelled() => false,
-            () = shutdown.cancelled() => true,
-            // A client that has sent no request has nothing to finish.
-            () = activity.idle(FIRST_REQUEST_TIMEOUT, IDLE) => activity.had_request(),
-        }
-    });
-    tokio::select! {
-        done = CLIENT.scope(identity, serving.as_mut()) => return done,
-        is_graceful = ends_gracefully => if !is_graceful {
-            return Ok(());
-        },
-    }
-    serving.as_mut().graceful_shutdown();
-    tokio::time::timeout(GRACE, serving).await?
+    builder
 }
 
 /// The bytes of a body that pass through the connection's read buffer. HTTP/2 reads a frame at a time.

@@ -25,7 +25,7 @@ use caravel_api::{
 };
 use caravel_registry::Object;
 use caravel_store::{Change, Expect};
-use k8s_openapi::api::core::v1::{Service, ServicePort};
+use k8s_openapi::api::core::v1::{Service, ServicePort, ServiceSpec};
 use serde_json::json;
 use std::collections::BTreeMap;
 
@@ -164,123 +164,159 @@ fn allocate_ports(
     errors: &mut Vec<FieldError>,
 ) {
     let held = old.map(node_ports_of).unwrap_or_default();
-    let old_ports: Vec<ServicePort> = old
-        .filter(|old| may_have_node_ports(old))
-        .and_then(|old| old.spec.as_ref()?.ports.clone())
-        .unwrap_or_default();
     let mut taken = Vec::new();
     if may_have_node_ports(service) {
-        let range = write.inputs.node_ports.clone();
         let spec = service.spec.get_or_insert_default();
-        let path = Path::new("spec").child("ports");
-        // With `allocateLoadBalancerNodePorts: false`, explicit node ports are still allocated, and
-        // omitting one frees it.
-        let auto_allocates = spec.type_.as_deref() == Some("NodePort")
-            || spec.allocate_load_balancer_node_ports != Some(false);
-        let ports = spec.ports.get_or_insert_default();
-        if auto_allocates {
-            keep_node_ports(ports, &old_ports);
-        }
-        // In a new Service, the TCP and UDP entries of one port share a node port, as upstream.
-        let mut node_port_by_port: BTreeMap<i32, i32> = BTreeMap::new();
-        for port in ports.iter().filter(|_| old.is_none()) {
-            if let Some(number) = port.node_port.filter(|number| *number != 0) {
-                node_port_by_port.entry(port.port).or_insert(number);
-            }
-        }
-        taken.extend(
-            ports
-                .iter()
-                .filter_map(|port| port.node_port)
-                .filter_map(|port| u16::try_from(port).ok())
-                .filter(|port| *port != 0),
-        );
-        for (index, port) in ports.iter_mut().enumerate() {
-            let at = path.index(index).child("nodePort");
-            match port
-                .node_port
-                .and_then(|port| u16::try_from(port).ok())
-                .filter(|port| *port != 0)
-            {
-                Some(number) if held.contains(&number) => {}
-                Some(number) if !range.contains(&number) => {
-                    let why = format!(
-                        "provided port is not in the valid range. The range of valid ports is {}-{}",
-                        range.start(),
-                        range.end()
-                    );
-                    errors.push(FieldError::invalid(&at, number, why));
-                }
-                Some(number) if write.snapshot.entry(&port_key(number)).is_some() => {
-                    errors.push(FieldError::invalid(
-                        &at,
-                        number,
-                        "provided port is already allocated",
-                    ));
-                }
-                Some(_) => {}
-                None if !auto_allocates => {}
-                None if node_port_by_port.contains_key(&port.port) => {
-                    port.node_port = node_port_by_port.get(&port.port).copied();
-                }
-                None => match free_port(write, &[&taken[..], &held].concat()) {
-                    Some(number) => {
-                        port.node_port = Some(i32::from(number));
-                        taken.push(number);
-                        if old.is_none() {
-                            node_port_by_port.insert(port.port, i32::from(number));
-                        }
-                    }
-                    None => errors.push(FieldError::internal(
-                        &at,
-                        "failed to allocate a nodePort: range is full",
-                    )),
-                },
-            }
-        }
+        taken = assign_node_ports(write, spec, old, &held, errors);
     } else if let Some(spec) = service.spec.as_mut() {
         // The type has no node ports. Clear those that the Service held before, and leave any
         // others for validation to refuse.
-        for port in spec.ports.iter_mut().flatten() {
-            if port
-                .node_port
-                .and_then(|port| u16::try_from(port).ok())
-                .is_some_and(|port| held.contains(&port))
-            {
-                port.node_port = None;
-            }
-        }
+        clear_node_ports(spec, &held);
     }
     if let Some(spec) = &mut service.spec
         && spec.type_.as_deref() == Some("LoadBalancer")
         && spec.external_traffic_policy.as_deref() == Some("Local")
     {
-        let had = old.and_then(|old| old.spec.as_ref()?.health_check_node_port);
-        let wanted = spec
-            .health_check_node_port
-            .or(had)
-            .or_else(|| free_port(write, &[&taken[..], &held].concat()).map(i32::from));
-        let is_free = |port: &u16| {
-            !taken.contains(port)
-                && (held.contains(port)
-                    || write.inputs.node_ports.contains(port)
-                        && write.snapshot.entry(&port_key(*port)).is_none())
-        };
-        match wanted
-            .and_then(|port| u16::try_from(port).ok())
-            .filter(is_free)
-        {
-            Some(port) => {
-                spec.health_check_node_port = wanted;
-                taken.push(port);
-            }
-            None => errors.push(FieldError::invalid(
-                &Path::new("spec").child("healthCheckNodePort"),
-                wanted,
-                "provided port is already allocated, or not in the valid range",
-            )),
+        taken.extend(assign_health_check_port(
+            write, spec, old, &held, &taken, errors,
+        ));
+    }
+    record_ports(write, &held, taken);
+}
+
+/// Checks the node ports that `spec` names, and chooses those that it omits. `held` are the ports
+/// that the Service had before. Returns the ports that it uses now.
+fn assign_node_ports(
+    write: &Admission<'_>,
+    spec: &mut ServiceSpec,
+    old: Option<&Service>,
+    held: &[u16],
+    errors: &mut Vec<FieldError>,
+) -> Vec<u16> {
+    let old_ports: Vec<ServicePort> = old
+        .filter(|old| may_have_node_ports(old))
+        .and_then(|old| old.spec.as_ref()?.ports.clone())
+        .unwrap_or_default();
+    let mut taken = Vec::new();
+    let range = write.inputs.node_ports.clone();
+    let path = Path::new("spec").child("ports");
+    // With `allocateLoadBalancerNodePorts: false`, explicit node ports are still allocated, and
+    // omitting one frees it.
+    let auto_allocates = spec.type_.as_deref() == Some("NodePort")
+        || spec.allocate_load_balancer_node_ports != Some(false);
+    let ports = spec.ports.get_or_insert_default();
+    if auto_allocates {
+        keep_node_ports(ports, &old_ports);
+    }
+    // In a new Service, the TCP and UDP entries of one port share a node port, as upstream.
+    let mut node_port_by_port: BTreeMap<i32, i32> = BTreeMap::new();
+    for port in ports.iter().filter(|_| old.is_none()) {
+        if let Some(number) = port.node_port.filter(|number| *number != 0) {
+            node_port_by_port.entry(port.port).or_insert(number);
         }
     }
+    taken.extend(
+        ports
+            .iter()
+            .filter_map(|port| port.node_port)
+            .filter_map(|port| u16::try_from(port).ok())
+            .filter(|port| *port != 0),
+    );
+    for (index, port) in ports.iter_mut().enumerate() {
+        let at = path.index(index).child("nodePort");
+        match port
+            .node_port
+            .and_then(|port| u16::try_from(port).ok())
+            .filter(|port| *port != 0)
+        {
+            Some(number) if held.contains(&number) => {}
+            Some(number) if !range.contains(&number) => {
+                let why = format!(
+                    "provided port is not in the valid range. The range of valid ports is {}-{}",
+                    range.start(),
+                    range.end()
+                );
+                errors.push(FieldError::invalid(&at, number, why));
+            }
+            Some(number) if write.snapshot.entry(&port_key(number)).is_some() => {
+                errors.push(FieldError::invalid(
+                    &at,
+                    number,
+                    "provided port is already allocated",
+                ));
+            }
+            Some(_) => {}
+            None if !auto_allocates => {}
+            None if node_port_by_port.contains_key(&port.port) => {
+                port.node_port = node_port_by_port.get(&port.port).copied();
+            }
+            None => match free_port(write, &[&taken[..], held].concat()) {
+                Some(number) => {
+                    port.node_port = Some(i32::from(number));
+                    taken.push(number);
+                    if old.is_none() {
+                        node_port_by_port.insert(port.port, i32::from(number));
+                    }
+                }
+                None => errors.push(FieldError::internal(
+                    &at,
+                    "failed to allocate a nodePort: range is full",
+                )),
+            },
+        }
+    }
+    taken
+}
+
+fn clear_node_ports(spec: &mut ServiceSpec, held: &[u16]) {
+    for port in spec.ports.iter_mut().flatten() {
+        if port
+            .node_port
+            .and_then(|port| u16::try_from(port).ok())
+            .is_some_and(|port| held.contains(&port))
+        {
+            port.node_port = None;
+        }
+    }
+}
+
+/// Checks or chooses the `healthCheckNodePort`, which must differ from the ports in `taken`.
+/// Returns the port, or reports an error.
+fn assign_health_check_port(
+    write: &Admission<'_>,
+    spec: &mut ServiceSpec,
+    old: Option<&Service>,
+    held: &[u16],
+    taken: &[u16],
+    errors: &mut Vec<FieldError>,
+) -> Option<u16> {
+    let had = old.and_then(|old| old.spec.as_ref()?.health_check_node_port);
+    let wanted = spec
+        .health_check_node_port
+        .or(had)
+        .or_else(|| free_port(write, &[taken, held].concat()).map(i32::from));
+    let is_free = |port: &u16| {
+        !taken.contains(port)
+            && (held.contains(port)
+                || write.inputs.node_ports.contains(port)
+                    && write.snapshot.entry(&port_key(*port)).is_none())
+    };
+    let port = wanted
+        .and_then(|port| u16::try_from(port).ok())
+        .filter(is_free);
+    match port {
+        Some(_) => spec.health_check_node_port = wanted,
+        None => errors.push(FieldError::invalid(
+            &Path::new("spec").child("healthCheckNodePort"),
+            wanted,
+            "provided port is already allocated, or not in the valid range",
+        )),
+    }
+    port
+}
+
+/// Adds the changes that reserve the newly `taken` ports and free those that are no longer used.
+fn record_ports(write: &mut Admission<'_>, held: &[u16], mut taken: Vec<u16>) {
     taken.sort_unstable();
     taken.dedup();
     for number in taken.iter().filter(|number| !held.contains(number)) {

@@ -111,35 +111,7 @@ pub(crate) async fn answer(
                 ));
             }
             let audiences = review.spec.audiences.clone().unwrap_or_default();
-            let found = match reviews
-                .authenticator
-                .authenticate_token(&token, &audiences, &view)
-            {
-                Ok(found) => revocation::check(view.0, &found.user)
-                    .map(|_| (found.user, found.audiences))
-                    .map_err(|revoked| revoked.to_string()),
-                Err(error @ caravel_auth::AuthnError::Token(_)) => {
-                    let issuers = reviews.authority.tokens().default_audiences().to_vec();
-                    let found = reviews
-                        .authentication
-                        .review(&token, &audiences, &issuers)
-                        .await;
-                    found.unwrap_or_else(|| Err(error.to_string()))
-                }
-                Err(error) => Err(error.to_string()),
-            };
-            review.status = Some(match found {
-                Ok((user, audiences)) => TokenReviewStatus {
-                    authenticated: Some(true),
-                    user: Some(to_wire_user(&user)),
-                    audiences: (!audiences.is_empty()).then_some(audiences),
-                    error: None,
-                },
-                Err(error) => TokenReviewStatus {
-                    error: Some(error),
-                    ..TokenReviewStatus::default()
-                },
-            });
+            review.status = Some(review_token(reviews, &token, &audiences, &view).await);
             shown(context, StatusCode::CREATED, &review)
         }
         "SubjectAccessReview" => {
@@ -209,5 +181,43 @@ pub(crate) async fn answer(
             shown(context, StatusCode::CREATED, &review)
         }
         _ => Err(ApiError::no_such_resource()),
+    }
+}
+
+/// Authenticates a token as one of the cluster's own, or else with the configured issuers.
+async fn review_token(
+    reviews: &Reviews,
+    token: &str,
+    audiences: &[String],
+    view: &View<'_>,
+) -> TokenReviewStatus {
+    let found = match reviews
+        .authenticator
+        .authenticate_token(token, audiences, view)
+    {
+        Ok(found) => revocation::check(view.0, &found.user)
+            .map(|_| (found.user, found.audiences))
+            .map_err(|revoked| revoked.to_string()),
+        Err(error @ caravel_auth::AuthnError::Token(_)) => {
+            let issuers = reviews.authority.tokens().default_audiences().to_vec();
+            let found = reviews
+                .authentication
+                .review(token, audiences, &issuers)
+                .await;
+            found.unwrap_or_else(|| Err(error.to_string()))
+        }
+        Err(error) => Err(error.to_string()),
+    };
+    match found {
+        Ok((user, audiences)) => TokenReviewStatus {
+            authenticated: Some(true),
+            user: Some(to_wire_user(&user)),
+            audiences: (!audiences.is_empty()).then_some(audiences),
+            error: None,
+        },
+        Err(error) => TokenReviewStatus {
+            error: Some(error),
+            ..TokenReviewStatus::default()
+        },
     }
 }

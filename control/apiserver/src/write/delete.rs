@@ -13,9 +13,10 @@ use crate::request::options::{dry_run_list, refuse};
 use crate::request::query::Query;
 use caravel_api::{ApiError, FieldError, Path, Revision, time};
 use caravel_registry::{Grace, Object};
-use caravel_store::{Change, Expect, Snapshot};
+use caravel_store::{Change, Entry, Expect, Snapshot};
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use serde::Deserialize;
+use std::sync::Arc;
 
 const ORPHAN: &str = "orphan";
 const FOREGROUND: &str = "foregroundDeletion";
@@ -173,20 +174,7 @@ impl Writer<'_> {
             .ok_or_else(|| ApiError::not_found(resource_type, &target.name))?;
         check_preconditions(target, options, &entry.meta.uid, entry.revision)?;
         offload::reserve(entry.json.len()).await;
-        // Only metadata changes here, so a deletion does not depend on a conversion webhook.
-        let mut found = if review.is_none() && stored::is_cacheable(target) {
-            Stored::cached(resource, entry.clone())?
-        } else {
-            let whole = match conversion::rules(resource_type) {
-                Some(rules) => rules.decode_verbatim(&entry.json),
-                None => resource.decode_stored(&entry.json),
-            };
-            Stored::whole(
-                entry.clone(),
-                entry.json.clone(),
-                whole.map_err(ApiError::internal)?,
-            )
-        };
+        let mut found = load(target, &entry, review.is_some())?;
         let mut new = found.current().copy();
         new.meta_mut().managed_fields = None;
         let old = found.object.clone();
@@ -220,25 +208,7 @@ impl Writer<'_> {
             }))
         };
 
-        let undecided = || {
-            !new.meta()
-                .finalizers
-                .iter()
-                .flatten()
-                .any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND)
-        };
-        let by_default = (resource.orphans() && undecided()).then_some(Propagation::Orphan);
-        set_propagation_finalizer(new.meta_mut(), options.propagation.or(by_default));
-        let held = resource.held(&*new);
-        let step = mark(&mut *new, grace, held);
-        if step != Disposition::Remove
-            && new.meta().deletion_timestamp != old.meta().deletion_timestamp
-        {
-            resource.begin_deletion(&mut *new);
-        }
-        if let Some(strategy) = resource.subresource(target.subresource) {
-            strategy.prepare(&mut *new, &*old);
-        }
+        let step = prepare(target, options, grace, &mut *new, &*old);
         let encoded = match step {
             Disposition::Remove => None,
             Disposition::Keep if resource.same(&*new, &*old) => {
@@ -279,6 +249,52 @@ impl Writer<'_> {
         };
         written(json, revision, step == Disposition::Remove)
     }
+}
+
+/// Decodes the object that is to be deleted. `is_reviewed` means that dynamic admission will see it.
+fn load(target: &Target, entry: &Arc<Entry>, is_reviewed: bool) -> Result<Stored, ApiError> {
+    let resource = target.resource();
+    // Only metadata changes here, so a deletion does not depend on a conversion webhook.
+    if !is_reviewed && stored::is_cacheable(target) {
+        return Stored::cached(resource, entry.clone());
+    }
+    let whole = match conversion::rules(&target.resource_type) {
+        Some(rules) => rules.decode_verbatim(&entry.json),
+        None => resource.decode_stored(&entry.json),
+    };
+    let whole = whole.map_err(ApiError::internal)?;
+    Ok(Stored::whole(entry.clone(), entry.json.clone(), whole))
+}
+
+/// Sets the finalizers and the deletion timestamp of `new`, which is a copy of `old`, and decides
+/// whether the object stays in the store.
+fn prepare(
+    target: &Target,
+    options: &DeleteOptions,
+    grace: Grace,
+    new: &mut dyn Object,
+    old: &dyn Object,
+) -> Disposition {
+    let resource = target.resource();
+    let undecided = || {
+        !new.meta()
+            .finalizers
+            .iter()
+            .flatten()
+            .any(|finalizer| finalizer == ORPHAN || finalizer == FOREGROUND)
+    };
+    let by_default = (resource.orphans() && undecided()).then_some(Propagation::Orphan);
+    set_propagation_finalizer(new.meta_mut(), options.propagation.or(by_default));
+    let held = resource.held(new);
+    let step = mark(new, grace, held);
+    if step != Disposition::Remove && new.meta().deletion_timestamp != old.meta().deletion_timestamp
+    {
+        resource.begin_deletion(new);
+    }
+    if let Some(strategy) = resource.subresource(target.subresource) {
+        strategy.prepare(new, old);
+    }
+    step
 }
 
 /// Whether a delete removes the object now or leaves it in the store.

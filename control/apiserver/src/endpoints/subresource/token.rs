@@ -59,6 +59,43 @@ pub(crate) async fn token(
     restrict(&admission, &request)?;
     let requested = request.spec.get_or_insert_default().clone();
     let seconds = requested.expiration_seconds.unwrap_or(3600);
+    check_expiration(name, seconds)?;
+    let spec = TokenSpec {
+        namespace: namespace.to_owned(),
+        service_account: name.to_owned(),
+        uid,
+        audiences: requested.audiences.clone().unwrap_or_default(),
+        ttl: seconds.unsigned_abs(),
+        bound: bound(&snapshot, target, &request)?,
+    };
+    let machine_uid = machine_uid(&snapshot, context, &spec);
+    let now = time::now();
+    let issued = authority
+        .tokens()
+        .issue_for_machine(
+            &spec,
+            machine_uid.unwrap_or_default(),
+            now.as_second().unsigned_abs(),
+        )
+        .map_err(ApiError::internal)?;
+    let response_spec = request.spec.get_or_insert_default();
+    if response_spec.audiences.as_ref().is_none_or(Vec::is_empty) {
+        response_spec.audiences = Some(authority.tokens().default_audiences().to_vec());
+    }
+    response_spec.expiration_seconds = Some(seconds);
+    let expires = jiff::Timestamp::from_second(i64::try_from(issued.expires).unwrap_or(i64::MAX))
+        .unwrap_or(now);
+    request.status = Some(TokenRequestStatus {
+        token: Some(issued.token),
+        expiration_timestamp: Some(Time(expires)),
+    });
+    request.metadata.name = Some(name.to_owned());
+    request.metadata.namespace = Some(namespace.to_owned());
+    request.metadata.creation_timestamp = Some(time::time(now));
+    shown(context, StatusCode::CREATED, &request)
+}
+
+fn check_expiration(name: &str, seconds: i64) -> Result<(), ApiError> {
     let path = Path::new("spec").child("expirationSeconds");
     let mut errors = Vec::new();
     match u64::try_from(seconds) {
@@ -87,15 +124,16 @@ pub(crate) async fn token(
             &FieldErrors(errors),
         ));
     }
-    let spec = TokenSpec {
-        namespace: namespace.to_owned(),
-        service_account: name.to_owned(),
-        uid,
-        audiences: requested.audiences.clone().unwrap_or_default(),
-        ttl: seconds.unsigned_abs(),
-        bound: bound(&snapshot, target, &request)?,
-    };
-    let machine_uid = match &spec.bound {
+    Ok(())
+}
+
+/// Returns the UID of the machine whose revocation also revokes the token.
+fn machine_uid(
+    snapshot: &caravel_store::Snapshot,
+    context: &RequestContext,
+    spec: &TokenSpec,
+) -> Option<String> {
+    match &spec.bound {
         // Never the stored UID: the node may have been revoked since it was authenticated.
         _ if context.user.as_node().is_some() => Some(context.user.uid.clone()),
         Some(
@@ -104,33 +142,9 @@ pub(crate) async fn token(
                 ..
             }
             | Bound::Node { name, .. },
-        ) => revocation::machine_uid(&snapshot, name),
+        ) => revocation::machine_uid(snapshot, name),
         _ => None,
-    };
-    let now = time::now();
-    let issued = authority
-        .tokens()
-        .issue_for_machine(
-            &spec,
-            machine_uid.unwrap_or_default(),
-            now.as_second().unsigned_abs(),
-        )
-        .map_err(ApiError::internal)?;
-    let response_spec = request.spec.get_or_insert_default();
-    if response_spec.audiences.as_ref().is_none_or(Vec::is_empty) {
-        response_spec.audiences = Some(authority.tokens().default_audiences().to_vec());
     }
-    response_spec.expiration_seconds = Some(seconds);
-    let expires = jiff::Timestamp::from_second(i64::try_from(issued.expires).unwrap_or(i64::MAX))
-        .unwrap_or(now);
-    request.status = Some(TokenRequestStatus {
-        token: Some(issued.token),
-        expiration_timestamp: Some(Time(expires)),
-    });
-    request.metadata.name = Some(name.to_owned());
-    request.metadata.namespace = Some(namespace.to_owned());
-    request.metadata.creation_timestamp = Some(time::time(now));
-    shown(context, StatusCode::CREATED, &request)
 }
 
 /// Applies the node restriction: a node gets tokens only for its own pods.
