@@ -187,13 +187,9 @@ fn delete(resource_type: &ResourceTypeRef, entry: &Entry) -> Action {
 
 type Content<'a> = [(&'a ResourceTypeRef, Vec<&'a Arc<Entry>>)];
 
-fn conditions(
-    namespace: &Namespace,
-    content: &Content<'_>,
-    failure: Option<&ApiError>,
-    context: &ReconcileContext<'_>,
-) -> Vec<NamespaceCondition> {
-    let remaining: Vec<String> = content
+/// Describes how many objects of each resource remain.
+fn remaining_resources(content: &Content<'_>) -> Vec<String> {
+    content
         .iter()
         .map(|(resource_type, entries)| {
             format!(
@@ -203,7 +199,11 @@ fn conditions(
                 entries.len()
             )
         })
-        .collect();
+        .collect()
+}
+
+/// Describes how many of the remaining objects have each finalizer.
+fn remaining_finalizers(content: &Content<'_>) -> Vec<String> {
     let mut finalizers: BTreeMap<&str, usize> = BTreeMap::new();
     for finalizer in content
         .iter()
@@ -212,11 +212,21 @@ fn conditions(
     {
         *finalizers.entry(finalizer).or_default() += 1;
     }
-    let held: Vec<String> = finalizers
+    finalizers
         .into_iter()
         .map(|(finalizer, count)| format!("{finalizer} in {count} resource instances"))
-        .collect();
-    let own_conditions = [
+        .collect()
+}
+
+/// Returns the conditions that this controller owns: for each its type, whether it is true, its
+/// reason and its message.
+fn own_conditions(
+    content: &Content<'_>,
+    failure: Option<&ApiError>,
+) -> [(&'static str, bool, &'static str, String); 5] {
+    let remaining = remaining_resources(content);
+    let held = remaining_finalizers(content);
+    [
         (
             "NamespaceDeletionDiscoveryFailure",
             false,
@@ -276,7 +286,16 @@ fn conditions(
                 ),
             )
         },
-    ];
+    ]
+}
+
+fn conditions(
+    namespace: &Namespace,
+    content: &Content<'_>,
+    failure: Option<&ApiError>,
+    context: &ReconcileContext<'_>,
+) -> Vec<NamespaceCondition> {
+    let own_conditions = own_conditions(content, failure);
     let old = || {
         namespace
             .status

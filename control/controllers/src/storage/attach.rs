@@ -76,6 +76,33 @@ struct DesiredAttachment {
     pods: Vec<ObjectReference>,
 }
 
+/// The node that is being reconciled, as the snapshot shows it.
+struct NodeState<'a> {
+    name: &'a str,
+    /// This is `None` if the Node was deleted.
+    node: Option<&'a Node>,
+    /// The node's VolumeAttachments, by name.
+    attachments: BTreeMap<String, Arc<VolumeAttachment>>,
+    /// The node's `status.volumesAttached`.
+    listed: Vec<AttachedVolume>,
+}
+
+/// The changes that a reconcile has decided on so far.
+struct Changes {
+    plan: Plan,
+    listed: Vec<AttachedVolume>,
+    writes: Vec<Action>,
+    events: Vec<Action>,
+}
+
+impl Changes {
+    /// Lists a volume in the node's status as attached.
+    fn list(&mut self, name: String) {
+        let device_path = String::new();
+        self.listed.push(AttachedVolume { name, device_path });
+    }
+}
+
 fn reconcile(
     cluster: &Cluster,
     key: &ObjectName,
@@ -98,6 +125,55 @@ fn reconcile(
         here.filter_map(|attachment| Some((attachment.metadata.name.clone()?, attachment))),
     );
     let status = node.as_ref().and_then(|node| node.status.as_ref());
+    let before = status.and_then(|status| status.volumes_attached.clone());
+    let before = before.unwrap_or_default();
+    // `listed` becomes the node's `status.volumesAttached`. Its entries for CSI volumes are rebuilt below.
+    let mut listed = before.clone();
+    listed.retain(|volume| split_unique_name(&volume.name).is_none());
+    let state = NodeState {
+        name,
+        node: node.as_deref(),
+        attachments: here,
+        listed: before,
+    };
+    let mut changes = Changes {
+        plan,
+        listed,
+        writes: Vec::new(),
+        events: Vec::new(),
+    };
+    detach_unwanted(cluster, context, &state, &wanted, may_detach, &mut changes);
+    attach_wanted(cluster, context, &state, &wanted, &mut changes);
+    let Changes {
+        mut plan,
+        mut listed,
+        writes,
+        events,
+    } = changes;
+
+    // The node's status is written first: if the node has begun to use a volume since the snapshot, this write
+    // conflicts and nothing is detached.
+    listed.sort_by(|a, b| a.name.cmp(&b.name));
+    if let Some(node) = node.as_ref().filter(|_| listed != state.listed) {
+        let mut node = Node::clone(node);
+        node.status.get_or_insert_default().volumes_attached = Some(listed);
+        plan.push(Action::update_status(&node));
+    }
+    plan.actions.extend(events.into_iter().chain(writes));
+    Ok(plan)
+}
+
+/// Detaches the volumes that no pod needs, unless the node may still have them mounted.
+fn detach_unwanted(
+    cluster: &Cluster,
+    context: &ReconcileContext<'_>,
+    state: &NodeState<'_>,
+    wanted: &BTreeMap<String, DesiredAttachment>,
+    may_detach: bool,
+    changes: &mut Changes,
+) {
+    let (name, node, here) = (state.name, state.node, &state.attachments);
+    let status = node.and_then(|node| node.status.as_ref());
     let attachment_of = |unique: &String| {
         split_unique_name(unique).map(|(driver, handle)| attachment_name(driver, handle, name))
     };
@@ -107,29 +183,18 @@ fn reconcile(
         .flatten();
     let in_use =
         BTreeMap::from_iter(in_use.filter_map(|unique| Some((attachment_of(unique)?, unique))));
-    let before = status.and_then(|status| status.volumes_attached.clone());
-    let before = before.unwrap_or_default();
-    // `listed` becomes the node's `status.volumesAttached`. Its entries for CSI volumes are rebuilt below.
-    let mut listed = before.clone();
-    listed.retain(|volume| split_unique_name(&volume.name).is_none());
-    let mut list = |name: String| {
-        let device_path = String::new();
-        listed.push(AttachedVolume { name, device_path });
-    };
-
     let fenced = crate::node::revocation::of_silent_node(cluster, name).unwrap_or_default();
-    let (mut writes, mut events) = (Vec::new(), Vec::new());
-    // Detach the volumes that no pod needs, unless the node may still have them mounted.
     for (id, attachment) in here.iter().filter(|entry| !wanted.contains_key(entry.0)) {
         if attachment.metadata.deletion_timestamp.is_some() || !is_ours(id, attachment) {
             continue;
         }
         if !may_detach {
-            let known = before
+            let known = state
+                .listed
                 .iter()
                 .find(|volume| attachment_of(&volume.name).as_ref() == Some(id));
             if let Some(volume) = known.filter(|_| is_attached(attachment)) {
-                list(volume.name.clone());
+                changes.list(volume.name.clone());
             }
             continue;
         }
@@ -138,30 +203,42 @@ fn reconcile(
         // A deleted node may still have had the volume mounted.
         let is_held = (node.is_none() || in_use.contains_key(id))
             && !is_fenced
-            && !node.as_deref().is_some_and(is_out_of_service);
+            && !node.is_some_and(is_out_of_service);
         // No storage system fences the old node off from a shared volume, so a timeout never detaches one.
         let may_time_out = attachment.spec.attacher != shared_fs::DRIVER;
-        if is_held && may_time_out && !node.as_deref().is_some_and(caravel_net::node::is_ready) {
-            plan.waits.insert(id.clone());
-            plan.again(time::after(context.now, RECHECK_SECONDS));
+        if is_held && may_time_out && !node.is_some_and(caravel_net::node::is_ready) {
+            changes.plan.waits.insert(id.clone());
+            changes
+                .plan
+                .again(time::after(context.now, RECHECK_SECONDS));
         }
         let waited = context.last.waited.get(id);
         if !is_held
-            || plan.waits.contains(id) && waited.is_some_and(|waited| *waited >= FORCE_AFTER)
+            || changes.plan.waits.contains(id)
+                && waited.is_some_and(|waited| *waited >= FORCE_AFTER)
         {
-            writes.push(Action::delete(&**attachment));
+            changes.writes.push(Action::delete(&**attachment));
         } else if let Some(unique) = in_use.get(id).filter(|_| is_attached(attachment)) {
-            list((*unique).clone());
+            changes.list((*unique).clone());
         }
     }
-    // Attach the volumes that pods need, and report the result to those pods.
-    for (id, desired) in &wanted {
+}
+
+/// Attaches the volumes that pods need, and reports the result to those pods.
+fn attach_wanted(
+    cluster: &Cluster,
+    context: &ReconcileContext<'_>,
+    state: &NodeState<'_>,
+    wanted: &BTreeMap<String, DesiredAttachment>,
+    changes: &mut Changes,
+) {
+    for (id, desired) in wanted {
         let volume = desired.volume.metadata.name();
         let unique = unique_name(&desired.source.driver, &desired.source.volume_handle);
-        let outcome = match here.get(id) {
+        let outcome = match state.attachments.get(id) {
             Some(attachment) if is_attached(attachment) => {
-                let is_new = before.iter().all(|volume| volume.name != unique);
-                list(unique);
+                let is_new = state.listed.iter().all(|volume| volume.name != unique);
+                changes.list(unique);
                 is_new.then(|| {
                     Ok(format!(
                         "AttachVolume.Attach succeeded for volume {volume:?} "
@@ -175,7 +252,7 @@ fn reconcile(
             {
                 let mut attached = VolumeAttachment::clone(attachment);
                 attached.status.get_or_insert_default().attached = true;
-                writes.push(Action::update_status(&attached));
+                changes.writes.push(Action::update_status(&attached));
                 None
             }
             Some(attachment) => {
@@ -189,13 +266,17 @@ fn reconcile(
                 })
             }
             None if is_taken(cluster, desired) => {
-                plan.again(time::after(context.now, RECHECK_SECONDS));
+                changes
+                    .plan
+                    .again(time::after(context.now, RECHECK_SECONDS));
                 Some(Err(format!(
                     "Multi-Attach error for volume {volume:?} Volume is already exclusively attached to one node and can't be attached to another"
                 )))
             }
             None => {
-                writes.push(Action::create(&attachment(id, desired, name)));
+                changes
+                    .writes
+                    .push(Action::create(&attachment(id, desired, state.name)));
                 None
             }
         };
@@ -205,23 +286,12 @@ fn reconcile(
             .filter_map(|pod| Some((pod, outcome.clone()?)))
         {
             let pod = pod.clone();
-            events.push(Action::Emit(match outcome {
+            changes.events.push(Action::Emit(match outcome {
                 Ok(text) => EventRecord::normal(pod, IDENTITY, "SuccessfulAttachVolume", text),
                 Err(text) => EventRecord::warning(pod, IDENTITY, "FailedAttachVolume", text),
             }));
         }
     }
-
-    // The node's status is written first: if the node has begun to use a volume since the snapshot, this write
-    // conflicts and nothing is detached.
-    listed.sort_by(|a, b| a.name.cmp(&b.name));
-    if let Some(node) = node.as_ref().filter(|_| listed != before) {
-        let mut node = Node::clone(node);
-        node.status.get_or_insert_default().volumes_attached = Some(listed);
-        plan.push(Action::update_status(&node));
-    }
-    plan.actions.extend(events.into_iter().chain(writes));
-    Ok(plan)
 }
 
 /// Adds the volumes that a pod needs, by the name of the VolumeAttachment.
