@@ -112,22 +112,7 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
         },
         at,
     );
-    if let Some(resources) = &spec.resources {
-        let at = at.child("resources");
-        if resources.claims.is_some() {
-            errors.forbidden(
-                &at.child("claims"),
-                "claims cannot be set for Resources at pod-level",
-            );
-        }
-        quantities::validate_requirements(
-            errors,
-            resources.limits.as_ref(),
-            resources.requests.as_ref(),
-            true,
-            &at,
-        );
-    }
+    pod_resources(errors, spec, at);
     host_network(errors, spec, place, at);
     errors.one_of(
         &at.child("restartPolicy"),
@@ -152,16 +137,7 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
         spec.dns_policy.as_deref() == Some("None"),
         &at.child("dnsConfig"),
     );
-    for (index, gate) in spec.readiness_gates.iter().flatten().enumerate() {
-        let kind = gate.condition_type.as_str();
-        errors.faults(
-            &at.child("readinessGates")
-                .index(index)
-                .child("conditionType"),
-            kind,
-            names::qualified_name(kind),
-        );
-    }
+    readiness_gates(errors, spec, at);
     placement::validate_gates(
         errors,
         spec.scheduling_gates.as_deref().unwrap_or_default(),
@@ -178,38 +154,8 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
     if spec.os.as_ref().is_some_and(|os| os.name == "linux") {
         security::validate_linux(errors, spec, at);
     }
-    for (name, value) in [
-        ("serviceAccountName", &spec.service_account_name),
-        ("nodeName", &spec.node_name),
-        ("priorityClassName", &spec.priority_class_name),
-        ("runtimeClassName", &spec.runtime_class_name),
-    ] {
-        if let Some(value) = text(value) {
-            errors.faults(&at.child(name), value, names::dns_subdomain(value));
-        }
-    }
-    for (name, value) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
-        if let Some(value) = text(value) {
-            errors.faults(&at.child(name), value, names::dns_label(value));
-        }
-    }
-    if let Some(name) = text(&spec.hostname_override) {
-        let at = at.child("hostnameOverride");
-        errors.faults(&at, name, names::dns_subdomain(name));
-        if name.len() > 64 {
-            errors.too_long(&at, 64);
-        }
-    }
-    if let Some(seconds) = spec
-        .active_deadline_seconds
-        .filter(|seconds| !(1..=i64::from(i32::MAX)).contains(seconds))
-    {
-        errors.invalid(
-            &at.child("activeDeadlineSeconds"),
-            seconds,
-            names::inclusive_range(1, i64::from(i32::MAX)),
-        );
-    }
+    dns_names(errors, spec, at);
+    active_deadline(errors, spec, at);
     placement::validate_tolerations(
         errors,
         spec.tolerations.as_deref().unwrap_or_default(),
@@ -234,6 +180,81 @@ pub fn validate(errors: &mut ErrorList, spec: &PodSpec, place: Holder, at: &At) 
         false,
         &at.child("overhead"),
     );
+    operating_system(errors, spec, at);
+}
+
+fn pod_resources(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+    if let Some(resources) = &spec.resources {
+        let at = at.child("resources");
+        if resources.claims.is_some() {
+            errors.forbidden(
+                &at.child("claims"),
+                "claims cannot be set for Resources at pod-level",
+            );
+        }
+        quantities::validate_requirements(
+            errors,
+            resources.limits.as_ref(),
+            resources.requests.as_ref(),
+            true,
+            &at,
+        );
+    }
+}
+
+fn readiness_gates(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+    for (index, gate) in spec.readiness_gates.iter().flatten().enumerate() {
+        let kind = gate.condition_type.as_str();
+        errors.faults(
+            &at.child("readinessGates")
+                .index(index)
+                .child("conditionType"),
+            kind,
+            names::qualified_name(kind),
+        );
+    }
+}
+
+/// Validates the fields whose value must be a DNS subdomain or a DNS label.
+fn dns_names(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+    for (name, value) in [
+        ("serviceAccountName", &spec.service_account_name),
+        ("nodeName", &spec.node_name),
+        ("priorityClassName", &spec.priority_class_name),
+        ("runtimeClassName", &spec.runtime_class_name),
+    ] {
+        if let Some(value) = text(value) {
+            errors.faults(&at.child(name), value, names::dns_subdomain(value));
+        }
+    }
+    for (name, value) in [("hostname", &spec.hostname), ("subdomain", &spec.subdomain)] {
+        if let Some(value) = text(value) {
+            errors.faults(&at.child(name), value, names::dns_label(value));
+        }
+    }
+    if let Some(name) = text(&spec.hostname_override) {
+        let at = at.child("hostnameOverride");
+        errors.faults(&at, name, names::dns_subdomain(name));
+        if name.len() > 64 {
+            errors.too_long(&at, 64);
+        }
+    }
+}
+
+fn active_deadline(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
+    if let Some(seconds) = spec
+        .active_deadline_seconds
+        .filter(|seconds| !(1..=i64::from(i32::MAX)).contains(seconds))
+    {
+        errors.invalid(
+            &at.child("activeDeadlineSeconds"),
+            seconds,
+            names::inclusive_range(1, i64::from(i32::MAX)),
+        );
+    }
+}
+
+fn operating_system(errors: &mut ErrorList, spec: &PodSpec, at: &At) {
     if let Some(os) = &spec.os {
         let at = at.child("os");
         if os.name.is_empty() {

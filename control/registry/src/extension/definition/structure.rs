@@ -220,6 +220,11 @@ fn nested(errors: &mut ErrorList, schema: &Schema, skip: Skip, level: Level, at:
             errors.forbidden(&list.key(name), detail);
         }
     }
+    forbid_declarations(errors, schema, at);
+}
+
+/// Reports each keyword that a schema within `allOf`, `anyOf`, `oneOf` or `not` may not use.
+fn forbid_declarations(errors: &mut ErrorList, schema: &Schema, at: &At) {
     for (used, name, detail) in [
         (
             text(&schema.type_).is_some(),
