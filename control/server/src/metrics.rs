@@ -11,7 +11,7 @@ use caravel_exporter::prometheus::proto::{
     Bucket, Counter, Gauge, Histogram, LabelPair, Metric, MetricFamily, MetricType,
 };
 use caravel_store::latency::{BOUNDS, Counted};
-use caravel_store::{Replica, Store};
+use caravel_store::{CacheUsage, EncryptionStatus, Replica, Status, Store};
 
 /// Reads the store when it is scraped.
 pub(crate) struct StoreMetrics(pub Store);
@@ -24,9 +24,54 @@ impl Collector for StoreMetrics {
 
     fn collect(&self) -> Vec<MetricFamily> {
         let (status, encryption) = (self.0.status(), self.0.encryption_status());
-        let flag = |is: bool| f64::from(u8::from(is));
         let caches = caravel_store::cache_usage();
-        let mut families = vec![
+        let mut families = self.raft(&status);
+        families.extend(encryption_at_rest(&encryption));
+        families.extend(self.store(&status, &caches));
+        families.extend(self.replicas());
+        families.extend(self.saved());
+        families.extend(caravel_host::blocking(|| self.certificates()));
+        families.extend(caravel_host::blocking(|| self.volume_backups()));
+        families.extend([build(), kubernetes_build()]);
+        families.push(self.objects());
+        let cluster = format!("{:032x}", self.0.identity().cluster);
+        families.push(family(
+            "apiserver_storage_size_bytes",
+            "Disk space of this server's datastore.",
+            MetricType::GAUGE,
+            vec![labelled(
+                "storage_cluster_id",
+                &cluster,
+                status.disk.allocated as f64,
+            )],
+        ));
+        families
+    }
+}
+
+fn flag(is: bool) -> f64 {
+    f64::from(u8::from(is))
+}
+
+fn encryption_at_rest(encryption: &EncryptionStatus) -> [MetricFamily; 2] {
+    [
+        gauge(
+            "caravel_sealing_key",
+            "ID of the key that this server encrypts new records with.",
+            f64::from(encryption.key),
+        ),
+        gauge(
+            "caravel_sealing_pending",
+            "1 while some records are still encrypted with an older key.",
+            flag(encryption.is_reencrypting()),
+        ),
+    ]
+}
+
+impl StoreMetrics {
+    /// Reports this server's Raft state and its log.
+    fn raft(&self, status: &Status) -> Vec<MetricFamily> {
+        vec![
             gauge(
                 "caravel_raft_term",
                 "The current Raft term of this server.",
@@ -97,16 +142,12 @@ impl Collector for StoreMetrics {
                 "How long a write takes until a majority has it on disk.",
                 &status.commits,
             ),
-            gauge(
-                "caravel_sealing_key",
-                "ID of the key that this server encrypts new records with.",
-                f64::from(encryption.key),
-            ),
-            gauge(
-                "caravel_sealing_pending",
-                "1 while some records are still encrypted with an older key.",
-                flag(encryption.is_reencrypting()),
-            ),
+        ]
+    }
+
+    /// Reports the store's watchers, and its use of disk and memory.
+    fn store(&self, status: &Status, caches: &CacheUsage) -> Vec<MetricFamily> {
+        vec![
             gauge(
                 "caravel_watch_watchers",
                 "Watches that are open on this server's store.",
@@ -125,7 +166,7 @@ impl Collector for StoreMetrics {
             gauge(
                 "caravel_store_disk_full",
                 "1 if this server's disk has too little free space for writes.",
-                f64::from(u8::from(status.full.is_some())),
+                flag(status.full.is_some()),
             ),
             gauge(
                 "caravel_store_object_bytes",
@@ -172,29 +213,9 @@ impl Collector for StoreMetrics {
                 "How long one flush to the disk takes.",
                 &status.flushes,
             ),
-        ];
-        families.extend(self.replicas());
-        families.extend(self.saved());
-        families.extend(caravel_host::blocking(|| self.certificates()));
-        families.extend(caravel_host::blocking(|| self.volume_backups()));
-        families.extend([build(), kubernetes_build()]);
-        families.push(self.objects());
-        let cluster = format!("{:032x}", self.0.identity().cluster);
-        families.push(family(
-            "apiserver_storage_size_bytes",
-            "Disk space of this server's datastore.",
-            MetricType::GAUGE,
-            vec![labelled(
-                "storage_cluster_id",
-                &cluster,
-                status.disk.allocated as f64,
-            )],
-        ));
-        families
+        ]
     }
-}
 
-impl StoreMetrics {
     /// The replication lag of the other servers, which only the leader knows.
     fn replicas(&self) -> Vec<MetricFamily> {
         let status = self.0.status();
