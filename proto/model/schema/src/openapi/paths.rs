@@ -144,110 +144,121 @@ pub(super) fn paths(
         json!({"get": resources.operation("get", "get", "getAPIResources", &[], None)}),
     );
     for resource_type in resource_types {
-        let target = Target {
-            gvk: Some(gvk(
-                &resource_type.group,
-                &resource_type.version,
-                &resource_type.kind,
-            )),
-            definition: resource_type.definition.to_string(),
-            patches: patches(resource_type),
-            knows,
-        };
-        let collection = if resource_type.is_namespaced() {
-            format!("{root}/namespaces/{{namespace}}/{}", resource_type.plural)
-        } else {
-            format!("{root}/{}", resource_type.plural)
-        };
-        let name = operation_name(resource_type);
-        let scope = if resource_type.is_namespaced() {
-            "Namespaced"
-        } else {
-            ""
-        };
-        let mut on_collection = Map::new();
-        if resource_type.has_verb("list") {
-            let listed = Target {
-                definition: list_definition(resource_type),
-                ..target.clone()
-            };
-            on_collection.insert(
-                "get".into(),
-                listed.operation(
-                    "get",
-                    "list",
-                    &format!("list{}{scope}{}", name.0, name.1),
-                    LISTING,
-                    None,
-                ),
-            );
-            if resource_type.is_namespaced() {
-                let operation = listed.operation(
-                    "get",
-                    "list",
-                    &format!("list{}{}ForAllNamespaces", name.0, name.1),
-                    LISTING,
-                    None,
-                );
-                paths.insert(
-                    format!("{root}/{}", resource_type.plural),
-                    item(json!({"get": operation}), false, false),
-                );
-            }
-        }
-        if resource_type.has_verb("create") {
-            let id = format!("create{}{scope}{}", name.0, name.1);
-            on_collection.insert(
-                "post".into(),
-                target.operation("post", "post", &id, WRITING, Some(&target.definition)),
-            );
-        }
-        if resource_type.has_verb("deletecollection") {
-            let id = format!("delete{}Collection{scope}{}", name.0, name.1);
-            let returning_status = Target {
-                definition: format!("{META}Status"),
-                ..target.clone()
-            };
-            let options = format!("{META}DeleteOptions");
-            on_collection.insert(
-                "delete".into(),
-                returning_status.operation(
-                    "delete",
-                    "deletecollection",
-                    &id,
-                    &[DELETING, LISTING].concat(),
-                    Some(&options),
-                ),
-            );
-        }
-        paths.insert(
-            collection.clone(),
-            item(
-                Value::Object(on_collection),
-                resource_type.is_namespaced(),
-                false,
-            ),
-        );
-        let on_object = object_operations(resource_type.verbs, &target, &name, scope, "");
-        if !on_object.is_empty() {
-            paths.insert(
-                format!("{collection}/{{name}}"),
-                item(
-                    Value::Object(on_object),
-                    resource_type.is_namespaced(),
-                    true,
-                ),
-            );
-        }
-        for sub in resource_type.subresources {
-            let operations = subresource(resource_type, sub, &name, scope, knows);
-            paths.insert(
-                format!("{collection}/{{name}}/{}", sub.name),
-                item(operations, resource_type.is_namespaced(), true),
-            );
-        }
+        add_resource(&mut paths, &root, resource_type, knows);
     }
     paths
+}
+
+/// Adds the paths of one resource: its collection, its objects and their subresources.
+fn add_resource(
+    paths: &mut Map<String, Value>,
+    root: &str,
+    resource_type: &ResourceType,
+    knows: &dyn Fn(&str) -> bool,
+) {
+    let target = Target {
+        gvk: Some(gvk(
+            &resource_type.group,
+            &resource_type.version,
+            &resource_type.kind,
+        )),
+        definition: resource_type.definition.to_string(),
+        patches: patches(resource_type),
+        knows,
+    };
+    let collection = if resource_type.is_namespaced() {
+        format!("{root}/namespaces/{{namespace}}/{}", resource_type.plural)
+    } else {
+        format!("{root}/{}", resource_type.plural)
+    };
+    let name = operation_name(resource_type);
+    let scope = if resource_type.is_namespaced() {
+        "Namespaced"
+    } else {
+        ""
+    };
+    if resource_type.has_verb("list") && resource_type.is_namespaced() {
+        let id = format!("list{}{}ForAllNamespaces", name.0, name.1);
+        let operation = list_operation(resource_type, &target, &id);
+        paths.insert(
+            format!("{root}/{}", resource_type.plural),
+            item(json!({"get": operation}), false, false),
+        );
+    }
+    let on_collection = collection_operations(resource_type, &target, &name, scope);
+    paths.insert(
+        collection.clone(),
+        item(
+            Value::Object(on_collection),
+            resource_type.is_namespaced(),
+            false,
+        ),
+    );
+    let on_object = object_operations(resource_type.verbs, &target, &name, scope, "");
+    if !on_object.is_empty() {
+        paths.insert(
+            format!("{collection}/{{name}}"),
+            item(
+                Value::Object(on_object),
+                resource_type.is_namespaced(),
+                true,
+            ),
+        );
+    }
+    for sub in resource_type.subresources {
+        let operations = subresource(resource_type, sub, &name, scope, knows);
+        paths.insert(
+            format!("{collection}/{{name}}/{}", sub.name),
+            item(operations, resource_type.is_namespaced(), true),
+        );
+    }
+}
+
+fn list_operation(resource_type: &ResourceType, target: &Target<'_>, id: &str) -> Value {
+    let listed = Target {
+        definition: list_definition(resource_type),
+        ..target.clone()
+    };
+    listed.operation("get", "list", id, LISTING, None)
+}
+
+fn collection_operations(
+    resource_type: &ResourceType,
+    target: &Target<'_>,
+    name: &(String, String),
+    scope: &str,
+) -> Map<String, Value> {
+    let mut on_collection = Map::new();
+    if resource_type.has_verb("list") {
+        let id = format!("list{}{scope}{}", name.0, name.1);
+        on_collection.insert("get".into(), list_operation(resource_type, target, &id));
+    }
+    if resource_type.has_verb("create") {
+        let id = format!("create{}{scope}{}", name.0, name.1);
+        on_collection.insert(
+            "post".into(),
+            target.operation("post", "post", &id, WRITING, Some(&target.definition)),
+        );
+    }
+    if resource_type.has_verb("deletecollection") {
+        let id = format!("delete{}Collection{scope}{}", name.0, name.1);
+        let returning_status = Target {
+            definition: format!("{META}Status"),
+            ..target.clone()
+        };
+        let options = format!("{META}DeleteOptions");
+        on_collection.insert(
+            "delete".into(),
+            returning_status.operation(
+                "delete",
+                "deletecollection",
+                &id,
+                &[DELETING, LISTING].concat(),
+                Some(&options),
+            ),
+        );
+    }
+    on_collection
 }
 
 fn subresource(
