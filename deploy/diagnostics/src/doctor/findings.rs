@@ -182,6 +182,12 @@ fn successor(facts: &Facts, server: &Server) -> Option<u64> {
 const START_SERVER: &str = "run `systemctl start caravel-server` on that machine (caravel for `caravel up`; in a lab: `caravel lab start`). If its address has changed, correct or remove advertise-address in its config.yaml and restart it";
 
 fn servers(facts: &Facts, found: &mut Findings) {
+    let silent = unreachable_servers(facts, found);
+    alarms(facts, &silent, found);
+}
+
+/// Reports the servers that were replaced or do not respond, and returns their IDs.
+fn unreachable_servers(facts: &Facts, found: &mut Findings) -> BTreeSet<u64> {
     let named = |server: &Server| format!("server {} ({})", server.member.id, server.member.name);
     let (living, all) = voters(facts);
     let majority = living > all / 2;
@@ -223,6 +229,11 @@ fn servers(facts: &Facts, found: &mut Findings) {
             );
         }
     }
+    silent
+}
+
+/// Returns the alarms by their kind and the ID of the server that they are about.
+fn current_alarms(facts: &Facts) -> BTreeMap<(i32, u64), Alarm> {
     // Every server reports its alarms, so they are deduplicated. A server in an old term, such as a
     // partitioned leader, is trusted only about itself.
     let mut alarms = BTreeMap::new();
@@ -236,7 +247,12 @@ fn servers(facts: &Facts, found: &mut Findings) {
                 .or_insert_with(|| alarm.clone());
         }
     }
-    for ((_, member), alarm) in alarms {
+    alarms
+}
+
+/// Reports the servers' alarms. The servers in `silent` were already reported as unreachable.
+fn alarms(facts: &Facts, silent: &BTreeSet<u64>, found: &mut Findings) {
+    for ((_, member), alarm) in current_alarms(facts) {
         let subject = match member {
             0 => String::new(),
             member => facts
