@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use caravel_api::ObjectMetaExt;
-use caravel_images::Image;
+use caravel_images::{Image, ImageConfig};
 use caravel_pod::spec::BIND_MOUNT_OPTIONS;
 use caravel_runtime::{
     ContainerSpec, LogSpec, Mount, Propagation, SandboxSpec, Seccomp, Security, UserSpec,
@@ -110,8 +110,74 @@ pub(crate) fn container(
     let none = PodSpec::default();
     let spec = pod.spec.as_ref().unwrap_or(&none);
     let image = &parts.image.config;
+    let args = command_line(container, image, &parts.env)?;
+    let user = user(spec, container, image.user.clone());
+    check_non_root(pod, spec, container, &user)?;
+    let labels = container_labels(pod, container, &parts);
+    let (env, binary_env) = environment(image, parts.env);
+    let cwd = container
+        .working_dir
+        .clone()
+        .filter(|path| !path.is_empty())
+        .or_else(|| Some(image.working_dir.clone()).filter(|path| !path.is_empty()));
+    let security = security(spec, container, &parts.seccomp_root);
+    let mut mounts = volume_mounts(spec, container, &parts.sources)?;
+    let taken = |path: &str, all: &[Mount]| {
+        let path = absolute(path);
+        all.iter().any(|mount| mount.target == path)
+    };
+
+    for (source, target) in parts.files {
+        if !taken(target, &mounts) {
+            // As upstream: the kubelet mounts /etc/hosts writable, and containerd mounts the others read-only if the root is.
+            let read_only = security.read_only_root && target != "/etc/hosts";
+            mounts.push(Mount::bind(source, target, read_only));
+        }
+    }
+    let message_path = container
+        .termination_message_path
+        .as_deref()
+        .unwrap_or("/dev/termination-log");
+    if !message_path.is_empty() && !taken(message_path, &mounts) {
+        mounts.push(Mount::bind(
+            parts.termination,
+            absolute(message_path),
+            false,
+        ));
+    }
+    Ok(ContainerSpec {
+        id: parts.id,
+        pod_uid: pod.metadata.uid().to_owned(),
+        labels,
+        lower: parts.image.layers.clone(),
+        args,
+        env,
+        binary_env,
+        cwd: cwd.map(PathBuf::from),
+        user,
+        mounts,
+        writable: image.volumes.clone(),
+        resources: qos::container(container),
+        oom_score_adj: Some(qos::oom_score(spec, container, parts.machine_memory)),
+        security,
+        tty: container.tty == Some(true),
+        stdin: container.stdin == Some(true),
+        stdin_once: container.stdin_once == Some(true),
+        log: LogSpec {
+            path: Some(parts.log),
+            ..LogSpec::default()
+        },
+        ..ContainerSpec::default()
+    })
+}
+
+fn command_line(
+    container: &Container,
+    image: &ImageConfig,
+    env: &Environment,
+) -> Result<Vec<String>, SpecError> {
     let expanded = |field, list: &Option<Vec<String>>| {
-        let value = |name: &str| parts.env.get(name).map(Vec::as_slice);
+        let value = |name: &str| env.get(name).map(Vec::as_slice);
         expand_all(field, list.as_deref().unwrap_or_default(), value).map_err(SpecError::config)
     };
     let command = expanded("command", &container.command)?;
@@ -128,17 +194,21 @@ pub(crate) fn container(
             message: "no command specified".into(),
         });
     }
+    Ok(args)
+}
 
-    let user = user(spec, container, image.user.clone());
-    check_non_root(pod, spec, container, &user)?;
+type Variables<T> = Vec<(String, T)>;
+
+/// Merges the container's `own` variables over the image's. Returns those that are UTF-8, and the rest.
+fn environment(image: &ImageConfig, own: Environment) -> (Variables<String>, Variables<Vec<u8>>) {
     let mut env: Vec<(String, String)> = Vec::new();
     for pair in &image.env {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        if !parts.env.contains_key(name) {
+        if !own.contains_key(name) {
             env.push((name.to_owned(), value.to_owned()));
         }
     }
-    if !env.iter().any(|(name, _)| name == "PATH") && !parts.env.contains_key("PATH") {
+    if !env.iter().any(|(name, _)| name == "PATH") && !own.contains_key("PATH") {
         env.push((
             "PATH".into(),
             "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin".into(),
@@ -147,24 +217,26 @@ pub(crate) fn container(
     // The runtime sets HOSTNAME to the sandbox's host name. The image's value is that of the machine that built it.
     env.retain(|(name, _)| name != "HOSTNAME");
     let mut binary_env = Vec::new();
-    for (name, value) in parts.env {
+    for (name, value) in own {
         match String::from_utf8(value) {
             Ok(text) => env.push((name, text)),
             Err(error) => binary_env.push((name, error.into_bytes())),
         }
     }
+    (env, binary_env)
+}
 
-    let cwd = container
-        .working_dir
-        .clone()
-        .filter(|path| !path.is_empty())
-        .or_else(|| Some(image.working_dir.clone()).filter(|path| !path.is_empty()));
+fn container_labels(
+    pod: &Pod,
+    container: &Container,
+    parts: &Parts<'_>,
+) -> BTreeMap<String, String> {
     let mut labels = pod_labels(pod);
     let signal = container
         .lifecycle
         .as_ref()
         .and_then(|lifecycle| lifecycle.stop_signal.clone())
-        .or_else(|| image.stop_signal.clone());
+        .or_else(|| parts.image.config.stop_signal.clone());
     for (name, value) in [
         (label::CONTAINER, container.name.clone()),
         (label::RESTART, parts.restart.to_string()),
@@ -183,7 +255,14 @@ pub(crate) fn container(
     ] {
         labels.insert(name.to_owned(), value);
     }
+    labels
+}
 
+fn volume_mounts(
+    spec: &PodSpec,
+    container: &Container,
+    sources: &[PathBuf],
+) -> Result<Vec<Mount>, SpecError> {
     let mounts = container.volume_mounts.iter().flatten();
     let mut options = mounts
         .clone()
@@ -194,57 +273,10 @@ pub(crate) fn container(
             "unknown value {unknown:.40?} in bindMountOptions"
         )));
     }
-    let mut all: Vec<Mount> = mounts
-        .zip(&parts.sources)
+    Ok(mounts
+        .zip(sources)
         .map(|(mount, source)| volume(spec, mount, source.clone()))
-        .collect();
-    let taken = |path: &str, all: &[Mount]| {
-        let path = absolute(path);
-        all.iter().any(|mount| mount.target == path)
-    };
-    let security = security(spec, container, &parts.seccomp_root);
-    for (source, target) in parts.files {
-        if !taken(target, &all) {
-            // As upstream: the kubelet mounts /etc/hosts writable, and containerd mounts the others read-only if the root is.
-            let read_only = security.read_only_root && target != "/etc/hosts";
-            all.push(Mount::bind(source, target, read_only));
-        }
-    }
-    let message_path = container
-        .termination_message_path
-        .as_deref()
-        .unwrap_or("/dev/termination-log");
-    if !message_path.is_empty() && !taken(message_path, &all) {
-        all.push(Mount::bind(
-            parts.termination,
-            absolute(message_path),
-            false,
-        ));
-    }
-    Ok(ContainerSpec {
-        id: parts.id,
-        pod_uid: pod.metadata.uid().to_owned(),
-        labels,
-        lower: parts.image.layers.clone(),
-        args,
-        env,
-        binary_env,
-        cwd: cwd.map(PathBuf::from),
-        user,
-        mounts: all,
-        writable: image.volumes.clone(),
-        resources: qos::container(container),
-        oom_score_adj: Some(qos::oom_score(spec, container, parts.machine_memory)),
-        security,
-        tty: container.tty == Some(true),
-        stdin: container.stdin == Some(true),
-        stdin_once: container.stdin_once == Some(true),
-        log: LogSpec {
-            path: Some(parts.log),
-            ..LogSpec::default()
-        },
-        ..ContainerSpec::default()
-    })
+        .collect())
 }
 
 /// Whether the volume is read-only regardless of the mount's `readOnly`. That holds for files that the node writes, such as a ConfigMap's,

@@ -3,6 +3,10 @@
 //! Phases, reasons and messages follow pkg/kubelet (getPhase, convertToAPIContainerStatuses) and
 //! pkg/kubelet/status/generate.go. Conditions that others own (readiness gates) are never touched.
 
+mod waiting;
+
+use std::net::IpAddr;
+
 use caravel_api::time;
 use caravel_pod::qos;
 use caravel_pod::resources::{requests, written};
@@ -10,18 +14,17 @@ use caravel_pod::restart::{may_restart_all, should_restart};
 use jiff::{SignedDuration, Timestamp};
 use k8s_openapi::api::core::v1::{
     Container, ContainerState as ApiState, ContainerStateRunning, ContainerStateTerminated,
-    ContainerStateWaiting, ContainerStatus, HostIP, Pod, PodIP, PodStatus, VolumeMount,
-    VolumeMountStatus,
+    ContainerStatus, HostIP, Pod, PodIP, PodSpec, PodStatus, VolumeMount, VolumeMountStatus,
 };
 
 use super::backoff;
-use super::observed::{Attempt, ImageState, Observed, Stage};
+use super::observed::{Attempt, ImageState, Observed};
 use super::order::{self, Role, image};
 use super::phase::{self, Phase};
 use super::resize;
 use super::termination::FENCED;
-use crate::container::label::pod_format;
 use crate::pod::conditions::{self, Facts};
+use waiting::waiting;
 
 /// How long a failed pull shows as ErrImagePull before it shows as ImagePullBackOff.
 pub(crate) const SHOW_PULL_ERROR: SignedDuration = SignedDuration::from_secs(3);
@@ -38,21 +41,7 @@ pub(crate) fn status(
         return PodStatus::default();
     };
     let phase = phase::outcome(pod, seen, now);
-    let (reason, message) = match (&seen.refused, &seen.termination) {
-        (Some(refusal), _) => (
-            Some(refusal.reason.clone()),
-            Some(format!("Pod was rejected: {}", refusal.message)),
-        ),
-        (None, Some(termination)) => (
-            Some(termination.cause.reason().into()),
-            Some(termination.message.clone()),
-        ),
-        (None, None) if phase::is_past_deadline(pod, seen, now) => (
-            Some("DeadlineExceeded".into()),
-            Some("Pod was active on the node longer than the specified deadline".into()),
-        ),
-        (None, None) => (None, None),
-    };
+    let (reason, message) = reason_and_message(pod, seen, now);
     // A pod that was rejected never had containers, so it has no container statuses.
     let never_ran = phase.is_final()
         && seen.attempts.is_empty()
@@ -96,46 +85,14 @@ pub(crate) fn status(
             .flatten()
             .any(|container| container.name == status.name && order::is_sidecar(container))
     });
-    let unready = sidecars.chain(main.iter().flatten());
-    let was_initialized = previous
-        .into_iter()
-        .flat_map(|status| status.conditions.iter().flatten())
-        .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
-    let facts = Facts {
-        phase,
-        // A restarted daemon sets up the volumes again, which must not change the condition of a pod that has run.
-        sandbox: seen.sandbox.is_ready()
-            && (seen.volumes.is_ready() || !seen.attempts.is_empty())
-            && !seen.cleaned,
-        incomplete: match was_initialized {
-            // A pod stays Initialized even if a sidecar stops or its init containers run again.
-            true => Vec::new(),
-            false => order::incomplete(pod, seen),
-        },
-        disruption: (seen.termination.as_ref())
-            .filter(|termination| termination.cause.is_disruption())
-            .map(|termination| termination.message.clone())
-            .or_else(|| (seen.is_fenced && phase == Phase::Failed).then(|| FENCED.to_owned())),
-        restarting: may_restart_all(spec).then_some(seen.restarting && !phase.is_final()),
-        resize_pending: seen.resize.pending.clone().filter(|_| !phase.is_final()),
-        is_resizing: !phase.is_final() && resize::is_in_progress(spec, seen),
-        resize_error: seen.resize.error.clone(),
-        unready: unready
-            .filter(|status| !status.ready)
-            .map(|status| status.name.clone())
-            .collect(),
-    };
-    let both = |first: Option<std::net::IpAddr>, second: Option<std::net::IpAddr>| {
-        first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
-    };
-    let ips = both(seen.ip, seen.second_ip).or_else(|| {
-        let (first, all) =
-            previous.and_then(|previous| Some((previous.pod_ip.clone()?, &previous.pod_ips)))?;
-        let second = all.iter().flatten().skip(1).map(|entry| entry.ip.clone());
-        Some([first].into_iter().chain(second).collect())
-    });
-    let hosts =
-        both(seen.host_ip, seen.second_host_ip).or_else(|| Some(vec![previous?.host_ip.clone()?]));
+    let unready = sidecars
+        .chain(main.iter().flatten())
+        .filter(|status| !status.ready)
+        .map(|status| status.name.clone())
+        .collect();
+    let facts = condition_facts(pod, spec, seen, previous, phase, unready);
+    let ips = pod_ips(seen, previous);
+    let hosts = host_ips(seen, previous);
     PodStatus {
         phase: Some(phase::phase(pod, seen, phase).as_str().into()),
         conditions: Some(conditions::conditions(pod, &facts, previous, now)),
@@ -168,6 +125,82 @@ pub(crate) fn status(
         ephemeral_container_statuses: ephemeral,
         ..PodStatus::default()
     }
+}
+
+/// Explains why the node rejected or terminated the pod, if it did.
+fn reason_and_message(
+    pod: &Pod,
+    seen: &Observed,
+    now: Timestamp,
+) -> (Option<String>, Option<String>) {
+    match (&seen.refused, &seen.termination) {
+        (Some(refusal), _) => (
+            Some(refusal.reason.clone()),
+            Some(format!("Pod was rejected: {}", refusal.message)),
+        ),
+        (None, Some(termination)) => (
+            Some(termination.cause.reason().into()),
+            Some(termination.message.clone()),
+        ),
+        (None, None) if phase::is_past_deadline(pod, seen, now) => (
+            Some("DeadlineExceeded".into()),
+            Some("Pod was active on the node longer than the specified deadline".into()),
+        ),
+        (None, None) => (None, None),
+    }
+}
+
+/// Collects the inputs of the pod's conditions. `unready` names the containers that are not ready.
+fn condition_facts(
+    pod: &Pod,
+    spec: &PodSpec,
+    seen: &Observed,
+    previous: Option<&PodStatus>,
+    phase: Phase,
+    unready: Vec<String>,
+) -> Facts {
+    let was_initialized = previous
+        .into_iter()
+        .flat_map(|status| status.conditions.iter().flatten())
+        .any(|condition| condition.type_ == "Initialized" && condition.status == "True");
+    Facts {
+        phase,
+        // A restarted daemon sets up the volumes again, which must not change the condition of a pod that has run.
+        sandbox: seen.sandbox.is_ready()
+            && (seen.volumes.is_ready() || !seen.attempts.is_empty())
+            && !seen.cleaned,
+        incomplete: match was_initialized {
+            // A pod stays Initialized even if a sidecar stops or its init containers run again.
+            true => Vec::new(),
+            false => order::incomplete(pod, seen),
+        },
+        disruption: (seen.termination.as_ref())
+            .filter(|termination| termination.cause.is_disruption())
+            .map(|termination| termination.message.clone())
+            .or_else(|| (seen.is_fenced && phase == Phase::Failed).then(|| FENCED.to_owned())),
+        restarting: may_restart_all(spec).then_some(seen.restarting && !phase.is_final()),
+        resize_pending: seen.resize.pending.clone().filter(|_| !phase.is_final()),
+        is_resizing: !phase.is_final() && resize::is_in_progress(spec, seen),
+        resize_error: seen.resize.error.clone(),
+        unready,
+    }
+}
+
+fn pod_ips(seen: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
+    addresses(seen.ip, seen.second_ip).or_else(|| {
+        let (first, all) =
+            previous.and_then(|previous| Some((previous.pod_ip.clone()?, &previous.pod_ips)))?;
+        let second = all.iter().flatten().skip(1).map(|entry| entry.ip.clone());
+        Some([first].into_iter().chain(second).collect())
+    })
+}
+
+fn host_ips(seen: &Observed, previous: Option<&PodStatus>) -> Option<Vec<String>> {
+    addresses(seen.host_ip, seen.second_host_ip).or_else(|| Some(vec![previous?.host_ip.clone()?]))
+}
+
+fn addresses(first: Option<IpAddr>, second: Option<IpAddr>) -> Option<Vec<String>> {
+    first.map(|first| Vec::from_iter([first].iter().chain(&second).map(ToString::to_string)))
 }
 
 /// Computes the status of one container. `before` is its previous status, and `phase` is the pod's outcome.
@@ -210,47 +243,8 @@ fn container(
         kept.started = Some(false);
         return kept;
     }
-    let previous = attempts.iter().rev().nth(1).and_then(terminated);
     let running = last.is_some_and(Attempt::running);
-    // The API rejects a status that shows a container running again after it has terminated permanently under its restart policy. So a
-    // container that restarts against its policy is shown as waiting, never as terminated.
-    let overrides_policy = pod.spec.as_ref().zip(last).is_some_and(|(pod_spec, last)| {
-        let code = last.exit().map_or(0, |exit| exit.code);
-        last.must_restart && !should_restart(pod_spec, spec, code)
-    });
-    let policy_restarts = !phase.is_final()
-        && (seen.suspended.is_none() || overrides_policy)
-        && pod.metadata.deletion_timestamp.is_none()
-        && pod
-            .spec
-            .as_ref()
-            .zip(last)
-            .is_some_and(|(s, last)| phase::restarts(s, spec, role, last));
-    let (state, last_state) = match last {
-        None => (waiting(pod, spec, seen, None, now), previous),
-        Some(attempt) => match &attempt.state {
-            caravel_runtime::ContainerState::Creating => {
-                (waiting(pod, spec, seen, None, now), previous)
-            }
-            caravel_runtime::ContainerState::Running(started) => {
-                let running = ContainerStateRunning {
-                    started_at: Some(time::time(started.started_at)),
-                };
-                (
-                    ApiState {
-                        running: Some(running),
-                        ..ApiState::default()
-                    },
-                    previous,
-                )
-            }
-            _ if policy_restarts && (overrides_policy || is_held(spec, attempt, seen, now)) => (
-                waiting(pod, spec, seen, Some(attempt), now),
-                terminated(attempt),
-            ),
-            _ => (terminated(attempt).unwrap_or_default(), previous),
-        },
-    };
+    let (state, last_state) = states(pod, spec, role, seen, attempts, phase, now);
     if let Some(completed) =
         completed_for_good(pod, spec, role).filter(|_| state.terminated.is_none())
     {
@@ -304,6 +298,59 @@ fn container(
         resources: Some(resize::reported(spec, actual)),
         volume_mounts: mounts(spec),
         ..ContainerStatus::default()
+    }
+}
+
+/// Computes a container's `state` and `lastState` from its attempts, of which the newest is last.
+fn states(
+    pod: &Pod,
+    spec: &Container,
+    role: Role,
+    seen: &Observed,
+    attempts: &[Attempt],
+    phase: Phase,
+    now: Timestamp,
+) -> (ApiState, Option<ApiState>) {
+    let last = attempts.last();
+    let previous = attempts.iter().rev().nth(1).and_then(terminated);
+    // The API rejects a status that shows a container running again after it has terminated permanently under its restart policy. So a
+    // container that restarts against its policy is shown as waiting, never as terminated.
+    let overrides_policy = pod.spec.as_ref().zip(last).is_some_and(|(pod_spec, last)| {
+        let code = last.exit().map_or(0, |exit| exit.code);
+        last.must_restart && !should_restart(pod_spec, spec, code)
+    });
+    let policy_restarts = !phase.is_final()
+        && (seen.suspended.is_none() || overrides_policy)
+        && pod.metadata.deletion_timestamp.is_none()
+        && pod
+            .spec
+            .as_ref()
+            .zip(last)
+            .is_some_and(|(s, last)| phase::restarts(s, spec, role, last));
+    match last {
+        None => (waiting(pod, spec, seen, None, now), previous),
+        Some(attempt) => match &attempt.state {
+            caravel_runtime::ContainerState::Creating => {
+                (waiting(pod, spec, seen, None, now), previous)
+            }
+            caravel_runtime::ContainerState::Running(started) => {
+                let running = ContainerStateRunning {
+                    started_at: Some(time::time(started.started_at)),
+                };
+                (
+                    ApiState {
+                        running: Some(running),
+                        ..ApiState::default()
+                    },
+                    previous,
+                )
+            }
+            _ if policy_restarts && (overrides_policy || is_held(spec, attempt, seen, now)) => (
+                waiting(pod, spec, seen, Some(attempt), now),
+                terminated(attempt),
+            ),
+            _ => (terminated(attempt).unwrap_or_default(), previous),
+        },
     }
 }
 
@@ -375,96 +422,6 @@ fn is_held(spec: &Container, last: &Attempt, seen: &Observed, now: Timestamp) ->
         || seen.lease_problem.is_some()
         || seen.failures.contains_key(&spec.name)
         || matches!(seen.images.get(&spec.name), Some(ImageState::Failed { .. }))
-}
-
-fn waiting(
-    pod: &Pod,
-    spec: &Container,
-    seen: &Observed,
-    last: Option<&Attempt>,
-    now: Timestamp,
-) -> ApiState {
-    let (reason, message) = why_waiting(pod, spec, seen, last, now);
-    ApiState {
-        waiting: Some(ContainerStateWaiting {
-            reason: Some(reason),
-            message,
-        }),
-        ..ApiState::default()
-    }
-}
-
-/// The reason and the message of a waiting container. `last` is the attempt that it would restart after.
-fn why_waiting(
-    pod: &Pod,
-    spec: &Container,
-    seen: &Observed,
-    last: Option<&Attempt>,
-    now: Timestamp,
-) -> (String, Option<String>) {
-    if let Some(next) = last.and_then(|last| backoff::after(spec, last))
-        && next.waits(now)
-    {
-        let delay = backoff::shown(next.delay);
-        return (
-            "CrashLoopBackOff".into(),
-            Some(format!(
-                "back-off {delay} restarting failed container={} pod={}",
-                spec.name,
-                pod_format(pod)
-            )),
-        );
-    }
-    if let Some(problem) = &seen.lease_problem {
-        return ("WaitingForLease".into(), Some(problem.clone()));
-    }
-    if let Some(failure) = seen.failures.get(&spec.name) {
-        return (failure.reason.into(), Some(failure.message.clone()));
-    }
-    if let Some(ImageState::Failed {
-        image,
-        reason,
-        message,
-        failures,
-        again,
-    }) = seen.images.get(&spec.name)
-    {
-        let failed = again
-            .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
-                *failures,
-            )))
-            .unwrap_or(*again);
-        if *reason == "ErrImagePull" && now.duration_since(failed) >= SHOW_PULL_ERROR {
-            return (
-                "ImagePullBackOff".into(),
-                Some(format!(
-                    "Back-off pulling image \"{image}\": ErrImagePull: {message}"
-                )),
-            );
-        }
-        return ((*reason).into(), Some(message.clone()));
-    }
-    if last.is_some_and(|attempt| attempt.superseded) {
-        return (super::restart_all::REASON.into(), None);
-    }
-    let has_init = pod.spec.as_ref().is_some_and(|pod_spec| {
-        pod_spec
-            .init_containers
-            .as_ref()
-            .is_some_and(|init| !init.is_empty())
-    });
-    (
-        if has_init {
-            "PodInitializing"
-        } else {
-            "ContainerCreating"
-        }
-        .into(),
-        match &seen.sandbox {
-            Stage::Failed { message, .. } => Some(message.clone()),
-            _ => None,
-        },
-    )
 }
 
 fn terminated(attempt: &Attempt) -> Option<ApiState> {

@@ -6,7 +6,7 @@ use caravel_node_state::metrics::{self, METRICS};
 
 use super::{Actor, StepResult};
 use crate::pod::observed::{ImageState, Stage};
-use crate::pod::plan::Step;
+use crate::pod::plan::{PullPolicy, Step};
 use crate::pod::steps::image::NoImage;
 use crate::pod::steps::sandbox_files;
 use crate::pod::unwind;
@@ -14,58 +14,14 @@ use crate::pod::unwind;
 impl Actor {
     pub(super) fn begin(&mut self, step: Step) {
         match step {
-            Step::CreateSandbox => {
-                self.seen.sandbox = Stage::Making;
-                let is_new = self.seen.is_sandbox_unused();
-                let directory = self.node.paths.directory(&self.pod);
-                self.spawn(move |executors, pod| async move {
-                    if is_new {
-                        spawn_blocking(move || sandbox_files::discard(&directory)).await;
-                    }
-                    let result =
-                        unwind::catch(executors.sandboxes.create(&executors.network, &pod)).await;
-                    metrics::count(&METRICS.started_pods, &[]);
-                    if result.is_err() {
-                        metrics::count(&METRICS.started_pods_errors, &[]);
-                    }
-                    StepResult::Sandbox(result)
-                });
-            }
-            Step::SetUpVolumes => {
-                self.seen.volumes = Stage::Making;
-                self.spawn(move |executors, pod| async move {
-                    let began = std::time::Instant::now();
-                    let result = unwind::catch(executors.volumes.set_up(&pod)).await;
-                    METRICS.mounted(&pod, began, result.is_ok());
-                    StepResult::Volumes(result)
-                });
-            }
+            Step::CreateSandbox => self.create_sandbox(),
+            Step::SetUpVolumes => self.set_up_volumes(),
             Step::Resize => self.resize(),
             Step::GetImage {
                 container,
                 image,
                 policy,
-            } => {
-                self.seen
-                    .images
-                    .insert(container.clone(), ImageState::Pulling);
-                let whole = self.container(&container).unwrap_or_default();
-                self.spawn(move |executors, pod| async move {
-                    let pull = async {
-                        let images = &executors.images;
-                        images.ensure(&pod, &container, &image, policy).await?;
-                        executors.volumes.pull_images(images, &pod, &whole).await
-                    };
-                    let result = unwind::outcome(pull).await.unwrap_or_else(|| {
-                        Err(NoImage {
-                            image: image.clone(),
-                            reason: "ErrImagePull",
-                            message: unwind::PANICKED.to_owned(),
-                        })
-                    });
-                    StepResult::Image(container, image, result)
-                });
-            }
+            } => self.get_image(container, image, policy),
             Step::Start {
                 container,
                 restart,
@@ -73,30 +29,7 @@ impl Actor {
             } => self.start(&container, restart, streak),
             Step::PostStart { container, id } => self.post_start(container, id),
             Step::Stop(stop) => self.stop(stop),
-            Step::Remove { container, id } => {
-                let attempts = self.seen.attempts.get_mut(&container);
-                let removed =
-                    attempts.and_then(|all| all.extract_if(.., |attempt| attempt.id == id).next());
-                self.seen.probes.remove(&id);
-                self.seen.condemned.remove(&id);
-                self.seen.hooks_begun.remove(&id);
-                let checkpoint = self.checkpoint(&container, &id);
-                self.seen.resize.containers.remove(&id);
-                self.spawn(move |executors, pod| async move {
-                    let runtime = executors.containers.runtime();
-                    if let Err(error) = unwind::catch(runtime.remove(&id)).await {
-                        tracing::warn!(container = id, %error, "old container not removed");
-                    }
-                    if let Some(old) = removed {
-                        unwind::outcome(spawn_blocking(move || {
-                            checkpoint.remove();
-                            executors.logs.remove_attempt(&pod, &container, old.restart);
-                        }))
-                        .await;
-                    }
-                    StepResult::Finished
-                });
-            }
+            Step::Remove { container, id } => self.remove_attempt(container, id),
             Step::BackingOff { container, message } => {
                 if self.reported_backoffs.insert(container.clone()) {
                     self.node.events.container(
@@ -119,5 +52,81 @@ impl Actor {
             }
             Step::Again(_) => {}
         }
+    }
+
+    fn create_sandbox(&mut self) {
+        self.seen.sandbox = Stage::Making;
+        let is_new = self.seen.is_sandbox_unused();
+        let directory = self.node.paths.directory(&self.pod);
+        self.spawn(move |executors, pod| async move {
+            if is_new {
+                spawn_blocking(move || sandbox_files::discard(&directory)).await;
+            }
+            let result = unwind::catch(executors.sandboxes.create(&executors.network, &pod)).await;
+            metrics::count(&METRICS.started_pods, &[]);
+            if result.is_err() {
+                metrics::count(&METRICS.started_pods_errors, &[]);
+            }
+            StepResult::Sandbox(result)
+        });
+    }
+
+    fn set_up_volumes(&mut self) {
+        self.seen.volumes = Stage::Making;
+        self.spawn(move |executors, pod| async move {
+            let began = std::time::Instant::now();
+            let result = unwind::catch(executors.volumes.set_up(&pod)).await;
+            METRICS.mounted(&pod, began, result.is_ok());
+            StepResult::Volumes(result)
+        });
+    }
+
+    /// Ensures that the container's image and the images of its volumes are on the node.
+    fn get_image(&mut self, container: String, image: String, policy: PullPolicy) {
+        self.seen
+            .images
+            .insert(container.clone(), ImageState::Pulling);
+        let whole = self.container(&container).unwrap_or_default();
+        self.spawn(move |executors, pod| async move {
+            let pull = async {
+                let images = &executors.images;
+                images.ensure(&pod, &container, &image, policy).await?;
+                executors.volumes.pull_images(images, &pod, &whole).await
+            };
+            let result = unwind::outcome(pull).await.unwrap_or_else(|| {
+                Err(NoImage {
+                    image: image.clone(),
+                    reason: "ErrImagePull",
+                    message: unwind::PANICKED.to_owned(),
+                })
+            });
+            StepResult::Image(container, image, result)
+        });
+    }
+
+    /// Forgets the container's attempt `id`, and removes it from the runtime with its checkpoint and logs.
+    fn remove_attempt(&mut self, container: String, id: String) {
+        let attempts = self.seen.attempts.get_mut(&container);
+        let removed =
+            attempts.and_then(|all| all.extract_if(.., |attempt| attempt.id == id).next());
+        self.seen.probes.remove(&id);
+        self.seen.condemned.remove(&id);
+        self.seen.hooks_begun.remove(&id);
+        let checkpoint = self.checkpoint(&container, &id);
+        self.seen.resize.containers.remove(&id);
+        self.spawn(move |executors, pod| async move {
+            let runtime = executors.containers.runtime();
+            if let Err(error) = unwind::catch(runtime.remove(&id)).await {
+                tracing::warn!(container = id, %error, "old container not removed");
+            }
+            if let Some(old) = removed {
+                unwind::outcome(spawn_blocking(move || {
+                    checkpoint.remove();
+                    executors.logs.remove_attempt(&pod, &container, old.restart);
+                }))
+                .await;
+            }
+            StepResult::Finished
+        });
     }
 }

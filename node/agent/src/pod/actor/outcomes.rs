@@ -8,15 +8,18 @@ use caravel_node_state::metrics::{self, METRICS};
 use caravel_node_state::pods::is_static;
 use caravel_runtime::{ContainerState, Exit};
 use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{Pod, PodStatus};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::{Actor, REFRESH, StepResult, is_not_found};
 use crate::container::label::pod_format;
+use crate::container::spec::SpecError;
 use crate::pod::checkpoint::{Checkpoint, Stopping};
 use crate::pod::observed::{Attempt, ImageState, ProbeType, Probes, Stage, StartFailure};
 use crate::pod::steps::container_spec::{Start, TargetNotRunning};
-use crate::pod::steps::sandbox::SandboxError;
+use crate::pod::steps::image::NoImage;
+use crate::pod::steps::sandbox::{CreatedSandbox, SandboxError};
 use crate::pod::steps::start::{Running, StartError};
 use crate::pod::steps::stop::{self, signal_number};
 use crate::pod::steps::storage::LostMount;
@@ -164,42 +167,8 @@ impl Actor {
         let wait = SETUP_BACKOFF.delay(self.setup_failures + 1);
         let later = now.saturating_add(wait).unwrap_or(now);
         match done {
-            StepResult::Sandbox(Ok(created)) => {
-                self.seen.sandbox = Stage::Ready(());
-                (self.seen.ip, self.seen.second_ip) = (created.ip, created.second_ip);
-                self.seen.resize.pod = Some(created.resources);
-                self.seen.resize.pod_level = self
-                    .pod
-                    .spec
-                    .as_ref()
-                    .and_then(|spec| spec.resources.clone());
-                self.netns = created.netns;
-                self.executors.network.sync_rules();
-            }
-            StepResult::Sandbox(Err(error)) => {
-                let message = error.to_string();
-                self.setup_failures += 1;
-                self.awaits_network =
-                    matches!(error, StepError::Failed(SandboxError::NetworkNotReady(_)));
-                let (reason, prefix) = match error {
-                    StepError::Failed(SandboxError::NetworkNotReady(_)) => ("NetworkNotReady", ""),
-                    StepError::Failed(SandboxError::Dra(_)) => (
-                        "FailedPrepareDynamicResources",
-                        "Failed to prepare dynamic resources: ",
-                    ),
-                    _ => ("FailedCreatePodSandBox", "Failed to create pod sandbox: "),
-                };
-                self.node.events.pod(
-                    &self.pod,
-                    Kind::Warning,
-                    reason,
-                    format!("{prefix}{message}"),
-                );
-                self.seen.sandbox = Stage::Failed {
-                    message,
-                    again: later,
-                };
-            }
+            StepResult::Sandbox(Ok(created)) => self.sandbox_created(created),
+            StepResult::Sandbox(Err(error)) => self.sandbox_failed(error, later),
             StepResult::Volumes(Ok(paths)) => {
                 self.setup_failures = 0;
                 self.volumes = paths;
@@ -231,25 +200,7 @@ impl Actor {
                 self.image_failures.remove(&container);
                 self.seen.images.insert(container, ImageState::Present);
             }
-            StepResult::Image(container, _, Err(error)) => {
-                let failures = self.image_failures.entry(container.clone()).or_default();
-                *failures += 1;
-                let again = now
-                    .saturating_add(SignedDuration::from_secs(backoff::after_failures(
-                        *failures,
-                    )))
-                    .unwrap_or(now);
-                self.seen.images.insert(
-                    container,
-                    ImageState::Failed {
-                        image: error.image,
-                        reason: error.reason,
-                        message: error.message,
-                        failures: *failures,
-                        again,
-                    },
-                );
-            }
+            StepResult::Image(container, _, Err(error)) => self.image_failed(container, error, now),
             StepResult::Started(start, result) => self.started(*start, result, now),
             StepResult::Hooked(name, id, result) => self.hooked(&name, &id, result),
             StepResult::Stopped(id, result) => {
@@ -262,20 +213,7 @@ impl Actor {
             }
             StepResult::CleanedUp => self.seen.cleaned = true,
             StepResult::Deleted => self.seen.gone = true,
-            StepResult::Wrote(status, result) => {
-                self.writing = false;
-                match result {
-                    Ok(response) => {
-                        self.seen.written_phase.clone_from(&status.phase);
-                        self.reported.finish_write(*status, *response);
-                    }
-                    // The pod was deleted or replaced, as the watch will report too. A static pod runs on without its mirror.
-                    Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
-                    Err(error) => {
-                        tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
-                    }
-                }
-            }
+            StepResult::Wrote(status, result) => self.wrote_status(*status, result),
             StepResult::Refreshed(failures) => {
                 self.refreshing = false;
                 self.refresh_at = (!failures.is_empty()).then(|| Instant::now() + REFRESH);
@@ -295,6 +233,83 @@ impl Actor {
             }
             StepResult::Resized(change, result) => self.resized(*change, result, now),
             StepResult::Finished => {}
+        }
+    }
+
+    fn sandbox_created(&mut self, created: CreatedSandbox) {
+        self.seen.sandbox = Stage::Ready(());
+        (self.seen.ip, self.seen.second_ip) = (created.ip, created.second_ip);
+        self.seen.resize.pod = Some(created.resources);
+        self.seen.resize.pod_level = self
+            .pod
+            .spec
+            .as_ref()
+            .and_then(|spec| spec.resources.clone());
+        self.netns = created.netns;
+        self.executors.network.sync_rules();
+    }
+
+    /// Records why the sandbox was not created. The step is retried at `later`.
+    fn sandbox_failed(&mut self, error: StepError<SandboxError>, later: Timestamp) {
+        let message = error.to_string();
+        self.setup_failures += 1;
+        self.awaits_network = matches!(error, StepError::Failed(SandboxError::NetworkNotReady(_)));
+        let (reason, prefix) = match error {
+            StepError::Failed(SandboxError::NetworkNotReady(_)) => ("NetworkNotReady", ""),
+            StepError::Failed(SandboxError::Dra(_)) => (
+                "FailedPrepareDynamicResources",
+                "Failed to prepare dynamic resources: ",
+            ),
+            _ => ("FailedCreatePodSandBox", "Failed to create pod sandbox: "),
+        };
+        self.node.events.pod(
+            &self.pod,
+            Kind::Warning,
+            reason,
+            format!("{prefix}{message}"),
+        );
+        self.seen.sandbox = Stage::Failed {
+            message,
+            again: later,
+        };
+    }
+
+    fn image_failed(&mut self, container: String, error: NoImage, now: Timestamp) {
+        let failures = self.image_failures.entry(container.clone()).or_default();
+        *failures += 1;
+        let again = now
+            .saturating_add(SignedDuration::from_secs(backoff::after_failures(
+                *failures,
+            )))
+            .unwrap_or(now);
+        self.seen.images.insert(
+            container,
+            ImageState::Failed {
+                image: error.image,
+                reason: error.reason,
+                message: error.message,
+                failures: *failures,
+                again,
+            },
+        );
+    }
+
+    fn wrote_status(
+        &mut self,
+        status: PodStatus,
+        result: Result<Box<Pod>, StepError<kube::Error>>,
+    ) {
+        self.writing = false;
+        match result {
+            Ok(response) => {
+                self.seen.written_phase.clone_from(&status.phase);
+                self.reported.finish_write(status, *response);
+            }
+            // The pod was deleted or replaced, as the watch will report too. A static pod runs on without its mirror.
+            Err(error) if is_not_found(&error) => self.seen.gone |= !is_static(self.uid()),
+            Err(error) => {
+                tracing::warn!(pod = %pod_format(&self.pod), %error, "status not written")
+            }
         }
     }
 
@@ -349,33 +364,7 @@ impl Actor {
             }
             Err(StartError::Spec(error)) => {
                 metrics::count(&METRICS.started_containers_errors, &[kind, error.reason]);
-                self.node.events.container(
-                    &self.pod,
-                    &name,
-                    Kind::Warning,
-                    "Failed",
-                    format!("Error: {}", error.message),
-                );
-                let failures = self
-                    .seen
-                    .failures
-                    .get(&name)
-                    .map_or(0, |failure| failure.failures)
-                    + 1;
-                let again = now
-                    .saturating_add(SignedDuration::from_secs(
-                        backoff::after_failures(failures).min(30),
-                    ))
-                    .unwrap_or(now);
-                self.seen.failures.insert(
-                    name,
-                    StartFailure {
-                        reason: error.reason,
-                        message: error.message,
-                        failures,
-                        again,
-                    },
-                );
+                self.spec_failed(name, error, now);
             }
             Err(StartError::Run {
                 message,
@@ -402,6 +391,37 @@ impl Actor {
                 self.seen.attempts.entry(name).or_default().push(attempt);
             }
         }
+    }
+
+    /// Records that the spec of the container `name` could not be built, and when to try again.
+    fn spec_failed(&mut self, name: String, error: SpecError, now: Timestamp) {
+        self.node.events.container(
+            &self.pod,
+            &name,
+            Kind::Warning,
+            "Failed",
+            format!("Error: {}", error.message),
+        );
+        let failures = self
+            .seen
+            .failures
+            .get(&name)
+            .map_or(0, |failure| failure.failures)
+            + 1;
+        let again = now
+            .saturating_add(SignedDuration::from_secs(
+                backoff::after_failures(failures).min(30),
+            ))
+            .unwrap_or(now);
+        self.seen.failures.insert(
+            name,
+            StartFailure {
+                reason: error.reason,
+                message: error.message,
+                failures,
+                again,
+            },
+        );
     }
 
     /// Rewrites the volumes if a ConfigMap, a Secret or the pod's downward API values have changed, or if a token is due for renewal.

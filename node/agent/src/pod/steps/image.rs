@@ -28,6 +28,32 @@ pub(crate) struct NoImage {
     pub message: String,
 }
 
+/// Records the events about one container's image.
+struct ImageEvents<'a> {
+    events: &'a Events,
+    pod: &'a Pod,
+    container: &'a str,
+    image: &'a str,
+}
+
+impl ImageEvents<'_> {
+    fn record(&self, kind: Kind, reason: &str, message: String) {
+        self.events
+            .container(self.pod, self.container, kind, reason, message);
+    }
+
+    /// Records the two warnings of a failure, and returns the error.
+    fn fail(&self, event_reason: &str, reason: &'static str, message: String) -> NoImage {
+        self.record(Kind::Warning, event_reason, message.clone());
+        self.record(Kind::Warning, "Failed", format!("Error: {reason}"));
+        NoImage {
+            image: self.image.to_owned(),
+            reason,
+            message,
+        }
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct ImagePuller {
     images: Arc<dyn Images>,
@@ -88,20 +114,14 @@ impl ImagePuller {
         image: &str,
         policy: PullPolicy,
     ) -> Result<(), NoImage> {
-        let event = |kind, reason: &str, message: String| {
-            self.events.container(pod, container, kind, reason, message)
-        };
-        let fail = |event_reason, reason: &'static str, message: String| {
-            event(Kind::Warning, event_reason, message.clone());
-            event(Kind::Warning, "Failed", format!("Error: {reason}"));
-            NoImage {
-                image: image.to_owned(),
-                reason,
-                message,
-            }
+        let events = ImageEvents {
+            events: &self.events,
+            pod,
+            container,
+            image,
         };
         let uninspected = |error| {
-            fail(
+            events.fail(
                 "InspectFailed",
                 "ImageInspectError",
                 format!("Failed to inspect image \"{image}\": {error}"),
@@ -109,7 +129,7 @@ impl ImagePuller {
         };
         let present = |found: Image| {
             self.verified.insert(pod, image, &found);
-            event(
+            events.record(
                 Kind::Normal,
                 "Pulled",
                 format!(
@@ -119,7 +139,7 @@ impl ImagePuller {
             Ok(())
         };
         let name = Reference::parse(image).map_err(|error| {
-            fail(
+            events.fail(
                 "InspectFailed",
                 "InvalidImageName",
                 format!("Failed to apply default image tag \"{image}\": {error}"),
@@ -163,10 +183,20 @@ impl ImagePuller {
         if matches!(policy, PullPolicy::Never) {
             let message =
                 format!("Container image \"{image}\" is not present with pull policy of Never");
-            return Err(fail("ErrImageNeverPull", "ErrImageNeverPull", message));
+            return Err(events.fail("ErrImageNeverPull", "ErrImageNeverPull", message));
         }
+        self.pull(&events, &credentials, policy).await
+    }
 
-        event(
+    /// Pulls the image that `events` is about, and lets its pod use it.
+    async fn pull(
+        &self,
+        events: &ImageEvents<'_>,
+        credentials: &[Credential],
+        policy: PullPolicy,
+    ) -> Result<(), NoImage> {
+        let (pod, container, image) = (events.pod, events.container, events.image);
+        events.record(
             Kind::Normal,
             "Pulling",
             format!("Pulling image \"{image}\""),
@@ -177,13 +207,13 @@ impl ImagePuller {
             .pull_for(
                 pod.metadata.namespace(),
                 image,
-                &credentials,
+                credentials,
                 self.peer_use(pod, container, image, policy),
             )
             .await
             .map_err(|error| NoImage {
                 message: error.message.clone(),
-                ..fail(
+                ..events.fail(
                     "Failed",
                     error.reason.as_str(),
                     format!("Failed to pull image \"{image}\": {error}"),
@@ -194,7 +224,7 @@ impl ImagePuller {
         let size = pulled.image.size;
         let origins = self.enabled_peers().map(|_| origins(&pulled));
         let origins = origins.unwrap_or_default();
-        event(
+        events.record(
             Kind::Normal,
             "Pulled",
             format!(

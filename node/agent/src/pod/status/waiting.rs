@@ -1,0 +1,101 @@
+//! Computes the state of a container that is waiting, with the kubelet's reasons and messages.
+
+use jiff::{SignedDuration, Timestamp};
+use k8s_openapi::api::core::v1::{
+    Container, ContainerState as ApiState, ContainerStateWaiting, Pod,
+};
+
+use super::SHOW_PULL_ERROR;
+use crate::container::label::pod_format;
+use crate::pod::observed::{Attempt, ImageState, Observed, Stage};
+use crate::pod::{backoff, restart_all};
+
+pub(super) fn waiting(
+    pod: &Pod,
+    spec: &Container,
+    seen: &Observed,
+    last: Option<&Attempt>,
+    now: Timestamp,
+) -> ApiState {
+    let (reason, message) = why_waiting(pod, spec, seen, last, now);
+    ApiState {
+        waiting: Some(ContainerStateWaiting {
+            reason: Some(reason),
+            message,
+        }),
+        ..ApiState::default()
+    }
+}
+
+/// The reason and the message of a waiting container. `last` is the attempt that it would restart after.
+fn why_waiting(
+    pod: &Pod,
+    spec: &Container,
+    seen: &Observed,
+    last: Option<&Attempt>,
+    now: Timestamp,
+) -> (String, Option<String>) {
+    if let Some(next) = last.and_then(|last| backoff::after(spec, last))
+        && next.waits(now)
+    {
+        let delay = backoff::shown(next.delay);
+        return (
+            "CrashLoopBackOff".into(),
+            Some(format!(
+                "back-off {delay} restarting failed container={} pod={}",
+                spec.name,
+                pod_format(pod)
+            )),
+        );
+    }
+    if let Some(problem) = &seen.lease_problem {
+        return ("WaitingForLease".into(), Some(problem.clone()));
+    }
+    if let Some(failure) = seen.failures.get(&spec.name) {
+        return (failure.reason.into(), Some(failure.message.clone()));
+    }
+    if let Some(ImageState::Failed {
+        image,
+        reason,
+        message,
+        failures,
+        again,
+    }) = seen.images.get(&spec.name)
+    {
+        let failed = again
+            .saturating_sub(SignedDuration::from_secs(backoff::after_failures(
+                *failures,
+            )))
+            .unwrap_or(*again);
+        if *reason == "ErrImagePull" && now.duration_since(failed) >= SHOW_PULL_ERROR {
+            return (
+                "ImagePullBackOff".into(),
+                Some(format!(
+                    "Back-off pulling image \"{image}\": ErrImagePull: {message}"
+                )),
+            );
+        }
+        return ((*reason).into(), Some(message.clone()));
+    }
+    if last.is_some_and(|attempt| attempt.superseded) {
+        return (restart_all::REASON.into(), None);
+    }
+    let has_init = pod.spec.as_ref().is_some_and(|pod_spec| {
+        pod_spec
+            .init_containers
+            .as_ref()
+            .is_some_and(|init| !init.is_empty())
+    });
+    (
+        if has_init {
+            "PodInitializing"
+        } else {
+            "ContainerCreating"
+        }
+        .into(),
+        match &seen.sandbox {
+            Stage::Failed { message, .. } => Some(message.clone()),
+            _ => None,
+        },
+    )
+}
