@@ -8,6 +8,7 @@ use std::time::Duration;
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Version, header};
 use http_body::Body as _;
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::access::Granted;
@@ -17,7 +18,7 @@ use super::guards::Admission;
 use super::upgrade::Upgrade;
 use crate::backlog::Backlog;
 use crate::balancer::Pods;
-use crate::body::{self, Body, Cut, Limits};
+use crate::body::{self, Body, Cut, Limits, Progress};
 use crate::destination::Destination;
 use crate::page::{NAMESPACE_IS_FULL, Page, TIMED_OUT};
 use crate::pool::{Failure, Target};
@@ -105,28 +106,12 @@ impl Call<'_> {
             is_anonymous: false,
             timeout: route.timeout,
         };
-        let mut sent = pin!({
+        let sent = pin!({
             let mut request = self.prepare(head, body, upgrade.as_ref())?;
             exchange.informational.collect(&mut request, &progress);
             connection.worker.pool.send(&target, request)
         });
-        // The deadline moves with each frame, so that a long upload does not count as a silent
-        // backend.
-        let deadline = || progress.lock().last_frame + route.timeout;
-        let mut response = loop {
-            match timeout_at(deadline(), &mut sent).await {
-                Ok(Ok(response)) => break response,
-                Ok(Err(failure)) => {
-                    return Err(progress
-                        .lock()
-                        .cut
-                        .map_or_else(|| self.failed(&failure), Page::from));
-                }
-                Err(_) if Instant::now() < deadline() => {}
-                Err(_) if progress.lock().awaits_sender => return Err(Cut::Stalled.into()),
-                Err(_) => return Err(TIMED_OUT),
-            }
-        };
+        let mut response = self.await_response(sent, &progress).await?;
 
         progress.lock().note_response();
         let (pod, backend) = (response.body().pod, response.body().account.clone());
@@ -155,6 +140,31 @@ impl Call<'_> {
         }
         let backlog = Backlog::new(&admission.account, &backend, version);
         Ok(response.map(|body| body::limited(body, limits(u64::MAX, backlog), held)))
+    }
+
+    /// Waits for the head of the backend's response, within the route's timeout.
+    async fn await_response<T>(
+        &self,
+        mut sent: impl Future<Output = Result<T, Failure>> + Unpin,
+        progress: &Mutex<Progress>,
+    ) -> Result<T, Page> {
+        // The deadline moves with each frame, so that a long upload does not count as a silent
+        // backend.
+        let deadline = || progress.lock().last_frame + self.exchange.route.timeout;
+        loop {
+            match timeout_at(deadline(), &mut sent).await {
+                Ok(Ok(response)) => return Ok(response),
+                Ok(Err(failure)) => {
+                    return Err(progress
+                        .lock()
+                        .cut
+                        .map_or_else(|| self.failed(&failure), Page::from));
+                }
+                Err(_) if Instant::now() < deadline() => {}
+                Err(_) if progress.lock().awaits_sender => return Err(Cut::Stalled.into()),
+                Err(_) => return Err(TIMED_OUT),
+            }
+        }
     }
 
     /// Resolves an ExternalName, or waits until a Service that was scaled to zero has a pod.
