@@ -39,7 +39,6 @@ pub fn is_default_device(path: &Path) -> bool {
 
 pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
     let taken = |target: &str| target != "/dev" && is_covered(context.spec, Path::new(target));
-    let privileged = context.spec.security.privileged;
     let mut list = Vec::new();
     let mut add =
         |target: &str, typ: &str, source: &str, options: &[&str]| -> Result<(), OciSpecError> {
@@ -54,6 +53,30 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
             }
             Ok(())
         };
+    add_system_mounts(context, &mut add)?;
+    add_cgroups(context, &mut add)?;
+    for bind in context
+        .spec
+        .mounts
+        .iter()
+        .filter(|bind| context.sandbox.spec.runtime.is_some() || !is_late(context.spec, bind))
+    {
+        list.push(mount(
+            &bind.target.to_string_lossy(),
+            "bind",
+            &bind.source.to_string_lossy(),
+            options(bind),
+        )?);
+    }
+    Ok(list)
+}
+
+/// Adds a mount, given its target, its type, its source and its options.
+type AddMount<'a> = dyn FnMut(&str, &str, &str, &[&str]) -> Result<(), OciSpecError> + 'a;
+
+/// Adds the kernel's file systems and the pod's `/dev/shm`.
+fn add_system_mounts(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciSpecError> {
+    let privileged = context.spec.security.privileged;
     add("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"])?;
     add(
         "/dev",
@@ -100,7 +123,11 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
         "bind",
         &shm.to_string_lossy(),
         &["rbind", "rprivate", "nosuid", "noexec", "nodev"],
-    )?;
+    )
+}
+
+fn add_cgroups(context: &Context<'_>, add: &mut AddMount<'_>) -> Result<(), OciSpecError> {
+    let privileged = context.spec.security.privileged;
     match &context.machine.hierarchy {
         // In the host's cgroup namespace, a new mount would reset the host's options, such as nsdelegate.
         Hierarchy::V2 { root } if privileged && context.sandbox.users.is_none() => {
@@ -145,20 +172,7 @@ pub fn build(context: &Context<'_>) -> Result<Vec<Mount>, OciSpecError> {
             }
         }
     }
-    for bind in context
-        .spec
-        .mounts
-        .iter()
-        .filter(|bind| context.sandbox.spec.runtime.is_some() || !is_late(context.spec, bind))
-    {
-        list.push(mount(
-            &bind.target.to_string_lossy(),
-            "bind",
-            &bind.source.to_string_lossy(),
-            options(bind),
-        )?);
-    }
-    Ok(list)
+    Ok(())
 }
 
 /// The paths to make read-only once everything below them is mounted.

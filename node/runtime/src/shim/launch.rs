@@ -81,21 +81,7 @@ pub fn launch(
     group: &str,
 ) -> Result<Launched, Failure> {
     confinement::leave_daemon_session();
-    for mount in &spec.mounts {
-        if mount.propagation != Propagation::Private {
-            crate::host::propagation::share(&mount.source).map_err(|error| {
-                Failure::Create(format!(
-                    "path {:?} is not on a shared mount: {error}",
-                    mount.source
-                ))
-            })?;
-        }
-    }
-    // Hiding mounts needs a new mount namespace, from which `Bidirectional` mounts would not propagate to the node.
-    if (spec.mounts.iter()).all(|mount| mount.propagation != Propagation::Bidirectional) {
-        crate::host::mount_table::hide_undecodable()
-            .map_err(|error| format!("mount table: {error}"))?;
-    }
+    prepare_mount_namespace(&spec.mounts)?;
     let mapper = sandbox.users.as_ref().map(Mapper::enter).transpose();
     let mapper = mapper.map_err(|error| format!("user namespace: {error}"))?;
     let rootfs = dir.join(ROOTFS);
@@ -156,20 +142,7 @@ pub fn launch(
     }
     // Identify the process before it starts, when it cannot have been reaped yet.
     let process = Process::of(pid).ok_or("the container's process exited before it was started")?;
-    if let Err(error) = Hierarchy::detect().confine_memory(group, spec.resources.memory_limit) {
-        // The shim's standard error is shim.log. A full disk must not fail the start either.
-        _ = writeln!(io::stderr(), "warning: failed to limit swap: {error}");
-    }
-    let hugepages = spec.resources.hugepages.clone();
-    Hierarchy::detect()
-        .limit(
-            group,
-            &Resources {
-                hugepages,
-                ..Resources::default()
-            },
-        )
-        .map_err(|error| format!("failed to limit huge pages: {error}"))?;
+    limit_memory(group, &spec.resources)?;
     // The process is in the pod's cgroup by now, so an enforcer kills it if the deadline passes after this check.
     if let Some(run_dir) = dir.ancestors().nth(2)
         && !spec.is_trial
@@ -193,6 +166,48 @@ pub fn launch(
         save(&oci)?;
     }
     Ok(Launched { process, streams })
+}
+
+/// Shares the sources of the mounts that propagate, and hides the node's undecodable mounts.
+fn prepare_mount_namespace(mounts: &[Mount]) -> Result<(), Failure> {
+    for mount in mounts {
+        if mount.propagation != Propagation::Private {
+            crate::host::propagation::share(&mount.source).map_err(|error| {
+                Failure::Create(format!(
+                    "path {:?} is not on a shared mount: {error}",
+                    mount.source
+                ))
+            })?;
+        }
+    }
+    // Hiding mounts needs a new mount namespace, from which `Bidirectional` mounts would not propagate to the node.
+    if mounts
+        .iter()
+        .all(|mount| mount.propagation != Propagation::Bidirectional)
+    {
+        crate::host::mount_table::hide_undecodable()
+            .map_err(|error| format!("mount table: {error}"))?;
+    }
+    Ok(())
+}
+
+/// Limits the swap and the huge pages of the container's cgroup.
+fn limit_memory(group: &str, resources: &Resources) -> Result<(), Failure> {
+    if let Err(error) = Hierarchy::detect().confine_memory(group, resources.memory_limit) {
+        // The shim's standard error is shim.log. A full disk must not fail the start either.
+        _ = writeln!(io::stderr(), "warning: failed to limit swap: {error}");
+    }
+    let hugepages = resources.hugepages.clone();
+    Hierarchy::detect()
+        .limit(
+            group,
+            &Resources {
+                hugepages,
+                ..Resources::default()
+            },
+        )
+        .map_err(|error| format!("failed to limit huge pages: {error}"))?;
+    Ok(())
 }
 
 /// A container that was created but not started, by libcontainer (`Here`) or by an external runtime (`By`).

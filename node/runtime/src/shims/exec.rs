@@ -3,6 +3,7 @@
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::path::Path;
 use std::process::Stdio;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -78,30 +79,7 @@ impl Shims {
         )
         .map_err(broken)?;
 
-        let (ours, theirs) = socketpair(
-            AddressFamily::Unix,
-            SockType::SeqPacket,
-            None,
-            SockFlag::SOCK_CLOEXEC,
-        )
-        .map_err(|errno| broken(errno.into()))?;
-        let child = program::command(&self.config.program)
-            .args([OsStr::new("exec-helper"), dir.as_os_str(), file.as_os_str()])
-            .arg(match (spec.tty, spec.kill_children) {
-                (true, _) => "tty",
-                (false, true) => "probe",
-                (false, false) => "streams",
-            })
-            .stdin(Stdio::from(theirs))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .current_dir("/")
-            .spawn()
-            .map_err(broken)?;
-
-        let pipe = || pipe2(OFlag::O_CLOEXEC).map_err(|errno| broken(errno.into()));
-        let mut letters = Vec::new();
-        let mut given: Vec<OwnedFd> = Vec::new();
+        let (ours, child) = self.spawn_helper(&dir, &file, &spec).map_err(broken)?;
         let mut session = Session {
             kill: None,
             stdin: None,
@@ -110,37 +88,7 @@ impl Shims {
             resize: None,
             exit: Box::pin(std::future::pending()),
         };
-        if !spec.tty {
-            if spec.stdin {
-                let (read, write) = pipe()?;
-                session.stdin = Some(Box::new(
-                    pipe::Sender::from_owned_fd(nonblocking(write).map_err(broken)?)
-                        .map_err(broken)?,
-                ));
-                letters.push(b'i');
-                given.push(read);
-            }
-            for (wanted, letter) in [(spec.stdout, b'o'), (spec.stderr, b'e')] {
-                if wanted {
-                    let (read, write) = pipe()?;
-                    let read = pipe::Receiver::from_owned_fd(nonblocking(read).map_err(broken)?)
-                        .map_err(broken)?;
-                    if letter == b'o' {
-                        session.stdout = Some(Box::new(read));
-                    } else {
-                        session.stderr = Some(Box::new(read));
-                    }
-                    letters.push(letter);
-                    given.push(write);
-                }
-            }
-        }
-        if letters.is_empty() {
-            letters.push(b'-');
-        }
-        let raw: Vec<i32> = given.iter().map(|fd| fd.as_raw_fd()).collect();
-        fds::send(&ours, &letters, &raw).map_err(broken)?;
-        drop(given);
+        send_streams(&ours, &spec, &mut session).map_err(broken)?;
         fds::set_nonblocking(&ours).map_err(broken)?;
         if spec.kill_children {
             let control = ours.try_clone().map_err(broken)?;
@@ -160,20 +108,7 @@ impl Shims {
         match first.map_err(broken)? {
             (Message::Started, terminal) => {
                 if let Some(terminal) = terminal {
-                    let copy = || terminal.as_fd().try_clone_to_owned();
-                    session.stdout = Some(Box::new(
-                        Terminal::new(copy().map_err(broken)?)
-                            .map_err(broken)?
-                            .until(exited),
-                    ));
-                    if spec.stdin {
-                        session.stdin = Some(Box::new(
-                            Terminal::new(copy().map_err(broken)?).map_err(broken)?,
-                        ));
-                    }
-                    let (resize, sizes) = mpsc::channel(4);
-                    background::resize(terminal, sizes);
-                    session.resize = Some(resize);
+                    attach_terminal(&mut session, terminal, spec.stdin, exited).map_err(broken)?;
                 }
             }
             (Message::Failed(message), _) => {
@@ -206,6 +141,86 @@ impl Shims {
         });
         Ok(session)
     }
+
+    /// Starts the helper for the container in `dir` and the OCI process in `file`. Returns the socket to the helper, and its process.
+    fn spawn_helper(
+        &self,
+        dir: &Path,
+        file: &Path,
+        spec: &ExecSpec,
+    ) -> io::Result<(OwnedFd, Child)> {
+        let (ours, theirs) = socketpair(
+            AddressFamily::Unix,
+            SockType::SeqPacket,
+            None,
+            SockFlag::SOCK_CLOEXEC,
+        )?;
+        let child = program::command(&self.config.program)
+            .args([OsStr::new("exec-helper"), dir.as_os_str(), file.as_os_str()])
+            .arg(match (spec.tty, spec.kill_children) {
+                (true, _) => "tty",
+                (false, true) => "probe",
+                (false, false) => "streams",
+            })
+            .stdin(Stdio::from(theirs))
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .current_dir("/")
+            .spawn()?;
+        Ok((ours, child))
+    }
+}
+
+/// Creates a pipe for each requested stream. One end goes into `session`, and the other is sent to the helper, with a letter that names it.
+fn send_streams(control: &OwnedFd, spec: &ExecSpec, session: &mut Session) -> io::Result<()> {
+    let pipe = || pipe2(OFlag::O_CLOEXEC);
+    let mut letters = Vec::new();
+    let mut given: Vec<OwnedFd> = Vec::new();
+    if !spec.tty {
+        if spec.stdin {
+            let (read, write) = pipe()?;
+            session.stdin = Some(Box::new(pipe::Sender::from_owned_fd(nonblocking(write)?)?));
+            letters.push(b'i');
+            given.push(read);
+        }
+        for (wanted, letter) in [(spec.stdout, b'o'), (spec.stderr, b'e')] {
+            if wanted {
+                let (read, write) = pipe()?;
+                let read = pipe::Receiver::from_owned_fd(nonblocking(read)?)?;
+                if letter == b'o' {
+                    session.stdout = Some(Box::new(read));
+                } else {
+                    session.stderr = Some(Box::new(read));
+                }
+                letters.push(letter);
+                given.push(write);
+            }
+        }
+    }
+    if letters.is_empty() {
+        letters.push(b'-');
+    }
+    let raw: Vec<i32> = given.iter().map(|fd| fd.as_raw_fd()).collect();
+    fds::send(control, &letters, &raw)?;
+    Ok(())
+}
+
+/// Connects `session` to the command's terminal. `exited` tells the reader that the command has exited.
+fn attach_terminal(
+    session: &mut Session,
+    terminal: OwnedFd,
+    has_stdin: bool,
+    exited: oneshot::Receiver<()>,
+) -> io::Result<()> {
+    let copy = || terminal.as_fd().try_clone_to_owned();
+    session.stdout = Some(Box::new(Terminal::new(copy()?)?.until(exited)));
+    if has_stdin {
+        session.stdin = Some(Box::new(Terminal::new(copy()?)?));
+    }
+    let (resize, sizes) = mpsc::channel(4);
+    background::resize(terminal, sizes);
+    session.resize = Some(resize);
+    Ok(())
 }
 
 fn nonblocking(fd: OwnedFd) -> io::Result<OwnedFd> {
