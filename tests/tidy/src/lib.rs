@@ -44,18 +44,11 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
             "open with `//!`: what the file is for and what it must never do".into(),
         ));
     }
-    let is_test = path.starts_with("tests/")
-        || path.contains("/tests/")
-        || path.contains("/examples/")
-        || path.contains("/benches/")
-        || matches!(name, "tests.rs" | "testing.rs")
-        || name.ends_with("_tests.rs")
-        || name == "suite.rs";
     let tests_from = lines
         .iter()
         .position(|l| l.trim() == "#[cfg(test)]")
         .unwrap_or(lines.len());
-    if is_test {
+    if is_test(path, name) {
         return found;
     }
     for (i, line) in lines.iter().enumerate().take(tests_from) {
@@ -63,55 +56,69 @@ pub fn complaints(path: &str, text: &str) -> Vec<(usize, String)> {
         if code.starts_with("//") {
             continue;
         }
-        let mut complain = |what: &str| found.push((i + 1, what.to_owned()));
-        if code.contains(".unwrap()") {
-            complain(
-                "`unwrap()` outside tests: return the error, or `expect(\"why it cannot fail\")`",
-            );
-        }
-        if code.contains("todo!(") || code.contains("unimplemented!(") {
-            complain("answer with a clear error instead, and list the gap in docs/status.md");
-        }
-        // A build script speaks to cargo by printing.
-        if code.contains("println!(") && !path.starts_with("deploy/") && name != "build.rs" {
-            complain("libraries log with `tracing`; only the program prints");
-        }
-        let readers = [
-            "Kubeconfig::read",
-            "Kubeconfig::from_yaml",
-            "Kubeconfig::from_env",
-            "Config::infer",
-            "Config::from_kubeconfig",
-        ];
-        if readers.iter().any(|reader| code.contains(reader)) {
-            complain("this reads YAML with kube's parser: use `caravel_yaml`");
-        }
-        let spawns = [
-            "tokio::spawn(",
-            "host::spawn(",
-            "spawn_thread(",
-            "spawn_detached(",
-            "task::spawn(",
-            "thread::spawn(",
-            "runtime.spawn(",
-            "spawn_on(",
-        ]
-        .iter()
-        .any(|s| code.contains(s));
-        let imports_spawn = code.starts_with("use caravel_host::")
-            && code
-                .split([':', '{', '}', ',', ';', ' '])
-                .any(|word| word == "spawn");
-        if (spawns || imports_spawn)
-            && !matches!(name, "spawn.rs" | "main.rs")
-            && !SPAWNERS.lines().any(|file| file == path)
-        {
-            complain(
-                "tasks are started in `spawn.rs` or a file of `spawners.txt`, where their owner and end can be seen",
-            );
-        }
+        check_line(path, name, code, |what| {
+            found.push((i + 1, what.to_owned()))
+        });
     }
     found
+}
+
+fn is_test(path: &str, name: &str) -> bool {
+    path.starts_with("tests/")
+        || path.contains("/tests/")
+        || path.contains("/examples/")
+        || path.contains("/benches/")
+        || matches!(name, "tests.rs" | "testing.rs")
+        || name.ends_with("_tests.rs")
+        || name == "suite.rs"
+}
+
+/// Checks one line of product code in the file `name` at `path`.
+fn check_line(path: &str, name: &str, code: &str, mut complain: impl FnMut(&str)) {
+    if code.contains(".unwrap()") {
+        complain("`unwrap()` outside tests: return the error, or `expect(\"why it cannot fail\")`");
+    }
+    if code.contains("todo!(") || code.contains("unimplemented!(") {
+        complain("answer with a clear error instead, and list the gap in docs/status.md");
+    }
+    // A build script speaks to cargo by printing.
+    if code.contains("println!(") && !path.starts_with("deploy/") && name != "build.rs" {
+        complain("libraries log with `tracing`; only the program prints");
+    }
+    let readers = [
+        "Kubeconfig::read",
+        "Kubeconfig::from_yaml",
+        "Kubeconfig::from_env",
+        "Config::infer",
+        "Config::from_kubeconfig",
+    ];
+    if readers.iter().any(|reader| code.contains(reader)) {
+        complain("this reads YAML with kube's parser: use `caravel_yaml`");
+    }
+    let spawns = [
+        "tokio::spawn(",
+        "host::spawn(",
+        "spawn_thread(",
+        "spawn_detached(",
+        "task::spawn(",
+        "thread::spawn(",
+        "runtime.spawn(",
+        "spawn_on(",
+    ]
+    .iter()
+    .any(|s| code.contains(s));
+    let imports_spawn = code.starts_with("use caravel_host::")
+        && code
+            .split([':', '{', '}', ',', ';', ' '])
+            .any(|word| word == "spawn");
+    if (spawns || imports_spawn)
+        && !matches!(name, "spawn.rs" | "main.rs")
+        && !SPAWNERS.lines().any(|file| file == path)
+    {
+        complain(
+            "tasks are started in `spawn.rs` or a file of `spawners.txt`, where their owner and end can be seen",
+        );
+    }
 }
 
 #[cfg(test)]
