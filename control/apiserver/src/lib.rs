@@ -57,8 +57,8 @@ pub use aggregation::computed::{
     ApiResource, ComputedApi, ComputedRequest, ComputedResponse, Item,
 };
 pub use aggregation::leader::{Leader, LeaderLocation};
-pub use authentication::jwks::KeySet;
-pub use authentication::jwt::Token as IdToken;
+pub use authentication::jwks::{KeySet, KeySetError};
+pub use authentication::jwt::{InvalidToken, Token as IdToken};
 pub use authentication::revocation;
 pub use authentication::settings::{AuthenticationError, AuthenticationSettings};
 pub use config::{Config, ConfigError};
@@ -68,7 +68,7 @@ pub use endpoints::extra;
 pub use endpoints::ui;
 pub use endpoints::verbs::protobuf_to_json;
 pub use filters::audit::AuditLog;
-pub use filters::audit::policy::AuditPolicy;
+pub use filters::audit::policy::{AuditPolicy, AuditPolicyError};
 pub use internal::Internal;
 pub use offline::OfflineServer;
 pub use outbound::kubelet::{KubeletError, target};

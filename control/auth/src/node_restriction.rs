@@ -37,7 +37,12 @@ const RULES: &[(&str, &str, Rule)] = &[
     ("certificates.k8s.io", "podcertificaterequests", pod_certificate::admit),
 ];
 
-pub fn admit<V: NodeView + RbacView>(change: &Change<'_>, view: &V) -> Result<(), String> {
+/// Why a node may not make a change.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Denied(String);
+
+pub fn admit<V: NodeView + RbacView>(change: &Change<'_>, view: &V) -> Result<(), Denied> {
     let user = change.user;
     let Some(node) = user
         .name
@@ -47,15 +52,15 @@ pub fn admit<V: NodeView + RbacView>(change: &Change<'_>, view: &V) -> Result<()
         return Ok(());
     };
     if node.is_empty() {
-        return Err(format!(
+        return Err(Denied(format!(
             "could not determine node from user {:?}",
             user.name
-        ));
+        )));
     }
     let mut rules = RULES.iter();
     match rules.find(|(group, resource, _)| (*group, *resource) == (change.group, change.resource))
     {
-        Some((.., rule)) => rule(&Request { node, change, view }),
+        Some((.., rule)) => rule(&Request { node, change, view }).map_err(Denied),
         None => Ok(()),
     }
 }

@@ -156,7 +156,7 @@ pub fn visit_rules<V: RbacView + ?Sized>(
 }
 
 /// The rules of the role that a binding in `namespace` names, or an error message if the role is missing.
-pub fn role_rules<V: RbacView + ?Sized>(
+pub(crate) fn role_rules<V: RbacView + ?Sized>(
     role: &RoleRef,
     namespace: &str,
     view: &V,

@@ -41,16 +41,24 @@ enum Key {
 #[derive(Debug)]
 pub struct KeySet(Vec<(String, Key)>);
 
+/// Why a provider's key set is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum KeySetError {
+    #[error("failed to decode keys: {0}")]
+    Decode(#[from] serde_json::Error),
+    #[error("the key set has more than {MAX_KEYS} keys")]
+    TooMany,
+}
+
 impl KeySet {
     /// Skips keys that are malformed, of other types, or for encryption.
-    pub fn parse(json: &[u8]) -> Result<Self, String> {
+    pub fn parse(json: &[u8]) -> Result<Self, KeySetError> {
         #[derive(Deserialize)]
         struct Document<'a> {
             #[serde(borrow)]
             keys: Vec<&'a RawValue>,
         }
-        let document: Document<'_> = serde_json::from_slice(json)
-            .map_err(|error| format!("failed to decode keys: {error}"))?;
+        let document: Document<'_> = serde_json::from_slice(json)?;
         let keys = document.keys.iter().filter_map(|text| {
             // Go reads null as an absent member.
             let mut members: serde_json::Map<_, _> = serde_json::from_str(text.get()).ok()?;
@@ -61,7 +69,7 @@ impl KeySet {
         });
         let keys: Vec<_> = keys.take(MAX_KEYS + 1).collect();
         match keys.len() > MAX_KEYS {
-            true => Err(format!("the key set has more than {MAX_KEYS} keys")),
+            true => Err(KeySetError::TooMany),
             false => Ok(Self(keys)),
         }
     }

@@ -24,6 +24,11 @@ pub(crate) struct Header {
     crit: Option<IgnoredAny>,
 }
 
+/// Why a token's header or registered claims are rejected.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct InvalidToken(String);
+
 pub struct Token<'a> {
     pub(crate) header: Header,
     /// Always a JSON object.
@@ -59,15 +64,20 @@ impl<'a> Token<'a> {
 
     /// Checks everything except the signature. It runs first, so that an invalid token causes no
     /// request to the provider. `now` is in Unix seconds.
-    pub fn check(&self, algorithms: &[&str], audiences: &[String], now: i64) -> Result<(), String> {
+    pub fn check(
+        &self,
+        algorithms: &[&str],
+        audiences: &[String],
+        now: i64,
+    ) -> Result<(), InvalidToken> {
         if !algorithms.contains(&self.header.alg.as_str()) {
-            return Err(format!(
+            return Err(InvalidToken(format!(
                 "id token signed with unsupported algorithm, expected {algorithms:?} got {:?}",
                 abbreviated(&self.header.alg)
-            ));
+            )));
         }
         if self.header.crit.is_some() {
-            return Err("unsupported crit header".to_owned());
+            return Err(InvalidToken("unsupported crit header".to_owned()));
         }
         let given = match &self.claims["aud"] {
             Value::Array(given) => given.as_slice(),
@@ -78,22 +88,25 @@ impl<'a> Token<'a> {
             .any(|audience| audiences.iter().any(|own| audience == own))
         {
             let given = self.claims["aud"].to_string();
-            return Err(format!(
+            return Err(InvalidToken(format!(
                 "expected audience in {audiences:?} got {}",
                 abbreviated(&given)
-            ));
+            )));
         }
-        let (expiry, now) = (self.time("exp")?, now as f64);
-        let expiry = expiry.ok_or("token has no exp claim")?;
+        let (expiry, now) = (self.time("exp").map_err(InvalidToken)?, now as f64);
+        let expiry = expiry.ok_or_else(|| InvalidToken("token has no exp claim".to_owned()))?;
         if expiry <= now {
-            return Err(format!("token is expired (Token Expiry: {})", show(expiry)));
+            return Err(InvalidToken(format!(
+                "token is expired (Token Expiry: {})",
+                show(expiry)
+            )));
         }
-        match self.time("nbf")? {
-            Some(start) if now + LEEWAY < start => Err(format!(
+        match self.time("nbf").map_err(InvalidToken)? {
+            Some(start) if now + LEEWAY < start => Err(InvalidToken(format!(
                 "current time {} before the nbf (not before) time: {}",
                 show(now),
                 show(start)
-            )),
+            ))),
             _ => Ok(()),
         }
     }

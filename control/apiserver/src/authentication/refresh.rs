@@ -159,5 +159,8 @@ async fn fetch(
         }
     };
     let keys = https::get(outbound, issuer, &discovery.jwks_uri).await?;
-    Ok((discovery, KeySet::parse(&keys)?))
+    Ok((
+        discovery,
+        KeySet::parse(&keys).map_err(|error| error.to_string())?,
+    ))
 }

@@ -192,7 +192,7 @@ fn headers_and_registered_claims() {
         let checked = Token::parse(&text)
             .unwrap()
             .check(&ALGORITHMS, &["k".into()], 1000);
-        let error = checked.err().unwrap_or_default();
+        let error = checked.err().map_or_default(|error| error.to_string());
         assert!(error.contains(expected), "{expected}: {error}");
         assert_eq!(error.is_empty(), expected.is_empty(), "{error}");
     }

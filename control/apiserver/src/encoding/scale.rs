@@ -9,8 +9,12 @@ pub(crate) fn of(resource_type: &ResourceType, value: &Value) -> Result<Value, S
     let number = |pointer: &str| value.pointer(pointer).and_then(Value::as_i64).unwrap_or(0);
     let (wanted, found, selector) = match caravel_registry::replicas(resource_type) {
         Some(replicas) => {
-            let (found, selector) = replicas.found(value)?;
-            (replicas.wanted(value)?, found, selector)
+            let (found, selector) = replicas.found(value).map_err(|error| error.to_string())?;
+            (
+                replicas.wanted(value).map_err(|error| error.to_string())?,
+                found,
+                selector,
+            )
         }
         None => {
             let selector = value

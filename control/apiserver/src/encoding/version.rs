@@ -65,7 +65,7 @@ pub(crate) fn typed(version: &ResourceType, mut value: Value) -> Result<Value, D
     versions::to_storage(version, &mut value).map_err(|cause| DecodeError::Type {
         kind: version.kind.to_string(),
         version: version.version.to_string(),
-        cause,
+        cause: cause.to_string(),
     })?;
     Ok(value)
 }

@@ -24,7 +24,7 @@ use caravel_host::shares::{Permit, Pool};
 use event::Event;
 pub(crate) use event::Outcome;
 use http::{Request, Response};
-use policy::{AuditPolicy, Level, Stage, Verdict};
+use policy::{AuditPolicy, AuditPolicyError, Level, Stage, Verdict};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub struct AuditLog {
 
 impl AuditLog {
     /// Sets the policy from the text of a policy file.
-    pub fn set_policy(&mut self, text: &str) -> Result<(), String> {
+    pub fn set_policy(&mut self, text: &str) -> Result<(), AuditPolicyError> {
         self.policy = Some(Arc::new(AuditPolicy::parse(text)?));
         Ok(())
     }

@@ -107,7 +107,7 @@ fn tokens_a_node_may_ask_for() {
         };
         match (admit(&change, &view), refusal) {
             (Ok(()), None) => {}
-            (Err(why), Some(end)) => assert!(why.ends_with(end), "{why}"),
+            (Err(Denied(why)), Some(end)) => assert!(why.ends_with(end), "{why}"),
             (got, _) => panic!("{node} {uid} {audiences}: {got:?}"),
         }
     }
@@ -143,7 +143,9 @@ fn certificates_a_node_may_request_for_a_pod() {
             object: Some(&request),
             old: None,
         };
-        let why = admit(&change, &view).err().unwrap_or_default();
+        let why = admit(&change, &view)
+            .err()
+            .map_or_default(|denied| denied.0);
         assert!(
             why.contains(refusal) && why.is_empty() == refusal.is_empty(),
             "{field}: {why}"
@@ -202,6 +204,7 @@ fn csr(signer: &str, name: &str) -> Value {
 }
 
 #[test]
+#[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn each_row_admits_and_refuses() {
     use Operation::{Create, Delete, Update};
     let volume = |volume: Value| json!({"/spec/volumes": [volume]});
@@ -303,7 +306,9 @@ fn each_row_admits_and_refuses() {
                 object: (operation != Delete).then_some(&*new),
                 old: Some(&*old),
             };
-            admit(&change, &view).err().unwrap_or_default()
+            admit(&change, &view)
+                .err()
+                .map_or_default(|denied| denied.0)
         };
         let why = judge(&UserInfo::node("n1"));
         assert!(

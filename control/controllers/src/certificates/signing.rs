@@ -56,8 +56,11 @@ fn reconcile(
         return Ok(plan);
     }
     let request = Request::from_pem(&spec.request.0)
-        .and_then(|request| signers::check(signer, &request, usages).map(|()| request))
-        .and_then(|request| check_requester(spec).map(|()| request));
+        .map_err(|error| error.to_string())
+        .and_then(|request| {
+            signers::check(signer, &request, usages).map_err(|error| error.to_string())?;
+            check_requester(spec).map(|()| request)
+        });
     // Whoever approves a token's request by hand does not see the name in it, so this check applies then too.
     let user = spec.username.as_deref().unwrap_or_default();
     let denial = match (&request, user.strip_prefix(USER_PREFIX), signer) {

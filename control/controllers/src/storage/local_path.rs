@@ -223,7 +223,7 @@ fn unsupported(claim: &PersistentVolumeClaim, class: &StorageClass) -> Option<St
     {
         return Some("mount options are not supported by the provisioner".to_owned());
     }
-    local_path_parameters(class).err()
+    Some(local_path_parameters(class).err()?.to_string())
 }
 
 /// The ready node where the volume fits best, then the one with the fewest such volumes, of those that the class allows.

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use caravel_cel::{AUTHORIZER, Patterns, Program, Type};
+use caravel_cel::{AUTHORIZER, CompileError, Patterns, Program, Type};
 use k8s_openapi::api::admissionregistration::v1::Variable;
 
 use crate::validation::error_list::{At, ErrorList};
@@ -21,6 +21,15 @@ pub enum Purpose {
     AuditAnnotation,
     ApplyConfiguration,
     JsonPatch,
+}
+
+/// Why an expression cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpressionError {
+    #[error("compilation failed: {0}")]
+    Compile(#[from] CompileError),
+    #[error("must evaluate to {wanted} but got {found}")]
+    Type { wanted: String, found: String },
 }
 
 /// The declarations for the expressions of one webhook or policy.
@@ -83,7 +92,7 @@ impl Environment {
     }
 
     /// Compiles a variable and declares it for later expressions. It replaces an earlier one of that name.
-    pub fn declare(&mut self, variable: &Variable) -> Result<Program, String> {
+    pub fn declare(&mut self, variable: &Variable) -> Result<Program, ExpressionError> {
         let compiled = self.check(&variable.expression, Purpose::Variable);
         let result = compiled
             .as_ref()
@@ -92,7 +101,7 @@ impl Environment {
         compiled.map(|(program, _)| program)
     }
 
-    pub fn compile(&mut self, source: &str, purpose: Purpose) -> Result<Program, String> {
+    pub fn compile(&mut self, source: &str, purpose: Purpose) -> Result<Program, ExpressionError> {
         let (program, result) = self.check(source, purpose)?;
         let wanted: &[&str] = match purpose {
             Purpose::Condition => &["bool"],
@@ -105,14 +114,17 @@ impl Environment {
         if wanted.iter().any(|name| result.may_be(name)) {
             return Ok(program);
         }
-        Err(format!(
-            "must evaluate to {} but got {}",
-            wanted.join(" or "),
-            result.name()
-        ))
+        Err(ExpressionError::Type {
+            wanted: wanted.join(" or "),
+            found: result.name().to_string(),
+        })
     }
 
-    fn check(&mut self, source: &str, purpose: Purpose) -> Result<(Program, Type), String> {
+    fn check(
+        &mut self,
+        source: &str,
+        purpose: Purpose,
+    ) -> Result<(Program, Type), ExpressionError> {
         let mut declared = self.declared.clone();
         declared.push(("variables", Type::Object(self.variables.clone())));
         if purpose != Purpose::Message {
@@ -130,11 +142,9 @@ impl Environment {
             ]);
             declared.extend([("Object{}", Type::DYN), ("JSONPatch{}", operation)]);
         }
-        let failed = |why| format!("compilation failed: {why}");
-        let program = Program::parse(source.trim()).map_err(failed)?;
-        let checked = program
-            .check(&declared, &mut self.patterns)
-            .map_err(failed)?;
+
+        let program = Program::parse(source.trim())?;
+        let checked = program.check(&declared, &mut self.patterns)?;
         Ok((program, checked.result))
     }
 
@@ -149,7 +159,7 @@ impl Environment {
         if source.trim().is_empty() {
             errors.required(at, "expression is not specified");
         } else if let Err(why) = self.compile(source, purpose) {
-            errors.invalid(at, source, why);
+            errors.invalid(at, source, why.to_string());
         }
     }
 }

@@ -62,7 +62,11 @@ impl Shared<'_> {
             if variable.expression.trim().is_empty() {
                 errors.required(&at.child("expression"), "expression is not specified");
             } else if let Err(why) = environment.declare(variable) {
-                errors.invalid(&at.child("expression"), variable.expression.as_str(), why);
+                errors.invalid(
+                    &at.child("expression"),
+                    variable.expression.as_str(),
+                    why.to_string(),
+                );
             }
         }
         environment

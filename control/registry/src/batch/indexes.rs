@@ -4,7 +4,7 @@
 
 /// Returns the first and last index of each interval. It fails if the text is malformed, or an
 /// index is not below `completions`.
-pub fn parse(text: &str, completions: i32) -> Result<Vec<(i32, i32)>, String> {
+pub(crate) fn parse(text: &str, completions: i32) -> Result<Vec<(i32, i32)>, String> {
     let mut intervals: Vec<(i32, i32)> = Vec::new();
     for part in text.split(',').filter(|_| !text.is_empty()) {
         let (first, last) = interval(part, completions)?;

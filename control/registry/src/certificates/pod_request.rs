@@ -132,7 +132,7 @@ fn requested_key(spec: &PodCertificateRequestSpec) -> Result<Vec<u8>, String> {
     if der.len() > REQUEST_MAX {
         return Err(format!("may not be more than {REQUEST_MAX} bytes"));
     }
-    let request = x509::Request::from_der(der)?;
+    let request = x509::Request::from_der(der).map_err(|error| error.to_string())?;
     match request.rsa_bits {
         None | Some(3072 | 4096) => Ok(request.public_key),
         Some(_) => Err("RSA keys must have modulus size 3072 or 4096".to_owned()),
@@ -151,7 +151,7 @@ fn issued(
         return Err((CHAIN, format!("may not be more than {CHAIN_MAX} bytes")));
     }
     let leaf = x509::certificates(chain.as_bytes())
-        .map_err(|why| (CHAIN, why))?
+        .map_err(|why| (CHAIN, why.to_string()))?
         .swap_remove(0);
     let [from, until, refresh] = [
         &status.not_before,

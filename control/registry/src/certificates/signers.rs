@@ -19,22 +19,27 @@ const RESERVED_PREFIX: &str = "caravel:server";
 /// Nodes accept this user as the API server.
 const API_SERVER: &str = "system:kube-apiserver";
 
+/// Why a built-in signer does not sign a request.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct Refusal(String);
+
 /// Refuses a subject that would bypass authorization.
-pub fn check_subject(signer: &str, request: &Request) -> Result<(), String> {
+pub fn check_subject(signer: &str, request: &Request) -> Result<(), Refusal> {
     if request
         .organizations
         .iter()
         .any(|group| group == "system:masters")
     {
-        return Err(format!(
+        return Err(Refusal(format!(
             "use of {signer} signer with system:masters group is not allowed"
-        ));
+        )));
     }
     let mut names = request.common_names.iter().chain(&request.organizations);
     match names.find(|name| name.starts_with(RESERVED_PREFIX) || *name == API_SERVER) {
-        Some(name) => Err(format!(
+        Some(name) => Err(Refusal(format!(
             "use of {signer} signer with {name:?} is not allowed: the name is reserved for servers"
-        )),
+        ))),
         None => Ok(()),
     }
 }
@@ -45,14 +50,14 @@ pub fn node_name(request: &Request) -> Option<&str> {
 }
 
 /// Whether a built-in signer may sign the request, and why not.
-pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), String> {
+pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), Refusal> {
     check_subject(signer, request)?;
     // Other programs trust this CA too, and would read such a subject differently.
     if request.unreadable_subject || request.common_names.len() > 1 {
-        return Err(
+        return Err(Refusal(
             "the subject must have at most one common name, and only UTF-8 or ASCII attributes"
                 .to_owned(),
-        );
+        ));
     }
     let purpose = if signer == KUBELET_SERVING {
         "server auth"
@@ -64,12 +69,14 @@ pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), S
         .iter()
         .find(|usage| ![purpose, "digital signature", "key encipherment"].contains(&usage.as_str()))
     {
-        return Err(format!("invalid usage for signer {signer}: {usage}"));
+        return Err(Refusal(format!(
+            "invalid usage for signer {signer}: {usage}"
+        )));
     }
     if !has(purpose) {
-        return Err(format!(
+        return Err(Refusal(format!(
             "missing required usage for signer {signer}: {purpose}"
-        ));
+        )));
     }
     if signer == CLIENT {
         return Ok(());
@@ -92,7 +99,7 @@ pub fn check(signer: &str, request: &Request, usages: &[String]) -> Result<(), S
         }
         () => return Ok(()),
     };
-    Err(problem.to_owned())
+    Err(Refusal(problem.to_owned()))
 }
 
 pub(super) fn validate_name(errors: &mut ErrorList, signer: &str, at: &At) {
@@ -166,7 +173,9 @@ mod tests {
                 ..Request::default()
             };
             let usages: Vec<_> = usages.split(',').map(str::to_owned).collect();
-            let error = check(signer, &request, &usages).err().unwrap_or_default();
+            let error = check(signer, &request, &usages)
+                .err()
+                .map_or_default(|refusal| refusal.0);
             assert!(
                 error.contains(expected) && error.is_empty() == expected.is_empty(),
                 "{request:?}: {error}"

@@ -95,7 +95,7 @@ impl Strategy for CertificateSigningRequest {
     fn validate(&self) -> FieldErrors {
         let (mut errors, spec, at) = (ErrorList::new(), &self.spec, At::Root.child("spec"));
         if let Err(why) = x509::Request::from_pem(&spec.request.0) {
-            errors.wrong(&at.child("request"), why);
+            errors.wrong(&at.child("request"), why.to_string());
         }
         let list = at.child("usages");
         if spec.usages.is_none() {
@@ -168,7 +168,7 @@ impl Strategy for CertificateSigningRequest {
             }
             (Some(new), None) => {
                 if let Err(why) = x509::certificates(new) {
-                    errors.invalid(&at, "<certificate data>", why);
+                    errors.invalid(&at, "<certificate data>", why.to_string());
                 }
             }
             _ => {}

@@ -73,10 +73,8 @@ impl Strategy for ClusterTrustBundle {
 
 fn anchors(bundle: &str) -> Result<(), String> {
     let mut seen = BTreeSet::new();
-    for (index, anchor) in x509::certificates(bundle.as_bytes())?
-        .into_iter()
-        .enumerate()
-    {
+    let anchors = x509::certificates(bundle.as_bytes()).map_err(|error| error.to_string())?;
+    for (index, anchor) in anchors.into_iter().enumerate() {
         if !anchor.is_ca {
             return Err(format!("entry {index} does not have the CA bit set"));
         }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use x509_parser::error::X509Error;
+use x509_parser::error::{PEMError, X509Error};
 use x509_parser::pem::Pem;
 use x509_parser::prelude::{
     FromDer as _, GeneralName, ParsedExtension, X509CertificationRequest, X509Name,
@@ -30,31 +30,54 @@ pub struct Request {
     pub uris: Vec<String>,
 }
 
+/// Why a certificate request is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error("may not be more than {REQUEST_MAX} bytes")]
+    TooLarge,
+    #[error("malformed PEM block: {0}")]
+    Pem(#[source] PEMError),
+    #[error("PEM block type must be CERTIFICATE REQUEST")]
+    BlockType,
+    #[error("malformed certificate request: it is truncated or not DER")]
+    NotDer,
+    #[error("malformed certificate request: {0}")]
+    Malformed(#[source] X509Error),
+    #[error("malformed certificate request: trailing data")]
+    TrailingData,
+    #[error("unsupported key or signature algorithm: use ECDSA P-256 or P-384, Ed25519, or RSA")]
+    Algorithm,
+    #[error("an RSA key must have at least 2048 bits")]
+    ShortKey,
+    #[error("the signature does not match the public key")]
+    Signature,
+    #[error("cannot parse IP address of length {0}")]
+    AddressLength(usize),
+}
+
 impl Request {
-    pub fn from_pem(pem: &[u8]) -> Result<Self, String> {
+    pub fn from_pem(pem: &[u8]) -> Result<Self, RequestError> {
         if pem.len() > REQUEST_MAX {
-            return Err(format!("may not be more than {REQUEST_MAX} bytes"));
+            return Err(RequestError::TooLarge);
         }
         match Pem::iter_from_buffer(pem).next() {
             Some(Ok(block)) if block.label == "CERTIFICATE REQUEST" => {
                 Self::from_der(&block.contents)
             }
-            Some(Err(error)) => Err(format!("malformed PEM block: {error}")),
-            _ => Err("PEM block type must be CERTIFICATE REQUEST".to_owned()),
+            Some(Err(error)) => Err(RequestError::Pem(error)),
+            _ => Err(RequestError::BlockType),
         }
     }
 
-    pub fn from_der(der: &[u8]) -> Result<Self, String> {
+    pub fn from_der(der: &[u8]) -> Result<Self, RequestError> {
         let (rest, parsed) = X509CertificationRequest::from_der(der).map_err(|error| {
             match X509Error::from(error) {
-                X509Error::NomError(_) => {
-                    "malformed certificate request: it is truncated or not DER".to_owned()
-                }
-                other => format!("malformed certificate request: {other}"),
+                X509Error::NomError(_) => RequestError::NotDer,
+                other => RequestError::Malformed(other),
             }
         })?;
         if !rest.is_empty() {
-            return Err("malformed certificate request: trailing data".to_owned());
+            return Err(RequestError::TrailingData);
         }
         let info = &parsed.certification_request_info;
         let mut request = Self::with_subject(&info.subject);
@@ -63,13 +86,9 @@ impl Request {
             request.rsa_bits = Some(8 * key.modulus.iter().skip_while(|byte| **byte == 0).count());
         }
         parsed.verify_signature().map_err(|error| match error {
-            X509Error::SignatureUnsupportedAlgorithm => {
-                "unsupported key or signature algorithm: use ECDSA P-256 or P-384, Ed25519, or RSA"
-            }
-            _ if request.rsa_bits.is_some_and(|bits| bits < 2048) => {
-                "an RSA key must have at least 2048 bits"
-            }
-            _ => "the signature does not match the public key",
+            X509Error::SignatureUnsupportedAlgorithm => RequestError::Algorithm,
+            _ if request.rsa_bits.is_some_and(|bits| bits < 2048) => RequestError::ShortKey,
+            _ => RequestError::Signature,
         })?;
         for extension in parsed.requested_extensions().into_iter().flatten() {
             if let ParsedExtension::SubjectAlternativeName(names) = extension {
@@ -102,7 +121,7 @@ impl Request {
         }
     }
 
-    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), String> {
+    fn add(&mut self, name: &GeneralName<'_>) -> Result<(), RequestError> {
         match *name {
             GeneralName::DNSName(name) => self.dns_names.push(name.to_owned()),
             GeneralName::RFC822Name(email) => self.emails.push(email.to_owned()),
@@ -111,9 +130,8 @@ impl Request {
                 let ip = <[u8; 4]>::try_from(bytes)
                     .map(IpAddr::from)
                     .or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-                self.ips.push(
-                    ip.map_err(|_| format!("cannot parse IP address of length {}", bytes.len()))?,
-                );
+                self.ips
+                    .push(ip.map_err(|_| RequestError::AddressLength(bytes.len()))?);
             }
             _ => {}
         }
@@ -131,22 +149,30 @@ pub struct Certificate {
     pub not_after: i64,
 }
 
+/// Why a list of PEM certificates is invalid.
+#[derive(Debug, thiserror::Error)]
+pub enum ChainError {
+    #[error("entry {0} is not a PEM block without headers: {1}")]
+    Pem(usize, #[source] PEMError),
+    #[error("only CERTIFICATE PEM blocks are allowed, found {0:?}")]
+    BlockType(String),
+    #[error("entry {0} does not parse as X.509")]
+    Malformed(usize, #[source] X509Error),
+    #[error("must contain at least one CERTIFICATE PEM block")]
+    Empty,
+}
+
 /// Parses one or more PEM certificates, and rejects any other type of block.
-pub fn certificates(pem: &[u8]) -> Result<Vec<Certificate>, String> {
+pub fn certificates(pem: &[u8]) -> Result<Vec<Certificate>, ChainError> {
     let mut all = Vec::new();
     for (index, block) in Pem::iter_from_buffer(pem).enumerate() {
-        let block = block.map_err(|error| {
-            format!("entry {index} is not a PEM block without headers: {error}")
-        })?;
+        let block = block.map_err(|error| ChainError::Pem(index, error))?;
         if block.label != "CERTIFICATE" {
-            return Err(format!(
-                "only CERTIFICATE PEM blocks are allowed, found {:?}",
-                block.label
-            ));
+            return Err(ChainError::BlockType(block.label));
         }
         let parsed = block
             .parse_x509()
-            .map_err(|_| format!("entry {index} does not parse as X.509"))?;
+            .map_err(|error| ChainError::Malformed(index, error.into()))?;
         all.push(Certificate {
             der: block.contents.clone(),
             public_key: parsed.public_key().raw.to_vec(),
@@ -156,7 +182,7 @@ pub fn certificates(pem: &[u8]) -> Result<Vec<Certificate>, String> {
         });
     }
     if all.is_empty() {
-        return Err("must contain at least one CERTIFICATE PEM block".to_owned());
+        return Err(ChainError::Empty);
     }
     Ok(all)
 }

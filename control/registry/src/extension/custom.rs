@@ -17,7 +17,7 @@ mod scale;
 mod tests;
 
 pub use rules::Rules;
-pub use scale::Replicas;
+pub use scale::{AccessorError, Replicas};
 
 /// A custom resource in one version.
 #[derive(Clone, Debug, PartialEq)]

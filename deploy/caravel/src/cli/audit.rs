@@ -44,7 +44,7 @@ impl AuditArgs {
             let log = log.as_mut();
             let log = log.context("--audit-policy-file needs --audit-log-path")?;
             let text = caravel_yaml::read_file(path).map_err(|error| error.to_string());
-            text.and_then(|text| log.set_policy(&text))
+            text.and_then(|text| log.set_policy(&text).map_err(|error| error.to_string()))
                 .map_err(|why| anyhow!("load the audit policy {}: {why}", path.display()))?;
         }
         Ok(log)

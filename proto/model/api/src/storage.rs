@@ -62,15 +62,26 @@ pub struct LocalPathParameters {
     pub overcommit: bool,
 }
 
+/// A parameter of a StorageClass that is unknown or invalid.
+#[derive(Debug, thiserror::Error)]
+#[error("parameter {name:?} of the StorageClass {why}")]
+pub struct BadParameter {
+    name: String,
+    why: &'static str,
+}
+
 /// # Errors
 /// Names the parameter that is unknown or invalid.
-pub fn local_path_parameters(class: &StorageClass) -> Result<LocalPathParameters, String> {
+pub fn local_path_parameters(class: &StorageClass) -> Result<LocalPathParameters, BadParameter> {
     let mut found = LocalPathParameters {
         node_path: String::new(),
         overcommit: true,
     };
     for (name, value) in class.parameters.iter().flatten() {
-        let refused = |why: &str| format!("parameter {name:?} of the StorageClass {why}");
+        let refused = |why| BadParameter {
+            name: name.clone(),
+            why,
+        };
         let path = value.trim_end_matches('/');
         match name.as_str() {
             "nodePath" if is_node_path(path) => found.node_path = path.to_owned(),

@@ -7,7 +7,7 @@
 
 use serde_json::{Map, Value};
 
-use crate::conversion::Conversion;
+use crate::conversion::{Conversion, ConversionError};
 use crate::kinds::ResourceType;
 
 pub mod autoscaling;
@@ -19,7 +19,7 @@ pub mod ingress;
 ///
 /// # Errors
 /// The object cannot be converted, such as for an annotation with malformed JSON.
-pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<(), String> {
+pub fn to_storage(resource_type: &ResourceType, object: &mut Value) -> Result<(), ConversionError> {
     let (Some(conversion), Value::Object(members)) = (conversion(resource_type), object) else {
         return Ok(());
     };

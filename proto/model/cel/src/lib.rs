@@ -25,18 +25,23 @@ mod tests;
 pub use budget::{Budget, Failure};
 pub use check::Checked;
 pub use host::{AUTHORIZER, Host};
-pub use pattern::{BadPattern, Pattern, Patterns};
+pub use pattern::{BadPattern, Pattern, Patterns, PatternsTooLarge};
 pub use pattern_cost::folded_classes;
 pub use static_type::Type;
 pub use value::{AccessCheck, Authorization, ListKind, Value};
+
+/// Why an expression cannot be parsed, or fails the type check.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct CompileError(String);
 
 /// A parsed expression.
 #[derive(Debug)]
 pub struct Program(syntax::Node);
 
 impl Program {
-    pub fn parse(source: &str) -> Result<Program, String> {
-        with_stack(|| parse::parse(source).map(Program))
+    pub fn parse(source: &str) -> Result<Program, CompileError> {
+        with_stack(|| parse::parse(source).map(Program)).map_err(CompileError)
     }
 
     /// Whether it reads a variable.
@@ -49,8 +54,8 @@ impl Program {
         &self,
         variables: &[(&str, Type)],
         patterns: &mut Patterns,
-    ) -> Result<Checked, String> {
-        with_stack(|| check::check(&self.0, variables, patterns))
+    ) -> Result<Checked, CompileError> {
+        with_stack(|| check::check(&self.0, variables, patterns)).map_err(CompileError)
     }
 
     pub fn evaluate(

@@ -72,6 +72,11 @@ pub struct Pattern(Box<str>);
 #[error("error parsing regexp: {0}")]
 pub struct BadPattern(String);
 
+/// The regular expressions of one object exceed their total size limit.
+#[derive(Debug, thiserror::Error)]
+#[error("regular expressions must compile to at most {} MiB together", MAX_TOTAL >> 20)]
+pub struct PatternsTooLarge;
+
 impl Pattern {
     pub fn new(text: &str) -> Pattern {
         Pattern(text.into())
@@ -116,7 +121,7 @@ impl Patterns {
         if self.is_deferred {
             return Ok(());
         }
-        self.fit().map_err(BadPattern)?;
+        self.fit().map_err(|error| BadPattern(error.to_string()))?;
         if text.len() > MAX_TEXT {
             return Err(BadPattern(format!(
                 "expression is longer than {MAX_TEXT} bytes"
@@ -127,19 +132,16 @@ impl Patterns {
             self.size += compiled.size;
         }
         compiled.regex.as_ref().map_err(BadPattern::clone)?;
-        self.fit().map_err(BadPattern)
+        self.fit().map_err(|error| BadPattern(error.to_string()))
     }
 
     pub(crate) fn contains(&self, text: &str) -> bool {
         self.seen.contains(text)
     }
 
-    pub fn fit(&self) -> Result<(), String> {
+    pub fn fit(&self) -> Result<(), PatternsTooLarge> {
         if self.size > MAX_TOTAL {
-            return Err(format!(
-                "regular expressions must compile to at most {} MiB together",
-                MAX_TOTAL >> 20
-            ));
+            return Err(PatternsTooLarge);
         }
         Ok(())
     }

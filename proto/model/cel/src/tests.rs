@@ -3,8 +3,10 @@
 use crate::{Budget, Patterns, Program};
 
 fn run(source: &str) -> Result<bool, String> {
-    let program = Program::parse(source)?;
-    program.check(&[], &mut Patterns::default())?;
+    let program = Program::parse(source).map_err(|error| error.to_string())?;
+    program
+        .check(&[], &mut Patterns::default())
+        .map_err(|error| error.to_string())?;
     let value = program.evaluate(&[], &mut Budget::default());
     value
         .and_then(|value| value.truth())

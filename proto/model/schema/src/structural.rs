@@ -28,6 +28,7 @@ mod tests;
 pub use caravel_cel::Pattern;
 pub use caravel_cel::formats::is_known as is_known_format;
 pub use defaults::{MAX_DEFAULTED, TooManyDefaults};
+pub use field_path::BadFieldPath;
 pub use read::Unsupported;
 pub use rule::Rule;
 

@@ -53,7 +53,7 @@ impl<'a> Scope<'a> {
     fn raw(&self, expression: &Expression, budget: &mut Budget) -> Result<Value, Failure> {
         match &expression.program {
             Ok(program) => program.evaluate_in(self, budget),
-            Err(why) => Err(Failure::Error(why.clone())),
+            Err(why) => Err(Failure::Error(why.to_string())),
         }
     }
 

@@ -4,7 +4,7 @@
 use super::matching::Matcher;
 use caravel_api::{ApiError, KeyRange, Kind, Revision};
 use caravel_cel::Program;
-use caravel_registry::admissionregistration::expression::{Environment, Purpose};
+use caravel_registry::admissionregistration::expression::{Environment, ExpressionError, Purpose};
 use caravel_registry::admissionregistration::webhook::{match_resources, validating};
 use caravel_registry::extension::blocking::blocking;
 use caravel_store::{Entry, Snapshot, Undecodable};
@@ -22,7 +22,7 @@ pub(super) struct Expression {
     pub source: String,
     /// Compilation can fail although the stored expression was validated, because another release
     /// may have validated it.
-    pub program: Result<Program, String>,
+    pub program: Result<Program, ExpressionError>,
 }
 
 pub(crate) struct Webhook {

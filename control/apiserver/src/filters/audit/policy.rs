@@ -92,16 +92,31 @@ struct GroupResources {
     resource_names: Vec<String>,
 }
 
+/// Why a policy file is rejected.
+#[derive(Debug, thiserror::Error)]
+pub enum AuditPolicyError {
+    #[error("failed decoding: {0}")]
+    Decode(#[from] caravel_yaml::Error),
+    #[error(
+        "failed decoding: no kind {kind:?} is registered for version {version:?}; expected Policy in audit.k8s.io/v1"
+    )]
+    Kind { kind: String, version: String },
+    #[error("{}", .0.message())]
+    Invalid(FieldErrors),
+    #[error("loaded illegal policy with 0 rules")]
+    NoRules,
+}
+
 impl AuditPolicy {
     /// Parses and validates YAML or JSON.
-    pub fn parse(text: &str) -> Result<Self, String> {
-        let policy: Self =
-            caravel_yaml::from_str(text).map_err(|error| format!("failed decoding: {error}"))?;
+    pub fn parse(text: &str) -> Result<Self, AuditPolicyError> {
+        let policy: Self = caravel_yaml::from_str(text)?;
         let (kind, version) = (&policy.kind, &policy.api_version);
         if kind != "Policy" || version != "audit.k8s.io/v1" {
-            return Err(format!(
-                "failed decoding: no kind {kind:?} is registered for version {version:?}; expected Policy in audit.k8s.io/v1"
-            ));
+            return Err(AuditPolicyError::Kind {
+                kind: kind.clone(),
+                version: version.clone(),
+            });
         }
         let mut errors = FieldErrors::new();
         validate_stages(&policy.omit_stages, &Path::root(), &mut errors);
@@ -109,8 +124,8 @@ impl AuditPolicy {
             rule.validate(&Path::new("rules").index(index), &mut errors);
         }
         match (errors.is_empty(), policy.rules.is_empty()) {
-            (false, _) => Err(errors.message()),
-            (_, true) => Err("loaded illegal policy with 0 rules".to_owned()),
+            (false, _) => Err(AuditPolicyError::Invalid(errors)),
+            (_, true) => Err(AuditPolicyError::NoRules),
             _ => Ok(policy),
         }
     }
@@ -234,7 +249,7 @@ mod tests {
     use super::*;
     use crate::request::query::Query;
 
-    fn parse(rest: &str) -> Result<AuditPolicy, String> {
+    fn parse(rest: &str) -> Result<AuditPolicy, AuditPolicyError> {
         AuditPolicy::parse(&format!(
             "apiVersion: audit.k8s.io/v1\nkind: Policy\n{rest}"
         ))
@@ -313,7 +328,7 @@ mod tests {
             ("rules: [{level: None, resources: [{resourceNames: [a]}]}]", "at least one resource"),
         ];
         for (policy, expected) in cases {
-            let error = parse(policy).unwrap_err();
+            let error = parse(policy).unwrap_err().to_string();
             assert!(error.contains(expected), "{policy}: {error}");
         }
     }

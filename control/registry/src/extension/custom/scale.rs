@@ -21,6 +21,15 @@ struct FieldPath {
     names: Vec<String>,
 }
 
+/// A value on the way to a field, or the field itself, has the wrong type.
+#[derive(Debug, thiserror::Error)]
+#[error("{path} accessor error: {found} is of the wrong type, expected {expected}")]
+pub struct AccessorError {
+    path: String,
+    found: String,
+    expected: &'static str,
+}
+
 impl FieldPath {
     fn new(text: &str) -> FieldPath {
         let names = text.trim_start_matches('.').split('.');
@@ -31,14 +40,16 @@ impl FieldPath {
     }
 
     /// Returns the value at this path. It fails if an intermediate value is not an object.
-    fn get<'v>(&self, object: &'v Value) -> Result<Option<&'v Value>, String> {
+    fn get<'v>(&self, object: &'v Value) -> Result<Option<&'v Value>, AccessorError> {
         let mut value = object;
         for (depth, name) in self.names.iter().enumerate() {
             let Value::Object(members) = value else {
                 let prefix = self.names[..depth].join(".");
-                return Err(format!(
-                    ".{prefix} accessor error: {value} is of the wrong type, expected map[string]interface{{}}"
-                ));
+                return Err(AccessorError {
+                    path: format!(".{prefix}"),
+                    found: value.to_string(),
+                    expected: "map[string]interface{}",
+                });
             };
             match members.get(name) {
                 None => return Ok(None),
@@ -48,13 +59,12 @@ impl FieldPath {
         Ok(Some(value))
     }
 
-    fn number(&self, object: &Value) -> Result<Option<i64>, String> {
+    fn number(&self, object: &Value) -> Result<Option<i64>, AccessorError> {
         let errors = self.get(object)?;
-        let wrong = |value: &Value| {
-            format!(
-                "{} accessor error: {value} is of the wrong type, expected int64",
-                self.text
-            )
+        let wrong = |value: &Value| AccessorError {
+            path: self.text.clone(),
+            found: value.to_string(),
+            expected: "int64",
         };
         errors
             .map(|value| value.as_i64().ok_or_else(|| wrong(value)))
@@ -78,12 +88,12 @@ impl Replicas {
     }
 
     /// Returns the desired number of replicas, if the object has one.
-    pub fn wanted(&self, object: &Value) -> Result<Option<i64>, String> {
+    pub fn wanted(&self, object: &Value) -> Result<Option<i64>, AccessorError> {
         self.spec.number(object)
     }
 
     /// Returns the observed number of replicas, and the label selector of their pods.
-    pub fn found(&self, object: &Value) -> Result<(i64, String), String> {
+    pub fn found(&self, object: &Value) -> Result<(i64, String), AccessorError> {
         let selector = match &self.selector {
             None => None,
             Some(place) => place.get(object)?.and_then(Value::as_str),
@@ -116,7 +126,7 @@ impl Replicas {
             match place.get(object) {
                 Ok(value) if is_text(value) => {}
                 Ok(_) => errors.invalid(&at, "", "must be a string"),
-                Err(why) => errors.invalid(&at, "", why),
+                Err(why) => errors.invalid(&at, "", why.to_string()),
             }
         }
     }
@@ -125,7 +135,7 @@ impl Replicas {
 fn number(errors: &mut ErrorList, place: &FieldPath, object: &Value) {
     let at = At::Root.child(&place.text);
     match place.number(object) {
-        Err(why) => errors.invalid(&at, 0, why),
+        Err(why) => errors.invalid(&at, 0, why.to_string()),
         Ok(Some(number)) if number < 0 => {
             errors.invalid(&at, number, "should be a non-negative integer");
         }

@@ -43,7 +43,7 @@ pub(super) fn validate(
         }
     });
     if let Err(why) = patterns.fit() {
-        return errors.forbidden(&at, why);
+        return errors.forbidden(&at, why.to_string());
     }
     if status {
         root(errors, schema, &at);

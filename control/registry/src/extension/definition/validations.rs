@@ -3,7 +3,7 @@
 //! Follows `pkg/apis/apiextensions/validation/validation.go` and `pkg/apiserver/schema/cel/compilation.go`.
 
 use caravel_api::Path;
-use caravel_cel::{Patterns, Program, Type};
+use caravel_cel::{CompileError, Patterns, Program, Type};
 use caravel_schema::Structural;
 use caravel_schema::structural::{Additional, List, Rule};
 
@@ -154,13 +154,13 @@ impl Compiler<'_> {
     /// Returns the estimated cost of an expression, or `None` if its type is not the `wanted` one.
     fn cost(
         &mut self,
-        program: &Result<Program, String>,
+        program: &Result<Program, CompileError>,
         variables: &[(&str, Type)],
         wanted: &str,
     ) -> Result<Option<u64>, String> {
         let checked = program
             .as_ref()
-            .map_err(String::clone)
+            .map_err(CompileError::clone)
             .and_then(|program| program.check(variables, self.patterns));
         let checked = checked.map_err(|why| format!("compilation failed: ERROR: {why}"))?;
         Ok(checked.result.may_be(wanted).then_some(checked.cost))

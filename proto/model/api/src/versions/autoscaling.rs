@@ -7,7 +7,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::conversion::Conversion;
+use crate::conversion::{Conversion, ConversionError};
 
 type Members = Map<String, Value>;
 
@@ -110,7 +110,7 @@ const CURRENT: &[(&str, &str)] = &[
     ("current.averageValue", "currentAverageValue"),
 ];
 
-fn v1_to_storage(hpa: &mut Members) -> Result<(), String> {
+fn v1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
     let (mut metrics, mut current) = (
         take_annotation(hpa, METRICS)?.unwrap_or_default(),
         take_annotation(hpa, CURRENT_METRICS)?,
@@ -167,7 +167,7 @@ fn v1_from_storage(hpa: &mut Members) {
     keep(hpa, CONDITIONS, conditions);
 }
 
-fn v2beta1_to_storage(hpa: &mut Members) -> Result<(), String> {
+fn v2beta1_to_storage(hpa: &mut Members) -> Result<(), ConversionError> {
     nest_metrics(list(hpa, "spec", "metrics"), SPEC);
     nest_metrics(list(hpa, "status", "currentMetrics"), STATUS);
     read_behavior(hpa)
@@ -209,7 +209,7 @@ fn set(hpa: &mut Members, part: &str, name: &str, value: Option<Value>) {
 }
 
 /// Removes an annotation and parses its value as JSON.
-fn take_annotation(hpa: &mut Members, annotation: &str) -> Result<Option<Value>, String> {
+fn take_annotation(hpa: &mut Members, annotation: &str) -> Result<Option<Value>, ConversionError> {
     let Some(metadata) = hpa.get_mut("metadata").and_then(Value::as_object_mut) else {
         return Ok(None);
     };
@@ -224,7 +224,7 @@ fn take_annotation(hpa: &mut Members, annotation: &str) -> Result<Option<Value>,
     }
     serde_json::from_str(text.as_str().unwrap_or_default())
         .map(Some)
-        .map_err(|error| format!("metadata.annotations[{annotation}]: {error}"))
+        .map_err(|error| ConversionError::Annotation(annotation.to_owned(), error))
 }
 
 /// Stores a list in an annotation, unless it is empty.
@@ -245,7 +245,7 @@ fn annotate(hpa: &mut Members, annotation: &str, value: &Value) {
 
 /// Moves the behavior annotation into the spec. Upstream writes its keys capitalized, as in its
 /// internal type, and accepts either case.
-fn read_behavior(hpa: &mut Members) -> Result<(), String> {
+fn read_behavior(hpa: &mut Members) -> Result<(), ConversionError> {
     let mut behavior = take_annotation(hpa, BEHAVIOR)?;
     if let Some(behavior) = &mut behavior {
         recase(behavior, char::to_ascii_lowercase);
@@ -432,6 +432,7 @@ mod tests {
         assert!(
             to_storage(resource_type("v1"), &mut broken)
                 .unwrap_err()
+                .to_string()
                 .starts_with("metadata.annotations[autoscaling.alpha")
         );
     }

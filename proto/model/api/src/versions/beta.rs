@@ -2,7 +2,7 @@
 
 use serde_json::{Map, Value, json};
 
-use crate::conversion::Conversion;
+use crate::conversion::{Conversion, ConversionError};
 
 type Members = Map<String, Value>;
 
@@ -83,12 +83,12 @@ fn respell(budget: &mut Members, of_empty: &str, becomes_empty: &str) {
 
 /// Applies `defaults`, and defaults a missing selector to the template's labels. A partial object
 /// without template labels is left alone.
-fn workload(object: &mut Members, defaults: &Value) -> Result<(), String> {
+fn workload(object: &mut Members, defaults: &Value) -> Result<(), ConversionError> {
     let Some(spec) = object.get_mut("spec") else {
         return Ok(());
     };
     if !spec["rollbackTo"].is_null() {
-        return Err("spec.rollbackTo is not supported: use kubectl rollout undo".into());
+        return Err(ConversionError::RollbackTo);
     }
     let Some(labels) = spec.pointer("/template/metadata/labels").cloned() else {
         return Ok(());

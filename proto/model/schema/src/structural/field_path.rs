@@ -4,6 +4,11 @@ use caravel_api::Path;
 
 use super::Structural;
 
+/// A field path that is malformed, or names no field of the schema.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct BadFieldPath(String);
+
 impl Structural {
     /// Returns the schema at `path`, and its path for errors, given that this node is at `from`.
     /// `brackets` allows the `['a.b']` notation.
@@ -12,11 +17,13 @@ impl Structural {
         path: &str,
         brackets: bool,
         from: &Path,
-    ) -> Result<(&Structural, Path), String> {
+    ) -> Result<(&Structural, Path), BadFieldPath> {
         let (mut node, mut at) = (self, from.clone());
-        for name in steps(path, brackets)? {
+        for name in steps(path, brackets).map_err(BadFieldPath)? {
             at = node.path_to(&at, &name);
-            node = node.child(&name).ok_or("does not refer to a valid field")?;
+            node = node
+                .child(&name)
+                .ok_or_else(|| BadFieldPath("does not refer to a valid field".to_owned()))?;
         }
         Ok((node, at))
     }

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use caravel_cel::Program;
+use caravel_cel::{CompileError, Program};
 use k8s_openapi::apiextensions_apiserver::pkg::apis::apiextensions::v1::ValidationRule;
 
 #[derive(Debug)]
@@ -13,8 +13,8 @@ pub struct Rule {
 
 #[derive(Debug)]
 pub struct Parsed {
-    pub rule: Result<Program, String>,
-    pub message: Option<Result<Program, String>>,
+    pub rule: Result<Program, CompileError>,
+    pub message: Option<Result<Program, CompileError>>,
     /// Whether the rule reads `oldSelf`.
     pub transition: bool,
 }
